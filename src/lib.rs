@@ -95,6 +95,8 @@ extern crate self as catstore;
 #[cfg(feature = "server")]
 pub mod access;
 pub mod client;
+#[cfg(feature = "server")]
+pub mod clock;
 pub mod cluster;
 #[cfg(feature = "server")]
 pub mod cmd;

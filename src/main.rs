@@ -3,8 +3,9 @@
 #[path = "store/leveldb/hooks.rs"]
 mod leveldb_hooks;
 
-use catstore::cmd::logging::{self, LogFormat};
-use catstore::cmd::{Cli, output};
+use catstore::cmd::Cli;
+use catstore::cmd::terminal::logging::{self, LogFormat};
+use catstore::cmd::terminal::output;
 use catstore::error::{Error, ErrorCode};
 use catstore::stderr;
 use clap::error::ErrorKind;

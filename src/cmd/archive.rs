@@ -7,7 +7,7 @@
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
 //! [`INDEX_NAME`]. An archive without it is incomplete.
 
-use super::text;
+use super::terminal::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::node::percent::decode;

@@ -5,9 +5,11 @@
 //! lost with its leader. What was read from it is then discarded, so that an archive never mixes two snapshots.
 
 use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveWriter, EntryReader, PartNumber};
+use super::import;
+use super::keys::get;
 use super::loader::{Loader, PendingCollection, Rejection, is_distant};
 use super::options::{ClientArgs, arg_bytes};
-use super::{get, import, output, progress, signals, text};
+use super::terminal::{output, progress, signals, text};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix, slot, split_database};
@@ -15,7 +17,7 @@ use crate::cluster::view::{BackupView, CollectionPage, KeyType};
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::backup::{BackupRow, Export, ExportRange, Part, before_chunks, before_keys, read_chunk};
-use crate::kv::{Meta, ValueType};
+use crate::store::record::{Meta, ValueType};
 use crate::system::{lower_thread_priority, parallel_map_while};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
@@ -26,7 +28,8 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, SeekFro
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant, SystemTime};
 

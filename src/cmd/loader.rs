@@ -10,11 +10,13 @@
 use super::options::{ClientArgs, masters_or_default};
 use super::redis_connection::{Connection, Pipeline, error_text};
 use crate::client::{Client, MAX_KEY_LEN, parse_address};
+use crate::clock::wall_clock_ms;
 use crate::cluster::slots::{database_prefix, slot, split_database};
 use crate::cluster::view::{ClusterView, Item, KeyType};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{CHUNK_SIZE, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, wall_clock_ms};
+use crate::kv::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use crate::server::http::MAX_TTL_MS;
+use crate::store::record::CHUNK_SIZE;
 use crate::tls::CaBundle;
 use redis::{Cmd, Value, cmd};
 use std::collections::BTreeMap;

@@ -12,37 +12,26 @@
 //! - Progress bars and informational messages appear only on a terminal.
 //! - Values and tokens are never logged.
 
+mod admin;
 mod archive;
-pub mod backup;
-pub mod bench;
-mod delete_prefix;
-pub mod demo;
-pub mod get;
-pub mod import;
-pub mod list;
+mod backup;
+mod import;
+mod keys;
 mod loader;
-pub mod logging;
-pub mod maintenance;
-pub mod nodes;
-pub mod options;
-pub mod output;
-pub mod progress;
-pub mod put;
-pub mod rebalance;
+mod options;
 mod redis_connection;
-pub mod signals;
-pub mod stat;
-pub mod status;
-pub mod text;
-pub mod token;
-pub mod verify;
-pub mod watch;
+mod run;
+pub mod terminal;
 
 use crate::error::{Error, ErrorCode};
 use crate::kv;
+use admin::{maintenance, rebalance, status, token, verify};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use logging::LogFormat;
+use keys::{get, list, put, stat, watch};
+use run::{bench, demo, nodes};
+use terminal::logging::LogFormat;
+use terminal::output;
 
 const LONG_ABOUT: &str = "\
 catstore is a distributed key-value store in a single binary. It speaks HTTP

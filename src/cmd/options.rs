@@ -1,7 +1,7 @@
 //! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
-use super::logging::LogFormat;
-use super::{output, text};
+use super::terminal::logging::LogFormat;
+use super::terminal::{output, text};
 use crate::client::{Client, ClientBuilder, parse_address};
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix};
 use crate::error::{Error, ErrorCode, Result};

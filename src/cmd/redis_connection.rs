@@ -4,7 +4,7 @@
 //! server may be hostile. The socket is opened here too, so that TLS uses the same certificate handling as the other
 //! commands.
 
-use super::text;
+use super::terminal::text;
 use crate::tls::CaBundle;
 use redis::{Cmd, Value};
 use rustls::{ClientConnection, StreamOwned};

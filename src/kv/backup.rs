@@ -7,14 +7,9 @@
 //! The rows of collections depend on the storage format, so they are not copied. [`export`] reads the contents of
 //! collections from the same snapshot instead.
 
-use super::Snapshot;
-use super::export::{PageQuery, key_type};
-use super::key::Key;
-use super::machine::Keyspace;
-use super::read::ReadBudget;
-use super::reply::Reply;
-use super::request::Request;
-use super::response::Response;
+use super::eval::{Keyspace, ReadBudget, Request, Response, Snapshot};
+use super::model::{Key, Reply};
+use super::types::export::{PageQuery, key_type};
 use super::types::key::KeyCommand;
 use super::types::string::StringCommand;
 use crate::access::printable;
@@ -22,7 +17,8 @@ use crate::cluster::slots::slot;
 use crate::cluster::view::{BackupView, KeyType};
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::{Replica, snapshot};
+use crate::replica::Replica;
+use crate::replica::raft::snapshot;
 use crate::store::keys;
 use crate::store::record::{Meta, Record, decode_meta};
 use crate::store::state::try_scan;
@@ -175,7 +171,7 @@ fn read_part(
         // A stale read uses the clock of the snapshot, so no key expires during the backup.
         let (request, mut response) = (Request { stale: true, ..request }, Response::default());
         // The size of a page is bounded, so no time limit is applied. A slow machine must not make the read fail.
-        super::read(snapshot, &request, &mut response, 0, ReadBudget::Large, &|| 0)?;
+        super::eval::read(snapshot, &request, &mut response, 0, ReadBudget::Large, &|| 0)?;
         match response.into_reply()? {
             Reply::Bytes(data) => Ok(data),
             _ => Err(Error::new(ErrorCode::Internal, "cannot read a collection for a backup")),

@@ -27,82 +27,41 @@
 //! Add a variant and a function to the file of its data type in [`types`].
 
 pub mod backup;
-mod batch;
-mod blocking;
-mod budget;
 pub mod changes;
-pub mod chunks;
-mod cleanup;
-pub mod collection;
-mod command;
-mod config;
-mod counters;
-mod entry;
-mod execute;
-pub mod export;
-mod failure;
-pub mod glob;
-pub mod hashed;
-mod key;
-mod limits;
-mod machine;
+mod eval;
 pub mod migration;
-mod overlay;
-mod publish;
-mod published;
-mod quotas;
-mod read;
-mod records;
-mod reply;
-mod request;
-mod request_ids;
-mod response;
-pub mod rows;
+mod model;
 mod script;
-pub mod sessions;
-mod summary;
 #[cfg(test)]
 mod tests;
 mod txn;
 pub mod types;
-pub mod verify;
-mod waiters;
-mod watch;
 
-pub use crate::cluster::view::Condition;
-pub use crate::store::clock::wall_clock_ms;
-pub use crate::store::prefetch::Prefetch;
-pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, CollectionMeta, Meta, ValueType, checksum};
-pub use batch::Batch;
-pub use blocking::Wait;
-pub use chunks::UploadId;
-pub use command::{Command, Gather};
-pub use config::{Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
-pub use counters::{Counters, DatabaseCounts, KeyCount};
-pub use failure::Failure;
-pub use hashed::ScanOptions;
-pub use key::{Key, Keys, MAX_KEY_LEN};
-pub use limits::{
-    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, SMALL_REPLY_BYTES, check_value_size,
-    too_many_bytes, too_many_keys,
+pub use eval::{
+    Atomicity, Batch, Expected, Keyspace, Precondition, Publications, ReadBudget, ReadProgress, Request,
+    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read,
 };
-pub use machine::{Keyspace, initial_rows};
-pub use publish::{MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, Message, check_channel};
-pub use published::{Published, head};
-pub use read::{ReadBudget, ReadProgress, read};
-pub use reply::{ChunkLease, ChunkPin, ChunkedValue, CommandError, Outcome, Reply, Value, ValueData};
-pub use request::{Atomicity, Expected, Precondition, Request, Transaction};
-pub use response::{Publications, Response, Stop};
+pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
+pub use model::number::{self, format_double, parse_double, parse_double_leniently, parse_integer};
+pub use model::{
+    ChunkLease, ChunkPin, ChunkedValue, CommandError, Counters, DatabaseCounts, Failure, GroupCounts, Head,
+    Key, KeyCount, Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_TRANSACTION_BYTES,
+    MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Message, Outcome, Page, Reply, SMALL_REPLY_BYTES, Value, ValueData,
+    check_channel, check_value_size, glob, too_many_bytes, too_many_keys,
+};
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
-pub use summary::{GroupCounts, Head, ListEntry, Page};
-pub use txn::Txn;
+pub use txn::chunks::{self, UploadId};
+pub use txn::hashed::{self, ScanOptions};
+pub use txn::{
+    Config, Limits, Published, ScriptConfig, ScriptHandler, ScriptScope, Txn, collection, head, sessions,
+};
 pub use types::bitmap::BitmapCommand;
+pub use types::command::{Command, Gather};
 pub use types::hash::HashCommand;
 pub use types::internal::InternalCommand;
 pub use types::key::{ExpireFlags, KeyCommand};
 pub use types::keyspace::{KeyspaceCommand, ListQuery, MAX_PAGE_BYTES};
 pub use types::list::ListCommand;
-pub use types::number::{format_double, parse_double, parse_double_leniently, parse_integer};
 pub use types::script_call::ScriptCall;
 pub use types::set::SetCommand;
 pub use types::sorted_set::SortedSetCommand;
@@ -110,6 +69,3 @@ pub use types::stream::StreamCommand;
 pub use types::string::{Set, StringCommand};
 pub use types::ttl::{Expiry, Ttl};
 pub use types::upload::{FinishUpload, UploadCommand};
-
-/// A consistent view of a group's keyspace at one applied index.
-pub type Snapshot = crate::replica::Snapshot<Keyspace>;

@@ -7,7 +7,8 @@ use crate::cluster::view::{
     RecoveryReport, RegisterReply, RegisterRequest,
 };
 use crate::codec::Blob;
-use crate::kv::migration::{Step, TargetState};
+use crate::kv::TargetState;
+use crate::kv::migration::Step;
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
 use serde::{Deserialize, Serialize};

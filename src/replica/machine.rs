@@ -8,8 +8,8 @@
 //! A payload consists of a format byte, the group clock (u64, little-endian, Unix milliseconds) and a body
 //! defined by the state machine. An unknown format stops the node, because an entry must never be skipped.
 
-use super::clock::GroupTime;
-pub use super::space::DiskAdmission;
+use super::raft::clock::GroupTime;
+use super::raft::space::DiskAdmission;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::{Batch, State, View};

@@ -72,48 +72,21 @@
 //! promotes a live learner. Meanwhile it rejects requests with `NotLeader`. It stops once there is a new
 //! leader and it knows whether its own last entry was committed, or after a timeout.
 
-mod change;
-mod churn;
-mod clock;
-mod compaction;
-pub mod core;
-pub mod digest;
-mod driver;
-pub mod envelope;
-mod fetch;
-mod handle;
-mod history;
-mod inbox;
-mod lease;
 pub mod machine;
-pub mod member;
-mod outputs;
-mod queue;
-mod read_index;
-mod shared;
-pub mod snapshot;
-mod space;
-mod storage;
+pub mod raft;
+mod runtime;
 #[cfg(test)]
 mod test_machine;
-mod transport;
-mod watchdog;
 
-pub use self::core::RaftRole;
-pub use clock::GroupTime;
-pub use digest::Digest;
-pub use handle::{Leader, Options, Replica};
-pub use history::HistoryLimits;
 pub use machine::{
-    Applied, BatchContext, Callers, DigestInstruction, DiskAdmission, Effect, Effort, Evaluator, Payload,
-    Position, Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
+    Applied, BatchContext, Callers, DigestInstruction, Effect, Effort, Evaluator, Payload, Position,
+    Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
 };
-pub use shared::ReplicaStats;
-pub use transport::PeerTransport;
-
-pub use crate::store::clock::wall_clock_ms;
-pub use crate::store::data_dir::DataDir;
-pub use crate::store::identity::{Identity, Role};
-pub use crate::store::inspect;
-pub use crate::store::log::LogRead;
-pub use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
+pub use raft::clock::GroupTime;
+pub use raft::core::RaftRole;
+pub use raft::history::HistoryLimits;
+pub use raft::space::DiskAdmission;
+pub use runtime::digest::Digest;
+pub use runtime::handle::{Leader, Options, Replica};
+pub use runtime::shared::ReplicaStats;
+pub use runtime::transport::PeerTransport;

@@ -1,7 +1,7 @@
 //! A minimal key-value state machine for the tests of this module.
 
-use super::GroupTime;
 use super::machine::*;
+use super::raft::clock::GroupTime;
 use crate::error::Result;
 use crate::store::keys;
 use crate::store::record::{self, Meta, checksum};

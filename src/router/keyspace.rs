@@ -249,7 +249,7 @@ impl Router {
 
 fn listed_key(entry: ListEntry) -> ListedKey {
     let ListEntry { key, value_type, version, size, modified, content_type, value } = entry;
-    let key_type = crate::kv::export::key_type(value_type);
+    let key_type = crate::kv::types::export::key_type(value_type);
     let value = value.map(|value| JsonBytes(value.to_vec()));
     ListedKey { key: JsonBytes(key.to_vec()), key_type, version, size, modified, content_type, value }
 }

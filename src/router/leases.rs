@@ -41,7 +41,7 @@ impl Leases {
         }
         if self.next_id == 0 {
             // Avoids reusing the lease IDs of an earlier process, whose holders may still release them.
-            self.next_id = crate::replica::wall_clock_ms() << 20;
+            self.next_id = crate::clock::wall_clock_ms() << 20;
         }
         self.next_id += 1;
         self.values += values.len();

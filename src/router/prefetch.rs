@@ -5,9 +5,10 @@
 //! reads for all of its keys and yields, so that the reads of all connections are in flight together.
 
 use super::Router;
-use crate::kv::{Command, Keyspace, MAX_KEY_LEN, Prefetch, Request, StringCommand};
+use crate::kv::{Command, Keyspace, MAX_KEY_LEN, Request, StringCommand};
 use crate::limits::blocking;
 use crate::replica::Replica;
+use crate::store::prefetch::Prefetch;
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

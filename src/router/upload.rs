@@ -6,12 +6,14 @@
 
 use super::{Options, Router, UNCHARGED_BYTES};
 use crate::access::{Caller, Tenant};
+use crate::cluster::view::Condition;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    CHUNK_SIZE, Condition, FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl,
-    UploadCommand, UploadId, check_value_size,
+    FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl, UploadCommand, UploadId,
+    check_value_size,
 };
 use crate::limits::{MemoryBudget, Reservation};
+use crate::store::record::CHUNK_SIZE;
 use crate::system::random_u64;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};

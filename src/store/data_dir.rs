@@ -3,7 +3,6 @@
 //! The directory is locked for as long as it is in use. The contents of `log/` and `state/` are valid only
 //! after `identity.json` records that bootstrapping has completed.
 
-use super::clock::{now_ms, wall_clock_ms};
 use super::disk::SystemDisk;
 pub use super::fs_util::FreeSpace;
 use super::fs_util::{self, corruption_error, io_error};
@@ -14,6 +13,7 @@ use super::leveldb::LevelDbContext;
 use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog, check_matches_state};
 use super::state::{Batch, Generations};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
+use crate::clock::{now_ms, wall_clock_ms};
 use crate::error::{Error, ErrorCode, Result};
 use raft::eraftpb::ConfState;
 use std::fs::{self, DirBuilder, File};

@@ -13,18 +13,18 @@ use super::bloom::BloomFilter;
 use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys, page_cache};
+use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::clock::now_ms;
 use crate::system::{lower_thread_priority, memory_limit, scale_to_memory, spawn};
-use ::leveldb::batch::{Batch as _, Writebatch};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
 use ::leveldb::database::cache::Cache;
-use ::leveldb::iterator::{Iterable, LevelDBIterator};
 use ::leveldb::kv::KV;
-use ::leveldb::options::{Options, ReadOptions, WriteOptions};
-use ::leveldb::snapshots::{Snapshot, Snapshots};
 use foldhash::fast::RandomState;
+use leveldb::batch::{Batch as _, Writebatch};
+use leveldb::iterator::{Iterable, LevelDBIterator};
+use leveldb::options::{Options, ReadOptions, WriteOptions};
+use leveldb::snapshots::{Snapshot, Snapshots};
 use leveldb_sys as sys;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -903,7 +903,8 @@ unsafe fn slice<'a>(start: *const c_char, length: usize) -> &'a [u8] {
 mod tests {
     use super::*;
     use crate::store::tests::leveldb_context;
-    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::Ordering::Relaxed;
 
     /// Counts calls to [`extend_checksum`].
     pub(super) static CHECKSUM_CALLS: AtomicU64 = AtomicU64::new(0);

@@ -108,7 +108,6 @@
 //! The simulator runs the real log on an in-memory disk that loses unsynced writes, and replaces LevelDB with
 //! an in-memory state (`tests/common/doubles`). One test suite covers both implementations.
 
-pub mod clock;
 pub mod disk;
 // Shared with `tests/simulation`, which cannot see `#[cfg(test)]` items of this crate. `#[path]` lets both
 // use the doubles without compiling them into the library.

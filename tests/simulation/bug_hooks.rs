@@ -7,8 +7,11 @@ use crate::world::World;
 use bytes::Bytes;
 use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
 use catstore::cluster::slots::{SLOT_COUNT, slot};
-use catstore::kv::migration::{Import, MigratedRow, Step, TransferPosition as Position};
-use catstore::kv::{self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction, Txn};
+use catstore::kv::migration::{Import, MigratedRow, Step};
+use catstore::kv::{
+    self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction,
+    TransferPosition as Position, Txn,
+};
 use catstore::store::keys::{RECORDS, chunk, decode_member, record_key};
 use catstore::store::log::{LogWrite, RaftLog};
 use catstore::store::record::decode_meta;

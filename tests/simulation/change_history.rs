@@ -6,10 +6,10 @@
 use crate::watch_feed::RetentionGuarantee;
 use catstore::cluster::slots::slot;
 use catstore::kv::changes::{ChangeKind, KeyChange};
-use catstore::kv::{Keyspace, Meta, Published, ValueType, checksum};
+use catstore::kv::{Keyspace, Published};
 use catstore::replica::{Applied, Effect, Payload, Position, StateMachine};
 use catstore::store::keys::record_key;
-use catstore::store::record::decode_meta;
+use catstore::store::record::{Meta, ValueType, checksum, decode_meta};
 use catstore::store::state::State;
 use std::collections::BTreeMap;
 

@@ -24,7 +24,7 @@ use catstore::kv::{
     Atomicity, Command, Expected, InternalCommand, KeyCommand, KeyspaceCommand, Outcome, Precondition, Reply,
     Stop, StringCommand, Transaction,
 };
-use catstore::replica::envelope::MASTERS;
+use catstore::replica::raft::envelope::MASTERS;
 use catstore::replica::{Leader, RaftRole};
 use catstore::router::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,

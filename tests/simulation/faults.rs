@@ -11,7 +11,7 @@ use catstore::cluster::slot_migration::{MigrationPhase, SlotSet, SlotSpan};
 use catstore::cluster::slots::SLOT_COUNT;
 use catstore::cluster::topology::{RebalanceOptions, TopologyCommand};
 use catstore::node::topology::TopologyMachine;
-use catstore::replica::envelope::MASTERS;
+use catstore::replica::raft::envelope::MASTERS;
 
 const DAY_MS: u64 = 24 * 3_600_000;
 

@@ -9,7 +9,7 @@ use catstore::cluster::membership::{DesiredMembership, desired_master_membership
 use catstore::cluster::slots::{SLOT_COUNT, slot};
 use catstore::kv::Published;
 use catstore::replica::StateMachine;
-use catstore::replica::envelope::MASTERS;
+use catstore::replica::raft::envelope::MASTERS;
 use catstore::store::{keys, record};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

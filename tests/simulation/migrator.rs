@@ -8,9 +8,10 @@ use crate::node::{Node, Process, at};
 use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World};
 use catstore::cluster::slot_migration::{MigrationProgress, MigrationTask};
-use catstore::kv::migration::{Action, Inputs, Migrator, Step, TargetState, read_chunk};
-use catstore::kv::{InternalCommand, Reply, Request};
-use catstore::replica::core::{RaftRole, TICK_MS};
+use catstore::kv::migration::{Action, Inputs, Migrator, Step, read_chunk};
+use catstore::kv::{InternalCommand, Reply, Request, TargetState};
+use catstore::replica::RaftRole;
+use catstore::replica::raft::core::TICK_MS;
 use std::collections::BTreeMap;
 
 /// The migration assignments that a worker last received from the masters. They survive restarts.

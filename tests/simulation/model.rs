@@ -7,11 +7,13 @@ use crate::collection_model::Collections;
 use crate::keys::{self, KEY_COUNT};
 use crate::scripts;
 use crate::system::MS;
+use catstore::cluster::view::Condition;
 use catstore::codec::Blob;
 use catstore::kv::{
-    Command, Condition, Expected, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery, Outcome, Page, Reply,
-    StringCommand, Transaction, Ttl, ValueData, checksum, parse_integer,
+    Command, Expected, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery, Outcome, Page, Reply,
+    StringCommand, Transaction, Ttl, ValueData, parse_integer,
 };
+use catstore::store::record::checksum;
 
 /// A placeholder for an unknown count, such as one group's share of a total. It matches any state.
 pub const UNKNOWN_COUNT: Reply = Reply::Integer(-1);

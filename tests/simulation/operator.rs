@@ -13,9 +13,8 @@ use catstore::cluster::view::{RegisterRequest, WorkerReport, is_still_needed};
 use catstore::error::Result;
 use catstore::kv;
 use catstore::node::topology::{self, TopologyMachine};
-use catstore::replica::StateMachine;
-use catstore::replica::core::RaftRole;
-use catstore::replica::envelope::{MASTERS, Sender};
+use catstore::replica::raft::envelope::{MASTERS, Sender};
+use catstore::replica::{RaftRole, StateMachine};
 use std::collections::BTreeMap;
 
 /// A node counts as alive if it was heard from within this time.

@@ -4,7 +4,7 @@ use crate::doubles::MemoryBuilder;
 use crate::injected_bugs::Bug;
 use crate::node::{Node, SimMachine, at};
 use crate::system::{MS, System};
-use catstore::replica::snapshot::{self, Fetch};
+use catstore::replica::raft::snapshot::{self, Fetch};
 use catstore::store::keys;
 use catstore::store::state::GenerationBuilder;
 

@@ -13,11 +13,11 @@ use catstore::error::Result;
 use catstore::kv::changes::{
     self, Batch, ChangeKind, KeyChange, Listing, Position, Query, ReadOutcome, Record,
 };
-use catstore::kv::{self, KeyspaceCommand, Meta, Page, ReadBudget, Reply, Request, Transaction, ValueType};
-use catstore::replica::{HistoryLimits, LogRead};
+use catstore::kv::{self, KeyspaceCommand, Page, ReadBudget, Reply, Request, Transaction};
+use catstore::replica::HistoryLimits;
 use catstore::store::keys::{RECORDS, record_key};
-use catstore::store::log::RaftLog;
-use catstore::store::record::decode_meta;
+use catstore::store::log::{LogRead, RaftLog};
+use catstore::store::record::{Meta, ValueType, decode_meta};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -13,10 +13,11 @@ use catstore::error::{Error, ErrorCode, Result};
 use catstore::kv::chunks::read_chunk;
 use catstore::kv::{
     self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
-    StringCommand, Transaction, ValueData, checksum,
+    StringCommand, Transaction, ValueData,
 };
 use catstore::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
 use catstore::server::SCRIPT_HANDLER;
+use catstore::store::record::checksum;
 
 /// A client's request that a worker is handling.
 pub struct Incoming {

@@ -3,10 +3,11 @@
 use crate::history::History;
 use crate::keys::{self, KEY_COUNT, key};
 use crate::system::System;
+use catstore::cluster::view::Condition;
 use catstore::codec::Blob;
 use catstore::kv::{
-    Atomicity, Command, Condition, Expected, ExpireFlags, Expiry, Key, KeyCommand, KeyspaceCommand,
-    ListQuery, Precondition, Set, StringCommand, Transaction, Ttl,
+    Atomicity, Command, Expected, ExpireFlags, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery,
+    Precondition, Set, StringCommand, Transaction, Ttl,
 };
 
 /// The maximum size of a generated value. Two values of this size exceed the smallest budgets.

@@ -18,7 +18,7 @@ use catstore::kv::migration::MigratedRow;
 use catstore::kv::{self, Published, Request, Transaction};
 use catstore::node::topology::{TopologyMachine, initial_rows};
 use catstore::replica::StateMachine;
-use catstore::replica::envelope::MASTERS;
+use catstore::replica::raft::envelope::MASTERS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

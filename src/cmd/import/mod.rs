@@ -9,13 +9,13 @@ mod source;
 
 use super::loader::{Loader, PendingCollection, Rejection};
 use super::options::{ClientArgs, arg_bytes, parse_database};
-use super::{output, progress, text};
+use super::terminal::{output, progress, text};
 use crate::client::MAX_KEY_LEN;
+use crate::clock::wall_clock_ms;
 use crate::cluster::slots::{DATABASE_COUNT, database_prefix, split_database};
 use crate::cluster::view::{Item, KeyType};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob;
-use crate::kv::wall_clock_ms;
 use indicatif::ProgressBar;
 use ledger::{Digest, Ledger};
 use source::{Contents, Expiry, Location, Quota, ReadError, SCAN_KEYS, Source};

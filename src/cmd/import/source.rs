@@ -1,10 +1,10 @@
 //! Reads keys from a Redis server, without trusting it: a read takes bounded memory, and must make progress.
 
+use crate::clock::wall_clock_ms;
 use crate::cluster::view::{Item, JsonBytes, KeyType};
 use crate::cmd::redis_connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
-use crate::cmd::text;
+use crate::cmd::terminal::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::wall_clock_ms;
 use crate::tls::CaBundle;
 use percent_encoding::percent_decode_str;
 use redis::{Cmd, FromRedisValue, Value, cmd};

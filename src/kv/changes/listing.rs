@@ -9,7 +9,7 @@ use super::{ChangeKind, Filter, KeyChange};
 use crate::cluster::slot_migration::SlotSet;
 use crate::cluster::slots::{SLOT_COUNT, slot};
 use crate::codec::Blob;
-use crate::kv::summary::{Head, Page};
+use crate::kv::model::{Head, Page};
 use crate::kv::types::keyspace::ListQuery;
 use std::collections::BTreeMap;
 use std::sync::Arc;

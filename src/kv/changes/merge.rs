@@ -5,8 +5,8 @@ use super::listing::Cut;
 use super::log::{Batch, Record};
 use super::{Event, EventKind, Position, ResetReason};
 use crate::error::Result;
-use crate::kv::migration::state::Source;
-use crate::kv::summary::Head;
+use crate::kv::model::Head;
+use crate::kv::model::migrations::Source;
 use std::collections::BTreeMap;
 
 /// What a [`Merge`] needs from a group to continue.

@@ -6,11 +6,11 @@
 //! The migrator never cancels a migration before the target has reported an abort, and never finishes one before
 //! the target has reported that it owns the slots.
 
-use super::state::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 use super::steps::{Adopt, Import, Step};
 use super::transfer::TransferChunk;
 use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask};
 use crate::cluster::slots::SlotTable;
+use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 
 /// The slots are frozen only if at most this many changes are left to send.
 const MAX_BACKLOG_TO_FREEZE: u64 = 1000;

@@ -45,7 +45,7 @@
 
 mod migrator;
 mod outbox;
-pub mod state;
+mod rows;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -53,9 +53,5 @@ mod transfer;
 
 pub use migrator::{Action, Inputs, Migrator};
 pub use outbox::record_changes;
-pub use state::{
-    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, TargetState, Throttle,
-    TransferPosition,
-};
 pub use steps::{Adopt, Import, Step, execute};
 pub use transfer::{CHUNK_BYTES, MigratedRow, TransferChunk, read_chunk};

@@ -1,7 +1,7 @@
 //! Records the changes that client transactions make to migrating slots.
 
-use super::state::OutPhase;
-use crate::kv::failure::Failure;
+use crate::kv::model::Failure;
+use crate::kv::model::migrations::OutPhase;
 use crate::kv::txn::Txn;
 use crate::store::keys;
 

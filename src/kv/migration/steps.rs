@@ -3,17 +3,16 @@
 //! Each step is checked against the group's state. A step that does not match is late or repeated, and is ignored.
 
 use super::outbox::record_changes;
-use super::state::{
-    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
-};
+use super::rows;
 use super::transfer::{MigratedRow, resume_after};
 use crate::cluster::slot_migration::{MigrationTask, SlotSet};
 use crate::cluster::slots::SlotTable;
 use crate::error::{Error, ErrorCode};
-use crate::kv::entry::Instruction;
-use crate::kv::failure::Failure;
-use crate::kv::reply::Reply;
-use crate::kv::rows;
+use crate::kv::model::entry::Instruction;
+use crate::kv::model::migrations::{
+    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
+};
+use crate::kv::model::{Failure, Reply};
 use crate::kv::txn::Txn;
 use crate::store::keys;
 use crate::store::state::scan_kinds;

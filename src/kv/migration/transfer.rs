@@ -2,10 +2,10 @@
 //!
 //! The table of row kinds defines which rows migrate. The target derives the others, such as the expiry index.
 
-use super::state::{Outgoing, TransferPosition};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::counters::Counters;
+use crate::kv::model::Counters;
+use crate::kv::model::migrations::{Outgoing, TransferPosition};
 use crate::store::state::{View, scan_kinds, try_scan};
 use crate::store::{keys, record};
 use serde::{Deserialize, Serialize};

@@ -4,11 +4,10 @@ use super::library::Context;
 use super::meter::Stopped;
 use super::{ScriptCommand, convert};
 use crate::error::{Error, ErrorCode};
-use crate::kv::config::{ScriptHandler, ScriptScope};
-use crate::kv::failure::Failure;
-use crate::kv::limits::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, too_many_bytes, too_many_keys};
-use crate::kv::reply::{CommandError, Reply};
-use crate::kv::txn::Txn;
+use crate::kv::model::{
+    CommandError, Failure, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Reply, too_many_bytes, too_many_keys,
+};
+use crate::kv::txn::{ScriptHandler, ScriptScope, Txn};
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
 

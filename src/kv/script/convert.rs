@@ -3,8 +3,8 @@
 //! Tables are accessed without their metamethods, so no Lua code runs during a conversion.
 
 use super::library::Context;
-use crate::kv::reply::{CommandError, Reply, ValueData};
-use crate::kv::types::number::format_double;
+use crate::kv::model::number::format_double;
+use crate::kv::model::{CommandError, Reply, ValueData};
 use mlua::{IntoLua, Lua, Table, Value};
 
 /// Maximum nesting of a script's reply. Encoding, decoding and dropping a reply are recursive.

@@ -25,9 +25,7 @@ mod meter;
 
 pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 
-use super::failure::Failure;
-use super::key::{Key, Keys};
-use super::reply::{CommandError, Reply};
+use super::model::{CommandError, Failure, Key, Keys, Reply};
 use super::txn::Txn;
 use crate::cluster::slots::database_slot;
 use crate::codec::Blob;

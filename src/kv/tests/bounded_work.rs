@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::cluster::view::{CollectionPage, Item};
-use crate::kv::collection::MAX_CHEAP_TOMBSTONES;
-use crate::kv::export::PageQuery;
+use crate::kv::txn::collection::MAX_CHEAP_TOMBSTONES;
+use crate::kv::types::export::PageQuery;
 use crate::server::resp::parse_script_call;
 use bytes::Bytes;
 use std::cell::Cell;

@@ -1,7 +1,7 @@
 //! Tests for the life cycle of collections, covering their rows, counters and space usage.
 
 use super::*;
-use crate::kv::collection::{GUARD_RETENTION_MS, MIN_GUARDED_ROWS};
+use crate::kv::txn::collection::{GUARD_RETENTION_MS, MIN_GUARDED_ROWS};
 use std::collections::BTreeSet;
 
 fn members(count: usize) -> Vec<Blob> {

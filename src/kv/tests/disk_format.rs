@@ -5,9 +5,9 @@
 use super::*;
 use crate::cluster::slot_migration::MigrationTask;
 use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
-use crate::kv::entry::{self, Change, Instruction, Item};
-use crate::kv::migration::state::Source;
-use crate::kv::migration::{InPhase, OutPhase, Step, TargetState, TransferPosition};
+use crate::kv::migration::Step;
+use crate::kv::model::entry::{self, Change, Instruction, Item};
+use crate::kv::model::migrations::{InPhase, OutPhase, Source, TargetState, TransferPosition};
 use crate::server::resp::parse_script_call;
 use crate::store::disk::SystemDisk;
 use crate::store::identity::FORMAT_VERSION;

@@ -1,11 +1,9 @@
 //! Commands on the bits of a string. Bit 0 is the most significant bit of the first byte.
 
-use super::blocks::{BLOCK_SIZE, Editor, Reader, check_rewrite, count_ones};
-use crate::kv::entry::Change;
-use crate::kv::failure::Failure;
-use crate::kv::key::{Key, Keys};
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::entry::Change;
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::blocks::{BLOCK_SIZE, Editor, Reader, check_rewrite, count_ones};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeMap;

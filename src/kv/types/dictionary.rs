@@ -5,20 +5,17 @@
 //! fields are never moved back into the header.
 
 use crate::codec::Blob;
-use crate::kv::collection::{Collection, Row, State, check_element, check_member};
-use crate::kv::failure::Failure;
-use crate::kv::hashed::{Hashed, ScanOptions, pick};
-use crate::kv::key::Key;
-use crate::kv::records::Entry;
-use crate::kv::reply::Reply;
-use crate::kv::txn::Txn;
+use crate::kv::model::{Failure, Key, Reply};
+use crate::kv::txn::collection::{Collection, Row, State, check_element, check_member};
+use crate::kv::txn::hashed::{Hashed, ScanOptions, pick};
+use crate::kv::txn::{Entry, Txn};
 use crate::store::keys::Space;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
 /// The maximum number of fields in a packed dictionary. Its size in bytes is limited by
-/// [`crate::kv::config::Config::max_packed_bytes`].
+/// [`crate::kv::txn::Config::max_packed_bytes`].
 const MAX_PACKED_FIELDS: usize = 128;
 
 /// The header state. It is empty if the fields are stored in rows.

@@ -1,13 +1,11 @@
 //! Commands on hashes. See the `dictionary` module for the storage layout.
 
 use super::dictionary::{Dictionary, Field};
-use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::codec::Blob;
-use crate::kv::failure::Failure;
-use crate::kv::hashed::{ScanOptions, scan_reply};
-use crate::kv::key::{Key, Keys};
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 

@@ -1,10 +1,9 @@
 //! Commands that nodes issue internally. They require the admin role.
 
-use crate::kv::entry::Instruction;
-use crate::kv::failure::Failure;
-use crate::kv::reply::Reply;
-use crate::kv::txn::Txn;
-use crate::kv::{cleanup, migration};
+use crate::kv::migration;
+use crate::kv::model::entry::Instruction;
+use crate::kv::model::{Failure, Reply};
+use crate::kv::txn::{Txn, cleanup};
 use serde::{Deserialize, Serialize};
 
 /// A command that performs maintenance on a group.

@@ -1,17 +1,15 @@
 //! Commands that apply to keys of any type.
 
-use super::blocks::visible_meta;
-use super::number::{MAX_INTEGER_LEN, parse_integer};
+use super::command::{Command, Gather};
+use super::export::PageQuery;
 use super::set::SetReader;
 use super::ttl::Expiry;
 use crate::cluster::view::Condition;
-use crate::kv::command::{Command, Gather};
-use crate::kv::entry::Change;
-use crate::kv::export::PageQuery;
-use crate::kv::failure::Failure;
-use crate::kv::key::{Key, Keys};
-use crate::kv::reply::{CommandError, Reply, ValueData};
+use crate::kv::model::entry::Change;
+use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply, ValueData};
 use crate::kv::txn::Txn;
+use crate::kv::txn::blocks::visible_meta;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
@@ -40,7 +38,7 @@ pub enum KeyCommand {
     Stat(Key),
     /// HTTP `GET` of a collection. Replies with a page in JSON, or nil if the key is absent or a string.
     Page(Box<PageQuery>),
-    /// `WATCH`. Replies with an array that is decoded by [`crate::kv::request::Expected::from_watch_reply`].
+    /// `WATCH`. Replies with an array that is decoded by [`crate::kv::eval::Expected::from_watch_reply`].
     Watch(Vec<Key>),
     /// `TYPE`. Replies with a status.
     Type(Key),

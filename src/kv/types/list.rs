@@ -6,11 +6,9 @@
 
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::collection::{Collection, Order, Row, State, malformed};
-use crate::kv::failure::Failure;
-use crate::kv::key::{Key, Keys};
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::{Collection, Order, Row, State, malformed};
 use crate::store::keys::Space;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};

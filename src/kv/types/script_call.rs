@@ -1,17 +1,13 @@
 //! The commands that a script can call.
 
+use super::command::Command;
 use super::keyspace::{KeyspaceCommand, ListQuery};
 use crate::cluster::slots::{SLOT_COUNT, database_prefix, database_slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::command::Command;
-use crate::kv::config::ScriptScope;
-use crate::kv::failure::Failure;
-use crate::kv::glob::fixed_prefix;
-use crate::kv::key::MAX_KEY_LEN;
-use crate::kv::limits::check_value_size;
-use crate::kv::reply::{CommandError, Reply};
-use crate::kv::txn::Txn;
+use crate::kv::model::glob::fixed_prefix;
+use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size};
+use crate::kv::txn::{ScriptScope, Txn};
 
 /// A parsed `redis.call`.
 #[derive(Debug, Clone, PartialEq)]

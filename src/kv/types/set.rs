@@ -1,14 +1,11 @@
 //! Commands on sets. See the `dictionary` module for the storage layout.
 
 use super::dictionary::{Dictionary, Field};
-use super::number::parse_integer;
 use crate::codec::Blob;
-use crate::kv::failure::Failure;
-use crate::kv::hashed::{ScanOptions, scan_reply};
-use crate::kv::key::{Key, Keys};
-use crate::kv::records::Entry;
-use crate::kv::reply::Reply;
-use crate::kv::txn::Txn;
+use crate::kv::model::number::parse_integer;
+use crate::kv::model::{Failure, Key, Keys, Reply};
+use crate::kv::txn::hashed::{ScanOptions, scan_reply};
+use crate::kv::txn::{Entry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeSet;

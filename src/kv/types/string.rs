@@ -1,17 +1,14 @@
 //! Commands on strings.
 
-use super::blocks::{self, Editor};
-use super::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
+use super::command::{Command, Gather};
 use super::ttl::Ttl;
 use crate::cluster::view::Condition;
 use crate::codec::Blob;
-use crate::kv::command::{Command, Gather};
-use crate::kv::entry::Change;
-use crate::kv::failure::Failure;
-use crate::kv::key::{Key, Keys};
-use crate::kv::records::{Entry, store_plain};
-use crate::kv::reply::{CommandError, Reply};
-use crate::kv::txn::Txn;
+use crate::kv::model::entry::Change;
+use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
+use crate::kv::txn::blocks::{self, Editor};
+use crate::kv::txn::{Entry, Txn, store_plain};
 use crate::store::record::{Meta, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;

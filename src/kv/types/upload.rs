@@ -8,12 +8,12 @@ use super::ttl::Ttl;
 use crate::cluster::view::Condition;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::chunks::{MAX_CHUNKS_AHEAD, ReceivedChunk, Upload, UploadId, discard_upload, remove_upload};
-use crate::kv::failure::Failure;
-use crate::kv::key::{Key, Keys};
-use crate::kv::quotas::{Quota, adjust_quota};
-use crate::kv::reply::Reply;
+use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::chunks::{
+    MAX_CHUNKS_AHEAD, ReceivedChunk, Upload, UploadId, discard_upload, remove_upload,
+};
+use crate::kv::txn::quotas::{Quota, adjust_quota};
 use crate::store::keys;
 use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, checksum};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,8 @@
 //! [`start`] registers the worker and opens its store. Background threads then send [`heartbeat`]s and drive
 //! slot [`migration`]s. Neither ever blocks a request.
 
-pub mod heartbeat;
+pub mod check_values;
+mod heartbeat;
 pub mod migration;
 pub mod start;
 pub mod verify;

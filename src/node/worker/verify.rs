@@ -239,7 +239,8 @@ pub fn status(worker: &Worker, index: u32) -> Result<Verification> {
 
 impl VerificationRun {
     fn run(&self, node: &Node, replica: &Replica<Keyspace>) {
-        let outcome = kv::verify::run(replica, &self.stats).and_then(|()| self.compare(node, replica));
+        let outcome =
+            super::check_values::run(replica, &self.stats).and_then(|()| self.compare(node, replica));
         let VerificationStats { keys, repaired, unrecoverable, .. } = *self.stats.lock();
         match &outcome {
             Ok(()) if unrecoverable == 0 => log::info!("{keys} keys verified, {repaired} values repaired"),

@@ -241,8 +241,8 @@ impl Ring {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::ValueType;
     use crate::kv::changes::{ChangeKind, KeyChange};
+    use crate::store::record::ValueType;
     use futures_util::FutureExt as _;
     use proptest::prelude::*;
 

@@ -7,10 +7,11 @@ use crate::access::printable;
 use crate::cluster::view::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    CHUNK_SIZE, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction,
-    Ttl, check_value_size,
+    Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
+    check_value_size,
 };
 use crate::limits::{FairSemaphore, blocking};
+use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use tokio::time::timeout;
 

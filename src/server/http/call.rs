@@ -2,8 +2,9 @@
 
 use super::params::{Query, bad_request, number, write_condition};
 use crate::access::Caller;
+use crate::cluster::view::Condition;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Condition, Key};
+use crate::kv::Key;
 use crate::limits::MemoryBudget;
 use crate::node::{Node, percent};
 use crate::router::{DEFAULT_TIMEOUT, Options};

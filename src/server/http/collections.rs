@@ -3,7 +3,7 @@
 use super::call::Call;
 use super::respond;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::export::PageQuery;
+use crate::kv::types::export::PageQuery;
 use crate::kv::{KeyCommand, Outcome, Reply, Transaction};
 use actix_web::HttpResponse;
 

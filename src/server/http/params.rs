@@ -1,7 +1,7 @@
 //! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
 
+use crate::cluster::view::Condition;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::Condition;
 use crate::node::percent;
 use mime_guess::mime;
 use std::path::Path;

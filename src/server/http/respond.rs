@@ -4,8 +4,8 @@ use super::error;
 use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, etag_matches};
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode};
-use crate::kv::Meta;
 use crate::limits::MemoryBudget;
+use crate::store::record::Meta;
 use actix_web::HttpResponse;
 use actix_web::body::{BodySize, BoxBody, MessageBody, SizedStream};
 use actix_web::http::header::{
@@ -275,7 +275,7 @@ impl<G: Unpin> MessageBody for GuardedBody<G> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::ValueType;
+    use crate::store::record::ValueType;
 
     const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 

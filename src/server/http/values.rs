@@ -15,13 +15,14 @@ use super::params::{bad_request, check_content_type, parse_ttl};
 use super::{collections, error, respond};
 use crate::access::printable;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::export::PageQuery;
+use crate::kv::types::export::PageQuery;
 use crate::kv::{
-    CHUNK_SIZE, ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply,
-    StringCommand, Transaction, Ttl, UploadCommand, UploadId, ValueData,
+    ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply, StringCommand,
+    Transaction, Ttl, UploadCommand, UploadId, ValueData,
 };
 use crate::limits::blocking;
 use crate::router::Put;
+use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use actix_web::body::{BoxBody, SizedStream};
 use actix_web::http::header::{

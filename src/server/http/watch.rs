@@ -14,7 +14,7 @@ use crate::cluster::view::{ChangedKey, JsonBytes, WatchReset};
 use crate::error::Result;
 use crate::kv::Key;
 use crate::kv::changes::{ChangeKind, CursorKey, Event, EventKind, Filter, KeyChange};
-use crate::kv::export::key_type;
+use crate::kv::types::export::key_type;
 use crate::limits::{Reservation, blocking};
 use crate::node::Node;
 use crate::router::{WatchOptions, Watcher};

@@ -11,15 +11,18 @@ use super::parser::Arguments;
 use super::session::{ReplyMode, Session};
 use super::transaction::{COMMAND_TIMEOUT, TransactionState};
 use super::transport::{Transport, UNCHARGED_BYTES};
+use crate::clock::wall_clock_ms;
+use crate::cluster::view::Condition;
 use crate::error::Result;
 use crate::kv::{
-    CHUNK_SIZE, Command, CommandError, Condition, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS,
-    Outcome, Reply, Set, StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys, wall_clock_ms,
+    Command, CommandError, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome, Reply, Set,
+    StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys,
 };
 use crate::limits::GaugeGuard;
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber};
 use crate::server::socket::Socket;
+use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use std::io;
 use std::pin::pin;

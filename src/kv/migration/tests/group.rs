@@ -3,14 +3,10 @@
 use crate::access::Caller;
 use crate::cluster::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::config::Config;
-use crate::kv::key::Key;
-use crate::kv::machine::{Keyspace, initial_rows};
+use crate::kv::eval::{Keyspace, Request, Stop, Transaction, initial_rows};
 use crate::kv::migration::steps::Step;
-use crate::kv::published::Published;
-use crate::kv::reply::{Outcome, Reply};
-use crate::kv::request::{Request, Transaction};
-use crate::kv::response::Stop;
+use crate::kv::model::{Key, Outcome, Reply};
+use crate::kv::txn::{Config, Published};
 use crate::kv::types::internal::InternalCommand;
 use crate::kv::types::key::KeyCommand;
 use crate::kv::types::string::{Set, StringCommand};

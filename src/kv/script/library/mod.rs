@@ -32,7 +32,7 @@ pub(super) struct Context {
     pub(super) resp3: Cell<bool>,
     /// The heap size above which the stack may be unable to grow.
     pub(super) low_memory_mark: Cell<usize>,
-    /// See [`crate::kv::config::ScriptConfig::isolates_compiler`].
+    /// See [`crate::kv::txn::ScriptConfig::isolates_compiler`].
     pub(super) isolates_compiler: Cell<bool>,
     pub(super) has_full_budget: Cell<bool>,
     random_state: Cell<u64>,

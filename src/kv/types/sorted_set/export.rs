@@ -1,13 +1,12 @@
-//! Paginated export of a sorted set in score order; see [`crate::kv::export`].
+//! Paginated export of a sorted set in score order; see [`crate::kv::types::export`].
 
 use super::position::{END, position};
 use super::table::{MEMBERS, Member, SortedSet};
 use crate::cluster::view::{Item, JsonBytes};
-use crate::kv::collection::Order;
-use crate::kv::export::{Cursor, PageBuilder, invalid_cursor};
-use crate::kv::failure::Failure;
-use crate::kv::key::Key;
+use crate::kv::model::{Failure, Key};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::Order;
+use crate::kv::types::export::{Cursor, PageBuilder, invalid_cursor};
 use std::ops::ControlFlow;
 
 /// The maximum number of bytes of a member name that a cursor holds, because a cursor must fit into a URL. A member

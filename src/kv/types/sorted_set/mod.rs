@@ -22,14 +22,12 @@ pub(in crate::kv) use export::export;
 pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
 
 use super::list::is_cheaper_to_rebuild;
-use super::number::format_double;
 use crate::codec::Blob;
-use crate::kv::collection::Order;
-use crate::kv::failure::Failure;
-use crate::kv::hashed::{ScanOptions, scan_reply};
-use crate::kv::key::{Key, Keys};
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::number::format_double;
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::Order;
+use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use table::{MEMBERS, Member, SortedSet};

@@ -3,9 +3,9 @@
 use super::position::{END, encode_score, position, successor};
 use super::table::{Member, SortedSet};
 use crate::codec::Blob;
-use crate::kv::collection::Order;
-use crate::kv::failure::Failure;
+use crate::kv::model::Failure;
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::Order;
 use crate::kv::types::list::{check_range_len, index_range};
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range};

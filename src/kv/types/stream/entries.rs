@@ -3,11 +3,9 @@
 use super::id::{Extent, StreamId, Table};
 use super::{Deferred, Header, MAX_REMOVALS, NO_SUCH_KEY, Stream, check_removals, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::collection::{Order, Row};
-use crate::kv::failure::Failure;
-use crate::kv::key::Key;
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::{Order, Row};
 use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};

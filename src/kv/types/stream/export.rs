@@ -1,4 +1,4 @@
-//! Paginated export of a stream; see [`crate::kv::export`].
+//! Paginated export of a stream; see [`crate::kv::types::export`].
 
 use super::entries::ENTRIES;
 use super::group::{Group, Pending};
@@ -6,11 +6,10 @@ use super::id::StreamId;
 use super::{Stream, decode};
 use crate::cluster::view::{Item, JsonBytes};
 use crate::codec::Blob;
-use crate::kv::collection::Order;
-use crate::kv::export::{Cursor, GroupItem, PageBuilder, invalid_cursor};
-use crate::kv::failure::Failure;
-use crate::kv::key::Key;
+use crate::kv::model::{Failure, Key};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::Order;
+use crate::kv::types::export::{Cursor, GroupItem, PageBuilder, invalid_cursor};
 use std::ops::ControlFlow;
 
 /// Fills `page` and returns the cursor for the next page. See [`Item`] for the order of the items.

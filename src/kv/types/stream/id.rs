@@ -2,10 +2,9 @@
 
 use super::Stream;
 use crate::codec::Blob;
-use crate::kv::collection::{Order, Row, malformed};
-use crate::kv::failure::Failure;
-use crate::kv::reply::Reply;
+use crate::kv::model::{Failure, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::{Order, Row, malformed};
 use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -4,11 +4,9 @@ use super::group::{Consumer, Group, no_group};
 use super::id::StreamId;
 use super::{Deferred, NO_SUCH_KEY, Stream, entries, integer};
 use crate::codec::Blob;
-use crate::kv::collection::Order;
-use crate::kv::failure::Failure;
-use crate::kv::key::Key;
-use crate::kv::reply::Reply;
+use crate::kv::model::{Failure, Key, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::Order;
 use serde::{Deserialize, Serialize};
 
 /// A subcommand of `XINFO`.

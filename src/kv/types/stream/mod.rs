@@ -26,11 +26,9 @@ pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
 
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode};
-use crate::kv::collection::{Collection, Order, State, malformed};
-use crate::kv::failure::Failure;
-use crate::kv::key::{Key, Keys};
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::{Collection, Order, State, malformed};
 use crate::store::record::ValueType;
 use group::Group;
 use id::Extent;

@@ -5,11 +5,9 @@ use super::group::{Delivery, Group, Pending, no_key_or_group};
 use super::id::StreamId;
 use super::{Deferred, Stream, StreamRead, integer};
 use crate::codec::Blob;
-use crate::kv::collection::{Order, Row};
-use crate::kv::failure::Failure;
-use crate::kv::key::Key;
-use crate::kv::reply::{CommandError, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::txn::collection::{Order, Row};
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 

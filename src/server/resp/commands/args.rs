@@ -1,10 +1,9 @@
 //! Typed access to the arguments of a request.
 
+use crate::clock::wall_clock_ms;
 use crate::cluster::slots::DATABASE_COUNT;
 use crate::codec::Blob;
-use crate::kv::{
-    CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer, wall_clock_ms,
-};
+use crate::kv::{CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer};
 use crate::server::resp::errors::SYNTAX;
 use crate::server::resp::session::Session;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Commands on hashes.
 
 use super::{Args, ONE_KEY, ParseResult, Spec, data};
-use crate::kv::types::number::MAX_FLOAT_LEN;
+use crate::kv::number::MAX_FLOAT_LEN;
 use crate::kv::{CommandError, HashCommand};
 use crate::server::resp::errors::wrong_arity;
 

@@ -1,11 +1,12 @@
 //! Commands on streams.
 
 use super::{Args, NO_KEYS, ONE_KEY, ParseResult, Spec, data, excerpt};
+use crate::clock::wall_clock_ms;
 use crate::kv::types::stream::{
     AutoClaim, Claim, DeliveryTime, GroupAction, NewId, PendingQuery, StreamId, StreamInfo, StreamRead,
     Threshold, Trim,
 };
-use crate::kv::{CommandError, StreamCommand, parse_integer, wall_clock_ms};
+use crate::kv::{CommandError, StreamCommand, parse_integer};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
 const INVALID_ID: CommandError =

@@ -2,8 +2,9 @@
 
 use super::args::TimeUnit;
 use super::{ALL_KEYS, Args, ONE_KEY, ParseResult, Spec, data};
+use crate::cluster::view::Condition;
 use crate::codec::Blob;
-use crate::kv::{CommandError, Condition, Key, KeyCommand, Set, StringCommand, Ttl};
+use crate::kv::{CommandError, Key, KeyCommand, Set, StringCommand, Ttl};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
 const READ: &str = "readonly fast";

@@ -1,0 +1,284 @@
+//! Administrative commands: `clear` deletes all keys of a group, `close` and `open` control a node's store
+//! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
+
+use crate::client::{Client, parse_address};
+use crate::cluster::view::{ClusterView, Problem, PromoteReply};
+use crate::cmd::options::{AuthArgs, ClientArgs, connect};
+use crate::cmd::terminal::{output, progress, text};
+use crate::error::{Error, ErrorCode, Result};
+use serde::Serialize;
+use std::collections::BTreeSet;
+
+/// Arguments of `catstore clear`.
+#[derive(Debug, clap::Args)]
+pub struct ClearArgs {
+    /// Group to clear, identified by the index of the worker that created it
+    #[arg(value_name = "IDX", required_unless_present = "all", conflicts_with = "all")]
+    index: Option<u32>,
+    /// Clear all groups
+    #[arg(long)]
+    all: bool,
+    /// Skip the confirmation prompt; required without a terminal
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl ClearArgs {
+    /// Prompts for confirmation and clears the groups.
+    pub fn run(self) -> Result<()> {
+        let client = self.client.connect_patiently()?;
+        if !self.yes {
+            let scope = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
+            output::confirm("clear", &format!("Delete every key in {scope}?"))?;
+        }
+        let mut cleared = BTreeSet::new();
+        self.clear(&client, &mut cleared).map_err(|error| {
+            if cleared.is_empty() {
+                return error;
+            }
+            let groups: Vec<String> = cleared.iter().map(u32::to_string).collect();
+            let detail = format!(
+                "partial outcome: some groups ({}) were cleared before an error occurred ({}); \
+                 other groups may still hold keys",
+                groups.join(", "),
+                error.code().as_str()
+            );
+            Error::new(ErrorCode::UnknownOutcome, detail)
+                .hint("check `catstore status`, then run the command again")
+        })
+    }
+
+    /// Clears the requested groups, and adds each to `cleared` once it is done.
+    fn clear(&self, client: &Client, cleared: &mut BTreeSet<u32>) -> Result<()> {
+        loop {
+            let before = client.cluster()?;
+            let populated = before.groups.iter().filter(|group| !group.members.is_empty());
+            let groups =
+                self.index.map_or_else(|| populated.map(|group| group.group).collect(), |index| vec![index]);
+            for group in groups {
+                let keys = client.clear_group(group)?;
+                cleared.insert(group);
+                output::eprint_if_terminal(format!(
+                    "group {group}: {} removed",
+                    text::pluralize(keys, "key")
+                ));
+            }
+            if self.index.is_some() || slots_are_stable(&before, &client.cluster()?) {
+                return Ok(());
+            }
+            // Keys may have migrated from a group that was not yet cleared to one that already was.
+            output::eprint_if_terminal("the topology changed and slots may have moved; clearing again");
+            std::thread::sleep(progress::POLL_INTERVAL);
+        }
+    }
+}
+
+/// Returns true if no slot can have moved between the two views. A slot that moved and then moved back is also
+/// detected, because every step of a migration increments the epoch.
+fn slots_are_stable(before: &ClusterView, after: &ClusterView) -> bool {
+    before.version() == after.version() && before.migrations.is_empty()
+}
+
+/// Arguments of `catstore close` and `catstore open`.
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "catstore close|open <IDX | --master [ADDR]> [OPTIONS]")]
+pub struct CloseArgs {
+    /// Index of the worker
+    #[arg(value_name = "IDX", required_unless_present = "master")]
+    index: Option<u32>,
+    /// With IDX, the address of the cluster. Without IDX, the master to close or open; ADDR is optional if
+    /// there is only one master
+    #[arg(long, value_name = "ADDR,…", num_args = 0..=1)]
+    master: Option<Option<String>>,
+    #[command(flatten)]
+    auth: AuthArgs,
+}
+
+impl CloseArgs {
+    /// Closes or opens the node.
+    pub fn run(self, should_close: bool) -> Result<()> {
+        let addresses = self.master.flatten().or_else(|| std::env::var("CATSTORE_MASTER").ok());
+        let addresses: Vec<String> =
+            addresses.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+        let client = connect(&addresses, &self.auth)?;
+        let (result, open_args) = match self.index {
+            Some(index) if should_close => (client.close_worker(index), index.to_string()),
+            Some(index) => (client.open_worker(index), index.to_string()),
+            None => {
+                let master = select_master(&addresses, &client.cached_view().masters)?;
+                let result =
+                    if should_close { client.close_master(&master) } else { client.open_master(&master) };
+                (result, format!("--master {master}"))
+            }
+        };
+        if should_close && result.is_ok() {
+            output::eprint_if_terminal(format!("closed; reopen it with `catstore open {open_args}`"));
+        }
+        result
+    }
+}
+
+/// Selects the cluster's only master, or else the only address that the user gave. That address is not
+/// checked against `masters`, because it may be translated by NAT or a port mapping.
+fn select_master(addresses: &[String], masters: &[String]) -> Result<String> {
+    match (masters, addresses) {
+        ([only], _) => Ok(only.clone()),
+        (_, [address]) => parse_address(address),
+        _ => Err(Error::new(ErrorCode::Usage, format!("this cluster has {} masters", masters.len()))
+            .hint(format!("pass --master with one of: {}", masters.join(", ")))),
+    }
+}
+
+/// Arguments of `catstore promote`.
+#[derive(Debug, clap::Args)]
+pub struct PromoteArgs {
+    /// Worker whose replica is used to restart the group
+    #[arg(value_name = "IDX")]
+    index: u32,
+    /// Perform the promotion instead of only reporting what may be lost
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The JSON output without `--accept-data-loss`: a problem document plus the effects of the promotion.
+#[derive(Serialize)]
+struct PromotionPreview<'a> {
+    #[serde(flatten)]
+    problem: Problem,
+    #[serde(flatten)]
+    reply: &'a PromoteReply,
+}
+
+impl PromoteArgs {
+    /// Reports the possible data loss. With `--accept-data-loss`, promotes the worker and waits until the
+    /// group is available.
+    pub fn run(self) -> Result<()> {
+        let (index, client) = (self.index, self.client.connect()?);
+        let plan = client.promote(index, false)?;
+        if plan.incarnation.is_none() {
+            output::eprint_line(data_loss_warning(&plan));
+        }
+        if plan.incarnation.is_none() && !self.accept_data_loss {
+            let error = Error::new(ErrorCode::Conflict, "nothing was changed").hint(format!(
+                "restart a lost voter if possible (see `catstore status`), or run \
+                 `catstore promote {index} --accept-data-loss`"
+            ));
+            if self.json {
+                output::write_json(&PromotionPreview {
+                    problem: output::problem_details(&error),
+                    reply: &plan,
+                })?;
+            }
+            return Err(error);
+        }
+        let incarnation = client.promote(index, true)?.incarnation;
+        // Report the data loss from the first reply, because the second request may have been a retry.
+        let done = PromoteReply { incarnation, ..plan };
+        progress::poll_until_done(|| {
+            let report = client.worker_report(index)?;
+            // The worker learns of the promotion from its next heartbeat, reopens its store, and then waits
+            // for its slot assignment.
+            if report.role == "leader" && Some(report.incarnation) >= incarnation && !report.awaiting_slots {
+                return Ok(None);
+            }
+            let detail =
+                format!("worker {index} was promoted, but group {} is not available yet", done.group);
+            Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("see the log of worker {index}")))
+        })?;
+        if self.json {
+            return output::write_json(&done);
+        }
+        let line = format!("group {} is available again, with the data of worker {index}\n", done.group);
+        output::write(line.as_bytes())
+    }
+}
+
+/// Lists the consequences of a promotion, one per line.
+fn data_loss_warning(plan: &PromoteReply) -> String {
+    let PromoteReply { group, index, data_loss, removed, .. } = plan;
+    let removals = removed.iter().map(|index| format!("worker {index} will be removed permanently"));
+    let items = data_loss.split("; ").map(str::to_owned).chain(removals);
+    let items: String = items.map(|item| format!("\n  - {item}")).collect();
+    format!(
+        "group {group} would restart from worker {index}'s replica, and acknowledged writes may be lost:{items}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::slot_migration::{MigrationTask, SlotSet};
+    use crate::cmd::{Cli, CliCommand};
+    use clap::Parser;
+
+    #[test]
+    fn clear_all_finishes_only_if_no_slot_moved() {
+        let view = |epoch, migrations: &[MigrationTask]| ClusterView {
+            epoch,
+            migrations: migrations.to_vec(),
+            ..ClusterView::default()
+        };
+        let task =
+            MigrationTask { id: 1, slots: SlotSet::all(), from: 0, to: 1, cancelled: false, switched: false };
+        let moving = std::slice::from_ref(&task);
+        assert!(slots_are_stable(&view(7, &[]), &view(7, &[])));
+        assert!(!slots_are_stable(&view(7, &[]), &view(11, &[])), "slots moved and moved back");
+        assert!(!slots_are_stable(&view(7, &[]), &view(8, moving)), "a migration started");
+        assert!(!slots_are_stable(&view(8, moving), &view(9, &[])), "a migration finished");
+        assert!(!slots_are_stable(&view(8, moving), &view(8, moving)), "a migration is still running");
+    }
+
+    fn parse(line: &str) -> Option<CloseArgs> {
+        match Cli::try_parse_from(format!("catstore close {line}").split_whitespace()).ok()?.command {
+            CliCommand::Close(args) => Some(args),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn close_accepts_a_worker_or_a_master() {
+        let read = |line| parse(line).map(|args| (args.index, args.master));
+        assert_eq!(read("0"), Some((Some(0), None)));
+        assert_eq!(read("0 --master 3005"), Some((Some(0), Some(Some("3005".into())))));
+        assert_eq!(read("--master"), Some((None, Some(None))));
+        assert_eq!(read("--master 3005"), Some((None, Some(Some("3005".into())))));
+        assert_eq!(read(""), None);
+    }
+
+    #[test]
+    fn selects_the_only_master_or_the_given_address() {
+        let list = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let (one, three) = (list("a:1"), list("127.0.0.1:3000 b:1 c:1"));
+        assert_eq!(select_master(&list("w:1"), &one).unwrap(), "a:1");
+        assert_eq!(select_master(&list("3000"), &three).unwrap(), "127.0.0.1:3000");
+        assert_eq!(select_master(&list("mapped:1"), &three).unwrap(), "mapped:1");
+        let error = select_master(&list("b:1 c:1"), &three).unwrap_err();
+        assert!(error.to_string().contains("127.0.0.1:3000, b:1, c:1"), "{error}");
+    }
+
+    #[test]
+    fn warning_lists_data_loss_and_removed_workers() {
+        let plan = PromoteReply {
+            group: 0,
+            index: 1,
+            data_loss: "its log ends at entry 7; later writes will be lost".into(),
+            incarnation: None,
+            removed: vec![0, 2],
+        };
+        assert_eq!(
+            data_loss_warning(&plan),
+            "group 0 would restart from worker 1's replica, and acknowledged writes may be lost:\n  \
+             - its log ends at entry 7\n  \
+             - later writes will be lost\n  \
+             - worker 0 will be removed permanently\n  \
+             - worker 2 will be removed permanently"
+        );
+    }
+}

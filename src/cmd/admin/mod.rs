@@ -1,0 +1,7 @@
+//! The subcommands that inspect and change a cluster.
+
+pub mod maintenance;
+pub mod rebalance;
+pub mod status;
+pub mod token;
+pub mod verify;

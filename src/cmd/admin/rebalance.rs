@@ -1,0 +1,187 @@
+//! `catstore rebalance` distributes slots evenly across groups. `catstore drain` permanently removes a worker
+//! from its group, or moves a group's slots away and removes the group.
+
+use crate::cluster::view::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
+use crate::cmd::options::ClientArgs;
+use crate::cmd::terminal::{output, progress, text};
+use crate::error::{Error, ErrorCode, Result};
+
+/// Arguments of `catstore rebalance`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Show the planned migrations without starting them
+    #[arg(long)]
+    dry_run: bool,
+    /// Allow moving slots to groups with fewer voters, which reduces fault tolerance
+    #[arg(long)]
+    accept_fewer_copies: bool,
+    /// Enable (the default) or disable automatic rebalancing; `off` also cancels running migrations
+    #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with = "dry_run")]
+    auto: Option<String>,
+    /// Return without waiting for the migrations to finish
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Arguments of `catstore drain`.
+#[derive(Debug, clap::Args)]
+pub struct DrainArgs {
+    /// Worker to remove from its group; the other replicas keep the data
+    #[arg(value_name = "IDX", required_unless_present = "group", conflicts_with = "group")]
+    index: Option<u32>,
+    /// Group to remove after moving its slots to the other groups
+    #[arg(long, value_name = "IDX")]
+    group: Option<u32>,
+    /// Show the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Cancel the drain of --group; the group keeps its remaining slots
+    #[arg(long, requires = "group", conflicts_with = "dry_run")]
+    undo: bool,
+    /// Return without waiting for the drain to finish
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Args {
+    /// Prints the plan and waits for its migrations to finish.
+    pub fn run(self) -> Result<()> {
+        let client = self.client.connect()?;
+        let auto = self.auto.map(|auto| auto == "on");
+        let (dry_run, accept_fewer_copies) = (self.dry_run, self.accept_fewer_copies);
+        let request = RebalanceRequest { dry_run, accept_fewer_copies, auto };
+        let plan = client.rebalance(request)?;
+        if auto == Some(false) {
+            return output::write(b"automatic rebalancing is disabled\n");
+        }
+        output::write(describe(&plan).as_bytes())?;
+        if self.dry_run || self.no_wait || is_complete(&plan) {
+            return Ok(());
+        }
+        let poll = RebalanceRequest { dry_run: true, auto: None, ..request };
+        progress::poll_until_done(|| {
+            let plan = client.rebalance(poll)?;
+            let is_complete = is_complete(&plan) && plan.leaderless_groups.is_empty();
+            Ok((!is_complete).then(|| progress_lines(&plan)))
+        })?;
+        output::write(b"slots are balanced\n")
+    }
+}
+
+impl DrainArgs {
+    /// Prints the plan and waits for the drain to finish.
+    pub fn run(self) -> Result<()> {
+        let client = self.client.connect()?;
+        let DrainArgs { index, group, dry_run, undo, .. } = self;
+        let request = DrainRequest { index, group, dry_run, undo };
+        let reply = client.drain(request)?;
+        let group = reply.group;
+        let (intent, done) = match index {
+            _ if undo => return output::write(format!("group {group} keeps its slots\n").as_bytes()),
+            Some(index) => (
+                format!(
+                    "worker {index} will be permanently removed from group {group}; the other replicas keep the data\n"
+                ),
+                format!("worker {index} has left group {group}\n"),
+            ),
+            None => (
+                format!(
+                    "{}group {group} will then be removed and its workers will exit\n",
+                    describe(&reply.plan)
+                ),
+                format!("group {group} was removed\n"),
+            ),
+        };
+        if !reply.done {
+            output::write(intent.as_bytes())?;
+            if dry_run || self.no_wait {
+                return Ok(());
+            }
+            // Poll with dry runs. Repeating the real request would restart a drain that another operator has
+            // cancelled.
+            progress::poll_until_done(|| {
+                let current = client.drain(DrainRequest { dry_run: true, ..request })?;
+                if current.keeps_slots && !current.done {
+                    let detail = format!("the drain of group {group} was cancelled, so it keeps its slots");
+                    return Err(Error::new(ErrorCode::Conflict, detail)
+                        .hint("run the same command to restart the drain"));
+                }
+                Ok((!current.done).then(|| progress_lines(&current.plan)))
+            })?;
+        }
+        output::write(done.as_bytes())
+    }
+}
+
+fn is_complete(plan: &Plan) -> bool {
+    plan.migrations.is_empty() && plan.running.is_empty()
+}
+
+/// Describes the running migrations and counts the pending ones.
+fn progress_lines(plan: &Plan) -> Vec<String> {
+    let pending = format!("{} pending", text::pluralize(plan.migrations.len() as u64, "migration"));
+    let pending = Some(pending).filter(|_| !plan.migrations.is_empty());
+    plan.running
+        .iter()
+        .map(progress::format_migration)
+        .chain(pending)
+        .chain(plan.leaderless_groups.iter().map(leaderless_note))
+        .collect()
+}
+
+fn leaderless_note(group: &u32) -> String {
+    format!("group {group} has no leader: slots cannot move to or from it")
+}
+
+/// Describes the running and planned migrations, and the groups that cannot take part in them.
+fn describe(plan: &Plan) -> String {
+    let mut lines: Vec<String> = plan.running.iter().map(progress::format_migration).collect();
+    lines.extend(plan.migrations.iter().map(|PlannedMigration { from, to, slots, keys, bytes }| {
+        let (slots, keys) = (text::pluralize(slots.count().into(), "slot"), text::pluralize(*keys, "key"));
+        format!("{slots} from group {from} to {to}: about {keys}, {}", text::format_bytes(*bytes))
+    }));
+    lines.extend(plan.waiting_groups.values().cloned());
+    if !plan.waiting_groups.is_empty() {
+        lines.push(
+            "(to move slots to groups with fewer voters, run `catstore rebalance --accept-fewer-copies`)"
+                .into(),
+        );
+    }
+    lines.extend(plan.leaderless_groups.iter().map(leaderless_note));
+    if lines.is_empty() {
+        lines.push("no slots need to move".to_owned());
+    }
+    lines.join("\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::slot_migration::{SlotSet, SlotSpan};
+
+    #[test]
+    fn plan_lists_migrations_and_blocked_groups() {
+        let mut plan = Plan::default();
+        assert_eq!(describe(&plan), "no slots need to move\n");
+        let slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
+        plan.migrations.push(PlannedMigration { from: 0, to: 1, slots, keys: 1000, bytes: 2048 });
+        plan.waiting_groups.insert(3, "group 3 needs 2 more members".into());
+        plan.leaderless_groups.push(5);
+        let description = describe(&plan);
+        assert!(description.starts_with(
+            "8192 slots from group 0 to 1: about 1000 keys, 2.00 KiB\ngroup 3 needs 2 more members\n"
+        ));
+        assert!(
+            description.ends_with("group 5 has no leader: slots cannot move to or from it\n"),
+            "{description}"
+        );
+        assert_eq!(
+            progress_lines(&plan),
+            ["1 migration pending", "group 5 has no leader: slots cannot move to or from it"]
+        );
+    }
+}

@@ -1,0 +1,504 @@
+//! `catstore status`: shows nodes, groups and their fault tolerance. Workers send heartbeats to every master,
+//! so any master can provide the status.
+
+use crate::client::Client;
+use crate::cluster::topology::NodeEntry;
+use crate::cluster::view::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerReport, WorkerStatus};
+use crate::cmd::options::ClientArgs;
+use crate::cmd::terminal::text::{self, or_dash};
+use crate::cmd::terminal::{output, progress};
+use crate::error::{Error, ErrorCode, Result};
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// Interval between requests to a master that is still waiting for the first heartbeats.
+const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to wait for those heartbeats.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Arguments of `catstore status`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Print the status as JSON
+    #[arg(long, conflicts_with = "watch")]
+    pub json: bool,
+    /// Refresh every second until interrupted
+    #[arg(long)]
+    watch: bool,
+    /// Exit with status 3 unless every group that owns slots is known to be available, or if there are no workers
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Args {
+    /// Prints the status.
+    pub fn run(self) -> Result<()> {
+        let client = self.client.connect_patiently()?;
+        if !self.watch {
+            let mut status = fetch(&client)?;
+            let deadline = Instant::now() + WARM_UP_TIMEOUT;
+            while awaits_heartbeats(&status) && Instant::now() < deadline {
+                std::thread::sleep(WARM_UP_POLL_INTERVAL);
+                status = fetch(&client)?;
+            }
+            let written = if self.json {
+                let mut document = json!(status);
+                document["master_voters"] = json!(status.voters);
+                document["master_outgoing_voters"] = json!(status.outgoing_voters);
+                output::write_json(&document)
+            } else {
+                output::write(render(&status).as_bytes())
+            };
+            // A failed check takes precedence over a broken pipe, which exits with status 0.
+            return if self.check { check_availability(&status).and(written) } else { written };
+        }
+        loop {
+            // Keep watching through errors, so that the user sees the cluster recover.
+            let screen = fetch(&client)
+                .map_or_else(|error| output::format_error(&error) + "\n", |status| render(&status));
+            let clear = if output::is_terminal() { "\x1b[H\x1b[2J" } else { "" };
+            output::write(format!("{clear}{screen}").as_bytes())?;
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+}
+
+/// Returns whether the state of a worker is unknown only because the master has just started.
+fn awaits_heartbeats(status: &MasterStatus) -> bool {
+    let has_not_reported =
+        |worker: &WorkerStatus| worker.entry.removal_reason.is_none() && worker.live_report().is_none();
+    status.warming_up && status.workers.iter().any(has_not_reported)
+}
+
+/// Fails unless there is a group that owns slots and every such group is available.
+fn check_availability(status: &MasterStatus) -> Result<()> {
+    let owners: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.slots > 0).collect();
+    if owners.is_empty() {
+        return Err(match status.leader {
+            Some(_) => Error::new(ErrorCode::NoWorkers, "the cluster has no workers"),
+            None => Error::new(ErrorCode::NoQuorum, "no workers are known, and the masters have no leader"),
+        });
+    }
+    let unavailable = owners.iter().filter(|group| !is_available(status, group));
+    let unavailable: Vec<String> = unavailable.map(|group| group.group.to_string()).collect();
+    let detail = match unavailable.as_slice() {
+        [] => return Ok(()),
+        _ if status.workers.iter().any(|worker| worker.alive.is_none()) => {
+            "the state of the workers is unknown, because the master has just started or is cut off"
+                .to_owned()
+        }
+        [group] => format!("group {group} is unavailable"),
+        groups => format!("groups {} are unavailable", groups.join(", ")),
+    };
+    Err(Error::new(ErrorCode::NoQuorum, detail))
+}
+
+/// Returns true if the group's leader and a quorum of its voters are serving, according to their heartbeats.
+fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
+    let serving = |index: u32| {
+        let worker = status.workers.iter().find(|worker| worker.index == index)?;
+        worker.live_report().filter(|report| report.has_replica())
+    };
+    let has_quorum =
+        |voters: &[u32]| voters.iter().filter_map(|index| serving(*index)).count() > voters.len() / 2;
+    // A joint configuration needs a quorum of the outgoing voters as well.
+    group.leader.and_then(serving).is_some_and(|leader| {
+        has_quorum(&group.voters)
+            && (leader.outgoing_voters.is_empty() || has_quorum(&leader.outgoing_voters))
+    })
+}
+
+/// Queries all masters concurrently and returns the leader's status, or the one with the highest epoch if
+/// there is no leader. The state of each master is taken from its own reply.
+pub fn fetch(client: &Client) -> Result<MasterStatus> {
+    let addresses = client.cluster()?.masters;
+    let replies = client.master_statuses(&addresses);
+    let known = replies.iter().flatten();
+    let is_leader = |reply: &MasterStatus| reply.leader.is_some() && reply.leader == reply.index;
+    let live_workers =
+        |reply: &MasterStatus| reply.workers.iter().filter_map(WorkerStatus::live_report).count();
+    let Some(mut status) =
+        known.max_by_key(|reply| (is_leader(reply), reply.epoch, live_workers(reply))).cloned()
+    else {
+        let mut errors = replies.into_iter().filter_map(Result::err);
+        return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).unwrap_or_else(|| {
+            let detail = format!(
+                "no master is reachable at {}, so the state of the workers is unknown; reads and writes do not \
+                 need a master",
+                addresses.join(", ")
+            );
+            Error::new(ErrorCode::Unreachable, detail)
+                .hint("restart each master with its original command: catstore master PORT")
+        }));
+    };
+    for master in &mut status.masters {
+        let reply = addresses.iter().zip(&replies).find(|(address, _)| **address == master.address);
+        let state = match reply.map(|(_, reply)| reply) {
+            Some(Ok(reply)) => {
+                master.role = Some(reply.role.clone()).filter(|role| !role.is_empty());
+                master.software_version = Some(reply.software_version.clone());
+                reply.state.as_str()
+            }
+            Some(Err(error)) => match error.code() {
+                ErrorCode::Closed => "closed",
+                ErrorCode::StorageFailure | ErrorCode::Internal | ErrorCode::Corrupt => "failed",
+                code if code.is_unavailable() => "starting",
+                _ => "unreachable",
+            },
+            None => "unreachable",
+        };
+        master.state = Some(state.to_owned());
+        master.alive = Some(state != "unreachable");
+        master.restart_command.take_if(|_| state != "unreachable");
+        // A follower names a failed leader until the next election.
+        master.leader &= state == "open";
+    }
+    status.leader.take_if(|_| !status.masters.iter().any(|master| master.leader));
+    Ok(status)
+}
+
+/// Formats the status as tables with explanatory notes.
+pub fn render(status: &MasterStatus) -> String {
+    let mut out = format!("cluster {} epoch {}\n\n{}\n", status.cluster, status.epoch, masters(status));
+    let (workers, removed): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
+        status.workers.iter().partition(|worker| worker.entry.removal_reason.is_none());
+    if workers.is_empty() && status.leader.is_none() {
+        return out + "no workers are known, but the topology may be out of date\n";
+    }
+    if workers.is_empty() {
+        return out + "no workers yet: start one with `catstore worker 3001`\n";
+    }
+    let header = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION";
+    out += &text::format_table(
+        header,
+        &[0, 1, 5, 6, 7],
+        workers.iter().map(|worker| worker_row(status, worker)),
+    );
+    out.extend(workers.iter().map(|worker| worker_notes(worker)));
+    for WorkerStatus { index, entry: NodeEntry { removal_reason, .. }, .. } in removed {
+        out += &format!("removed: worker {index} ({})\n", or_dash(removal_reason.as_ref()));
+    }
+    out.push('\n');
+    let header = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tFAULT TOLERANCE";
+    out += &text::format_table(header, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
+    for GroupStatus { group, members, draining, waiting_reason, .. } in &status.groups {
+        if *draining {
+            out += &format!("group {group} is draining: its slots are moving to other groups\n");
+        }
+        if let Some(reason) = waiting_reason {
+            let (master, member) = (&status.address, members.first().unwrap_or(group));
+            out += &format!(
+                "{reason}\n  \
+                 moving slots to a group with fewer voters would reduce their fault tolerance\n  \
+                 add a replica: catstore worker PORT --master {master} --clone {member}\n  \
+                 or move them anyway: catstore rebalance --accept-fewer-copies\n"
+            );
+        }
+    }
+    out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
+    out
+}
+
+/// Formats the table of masters, advice for those that are not serving, and their fault tolerance.
+fn masters(status: &MasterStatus) -> String {
+    let (masters, voters) = (&status.masters, &status.voters);
+    let row = |MasterStatusEntry {
+                   index, address, state, role, software_version, data, ..
+               }: &MasterStatusEntry| {
+        let [state, role, software_version] = [state, role, software_version].map(|cell| or_dash(cell.as_ref()));
+        format!("{index}\t{address}\t{state}\t{role}\t{software_version}\t{data}")
+    };
+    let mut out =
+        text::format_table("MASTER\tADDRESS\tSTATE\tROLE\tVERSION\tDATA", &[0], masters.iter().map(row));
+    let has_state = |master: &MasterStatusEntry, state| master.state.as_deref() == Some(state);
+    for master in masters {
+        let MasterStatusEntry { index, address, restart_command, .. } = master;
+        if let Some(restart_command) = restart_command {
+            out += &format!("master {index} is unreachable\n  restart it: {restart_command}\n");
+        }
+        if has_state(master, "stalled") {
+            out += &format!("master {index} is stalled: check its disk\n");
+        }
+        if has_state(master, "closed") {
+            out += &format!("master {index} is closed: catstore open --master {address}\n");
+        }
+    }
+    let up =
+        masters.iter().filter(|master| voters.contains(&master.index) && has_state(master, "open")).count();
+    if !masters.iter().any(|master| master.leader) {
+        out +=
+            "the masters have no leader: the topology cannot change, but reads and writes do not need one\n";
+    } else if masters.len() > 1 {
+        let tolerated = text::pluralize(up.saturating_sub(voters.len() / 2 + 1) as u64, "failure");
+        out += &format!("the {} masters tolerate {tolerated}\n", masters.len());
+    }
+    out
+}
+
+fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
+    let WorkerStatus { index, entry: NodeEntry { group, address, .. }, .. } = worker;
+    let report = worker.report.as_ref();
+    let live_report = worker.live_report();
+    let state = match (worker.alive, report) {
+        (None, _) => "unknown",
+        (Some(false), _) => "down",
+        (Some(true), Some(report)) => &report.state,
+        // The worker is reachable but not serving, so it sent no report.
+        (Some(true), None) => "not open",
+    };
+    let keys = or_dash(live_report.and_then(|report| report.keys));
+    let size = or_dash(live_report.and_then(|report| report.bytes).map(text::format_bytes));
+    // A failed leader's last heartbeat may make it appear alive for a short time after its successor is elected.
+    let leader = status.groups.iter().find(|other| other.group == *group).and_then(|group| group.leader);
+    let is_deposed =
+        |report: &WorkerReport| report.role == "leader" && leader.is_some_and(|leader| leader != *index);
+    let live_report = live_report.filter(|report| !is_deposed(report));
+    let (role, lag) =
+        (or_dash(live_report.map(role)), or_dash(live_report.and_then(|report| lag(status, report))));
+    let software_version = or_dash(report.map(|report| &report.software_version));
+    format!("{index}\t{group}\t{address}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{software_version}")
+}
+
+/// Returns the Raft role, or the progress of a member that has not yet received the group's data.
+fn role(report: &WorkerReport) -> String {
+    match report.snapshot.filter(|snapshot| !snapshot.done) {
+        Some(snapshot) => {
+            format!("copying {}%", 100 * snapshot.bytes / snapshot.total_bytes.max(snapshot.bytes).max(1))
+        }
+        None if report.state == "open" && report.voters.is_empty() => "joining".to_owned(),
+        None => report.role.clone(),
+    }
+}
+
+/// Returns the number of entries in the leader's log that a member has not applied, based on the latest
+/// heartbeats. Returns `None` for the leader and for members without a replica.
+fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
+    let group = status.groups.iter().find(|group| group.group == report.group)?;
+    let leader = group.leader.filter(|leader| *leader != report.index && report.has_replica())?;
+    let leader = status.workers.iter().find(|worker| worker.index == leader)?.report.as_ref()?;
+    Some(leader.last_index.saturating_sub(report.applied))
+}
+
+/// Formats advice for a worker that is down or has found corrupt values.
+fn worker_notes(worker: &WorkerStatus) -> String {
+    let WorkerStatus { index, entry: NodeEntry { data, .. }, .. } = worker;
+    let mut text = String::new();
+    if worker.alive == Some(false) {
+        let seen = worker
+            .heartbeat_age_ms
+            .map(|ms| format!("was last seen {} ago", text::format_seconds(ms / 1000)));
+        let seen = seen.unwrap_or_else(|| "is unreachable".to_owned());
+        text += &format!("worker {index} {seen}; data directory: {data}\n");
+        text.extend(
+            worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
+        );
+    } else if let Some(report) = worker.live_report() {
+        let [repaired, unrecoverable] = [report.repaired_values, report.unrecoverable_values]
+            .map(|count| text::pluralize(count, "corrupt value"));
+        if report.repaired_values > 0 {
+            text += &format!("worker {index} repaired {repaired} from other replicas\n");
+        }
+        if report.unrecoverable_values > 0 {
+            text += &format!(
+                "worker {index} has {unrecoverable} with no intact replica: run `catstore verify {index}`\n"
+            );
+        }
+    }
+    text
+}
+
+fn group_row(status: &GroupStatus) -> String {
+    let GroupStatus { group, slots, fault_tolerance, .. } = status;
+    let [voters, learners] = [&status.voters, &status.learners]
+        .map(|members| or_dash(Some(members.iter().map(u32::to_string).collect::<Vec<_>>().join(" "))));
+    let (leader, keys) = (or_dash(status.leader), or_dash(status.keys));
+    let size = or_dash(status.bytes.map(text::format_bytes));
+    format!("{group}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{fault_tolerance}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::view::SnapshotProgress;
+
+    fn worker(index: u32, role: &str, alive: bool) -> WorkerStatus {
+        let report = WorkerReport {
+            index,
+            state: "open".into(),
+            role: role.into(),
+            keys: Some(12),
+            bytes: Some(2048),
+            last_index: 20,
+            applied: 20 - u64::from(index),
+            voters: vec![0, 1],
+            software_version: "0.1.0".into(),
+            ..WorkerReport::default()
+        };
+        WorkerStatus {
+            index,
+            entry: NodeEntry {
+                address: format!("127.0.0.1:300{}", index + 1),
+                data: format!("/data/{index}"),
+                ..NodeEntry::default()
+            },
+            alive: Some(alive),
+            heartbeat_age_ms: Some(5000),
+            report: Some(report),
+            restart_command: (!alive).then(|| format!("catstore worker 300{}", index + 1)),
+        }
+    }
+
+    fn master(index: u32, role: &str) -> MasterStatusEntry {
+        MasterStatusEntry {
+            index,
+            address: format!("127.0.0.1:30{index}0"),
+            data: "/m".into(),
+            state: Some("open".into()),
+            role: Some(role.into()),
+            leader: role == "leader",
+            ..MasterStatusEntry::default()
+        }
+    }
+
+    fn status() -> MasterStatus {
+        let group = GroupStatus {
+            group: 0,
+            members: vec![0, 1, 2],
+            slots: 16384,
+            keys: Some(12),
+            bytes: Some(2048),
+            leader: Some(0),
+            voters: vec![0, 1, 2],
+            learners: Vec::new(),
+            incarnation: 1,
+            fault_tolerance: "degraded".into(),
+            draining: false,
+            waiting_reason: None,
+            migration: None,
+        };
+        let mut removed = worker(3, "", false);
+        removed.entry.removal_reason = Some("replaced by worker 2".into());
+        MasterStatus {
+            cluster: "c0ffee".into(),
+            address: "127.0.0.1:3000".into(),
+            epoch: 3,
+            masters: vec![master(0, "leader")],
+            leader: Some(0),
+            voters: vec![0],
+            workers: vec![
+                worker(0, "leader", true),
+                worker(1, "follower", true),
+                worker(2, "", false),
+                removed,
+            ],
+            groups: vec![group],
+            ..MasterStatus::default()
+        }
+    }
+
+    #[test]
+    fn check_requires_a_leader_and_a_quorum() {
+        let code = |status: &MasterStatus| check_availability(status).map_err(|error| error.code());
+        let mut status = status();
+        assert_eq!(code(&status), Ok(()), "two of three voters are up");
+        status.groups[0].leader = Some(2);
+        assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "the leader is down");
+        status.groups[0].leader = Some(0);
+        status.workers[1].alive = Some(false);
+        assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "only the leader is up");
+        status.groups.clear();
+        assert_eq!(code(&status), Err(ErrorCode::NoWorkers));
+    }
+
+    #[test]
+    fn group_notes_and_migrations_are_shown_after_the_group_table() {
+        let mut status = status();
+        status.groups[0].draining = true;
+        status.groups[0].waiting_reason =
+            Some("group 0 needs 2 more members before it receives slots".into());
+        let task =
+            r#"{"id":7,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":false,"switched":false}"#;
+        status.migrations.push(serde_json::from_str(task).unwrap());
+        assert!(render(&status).ends_with(
+            "group 0 is draining: its slots are moving to other groups\n\
+             group 0 needs 2 more members before it receives slots\n  \
+             moving slots to a group with fewer voters would reduce their fault tolerance\n  \
+             add a replica: catstore worker PORT --master 127.0.0.1:3000 --clone 0\n  \
+             or move them anyway: catstore rebalance --accept-fewer-copies\n\
+             migration 7: group 0 to 3, 10 slots: pending\n"
+        ));
+    }
+
+    #[test]
+    fn renders_masters_workers_and_groups() {
+        assert_eq!(
+            render(&status()),
+            "cluster c0ffee epoch 3\n\
+             \n\
+             MASTER  ADDRESS         STATE  ROLE    VERSION  DATA\n\
+             \x20    0  127.0.0.1:3000  open   leader  -        /m\n\
+             \n\
+             WORKER  GROUP  ADDRESS         STATE  ROLE      LAG  KEYS      SIZE  VERSION\n\
+             \x20    0      0  127.0.0.1:3001  open   leader      -    12  2.00 KiB  0.1.0\n\
+             \x20    1      0  127.0.0.1:3002  open   follower    1    12  2.00 KiB  0.1.0\n\
+             \x20    2      0  127.0.0.1:3003  down   -           -     -         -  0.1.0\n\
+             worker 2 was last seen 5 seconds ago; data directory: /data/2\n\
+             \x20 restart it: catstore worker 3003\n\
+             removed: worker 3 (replaced by worker 2)\n\
+             \n\
+             GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  FAULT TOLERANCE\n\
+             \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded\n"
+        );
+    }
+
+    #[test]
+    fn reports_repaired_and_unrecoverable_values() {
+        let mut worker = worker(1, "follower", true);
+        assert_eq!(worker_notes(&worker), "");
+        let report = worker.report.as_mut().unwrap();
+        (report.repaired_values, report.unrecoverable_values) = (1, 2);
+        assert_eq!(
+            worker_notes(&worker),
+            "worker 1 repaired 1 corrupt value from other replicas\n\
+             worker 1 has 2 corrupt values with no intact replica: run `catstore verify 1`\n"
+        );
+    }
+
+    #[test]
+    fn unavailable_masters_are_listed_with_advice() {
+        let mut status = status();
+        status.masters.extend([master(1, "follower"), master(2, "follower")]);
+        status.voters = vec![0, 1, 2];
+        assert!(render(&status).contains("\nthe 3 masters tolerate 1 failure\n"));
+        status.masters[1].state = Some("unreachable".into());
+        status.masters[1].restart_command = Some("catstore master 3010".into());
+        let text = render(&status);
+        assert!(text.contains("master 1 is unreachable\n  restart it: catstore master 3010\n"), "{text}");
+        assert!(text.contains("\nthe 3 masters tolerate 0 failures\n"), "{text}");
+        status.masters[2].state = Some("closed".into());
+        assert!(render(&status).contains("master 2 is closed: catstore open --master 127.0.0.1:3020\n"));
+        status.masters[0].leader = false;
+        assert!(render(&status).contains("\nthe masters have no leader: the topology cannot change"));
+        status.workers.clear();
+        assert!(render(&status).contains("no workers yet"));
+    }
+
+    #[test]
+    fn deposed_leader_is_not_shown_as_leader() {
+        assert!(worker_row(&status(), &worker(0, "leader", true)).contains("leader"));
+        assert!(!worker_row(&status(), &worker(1, "leader", true)).contains("leader"));
+    }
+
+    #[test]
+    fn role_shows_snapshot_progress() {
+        let mut report = worker(1, "learner", true).report.unwrap();
+        report.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, rows: 1, done: false });
+        assert_eq!(role(&report), "copying 45%");
+        report.snapshot = None;
+        assert_eq!(role(&report), "learner");
+        report.voters.clear();
+        assert_eq!(role(&report), "joining");
+    }
+}

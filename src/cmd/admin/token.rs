@@ -1,0 +1,179 @@
+//! `catstore token`: creates and extends token files, and issues certificates from a private CA.
+
+use crate::cmd::keys::get;
+use crate::cmd::options::arg_bytes;
+use crate::cmd::terminal::output;
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::percent::encode;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rustix::fs::{FileType, Mode};
+use std::ffi::OsString;
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use time::{Duration, OffsetDateTime};
+
+const SECRET_MODE: u32 = 0o600;
+const PUBLIC_MODE: u32 = 0o644;
+
+/// Arguments of `catstore token`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Token file of the cluster; created with one admin token if it does not exist
+    #[arg(value_name = "FILE", default_value = "catstore-token")]
+    file: PathBuf,
+    /// Add a token with this role and print it in the format of a client token file
+    #[arg(long, value_name = "ROLE", value_parser = ["read", "write", "admin"])]
+    role: Option<String>,
+    /// Restrict the new token to keys with this prefix
+    #[arg(long = "for", value_name = "PREFIX", requires = "role")]
+    prefix: Option<OsString>,
+    /// Write the token to a new file with mode 0600 instead of printing it
+    #[arg(short, long, value_name = "CLIENT_FILE", requires = "role")]
+    output: Option<PathBuf>,
+    /// Create or renew NAME.pem and NAME.key next to FILE for each host name or IP address. The certificates
+    /// are signed by the CA in catstore-ca.pem
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "role")]
+    #[arg(value_parser = parse_host)]
+    tls: Vec<String>,
+}
+
+impl Args {
+    /// Creates the requested tokens and certificates.
+    pub fn run(self) -> Result<()> {
+        let is_admin = self.role.as_deref() == Some("admin");
+        if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty() || is_admin) {
+            return Err(Error::new(
+                ErrorCode::Usage,
+                "--for requires a non-empty prefix and the read or write role",
+            ));
+        }
+        if !self.file.exists() {
+            write_file(&self.file, &format!("{}\n", new_token()?), SECRET_MODE, true)?;
+        } else if self.role.is_none() && self.tls.is_empty() {
+            let detail = format!("{} already exists", self.file.display());
+            return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
+        }
+        let Some(role) = &self.role else {
+            self.tls.iter().try_for_each(|name| issue_certificate(&self.file, name))?;
+            output::eprint_if_terminal(
+                "pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:",
+            );
+            let path = std::path::absolute(&self.file).unwrap_or(self.file);
+            return output::write(format!("{}\n", path.display()).as_bytes());
+        };
+        let prefix = self.prefix.map(|prefix| format!(" {}", encode(arg_bytes(&prefix)).replace("%2F", "/")));
+        let line = format!("{role} {}{}\n", new_token()?, prefix.unwrap_or_default());
+        // Prepare the destination first, so that a failure does not leave an unused token in the token file.
+        match &self.output {
+            Some(path) => {
+                let created = OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(path);
+                created.map_err(get::write_error(path))?;
+            }
+            None => restrict_redirected_stdout(),
+        }
+        write_file(&self.file, &line, SECRET_MODE, true)?;
+        match &self.output {
+            Some(path) => write_file(path, &line, SECRET_MODE, false),
+            None => output::write(line.as_bytes()),
+        }
+    }
+}
+
+/// Removes group and world access if standard output is a regular file. A shell redirection creates files
+/// that are usually world-readable.
+fn restrict_redirected_stdout() {
+    let stdout = std::io::stdout();
+    let Ok(stat) = rustix::fs::fstat(&stdout) else { return };
+    if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
+        && let Err(error) = rustix::fs::fchmod(&stdout, Mode::from_raw_mode(stat.st_mode) & Mode::RWXU)
+    {
+        output::eprint_line(format!("catstore: warning: cannot restrict access to the output file: {error}"));
+    }
+}
+
+fn parse_host(name: &str) -> Result<String, &'static str> {
+    let is_host = rustls::pki_types::ServerName::try_from(name).is_ok() && name != "catstore-ca";
+    if is_host { Ok(name.to_owned()) } else { Err("expected a host name or IP address without a port") }
+}
+
+fn new_token() -> Result<String> {
+    let mut random = [0; 32];
+    getrandom::fill(&mut random)
+        .map_err(|_| Error::new(ErrorCode::Io, "cannot get random bytes from the operating system"))?;
+    Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Issues a certificate for `name` and the loopback address, in the directory of `file`.
+///
+/// If the CA key is missing, a new CA is created and appended to the CA bundle. Certificates from both CAs
+/// are then valid during a rotation.
+fn issue_certificate(file: &Path, name: &str) -> Result<()> {
+    let certificate_error =
+        |error| Error::new(ErrorCode::Io, "cannot issue a certificate with catstore-ca.key").cause(error);
+    let [ca_pem, ca_key, pem, key] =
+        ["catstore-ca.pem", "catstore-ca.key", &format!("{name}.pem"), &format!("{name}.key")]
+            .map(|name| file.with_file_name(name));
+    if !ca_key.exists() {
+        let signer = KeyPair::generate().map_err(certificate_error)?;
+        write_file(
+            &ca_pem,
+            &ca_params(&signer).self_signed(&signer).map_err(certificate_error)?.pem(),
+            PUBLIC_MODE,
+            true,
+        )?;
+        write_file(&ca_key, &signer.serialize_pem(), SECRET_MODE, false)?;
+    }
+    let signer =
+        KeyPair::from_pem(&fs::read_to_string(&ca_key).unwrap_or_default()).map_err(certificate_error)?;
+    let params = CertificateParams::new([name, "localhost", "127.0.0.1"].map(str::to_owned))
+        .map_err(certificate_error)?;
+    // Apple platforms reject server certificates that are valid for more than 825 days.
+    let (mut params, node_key) =
+        (with_validity(params, name, 800), KeyPair::generate().map_err(certificate_error)?);
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+    params.use_authority_key_identifier_extension = true;
+    let certificate =
+        params.signed_by(&node_key, &Issuer::new(ca_params(&signer), signer)).map_err(certificate_error)?;
+    write_file(&key, &node_key.serialize_pem(), SECRET_MODE, false)?;
+    write_file(&pem, &certificate.pem(), PUBLIC_MODE, false)?;
+    let [pem, key, ca] = [&pem, &key, &ca_pem].map(|path| path.display());
+    output::eprint_if_terminal(format!(
+        "on {name}: --advertise {name} --tls-cert {pem} --tls-key {key} --ca {ca}"
+    ));
+    Ok(())
+}
+
+/// Returns the CA's parameters. Its name is derived from its key, so the key alone is enough to issue more
+/// certificates.
+fn ca_params(key: &KeyPair) -> CertificateParams {
+    let name = format!("catstore CA {}", &blake3::hash(key.public_key_raw()).to_hex()[..16]);
+    let mut params = with_validity(CertificateParams::default(), &name, 7300);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
+    params
+}
+
+/// Sets the common name and a validity period of `days` days, starting yesterday to allow for clock skew.
+fn with_validity(mut params: CertificateParams, name: &str, days: i64) -> CertificateParams {
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before = OffsetDateTime::now_utc() - Duration::DAY;
+    params.not_after = params.not_before + Duration::days(days);
+    params
+}
+
+/// Writes or appends `lines` to a file and syncs it. An existing file keeps its owner and mode.
+fn write_file(path: &Path, lines: &str, mode: u32, should_append: bool) -> Result<()> {
+    let lacks_newline = should_append && fs::read(path).is_ok_and(|text| !text.ends_with(b"\n"));
+    let lines = if lacks_newline { &format!("\n{lines}") } else { lines };
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .append(should_append)
+        .truncate(!should_append)
+        .mode(mode)
+        .open(path);
+    file.and_then(|mut file| file.write_all(lines.as_bytes()).and(file.sync_all()))
+        .map_err(get::write_error(path))
+}

@@ -1,0 +1,240 @@
+//! `catstore master [PORT]` and `catstore worker PORT`, the commands that run a node.
+
+use super::demo;
+use crate::client::parse_address;
+use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_size};
+use crate::cmd::terminal::output;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::MAX_VALUE_SIZE;
+use crate::node::{MasterOptions, WorkerOptions, recover_topology, run_master, run_worker};
+use crate::server::{SCRIPT_HANDLER, listen};
+use clap::builder::BoolishValueParser;
+use std::num::ParseIntError;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Lower bound of `--dead-after`. Detecting a failure takes several missed heartbeats.
+const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
+
+/// Arguments of `catstore master`.
+#[derive(Debug, clap::Args)]
+pub struct MasterArgs {
+    /// Port to listen on; 0 selects a free port
+    #[arg(value_name = "PORT", env = "CATSTORE_PORT", default_value = "3000")]
+    port: u16,
+    /// Join the cluster of these masters (comma-separated)
+    #[arg(long, value_name = "ADDR,…", env = "CATSTORE_JOIN")]
+    #[arg(value_delimiter = ',', value_parser = parse_address)]
+    join: Vec<String>,
+    /// Comma-separated addresses of the cluster's nodes. A master with an empty data directory does not create a
+    /// cluster if one of them belongs to one already; it rejoins that cluster, or exits
+    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    master: Vec<String>,
+    /// Replace this lost master; the new master gets its own address and index
+    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE", requires = "join")]
+    replace: Option<u32>,
+    /// Target group size. A new worker started without --clone joins the first group with fewer than N members.
+    /// Applies to the whole cluster, so use the same value on every master [default: 1]
+    #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
+    /// Replace a voter with a live learner after the voter has been down this long. Applies to the whole
+    /// cluster [default: 10m]
+    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
+    dead_after: Option<Duration>,
+    /// If the data of all masters is lost, rebuild the topology from these workers and any other workers that
+    /// they know about. Shows the result and prompts for confirmation
+    #[arg(long, value_name = "ADDR,…", env = "CATSTORE_RECOVER", conflicts_with = "join")]
+    #[arg(value_delimiter = ',', value_parser = parse_address)]
+    recover: Vec<String>,
+    /// Skip the confirmation prompt of --recover
+    #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
+    yes: bool,
+    /// Move slots only when you run `catstore rebalance` or `catstore drain`. Applies to the whole cluster
+    #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
+    no_rebalance: bool,
+    /// Maximum migration bandwidth per group, in bytes per second. Applies to the whole cluster [default: half
+    /// of the achievable rate]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
+    move_rate: Option<usize>,
+    /// How to handle a Redis MULTI whose keys span groups: reject it with CROSSSLOT, or split it into one
+    /// transaction per group, which is not atomic. Applies to the whole cluster [default: reject]
+    #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
+    #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
+    cross_group_multi: Option<String>,
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
+
+/// Arguments of `catstore worker`.
+#[derive(Debug, clap::Args)]
+pub struct WorkerArgs {
+    /// Port to listen on; 0 selects a free port
+    #[arg(value_name = "PORT", env = "CATSTORE_PORT")]
+    port: u16,
+    /// Comma-separated master addresses [default: $MASTER, or 127.0.0.1:3000]
+    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    master: Vec<String>,
+    /// Join the group of this worker as a replica, even if that worker has since been removed. In an empty cluster,
+    /// --clone 0 creates worker 0 [default: $CLONE]
+    #[arg(long, value_name = "IDX", env = "CATSTORE_CLONE", value_parser = parse_index)]
+    clone: Option<Index>,
+    /// Replace this lost worker in its group; the new worker gets its own index
+    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE")]
+    replace: Option<u32>,
+    /// Allow --replace when no replica of the group remains; the group restarts with no data
+    #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", requires = "replace")]
+    #[arg(value_parser = BoolishValueParser::new())]
+    accept_data_loss: bool,
+    /// Directory that `/put_file` may read from [default: the current directory, if listening on loopback]
+    #[arg(long, value_name = "DIR", env = "CATSTORE_FILES")]
+    files: Option<PathBuf>,
+    /// How a leader confirms its leadership for a read: with a lease, or by contacting a quorum each time
+    #[arg(long, value_name = "lease|quorum", env = "CATSTORE_READS", default_value = "lease")]
+    #[arg(value_parser = ["lease", "quorum"], hide_possible_values = true)]
+    reads: String,
+    /// Maximum size of a value
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MAX_VALUE", default_value = "1TiB")]
+    #[arg(value_parser = parse_size)]
+    max_value: usize,
+    /// Reject new data when free disk space falls below this size
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_RESERVE", default_value = "1GiB")]
+    #[arg(value_parser = parse_size)]
+    reserve: usize,
+    /// Retain changes for this long, so that watchers can resume
+    #[arg(long, value_name = "DURATION", env = "CATSTORE_WATCH_HISTORY", default_value = "5m")]
+    #[arg(value_parser = parse_duration)]
+    watch_history: Duration,
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
+
+/// A worker index, or `None` for an empty string. The alias stops clap from treating the value as optional.
+type Index = Option<u32>;
+
+fn parse_index(text: &str) -> Result<Index, ParseIntError> {
+    if text.trim().is_empty() { Ok(None) } else { text.trim().parse().map(Some) }
+}
+
+fn parse_legacy_clone(text: &str) -> Result<Index> {
+    parse_index(text).map_err(|error| {
+        Error::new(ErrorCode::Usage, format!("invalid worker index {text:?} in $CLONE")).cause(error)
+    })
+}
+
+impl MasterArgs {
+    /// Runs the master until a signal stops it.
+    pub fn run(self) -> Result<()> {
+        let usage = |detail: &str| Err(Error::new(ErrorCode::Usage, detail));
+        if self.dead_after.is_some_and(|after| after < MIN_DEAD_AFTER) {
+            return usage(&format!("--dead-after must be at least {MIN_DEAD_AFTER:?}"));
+        }
+        if self.move_rate == Some(0) {
+            return usage(
+                "--move-rate must be at least 1; use --no-rebalance to disable automatic migrations",
+            );
+        }
+        // Client commands read the same variable, and accept `https://` in it.
+        let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
+        let mut options = MasterOptions {
+            known_nodes: known.filter(|text| !text.is_empty()).map(parse_address).collect::<Result<_>>()?,
+            node: self.node.node_options("master", self.port)?,
+            join: self.join,
+            replace: self.replace,
+            recover: self.recover,
+            recovered: None,
+            replicas: self.replicas,
+            dead_after: self.dead_after,
+            rebalance: self.no_rebalance.then_some(false),
+            move_rate: self.move_rate.map(|rate| rate as u64),
+            split_transactions: self.cross_group_multi.map(|mode| mode == "split"),
+        };
+        demo::exit_with_parent();
+        if !options.recover.is_empty() {
+            let recovered = recover_topology(&options)?;
+            recovered.notes.iter().for_each(output::eprint_line);
+            if !self.yes {
+                const QUESTION: &str = "Start with this topology and permanently fence the previous masters?";
+                output::confirm("--recover", QUESTION)?;
+            }
+            options.recovered = Some(recovered);
+        }
+        run_master(options, listen)
+    }
+}
+
+impl WorkerArgs {
+    /// Runs the worker until a signal stops it.
+    pub fn run(mut self) -> Result<()> {
+        if let (None, Ok(legacy_clone)) = (self.clone, std::env::var("CLONE")) {
+            self.clone = Some(parse_legacy_clone(&legacy_clone)?);
+        }
+        let options = self.options(std::env::var("MASTER").ok())?;
+        demo::exit_with_parent();
+        run_worker(options, listen, SCRIPT_HANDLER)
+    }
+
+    /// Builds the server options. `legacy_master` is the value of `$MASTER`.
+    fn options(self, legacy_master: Option<String>) -> Result<WorkerOptions> {
+        if self.max_value as u64 > MAX_VALUE_SIZE {
+            let detail =
+                format!("--max-value {} exceeds the limit of {MAX_VALUE_SIZE} bytes", self.max_value);
+            return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
+        }
+        let mut masters = self.master.clone();
+        masters.retain(|text| !text.trim().is_empty());
+        if masters.is_empty() {
+            masters.extend(legacy_master.iter().flat_map(|list| list.split(',')).map(str::to_owned));
+        }
+        Ok(WorkerOptions {
+            node: self.node.node_options("worker", self.port)?,
+            masters: masters_or_default(&masters)
+                .iter()
+                .map(|text| parse_address(text))
+                .collect::<Result<_>>()?,
+            clone: self.clone.flatten(),
+            replace: self.replace,
+            accept_data_loss: self.accept_data_loss,
+            files: self.files,
+            max_value: self.max_value as u64,
+            reserve: self.reserve as u64,
+            watch_history: self.watch_history,
+            quorum_reads: self.reads == "quorum",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cmd::{Cli, CliCommand};
+    use clap::Parser;
+
+    fn options(line: &str, legacy_master: Option<&str>) -> Result<WorkerOptions> {
+        let argv = ["catstore", "worker"].into_iter().chain(line.split(' '));
+        let CliCommand::Worker(args) = Cli::try_parse_from(argv).unwrap().command else {
+            panic!("not a worker")
+        };
+        args.options(legacy_master.map(str::to_owned))
+    }
+
+    #[test]
+    fn master_option_overrides_legacy_variable_and_default() {
+        let masters = |line, legacy| options(line, legacy).unwrap().masters;
+        assert_eq!(masters("3001 --data /x", None), ["127.0.0.1:3000"]);
+        assert_eq!(masters("3001 --data /x", Some("3005,b:1")), ["127.0.0.1:3005", "b:1"]);
+        assert_eq!(masters("3001 --data /x --master 3006,c:2", Some("3005")), ["127.0.0.1:3006", "c:2"]);
+        assert_eq!(options("3001 --data /x --master x", None).unwrap_err().code(), ErrorCode::Usage);
+    }
+
+    #[test]
+    fn worker_options_are_validated_and_converted() {
+        assert_eq!(options("3001 --data /x --max-value 65t", None).unwrap_err().code(), ErrorCode::Usage);
+        let worker = options("3001 --data x --max-value 1m --clone 0 --cache 1m --threads 2", None).unwrap();
+        assert_eq!((worker.max_value, worker.clone, worker.node.cache), (1 << 20, Some(0), 1 << 20));
+        assert!(worker.node.data.is_absolute() && !worker.quorum_reads);
+        assert!(options("3001 --data /x --reads quorum", None).unwrap().quorum_reads);
+        assert_eq!((parse_index(""), parse_index(" 3 ")), (Ok(None), Ok(Some(3))));
+        assert!(parse_index("-1").is_err());
+    }
+}

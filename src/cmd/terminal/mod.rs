@@ -1,0 +1,7 @@
+//! Output, logging, progress bars and signals.
+
+pub mod logging;
+pub mod output;
+pub mod progress;
+pub mod signals;
+pub mod text;

@@ -1,0 +1,315 @@
+//! Evaluates requests on the leader, and collects their effects in one log entry.
+
+mod parking;
+
+use super::machine::{Hints, Keyspace, encode_slots};
+use super::request::{Request, Transaction};
+use super::request_ids::{self, Lookup};
+use super::response::{Response, Stop};
+use super::{blocking, execute};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::migration;
+use crate::kv::model::entry::{self, Instruction, Item, Mutation, encoding_error};
+use crate::kv::model::{
+    Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome, SMALL_REPLY_BYTES,
+};
+use crate::kv::txn::{Budget, Environment, GroupState, Overlay, Published, Txn};
+use crate::kv::types::command::Command;
+use crate::kv::types::internal::InternalCommand;
+use crate::replica::{
+    BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
+};
+use crate::store::keys;
+use std::borrow::Cow;
+
+/// The transactions that are being evaluated into one log entry. Each sees the effects of the earlier ones.
+pub struct Batch<'a> {
+    environment: Environment<'a>,
+    key_counts: &'a KeyCounts,
+    hints: &'a mut Hints,
+    space: DiskAdmission,
+    elapsed_us: &'a dyn Fn() -> u64,
+    /// The in-memory state after the transactions so far.
+    state: GroupState<'a>,
+    overlay: Overlay,
+    payload: Vec<u8>,
+    has_effects: bool,
+    work_bytes: u64,
+    /// Set by a transaction that requires a separate log entry.
+    sealed: bool,
+    storage_failure: Option<Error>,
+    /// The messages that the last transaction published.
+    messages: Vec<Message>,
+    /// The number of waiters that were re-evaluated but still could not be served.
+    misses: usize,
+}
+
+impl<'a> Batch<'a> {
+    pub fn new(
+        environment: Environment<'a>,
+        key_counts: &'a KeyCounts,
+        hints: &'a mut Hints,
+        context: BatchContext<'a>,
+    ) -> Batch<'a> {
+        let mut state = GroupState::of(environment.applied);
+        state.counters.set_time(GroupTime { clock: environment.now, wall_offset: environment.wall_offset });
+        Batch {
+            payload: begin_payload(entry::FORMAT, environment.now, 0),
+            environment,
+            key_counts,
+            hints,
+            space: context.space,
+            elapsed_us: context.elapsed_us,
+            state,
+            overlay: Overlay::default(),
+            has_effects: false,
+            work_bytes: 0,
+            sealed: false,
+            storage_failure: None,
+            messages: Vec::new(),
+            misses: 0,
+        }
+    }
+
+    /// Evaluates a transaction, and either appends its effects to the entry or rolls them back.
+    fn evaluate_transaction(
+        &mut self,
+        request: &Request,
+        transaction: &Transaction,
+        budget: &Budget<'_>,
+    ) -> Result<Outcome, Failure> {
+        self.evaluate_with(request, transaction, budget, |txn| execute::run(txn, transaction))
+    }
+
+    /// Like [`Batch::evaluate_transaction`], but runs `body` in place of the transaction's commands.
+    fn evaluate_with(
+        &mut self,
+        request: &Request,
+        transaction: &Transaction,
+        budget: &Budget<'_>,
+        body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
+    ) -> Result<Outcome, Failure> {
+        if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
+            self.hints.cleanup_started(self.environment.now);
+        }
+        let entry_capacity = entry::MAX_BYTES.saturating_sub(self.payload.len()) as u64;
+        let work_before = budget.work_bytes();
+        let deletions = Some(&mut self.hints.deletions);
+        let mut txn =
+            Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
+        let result = execute::catch_panic(|| run(&mut txn, transaction, entry_capacity, body));
+        let result = result.and_then(|outcome| admit_reply(&txn, request, outcome));
+        let changes = txn.into_changes();
+        self.work_bytes += budget.work_bytes() - work_before;
+        self.messages = std::mem::take(&mut self.overlay.messages);
+
+        let has_effects = self.overlay.has_pending()
+            || changes.counters != self.state.counters
+            || changes.slots.is_some()
+            || changes.migrations.is_some();
+        if !has_effects || !matches!(result, Ok(_) | Err(Failure::AbortAfterCleanup(_))) {
+            self.overlay.abort();
+            return result;
+        }
+        if let Err(error) = self.space.admit(self.overlay.pending_bytes(), changes.grows) {
+            self.overlay.abort();
+            return Err(Failure::Abort(error));
+        }
+        if !self.hints.waiters.is_empty() {
+            self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
+        }
+        self.overlay.commit(&mut self.payload).map_err(Failure::Storage)?;
+        self.state.counters = changes.counters;
+        if let Some(slots) = changes.slots {
+            self.state.slots = Cow::Owned(slots);
+        }
+        if let Some(migrations) = changes.migrations {
+            self.state.migrations = Cow::Owned(migrations);
+        }
+        self.has_effects = true;
+        result
+    }
+
+    /// Appends the rows that summarize the whole batch.
+    fn append_derived_rows(&mut self) -> Result<()> {
+        let mut append = |row: &[u8], value: Option<&[u8]>| {
+            let mutation = value.map_or(Mutation::Delete, Mutation::Put);
+            Item::Write { row, mutation, change: None }.append_to(&mut self.payload)
+        };
+        self.overlay.count_deltas.sort_unstable_by_key(|(bucket, _)| *bucket);
+        for deltas in self.overlay.count_deltas.chunk_by(|left, right| left.0 == right.0) {
+            let bucket @ (slot, database) = deltas[0].0;
+            let mut count = self.key_counts.get(bucket);
+            deltas.iter().for_each(|(_, delta)| count += *delta);
+            let mut buffer = [0; 2 * size_of::<KeyCount>()];
+            let value = postcard::to_slice(&count, &mut buffer).map_err(encoding_error)?;
+            append(&keys::key_count(slot, database), (count.keys != 0).then_some(value))?;
+        }
+        let (applied, cleared) =
+            (self.environment.applied, self.overlay.instructions.contains(&Instruction::Clear));
+        if cleared || *self.state.slots != *applied.slots {
+            append(&keys::SLOTS_ROW, Some(&encode_slots(&self.state.slots)?))?;
+        }
+        if cleared || *self.state.migrations != *applied.migrations {
+            append(&keys::MIGRATIONS_ROW, Some(&self.state.migrations.encode()?))?;
+        }
+        append(&keys::COUNTERS_ROW, Some(&self.state.counters.encode()))
+    }
+}
+
+/// Rejects a large reply if this node or the sender has no memory for it. This is checked while the transaction can
+/// still be rolled back.
+fn admit_reply(txn: &Txn<'_>, request: &Request, outcome: Outcome) -> Result<Outcome, Failure> {
+    let (bytes, memory) = (outcome.size(), &txn.config().reply_memory);
+    if bytes <= SMALL_REPLY_BYTES
+        || !request.small_replies_only && memory.admits(request.caller.token_id, bytes)
+    {
+        return Ok(outcome);
+    }
+    let error = Error::new(ErrorCode::Overloaded, "unread replies hold too much memory; nothing was written");
+    Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
+}
+
+/// Runs a transaction and does the associated bookkeeping: records its request ID, and adds its changes to the
+/// outbox of any migration in progress.
+fn run(
+    txn: &mut Txn<'_>,
+    transaction: &Transaction,
+    entry_capacity: u64,
+    body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
+) -> Result<Outcome, Failure> {
+    execute::admit(txn, transaction)?;
+    let request =
+        match transaction.id.as_ref().map(|id| request_ids::look_up(txn, id, transaction)).transpose()? {
+            Some(Lookup::Repeat(outcome)) => return Ok(outcome),
+            Some(Lookup::New(request)) => Some(request),
+            None => None,
+        };
+    if execute::is_internal(transaction) {
+        txn.max_written_bytes = entry_capacity;
+    } else {
+        txn.max_written_bytes = txn.max_written_bytes.min(entry_capacity);
+        txn.may_throttle = !transaction.is_read_only();
+    }
+    let mut result = body(txn);
+    // The bookkeeping is not charged to the client.
+    txn.max_written_bytes = entry_capacity;
+    match (&mut result, request) {
+        (Ok(outcome), _) if transaction.wait.is_some() && blocking::is_unserved(outcome) => {}
+        (Ok(outcome), Some(request)) => request.remember(txn, transaction, outcome)?,
+        (Ok(_) | Err(Failure::AbortAfterCleanup(_)), _) => {}
+        (Err(_), _) => return result,
+    }
+    if txn.overlay.has_pending() {
+        migration::record_changes(txn)?;
+    }
+    result
+}
+
+impl Batch<'_> {
+    /// Implements [`Evaluator::evaluate`]. If `callers` is given, also serves waiters after each transaction.
+    fn evaluate_request(
+        &mut self,
+        request: &Request,
+        effort: Effort,
+        mut callers: Option<&mut Callers<'_, Response>>,
+    ) -> Option<Response> {
+        let applied: &Published = self.environment.applied;
+        let config = &applied.config;
+        let light = (effort == Effort::Light).then(|| Budget::reduced(config.light, self.elapsed_us));
+        let reply_target = request.reply_target_bytes.min(config.full.reply_bytes as usize);
+        let mut response =
+            Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
+        let (mut reply_bytes, mut channel_bytes) = (0, 0);
+        for transaction in &request.transactions {
+            let exclusive = transaction.commands.iter().any(Command::is_exclusive);
+            let is_first = response.results.is_empty();
+            let has_capacity = if is_first {
+                self.payload.len() < config.batch_bytes || !self.has_effects
+            } else {
+                !self.is_full()
+            };
+            let is_response_full = reply_bytes > reply_target || channel_bytes >= MAX_CHANNEL_BYTES;
+            if self.sealed || !has_capacity || is_response_full || (exclusive && self.has_effects) {
+                response.stop = Some(Stop::Yield);
+                break;
+            }
+            let result = match &light {
+                _ if execute::is_internal(transaction) => {
+                    self.evaluate_transaction(request, transaction, &Budget::internal())
+                }
+                Some(light) => self.evaluate_transaction(request, transaction, light),
+                None => {
+                    let full = Budget::full(config.full, self.elapsed_us);
+                    self.evaluate_transaction(request, transaction, &full)
+                }
+            };
+            self.sealed = exclusive && self.has_effects;
+            reply_bytes += result.as_ref().map_or(0, Outcome::size);
+            if result.is_ok() && !self.messages.is_empty() {
+                reply_bytes += self.messages.iter().map(Message::size).sum::<usize>();
+                channel_bytes += self.messages.iter().map(Message::channel_cost).sum::<u64>();
+                response.publications.add(response.results.len(), transaction, &mut self.messages);
+            }
+            if let Some(callers) = &mut callers {
+                self.wake_signaled(callers);
+            }
+            match response.add(result, applied) {
+                Ok(()) => {}
+                Err(Failure::Storage(error)) => {
+                    response.stop = Some(Stop::Retry(error.clone()));
+                    (self.storage_failure, self.sealed) = (Some(error), true);
+                }
+                Err(_) if is_first && light.is_some() => return None,
+                Err(_) => response.stop = Some(Stop::Yield),
+            }
+            if response.stop.is_some() {
+                break;
+            }
+        }
+        Some(response)
+    }
+}
+
+impl Evaluator<Keyspace> for Batch<'_> {
+    fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Response> {
+        self.evaluate_request(request, effort, None)
+    }
+
+    fn evaluate_or_park(
+        &mut self,
+        ticket: Option<Ticket>,
+        request: &Request,
+        effort: Effort,
+        callers: &mut Callers<'_, Response>,
+    ) -> bool {
+        if let Some((ticket, blocking)) = ticket.zip(request.as_blocking()) {
+            return self.evaluate_blocking(ticket, request, blocking, effort, callers);
+        }
+        let response = self.evaluate_request(request, effort, Some(callers));
+        response.map(|response| callers.respond(ticket, response)).is_some()
+    }
+
+    fn resume_parked(&mut self, callers: &mut Callers<'_, Response>) -> bool {
+        self.wake_deferred(callers)
+    }
+
+    fn is_full(&self) -> bool {
+        let config = &self.environment.applied.config;
+        self.sealed
+            || self.payload.len() >= config.batch_bytes
+            || self.work_bytes >= config.batch_work_bytes
+            || (self.elapsed_us)() >= config.batch_time_us
+    }
+
+    fn finish(mut self) -> Result<Proposal> {
+        if let Some(error) = self.storage_failure {
+            return Err(error);
+        }
+        if !self.has_effects && !self.environment.saw_unlogged_expiry.get() {
+            return Ok(Proposal::default());
+        }
+        self.append_derived_rows()?;
+        Ok(Proposal { payload: self.payload, must_log: true })
+    }
+}

@@ -1,0 +1,95 @@
+//! Runs the preconditions and commands of a transaction, for writes and reads alike.
+
+use super::request::{Expected, Precondition, Transaction};
+use super::response::{Response, Stop};
+use crate::access::Role;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::{Failure, Outcome, Reply};
+use crate::kv::txn::{Published, Txn};
+use crate::kv::types::command::Command;
+use smallvec::SmallVec;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Turns a panic in `evaluate` into a failure. That is safe because evaluation changes only hints and the
+/// overlay, and the caller rolls back the overlay.
+pub fn catch_panic<T>(evaluate: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+    catch_unwind(AssertUnwindSafe(evaluate)).unwrap_or_else(|_| {
+        let error = Error::new(ErrorCode::Internal, "the request caused a panic; nothing was written");
+        Err(Failure::Abort(error.hint("this is a bug in catstore; please report it with the node's log")))
+    })
+}
+
+/// Whether a node rather than a client issued `transaction`.
+pub fn is_internal(transaction: &Transaction) -> bool {
+    matches!(transaction.commands[..], [Command::Internal(_)])
+}
+
+/// Runs the checks that must pass before the transaction accesses any row.
+pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
+    transaction.check_limits(txn.config().max_value)?;
+    if transaction.commands.iter().any(|command| matches!(command, Command::Internal(_))) {
+        return Ok(txn.caller().check_role(Role::Admin)?);
+    }
+    txn.caller().check_role(if transaction.is_read_only() { Role::Read } else { Role::Write })?;
+    Ok(txn.environment.applied.check_adopted()?)
+}
+
+pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Failure> {
+    for (index, Precondition { key, expected }) in transaction.preconditions.iter().enumerate() {
+        let entry = txn.lookup(key)?;
+        let holds = match *expected {
+            Expected::Version(version) => entry.version() == Some(version),
+            Expected::Exists => entry.exists(),
+            Expected::Absent => !entry.exists(),
+            Expected::AbsentSince(version) => {
+                let deletions = txn.deletions.as_ref().ok_or(Failure::NeedsLog)?;
+                // A record that had already expired when the watch began does not count as a change.
+                !entry.exists()
+                    && entry.stored_meta().is_none_or(|meta| meta.version <= version)
+                    && !deletions.may_have_existed_since(key, version)
+            }
+        };
+        if !holds {
+            return Ok(Outcome::PreconditionFailed { index, current: entry.version() });
+        }
+    }
+    let mut replies = SmallVec::with_capacity(transaction.commands.len());
+    for command in &transaction.commands {
+        let reply = match txn.with_savepoint(|txn| command.execute(txn)) {
+            Err(Failure::Command(error)) => Reply::Error(error),
+            result => result?,
+        };
+        transaction.atomicity.check_reply(&reply)?;
+        replies.push(reply);
+    }
+    Ok(Outcome::Executed(replies))
+}
+
+impl Response {
+    /// Adds the result of the next transaction, or the reason to stop before it. Propagates failures that
+    /// depend on how the transaction was run.
+    pub fn add(&mut self, result: Result<Outcome, Failure>, applied: &Published) -> Result<(), Failure> {
+        match result {
+            Ok(outcome) => self.results.push(Ok(outcome)),
+            Err(Failure::Abort(error) | Failure::AbortAfterCleanup(error)) => {
+                // The client may retry this transaction, so later ones must not overtake it. The router rejects
+                // them.
+                if error.code() == ErrorCode::Overloaded {
+                    self.stop = Some(Stop::Yield);
+                }
+                self.results.push(Err(error));
+            }
+            Err(Failure::Command(error)) => {
+                self.results.push(Err(Error::new(ErrorCode::BadRequest, error.0)))
+            }
+            Err(Failure::NotOwner(slot)) => {
+                self.stop = Some(Stop::NotOwner { slot, new_owner: applied.migrations.new_owner_of(slot) });
+            }
+            Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),
+            Err(failure @ (Failure::NeedsFullBudget | Failure::NeedsLog | Failure::Storage(_))) => {
+                return Err(failure);
+            }
+        }
+        Ok(())
+    }
+}

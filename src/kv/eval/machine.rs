@@ -1,0 +1,294 @@
+//! The keyspace as a replicated state machine: loading it, and applying log entries to it.
+
+use super::batch::Batch;
+use super::execute;
+use super::request::{Request, Transaction};
+use super::response::Response;
+use super::waiters::Waiters;
+use crate::cluster::slots::SlotTable;
+use crate::codec::{self, Blob};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::entry::{self, Instruction, Item, Mutation};
+use crate::kv::model::migrations::Migrations;
+use crate::kv::model::{Counters, KeyCounts, add_owned};
+use crate::kv::txn::sessions::ClearAllowance;
+use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
+use crate::kv::types::command::Command;
+use crate::kv::types::internal::InternalCommand;
+use crate::replica::{
+    Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, Position, RequestClass,
+    StateMachine, Ticket, parse_payload,
+};
+use crate::store::state::{self, State, View};
+use crate::store::value_log::ValuePointer;
+use crate::store::{keys, record};
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+/// How often cleanup runs, in milliseconds. A run that finds nothing to do does not write to the log.
+const CLEANUP_INTERVAL_MS: u64 = 1000;
+
+/// Returns the rows of a new group that owns `slots`.
+///
+/// # Errors
+///
+/// [`ErrorCode::Internal`] if the slot table cannot be encoded.
+pub fn initial_rows(slots: &SlotTable) -> Result<state::Batch> {
+    let mut rows = state::Batch::default();
+    rows.put(keys::COUNTERS_ROW.to_vec(), Counters::default().encode());
+    rows.put(keys::SLOTS_ROW.to_vec(), encode_slots(slots)?);
+    Ok(rows)
+}
+
+pub fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
+    serde_json::to_vec(slots)
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the slot table").cause(error))
+}
+
+fn decode_slots(row: &[u8]) -> Result<SlotTable> {
+    let slots: SlotTable = serde_json::from_slice(row)
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(error))?;
+    slots.validate().map(|()| slots).map_err(|reason| Error::new(ErrorCode::Corrupt, reason))
+}
+
+/// State that is not replicated. It is safe to lose this state, or a log entry that it was derived from.
+#[derive(Debug, Default)]
+pub struct Hints {
+    /// The term in which this replica last evaluated a batch.
+    term: u64,
+    pub deletions: DeletionHistory,
+    pub waiters: Waiters,
+    /// The group clock at the last cleanup.
+    last_cleanup: u64,
+    cleanup_incomplete: bool,
+}
+
+impl Hints {
+    pub fn cleanup_started(&mut self, clock: u64) {
+        (self.last_cleanup, self.cleanup_incomplete) = (clock, false);
+    }
+}
+
+/// The state machine of a worker.
+#[derive(Debug)]
+pub struct Keyspace {
+    applied: Published,
+    key_counts: KeyCounts,
+    /// See [`Instruction::AdvanceExpiryCursor`]. It is not persisted, and starts at the first row.
+    expiry_cursor: Blob,
+    hints: Hints,
+}
+
+impl StateMachine for Keyspace {
+    type Config = Config;
+    type Request = Request;
+    type Response = Response;
+    type Published = Published;
+    type Batch<'a> = Batch<'a>;
+
+    fn load(state: &dyn State, config: &Config) -> Result<Keyspace> {
+        let required = |row: &[u8], name: &str| {
+            let missing =
+                || Error::new(ErrorCode::Corrupt, format!("the {name} row is missing from the store"));
+            state.get(row)?.ok_or_else(missing)
+        };
+        let counters = Counters::decode(&required(&keys::COUNTERS_ROW, "counters")?)?;
+        let slots = decode_slots(&required(&keys::SLOTS_ROW, "slots")?)?;
+        let migrations = state.get(&keys::MIGRATIONS_ROW)?.map(|row| Migrations::decode(&row)).transpose()?;
+        let key_counts = KeyCounts::load(state)?;
+        let applied = Published {
+            counters,
+            databases: key_counts.totals(&slots),
+            slots: Arc::new(slots),
+            migrations: Arc::new(migrations.unwrap_or_default()),
+            config: Arc::new(config.clone()),
+            pins: Arc::default(),
+            random_draws: Arc::default(),
+        };
+        Ok(Keyspace { applied, key_counts, expiry_cursor: Blob::default(), hints: Hints::default() })
+    }
+
+    fn position(&self) -> Position {
+        Position { index: self.applied.counters.index, term: self.applied.counters.term }
+    }
+
+    fn time(&self) -> GroupTime {
+        GroupTime { clock: self.applied.counters.clock, wall_offset: self.applied.counters.wall_offset }
+    }
+
+    fn classify(request: &Request) -> RequestClass {
+        let mut commands = request.transactions.iter().flat_map(|transaction| &transaction.commands);
+        RequestClass {
+            flow: request.caller.token_id.map_or(0, |id| id.max(1)),
+            bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
+                + commands.clone().count() * size_of::<Command>(),
+            exclusive: commands.any(Command::is_exclusive),
+            runs_code: request.transactions.iter().any(Transaction::has_script),
+            internal: request.transactions.first().is_some_and(execute::is_internal),
+        }
+    }
+
+    fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
+        // Other leaders may have deleted keys in the meantime.
+        if std::mem::replace(&mut self.hints.term, context.term) != context.term {
+            self.hints.deletions.raise_floor(self.applied.counters.version);
+        }
+        let environment = Environment {
+            view,
+            applied: &self.applied,
+            now: context.time.clock.max(self.applied.counters.clock),
+            wall_offset: context.time.wall_offset,
+            stale: false,
+            expiry_cursor: &self.expiry_cursor,
+            saw_unlogged_expiry: Cell::new(false),
+        };
+        Batch::new(environment, &self.key_counts, &mut self.hints, context)
+    }
+
+    fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
+        let body =
+            if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
+        let (before, was_frozen) = (self.applied.counters, self.applied.migrations.has_frozen_slots());
+        let mut rows = state::Batch::default();
+        let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
+        for item in entry::items(body) {
+            match item? {
+                Item::Transaction
+                | Item::Instruction(
+                    Instruction::Acquired { .. } | Instruction::Released { .. } | Instruction::Adopted,
+                ) => {}
+                Item::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
+                    self.applied.counters = Counters::decode(value)?;
+                }
+                Item::Write { row, mutation, .. } => {
+                    let value = materialize(state, payload, mutation)?;
+                    slots_changed |= self.refresh(row, value.as_deref())?;
+                    rows.changes.push((row.to_vec(), value));
+                }
+                Item::Instruction(Instruction::Clear) => {
+                    (rows, cleared) = (rows_kept_on_clear(state)?, true);
+                    (self.key_counts, self.applied.databases) = Default::default();
+                    self.hints.deletions.raise_floor(before.version);
+                }
+                Item::Instruction(Instruction::Digest { id, members }) => {
+                    digest = Some(DigestInstruction { id, members })
+                }
+                Item::Instruction(Instruction::Compact) => needs_compaction = true,
+                Item::Instruction(Instruction::AdvanceExpiryCursor(cursor)) => self.expiry_cursor = cursor,
+                Item::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
+            }
+        }
+        if slots_changed {
+            self.applied.databases = self.key_counts.totals(&self.applied.slots);
+            // The previous owner of the new slots may have deleted keys in them.
+            self.hints.deletions.raise_floor(self.applied.counters.version);
+        }
+        // Waiters are released if their slot is no longer served, or their consumer group is gone.
+        if cleared || slots_changed || !was_frozen && self.applied.migrations.has_frozen_slots() {
+            self.hints.waiters.signal_all();
+        }
+        // Reset the cursor if it may have skipped rows of slots that are now served.
+        let unfrozen = was_frozen && !self.applied.migrations.has_frozen_slots();
+        if slots_changed || unfrozen {
+            self.expiry_cursor = Blob::default();
+        }
+        (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);
+        rows.put(keys::COUNTERS_ROW.to_vec(), self.applied.counters.encode());
+        Ok(Applied {
+            effect: if cleared { Effect::Replace(rows) } else { Effect::Write(rows) },
+            digest,
+            needs_compaction,
+        })
+    }
+
+    fn due(&self, clock: u64) -> Option<Request> {
+        let is_due =
+            self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= CLEANUP_INTERVAL_MS;
+        // A promoted group may hold rows of slots that it no longer owns.
+        (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
+    }
+
+    fn next_parked_deadline(&self) -> Option<u64> {
+        self.hints.waiters.due()
+    }
+
+    fn release_parked(&mut self) -> Vec<Ticket> {
+        self.hints.waiters.take_all()
+    }
+
+    fn size_of_state(&self) -> u64 {
+        self.applied.counters.bytes + self.applied.counters.unreferenced_bytes
+    }
+
+    fn inherit_local_state(&mut self, former: &Keyspace) {
+        self.applied.pins = former.applied.pins.clone();
+    }
+
+    fn publish(&self) -> Published {
+        self.applied.clone()
+    }
+}
+
+impl Keyspace {
+    /// Updates the in-memory copy of `row`, if there is one. Returns whether the group's slots have changed.
+    fn refresh(&mut self, row: &[u8], value: Option<&[u8]>) -> Result<bool> {
+        if let Some(bucket) = keys::key_count_parts(row) {
+            let delta = self.key_counts.refresh(bucket, value)?;
+            add_owned(&mut self.applied.databases, [(bucket, delta)], &self.applied.slots);
+        } else if row == keys::MIGRATIONS_ROW {
+            self.applied.migrations = Arc::new(Migrations::decode(value.unwrap_or_default())?);
+        } else if row == keys::SLOTS_ROW {
+            let slots = Arc::new(decode_slots(value.unwrap_or_default())?);
+            return Ok(std::mem::replace(&mut self.applied.slots, slots) != self.applied.slots);
+        }
+        Ok(false)
+    }
+}
+
+/// Returns the contents of a row on this replica after `mutation` is applied.
+fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
+    let corrupt = |detail: &str| Error::new(ErrorCode::Corrupt, detail);
+    Ok(Some(match mutation {
+        Mutation::Delete => return Ok(None),
+        Mutation::Put(value) => value.to_vec(),
+        Mutation::PutValue { header: [], .. } | Mutation::LinkValue { header: [], .. } => {
+            return Err(corrupt("a log entry has a record without a header"));
+        }
+        Mutation::PutValue { header, value } => {
+            let in_log = payload.pointer.filter(|_| state.value_log().should_separate(value.len()));
+            match in_log.zip(codec::position(&payload.bytes, value)) {
+                Some((ValuePointer { file, offset }, position)) => {
+                    state.value_log().mark_referenced(file);
+                    let pointer = ValuePointer { file, offset: offset + position as u32 };
+                    record::encode_indirect(header, pointer, value.len())
+                }
+                None => [header, value].concat(),
+            }
+        }
+        Mutation::LinkValue { header, source } => {
+            let missing = || corrupt("a log entry refers to a value that this replica does not have");
+            let record = state.get(source)?.ok_or_else(missing)?;
+            match record::row_pointer(source, &record) {
+                Some((pointer, _, length)) => record::encode_indirect(header, pointer, length),
+                None => [header, record::split_inline(&record).ok_or_else(missing)?.1].concat(),
+            }
+        }
+    }))
+}
+
+fn rows_kept_on_clear(state: &dyn State) -> Result<state::Batch> {
+    let (mut rows, mut allowance) = (state::Batch::default(), ClearAllowance::default());
+    for (from, to) in keys::ranges(|kind| kind.kept_on_clear) {
+        let visit = |row: &[u8], value: &[u8]| {
+            let is_session = keys::decode_session(row).is_some();
+            rows.put(row.to_vec(), if is_session { allowance.keep(value)? } else { value.to_vec() });
+            Ok(ControlFlow::Continue(()))
+        };
+        state::try_scan(|scan| state.scan(from, to, scan), visit)?;
+    }
+    Ok(rows)
+}
+
+/// A consistent view of a group's keyspace at one applied index.
+pub type Snapshot = crate::replica::Snapshot<Keyspace>;

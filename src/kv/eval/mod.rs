@@ -1,0 +1,18 @@
+//! Evaluates requests: batches on the leader, reads on a snapshot, and the state machine that applies the entries.
+
+mod batch;
+mod blocking;
+mod execute;
+mod machine;
+mod read;
+mod request;
+mod request_ids;
+mod response;
+mod waiters;
+
+pub use batch::Batch;
+pub use blocking::Wait;
+pub use machine::{Keyspace, Snapshot, initial_rows};
+pub use read::{ReadBudget, ReadProgress, read};
+pub use request::{Atomicity, Expected, Precondition, Request, Transaction};
+pub use response::{Publications, Response, Stop};

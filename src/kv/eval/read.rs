@@ -1,0 +1,129 @@
+//! Read-only transactions, which run on a snapshot without a log entry.
+
+use super::execute;
+use super::machine::Snapshot;
+use super::request::{Request, Transaction};
+use super::response::{Response, Stop};
+use crate::error::Result;
+use crate::kv::model::{Failure, Outcome};
+use crate::kv::txn::{Budget, Config, Environment, GroupState, Overlay, Txn};
+use crate::kv::types::command::Command;
+use std::cell::Cell;
+
+/// How much one call of [`read`] may read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadBudget {
+    /// The budget on a network thread, which is small enough not to delay other connections.
+    Small,
+    /// The budget on the blocking pool. A transaction that exceeds it fails.
+    Large,
+    /// Like `Large`, but can also run one script, after which the call returns. Lua virtual machines are cached per
+    /// thread, so use a small pool of long-lived threads.
+    Script,
+}
+
+impl ReadBudget {
+    /// Returns the budget that the first transaction of `request` needs if `Small` is not enough.
+    pub fn escalated(request: &Request) -> ReadBudget {
+        let has_script = request.transactions.first().is_some_and(Transaction::has_script);
+        if has_script { ReadBudget::Script } else { ReadBudget::Large }
+    }
+}
+
+/// Why [`read`] returned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadProgress {
+    /// The response is complete: it has all results, or a reason to stop.
+    Done,
+    /// The next transaction needs another call, with [`ReadBudget::escalated`].
+    OutOfBudget,
+    /// The next transaction must be submitted to the leader's log: it writes, has a request ID, watches an absent
+    /// key, or found a key whose expiry has not been logged yet.
+    NeedsLog,
+}
+
+/// Runs the transactions of `request` that do not have a result in `response` yet, and appends their results.
+/// `clock` is the current time on the group clock. A stale read ignores it. `elapsed_us` returns
+/// the number of microseconds since the call began, and is used to enforce the time limits.
+///
+/// # Errors
+///
+/// Fails if the store is corrupt or has failed. The caller should report the error to the replica.
+pub fn read(
+    snapshot: &Snapshot,
+    request: &Request,
+    response: &mut Response,
+    clock: u64,
+    budget: ReadBudget,
+    elapsed_us: &dyn Fn() -> u64,
+) -> Result<ReadProgress> {
+    let applied = &snapshot.published;
+    let logged_clock = applied.counters.clock;
+    let now = if request.stale { logged_clock } else { clock.max(logged_clock) };
+    let environment = Environment {
+        view: &*snapshot.view,
+        applied,
+        now,
+        wall_offset: applied.counters.wall_offset,
+        stale: request.stale,
+        expiry_cursor: &[],
+        saw_unlogged_expiry: Cell::new(false),
+    };
+    let state = GroupState::of(applied);
+    let (config, mut overlay) = (&applied.config, Overlay::default());
+    let small = Budget::reduced(config.small_read, elapsed_us);
+    let reply_target = request.reply_target_bytes.min(config.large_read.reply_bytes as usize);
+    let mut reply_bytes: usize = response.results.iter().flatten().map(Outcome::size).sum();
+    let (mut work_bytes, mut has_run_script, mut is_late) = (0, false, false);
+    for transaction in request.transactions.iter().skip(response.results.len()) {
+        if reply_bytes > reply_target || work_bytes > config.large_read.work_bytes || is_late {
+            response.stop = Some(Stop::Yield);
+        }
+        if response.stop.is_some() {
+            break;
+        }
+        if transaction.id.is_some() || !transaction.is_read_only() {
+            return Ok(ReadProgress::NeedsLog);
+        }
+        if has_run_script || transaction.has_script() && budget != ReadBudget::Script {
+            return Ok(ReadProgress::OutOfBudget);
+        }
+        has_run_script = transaction.has_script();
+        let large = (budget != ReadBudget::Small).then(|| large_budget(config, transaction, elapsed_us));
+        let budget = large.as_ref().unwrap_or(&small);
+        let mut txn = Txn::new(&environment, &request.caller, budget, &state, &mut overlay, None);
+        let result = execute::catch_panic(|| {
+            execute::admit(&txn, transaction)?;
+            execute::run(&mut txn, transaction)
+        });
+        if environment.saw_unlogged_expiry.get() && !matches!(result, Err(Failure::Storage(_))) {
+            return Ok(ReadProgress::NeedsLog);
+        }
+        reply_bytes += result.as_ref().map_or(0, Outcome::size);
+        if let Some(large) = &large {
+            work_bytes += large.work_bytes();
+            is_late = elapsed_us() > config.large_read.time_us;
+        }
+        match response.add(result, applied) {
+            Ok(()) => {}
+            Err(Failure::Storage(error)) => return Err(error),
+            Err(Failure::NeedsFullBudget) => return Ok(ReadProgress::OutOfBudget),
+            Err(_) => return Ok(ReadProgress::NeedsLog),
+        }
+    }
+    Ok(ReadProgress::Done)
+}
+
+fn large_budget<'a>(
+    config: &Config,
+    transaction: &Transaction,
+    elapsed_us: &'a dyn Fn() -> u64,
+) -> Budget<'a> {
+    // Listings have no time limit: they seek at most twice and limit their own page size, so a client would have no
+    // way to avoid a timeout.
+    let is_listing = matches!(transaction.commands[..], [Command::Keyspace(_)]);
+    let budget = Budget::full(config.large_read, if is_listing { &|| 0 } else { elapsed_us });
+    // A script has the same time limit whether or not it writes.
+    budget.limit_remaining_us(config.full.time_us);
+    budget
+}

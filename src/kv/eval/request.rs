@@ -1,0 +1,226 @@
+//! Requests and transactions.
+
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::{
+    Key, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Reply, check_value_size, too_many_bytes, too_many_keys,
+};
+use crate::kv::script::Script;
+use crate::kv::types::command::Command;
+use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
+
+/// A list of transactions that one group executes in order.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Request {
+    /// The client's permissions.
+    pub caller: Caller,
+    /// The transactions. The group may execute only a prefix; see [`super::response::Response`].
+    pub transactions: Vec<Transaction>,
+    /// A soft limit on the total size of the replies, in bytes. Execution stops after the transaction that exceeds
+    /// it.
+    pub reply_target_bytes: usize,
+    /// Whether the sender is out of memory for replies. A write whose reply would exceed [`SMALL_REPLY_BYTES`] is
+    /// then rolled back, because its reply cannot be dropped after the commit.
+    pub small_replies_only: bool,
+    /// Whether a replica may answer reads from its local state, no matter how stale that state is.
+    pub stale: bool,
+}
+
+impl Request {
+    /// Creates a linearizable request with a single transaction.
+    pub fn single(caller: Caller, transaction: Transaction) -> Request {
+        Request::new(caller, vec![transaction])
+    }
+
+    /// Creates a linearizable request with no limit on the total size of the replies.
+    pub fn new(caller: Caller, transactions: Vec<Transaction>) -> Request {
+        Request {
+            caller,
+            transactions,
+            reply_target_bytes: usize::MAX,
+            small_replies_only: false,
+            stale: false,
+        }
+    }
+
+    /// Creates a request that a node issues itself, such as a migration step.
+    pub fn internal(command: impl Into<Command>) -> Request {
+        Request::single(Caller::admin(), Transaction::single(command))
+    }
+
+    /// Returns whether all transactions are read-only.
+    pub fn is_read_only(&self) -> bool {
+        self.transactions.iter().all(Transaction::is_read_only)
+    }
+}
+
+/// Commands that execute atomically, provided that all preconditions hold.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Transaction {
+    /// The client's request ID. A retry within ten minutes receives the original reply; see [`crate::kv::txn::sessions`].
+    pub id: Option<String>,
+    /// The conditions that are checked before the first command runs.
+    pub preconditions: Vec<Precondition>,
+    /// The commands, in order.
+    pub commands: SmallVec<[Command; 1]>,
+    /// What happens if the keys belong to several groups, or if a command fails.
+    pub atomicity: Atomicity,
+    /// Set by the router for a blocking command outside of `MULTI`.
+    pub wait: Option<super::blocking::Wait>,
+}
+
+/// Whether a transaction may take effect in part.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Atomicity {
+    /// All keys must belong to one group. As in Redis, a command that fails does not affect the others.
+    #[default]
+    Atomic,
+    /// Each group executes its part of the transaction atomically.
+    PerGroup,
+    /// All keys must belong to one group, and a command that fails rolls back the whole transaction.
+    AllOrNothing,
+}
+
+impl Atomicity {
+    /// Returns whether the transaction may be split across groups.
+    pub fn allows_split(self) -> bool {
+        match self {
+            Atomicity::PerGroup => true,
+            Atomicity::Atomic | Atomicity::AllOrNothing => false,
+        }
+    }
+
+    /// Checks that the transaction may continue after one of its commands gave `reply`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::BadRequest`], with the command's error, if the transaction must be rolled back.
+    pub fn check_reply(self, reply: &Reply) -> Result<()> {
+        match (self, reply) {
+            (Atomicity::AllOrNothing, Reply::Error(error)) => {
+                Err(Error::new(ErrorCode::BadRequest, error.0.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A condition on the state of a key before a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Precondition {
+    /// The key.
+    pub key: Key,
+    /// The state that the key must be in.
+    pub expected: Expected,
+}
+
+/// The state that a [`Precondition`] requires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expected {
+    /// The key exists and has this version.
+    Version(u64),
+    /// The key exists.
+    Exists,
+    /// The key does not exist.
+    Absent,
+    /// The key has not existed since the group's version counter had this value. The check may fail spuriously, for
+    /// example after a failover.
+    AbsentSince(u64),
+}
+
+impl Expected {
+    /// Converts an element of the reply to [`crate::kv::types::key::KeyCommand::Watch`] into the condition that the key is
+    /// unchanged.
+    pub fn from_watch_reply(reply: &Reply) -> Option<Expected> {
+        match *reply {
+            Reply::Integer(version @ 1..) => Some(Expected::Version(version.unsigned_abs())),
+            Reply::Integer(version) => Some(Expected::AbsentSince(version.unsigned_abs())),
+            _ => None,
+        }
+    }
+}
+
+impl Transaction {
+    /// Creates a transaction with one command. The transaction may be split across groups if the command allows it.
+    pub fn single(command: impl Into<Command>) -> Transaction {
+        let command = command.into();
+        let atomicity = if command.can_scatter() { Atomicity::PerGroup } else { Atomicity::Atomic };
+        Transaction { commands: smallvec![command], atomicity, ..Transaction::default() }
+    }
+
+    /// Creates an atomic transaction without preconditions.
+    pub fn atomic(commands: impl IntoIterator<Item = Command>) -> Transaction {
+        Transaction { commands: commands.into_iter().collect(), ..Transaction::default() }
+    }
+
+    /// Sets the request ID.
+    pub fn with_id(self, id: Option<String>) -> Transaction {
+        Transaction { id, ..self }
+    }
+
+    /// Returns the keys of the preconditions, followed by the keys of the commands. Duplicates are not removed.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        let guarded = self.preconditions.iter().map(|precondition| &precondition.key);
+        guarded.chain(self.commands.iter().flat_map(Command::keys))
+    }
+
+    /// Returns the slots that determine which group executes the transaction. Duplicates are not removed.
+    pub fn slots(&self) -> impl Iterator<Item = u16> {
+        let guarded = self.preconditions.iter().map(|precondition| precondition.key.slot());
+        guarded.chain(self.commands.iter().flat_map(Command::slots))
+    }
+
+    /// Returns whether all commands are read-only.
+    pub fn is_read_only(&self) -> bool {
+        self.commands.iter().all(Command::is_read)
+    }
+
+    /// Returns whether any command runs a script.
+    pub fn has_script(&self) -> bool {
+        self.scripts().next().is_some()
+    }
+
+    /// Returns the scripts that the commands run.
+    pub fn scripts(&self) -> impl Iterator<Item = &Script> {
+        self.commands.iter().filter_map(|command| match command {
+            Command::Script(command) => Some(command.script()),
+            _ => None,
+        })
+    }
+
+    /// Returns whether it is safe to send the transaction again after an unknown outcome.
+    pub fn is_repeatable(&self) -> bool {
+        self.id.is_some() || self.commands.iter().all(Command::is_idempotent)
+    }
+
+    /// Returns the encoded size in bytes.
+    pub fn size(&self) -> usize {
+        postcard::experimental::serialized_size(self).unwrap_or_default()
+    }
+
+    /// Checks the limits that do not depend on stored data. The leader checks them again, with its own
+    /// `max_value`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::ValueTooLarge`] or [`ErrorCode::RequestTooLarge`] if a limit is exceeded, and
+    /// [`ErrorCode::BadRequest`] if a command that must run alone is combined with others.
+    pub fn check_limits(&self, max_value: u64) -> Result<()> {
+        if self.commands.len() > 1 && self.commands.iter().any(Command::is_exclusive) {
+            let detail = "a command on the whole group cannot be combined with other commands";
+            return Err(Error::new(ErrorCode::BadRequest, detail));
+        }
+        if let [Command::Internal(_)] = self.commands[..] {
+            return Ok(());
+        }
+        self.commands.iter().try_for_each(|command| check_value_size(command.value_size(), max_value))?;
+        if self.commands.len().max(self.keys().count()) > MAX_TRANSACTION_KEYS {
+            return Err(too_many_keys());
+        }
+        if self.size() > MAX_TRANSACTION_BYTES {
+            return Err(too_many_bytes());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+//! A group's response to a request.
+
+use super::request::Transaction;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::{Message, Outcome, Reply, not_owner};
+use crate::kv::types::command::Command;
+use serde::{Deserialize, Serialize};
+
+/// A group's response to a [`super::request::Request`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Response {
+    /// The results of the transactions that were executed, which are a prefix of the request. An error is final and
+    /// means that the transaction wrote nothing. An `Overloaded` error is always the last result.
+    pub results: Vec<Result<Outcome>>,
+    /// Why the remaining transactions were not executed. `None` if all transactions were executed.
+    pub stop: Option<Stop>,
+    /// For stale reads, how many milliseconds the replica may lag behind its leader, if that is known.
+    pub lag_ms: Option<u64>,
+    /// The messages that the transactions published. They are delivered by the router on the leader's node.
+    #[serde(skip)]
+    pub publications: Publications,
+}
+
+impl Response {
+    /// Returns the reply to a request with one command.
+    ///
+    /// # Errors
+    ///
+    /// Returns the transaction's error, or the result of [`Stop::into_error`] if the transaction was not executed.
+    pub fn into_reply(self) -> Result<Reply> {
+        match self.results.into_iter().next() {
+            Some(result) => result.map(Outcome::into_reply),
+            None => Err(self.stop.unwrap_or(Stop::Yield).into_error()),
+        }
+    }
+}
+
+/// Why a group did not execute the rest of a request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum Stop {
+    /// The batch or the response is full. Submit the rest again immediately.
+    Yield,
+    /// The next transaction accesses a slot that the group does not own.
+    NotOwner {
+        /// The slot.
+        slot: u16,
+        /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
+        new_owner: Option<u32>,
+    },
+    /// A slot is frozen or throttled, or a value is being repaired. Submit the rest again after a backoff.
+    Retry(Error),
+    /// A blocking command found nothing during its [`super::blocking::Wait`]. Submit it again to continue waiting.
+    Blocked {
+        /// The command's rank among the waiters, to be passed to the next attempt.
+        rank: u64,
+        /// The command to use for the next attempt, if it differs from the original.
+        resolved: Option<Box<crate::kv::types::command::Command>>,
+    },
+}
+
+impl Stop {
+    /// Returns the error to report if the rest of the request is not submitted again.
+    pub fn into_error(self) -> Error {
+        match self {
+            Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),
+            Stop::NotOwner { slot, .. } => not_owner(slot),
+            Stop::Retry(error) => error,
+            Stop::Blocked { .. } => {
+                Error::new(ErrorCode::DeadlineExceeded, "the blocking command found nothing")
+            }
+        }
+    }
+}
+
+/// The messages of the committed transactions of a request.
+#[derive(Debug, Clone, Default)]
+pub struct Publications {
+    /// The messages, in order.
+    pub messages: Vec<Message>,
+    /// The replies that must be filled in with a channel's receiver count, which is not known during evaluation.
+    /// Each element is the transaction index, the command index and the channel.
+    pub replies: Vec<(usize, usize, Blob)>,
+}
+
+impl Publications {
+    /// Takes the `messages` of `transaction`, which is at `index` in its request.
+    pub fn add(&mut self, index: usize, transaction: &Transaction, messages: &mut Vec<Message>) {
+        self.messages.append(messages);
+        for (position, command) in transaction.commands.iter().enumerate() {
+            if let Command::Publish(message) = command {
+                self.replies.push((index, position, message.channel.clone()));
+            }
+        }
+    }
+}

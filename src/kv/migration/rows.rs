@@ -1,0 +1,96 @@
+//! Importing and purging the rows of migrating slots. Derived rows and counts are not migrated. Instead, they are
+//! updated as each row is imported or purged.
+
+use crate::cluster::slots::slot;
+use crate::codec::Blob;
+use crate::error::Result;
+use crate::kv::model::Failure;
+use crate::kv::txn::Txn;
+use crate::kv::txn::chunks::{Garbage, Upload, UploadId};
+use crate::kv::txn::quotas::{Quota, adjust_quota};
+use crate::kv::txn::sessions::{self, Session};
+use crate::store::{keys, record};
+
+/// Returns whether a row from another group can be imported. The row must be well formed and must hold an intact
+/// value rather than a pointer.
+pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
+    if keys::holds_value(row) {
+        return record::decode_meta(value).is_ok_and(|(meta, offset)| {
+            !meta.indirect && record::verify_checksum(value, &meta, offset).is_ok()
+        });
+    }
+    match keys::decode_session(row) {
+        None if keys::decode_member(row).is_some() => true,
+        Some(_) => Session::decode(value).is_ok(),
+        None => unreferenced_bytes(row, value).is_ok_and(|bytes| bytes.is_some()),
+    }
+}
+
+/// Returns the size of the chunks that an upload or garbage row refers to, or `None` for any other row.
+fn unreferenced_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
+    if keys::is_upload(row) {
+        return Ok(Some(Upload::decode(value)?.bytes()));
+    }
+    keys::decode_garbage(row).map(|_| Garbage::decode(value).map(|garbage| garbage.bytes)).transpose()
+}
+
+impl Txn<'_> {
+    /// Imports a row from another group. The row must be [valid](is_valid). `to_local_time` converts a timestamp
+    /// from that group's clock to this group's clock.
+    pub fn import_row(
+        &mut self,
+        row: &[u8],
+        value: &Blob,
+        to_local_time: impl Fn(u64) -> u64,
+    ) -> Result<(), Failure> {
+        if let Some(session) = keys::decode_session(row) {
+            return sessions::import(self, &session, value);
+        }
+        if keys::holds_value(row) {
+            let (mut meta, offset) = record::decode_meta(value)?;
+            if let Some(key) = keys::record_key(row) {
+                meta.expires = meta.expires.map(to_local_time);
+                let old = self.load(row.to_vec())?.map(|stored| stored.meta);
+                self.update_indexes(key, slot(key), old.as_ref(), Some(&meta))?;
+            }
+            return match meta.chunks {
+                Some(_) => self.put(row, record::encode(&meta, &[])),
+                None if meta.collection.is_some() => self.put(row, record::encode(&meta, &value[offset..])),
+                None => self.put_value(row, &meta, Blob(value.0.slice(offset..))),
+            };
+        }
+        if keys::decode_member(row).is_some() {
+            return self.put(row, value.to_vec());
+        }
+        self.purge_row(row)?;
+        if let Some(bytes) = unreferenced_bytes(row, value)? {
+            let counters = self.counters_mut();
+            counters.unreferenced += 1;
+            counters.unreferenced_bytes += bytes;
+        }
+        let Some(id) = keys::upload_name(row) else { return self.put(row, value.to_vec()) };
+        adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), 1)?;
+        let mut upload = Upload::decode(value)?;
+        upload.expires = to_local_time(upload.expires);
+        self.put(row, upload.encode()?)
+    }
+
+    /// Removes a row of a slot that the group does not serve. The chunks and members of a record are rows of the
+    /// same slot, and are purged separately. Sessions belong to no slot and are left alone.
+    pub fn purge_row(&mut self, row: &[u8]) -> Result<(), Failure> {
+        if let Some(key) = keys::record_key(row) {
+            let stored = self.load(row.to_vec())?;
+            return stored.map_or(Ok(()), |stored| self.remove_record(key, slot(key), &stored.meta, None));
+        }
+        let Some(value) = self.get(row)?.filter(|_| keys::decode_session(row).is_none()) else {
+            return Ok(());
+        };
+        if let Some(bytes) = unreferenced_bytes(row, &value)? {
+            self.counters_mut().remove_unreferenced(1, bytes);
+        }
+        if let Some(id) = keys::upload_name(row) {
+            adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), -1)?;
+        }
+        self.delete_row(row)
+    }
+}

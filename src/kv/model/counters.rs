@@ -1,0 +1,199 @@
+//! Counters that are updated in the same log entry as the rows they track.
+
+use crate::cluster::slots::{DATABASE_COUNT, SlotTable};
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::GroupTime;
+use crate::store::keys;
+use crate::store::state::{State, try_scan};
+use foldhash::HashMap;
+use serde::{Deserialize, Serialize};
+use std::ops::{AddAssign, ControlFlow};
+
+/// The group's totals, which are stored in one row.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The term of the last applied entry.
+    pub term: u64,
+    /// The last version that was assigned. Every write to a key increments it.
+    pub version: u64,
+    /// The group clock, in milliseconds.
+    pub clock: u64,
+    /// The number of records, including those of slots that are being imported or purged.
+    pub keys: u64,
+    /// The total stored size of the records' keys and values, in bytes.
+    pub bytes: u64,
+    /// The number of records with a TTL.
+    pub expiring: u64,
+    /// The number of sessions.
+    pub sessions: u64,
+    /// The number of chunk sequences that do not belong to any key: unfinished uploads and garbage.
+    pub unreferenced: u64,
+    /// The approximate total size of the unreferenced chunks, in bytes.
+    pub unreferenced_bytes: u64,
+    /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it skips downtime.
+    pub session_clock: u64,
+    /// See [`GroupTime::wall_offset`].
+    pub wall_offset: i64,
+}
+
+impl Counters {
+    /// Encodes the fields in order, as little-endian 64-bit integers. The store reads the first two at startup.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut row = Vec::with_capacity(size_of::<Counters>());
+        { *self }.unsigned_fields().into_iter().for_each(|field| row.extend(field.to_le_bytes()));
+        row.extend(self.wall_offset.to_le_bytes());
+        row
+    }
+
+    /// Decodes the counters row.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if it has the wrong length.
+    pub fn decode(row: &[u8]) -> Result<Counters> {
+        let ([unsigned @ .., wall_offset], true) = (row.as_chunks().0, row.len() == size_of::<Counters>())
+        else {
+            return Err(Error::new(ErrorCode::Corrupt, "the counters row has the wrong length"));
+        };
+        let mut counters = Counters { wall_offset: i64::from_le_bytes(*wall_offset), ..Counters::default() };
+        for (field, bytes) in counters.unsigned_fields().into_iter().zip(unsigned) {
+            *field = u64::from_le_bytes(*bytes);
+        }
+        Ok(counters)
+    }
+
+    /// Sets the group clock, and advances the session clock by the same amount unless the group was down.
+    pub fn set_time(&mut self, time: GroupTime) {
+        let elapsed = time.clock.saturating_sub(self.clock);
+        if elapsed <= MAX_CLOCK_STEP_MS {
+            self.session_clock += elapsed;
+        }
+        (self.clock, self.wall_offset) = (time.clock, time.wall_offset);
+    }
+
+    pub fn remove_unreferenced(&mut self, sequences: u64, bytes: u64) {
+        self.unreferenced = self.unreferenced.saturating_sub(sequences);
+        self.unreferenced_bytes = self.unreferenced_bytes.saturating_sub(bytes);
+    }
+
+    fn unsigned_fields(&mut self) -> [&mut u64; 11] {
+        let Counters {
+            index,
+            term,
+            version,
+            clock,
+            keys,
+            bytes,
+            expiring,
+            sessions,
+            unreferenced,
+            unreferenced_bytes,
+            session_clock,
+            wall_offset: _,
+        } = self;
+        [
+            index,
+            term,
+            version,
+            clock,
+            keys,
+            bytes,
+            expiring,
+            sessions,
+            unreferenced,
+            unreferenced_bytes,
+            session_clock,
+        ]
+    }
+}
+
+/// A number of keys. As in Redis, an expired key is counted until it is removed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyCount {
+    /// All keys.
+    pub keys: i64,
+    /// The keys that have a TTL.
+    pub expiring: i64,
+}
+
+impl AddAssign for KeyCount {
+    fn add_assign(&mut self, other: KeyCount) {
+        self.keys += other.keys;
+        self.expiring += other.expiring;
+    }
+}
+
+/// Key counts, indexed by database.
+pub type DatabaseCounts = [KeyCount; DATABASE_COUNT as usize];
+
+/// A slot and a database.
+pub type Bucket = (u16, u8);
+
+/// The in-memory copy of the key count rows, which lets `DBSIZE` and `INFO` avoid a scan.
+///
+/// A group also stores records of slots that it does not own: those being imported, and those waiting to be
+/// purged. Keys are therefore counted per slot, so that the totals can be recomputed when slots change owner.
+#[derive(Debug, Default)]
+pub struct KeyCounts {
+    /// Empty buckets are omitted, both from this map and from the store.
+    buckets: HashMap<Bucket, KeyCount>,
+}
+
+impl KeyCounts {
+    pub fn load(state: &dyn State) -> Result<KeyCounts> {
+        let (mut counts, (from, to)) = (KeyCounts::default(), keys::KEY_COUNTS);
+        let visit = |row: &[u8], value: &[u8]| {
+            counts.refresh(keys::key_count_parts(row).ok_or_else(corrupt_key_count)?, Some(value))?;
+            Ok(ControlFlow::Continue(()))
+        };
+        try_scan(|scan| state.scan(from, to, scan), visit)?;
+        Ok(counts)
+    }
+
+    pub fn get(&self, bucket: Bucket) -> KeyCount {
+        self.buckets.get(&bucket).copied().unwrap_or_default()
+    }
+
+    /// Updates a bucket from the new value of its row, and returns the difference.
+    pub fn refresh(&mut self, bucket: Bucket, value: Option<&[u8]>) -> Result<KeyCount> {
+        let new: Option<KeyCount> =
+            value.map(postcard::from_bytes).transpose().map_err(|_| corrupt_key_count())?;
+        let old = match new {
+            Some(count) => self.buckets.insert(bucket, count),
+            None => self.buckets.remove(&bucket),
+        };
+        let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
+        Ok(KeyCount { keys: new.keys - old.keys, expiring: new.expiring - old.expiring })
+    }
+
+    /// Returns the per-database totals for the slots in `slots`.
+    pub fn totals(&self, slots: &SlotTable) -> DatabaseCounts {
+        let mut totals = DatabaseCounts::default();
+        add_owned(&mut totals, self.buckets.iter().map(|(bucket, count)| (*bucket, *count)), slots);
+        totals
+    }
+}
+
+/// Adds `counts` to `totals`, skipping buckets whose slot is not in `slots`.
+pub fn add_owned(
+    totals: &mut DatabaseCounts,
+    counts: impl IntoIterator<Item = (Bucket, KeyCount)>,
+    slots: &SlotTable,
+) {
+    for ((slot, database), count) in counts {
+        if slots.owner(slot).is_some() {
+            totals[usize::from(database)] += count;
+        }
+    }
+}
+
+fn corrupt_key_count() -> Error {
+    Error::new(ErrorCode::Corrupt, "a key count is corrupt")
+}
+
+/// A gap between two log entries that is longer than this does not advance the session clock. Such a gap is caused
+/// either by downtime, during which no retry could succeed, or by an incorrect wall clock, which must not cause a
+/// request to execute twice.
+pub const MAX_CLOCK_STEP_MS: u64 = 2 * 60 * 1000;

@@ -1,0 +1,138 @@
+//! The format of log entries.
+//!
+//! After the payload header, an entry is a sequence of postcard-encoded [`Item`]s. Each transaction that
+//! wrote something starts with [`Item::Transaction`]. The counters and other rows that are derived from the
+//! whole batch come last.
+
+use super::migrations::Source;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::record::ValueType;
+use serde::{Deserialize, Serialize};
+
+/// The first byte of the payload.
+pub const FORMAT: u8 = 4;
+/// The transactions of an entry never exceed this many bytes. With the derived rows, an entry stays below
+/// 16 MiB.
+pub const MAX_BYTES: usize = 15 << 20;
+
+/// What a client observes when a record changes. Importing or purging a record does not count as a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    Set,
+    Delete,
+    Expired,
+    TtlChanged,
+    RenamedFrom,
+    RenamedTo,
+    CopiedTo,
+    /// The logged form of a removal. It carries the metadata, because a deleted record has no header.
+    Removed {
+        expired: bool,
+        value_type: ValueType,
+        version: u64,
+    },
+    /// The logged form of a [`Mutation::LinkValue`]. It carries the size, because the header does not.
+    Linked {
+        size: u64,
+    },
+}
+
+/// An effect other than a row change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Instruction {
+    /// Removes all rows except those that are preserved across a clear and those that this entry writes.
+    Clear,
+    /// Makes these members compute a digest of their rows.
+    Digest { id: u64, members: Vec<u64> },
+    /// Many rows were deleted, so their space should be reclaimed soon.
+    Compact,
+    /// Advances the expiry cursor to this row. Earlier rows of the expiry index do not belong to any served slot.
+    AdvanceExpiryCursor(Blob),
+    /// Cleanup reached its work limit and should run again immediately.
+    ContinueCleanup,
+    /// Notifies watchers that the group has taken over slots.
+    Acquired { migration: u64, source: Source },
+    /// Notifies watchers that the group has handed over slots, and tells them whether it has any left.
+    Released { migration: u64, to: u32, is_empty: bool },
+    /// Notifies watchers that the group has been promoted.
+    Adopted,
+}
+
+/// An element of a log entry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item<'a> {
+    /// Separates transactions.
+    Transaction,
+    /// Changes a row.
+    Write {
+        #[serde(with = "serde_bytes")]
+        row: &'a [u8],
+        #[serde(borrow)]
+        mutation: Mutation<'a>,
+        change: Option<Change>,
+    },
+    Instruction(Instruction),
+}
+
+/// The new contents of a row. Value pointers are local to a replica, so they never appear here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mutation<'a> {
+    Delete,
+    Put(#[serde(with = "serde_bytes")] &'a [u8]),
+    /// A record header and its value. A large value stays in the log, and the row points to it.
+    PutValue {
+        #[serde(with = "serde_bytes")]
+        header: &'a [u8],
+        #[serde(with = "serde_bytes")]
+        value: &'a [u8],
+    },
+    /// A record header with the value that the row `source` had before this entry.
+    LinkValue {
+        #[serde(with = "serde_bytes")]
+        header: &'a [u8],
+        #[serde(with = "serde_bytes")]
+        source: &'a [u8],
+    },
+}
+
+impl Mutation<'_> {
+    /// Returns an upper bound on the encoded size of an [`Item::Write`] that applies this mutation to `row`.
+    pub fn encoded_size(&self, row: &[u8]) -> u64 {
+        const OVERHEAD: usize = 12;
+        // `Change::Removed` also has a type and a version, which takes up to ten bytes.
+        const REMOVAL_OVERHEAD: usize = 7;
+        let contents = match self {
+            Mutation::Delete => REMOVAL_OVERHEAD,
+            Mutation::Put(value) => value.len(),
+            Mutation::PutValue { header, value: body } | Mutation::LinkValue { header, source: body } => {
+                header.len() + body.len()
+            }
+        };
+        (OVERHEAD + row.len() + contents) as u64
+    }
+}
+
+impl Item<'_> {
+    pub fn append_to(&self, payload: &mut Vec<u8>) -> Result<()> {
+        postcard::to_io(self, payload).map(drop).map_err(encoding_error)
+    }
+}
+
+/// Decodes the body of an entry.
+pub fn items(mut body: &[u8]) -> impl Iterator<Item = Result<Item<'_>>> {
+    std::iter::from_fn(move || {
+        let remaining = Some(std::mem::take(&mut body)).filter(|remaining| !remaining.is_empty())?;
+        Some(match postcard::take_from_bytes(remaining) {
+            Ok((item, rest)) => {
+                body = rest;
+                Ok(item)
+            }
+            Err(error) => Err(Error::new(ErrorCode::Corrupt, "cannot decode a log entry").cause(error)),
+        })
+    })
+}
+
+pub fn encoding_error(error: postcard::Error) -> Error {
+    Error::new(ErrorCode::Internal, "cannot encode a row").cause(error)
+}

@@ -1,0 +1,55 @@
+//! The ways in which evaluating a command can fail.
+
+use super::reply::CommandError;
+use crate::error::{Error, ErrorCode};
+
+/// Why a command did not complete. Only [`Failure::Command`] lets its transaction continue.
+#[derive(Debug, Clone)]
+pub enum Failure {
+    /// Rolls back the command, which replies with this error.
+    Command(CommandError),
+    /// Rolls back the transaction, which fails with this error.
+    Abort(Error),
+    /// Fails the transaction but commits its writes, which must not affect any visible key. This is used to discard
+    /// an invalid upload.
+    AbortAfterCleanup(Error),
+    /// The group does not own this slot.
+    NotOwner(u16),
+    /// The transaction may succeed after a backoff. Later transactions in the same request must wait for it.
+    Retry(Error),
+    /// The transaction exceeds a reduced budget, and has to run again with the full one.
+    NeedsFullBudget,
+    /// A read cannot be answered from a snapshot.
+    NeedsLog,
+    /// The state store is corrupt or has failed. The replica must stop.
+    Storage(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        match error.code() {
+            ErrorCode::Migrating | ErrorCode::Repairing => Failure::Retry(error),
+            ErrorCode::Corrupt | ErrorCode::StorageFailure => Failure::Storage(error),
+            _ => Failure::Abort(error),
+        }
+    }
+}
+
+impl From<CommandError> for Failure {
+    fn from(error: CommandError) -> Failure {
+        Failure::Command(error)
+    }
+}
+
+pub fn not_owner(slot: u16) -> Error {
+    Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
+}
+
+/// Returns the error for a request that accesses a frozen slot.
+pub fn migrating(slot: u16) -> Error {
+    Error::new(
+        ErrorCode::Migrating,
+        format!("slot {slot} is being migrated to another group; the request was not executed"),
+    )
+    .hint("retry in a moment")
+}

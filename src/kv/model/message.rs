@@ -1,0 +1,74 @@
+//! `PUBLISH` inside a transaction or script.
+//!
+//! Messages are not stored. They are collected next to the transaction's writes, rolled back with them, and
+//! returned in its [`Response`](crate::kv::eval::Response), so the leader's router sends them only after the commit.
+
+use crate::access::{Caller, Role, printable};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use serde::{Deserialize, Serialize};
+
+/// Maximum length of a channel name in bytes.
+pub const MAX_CHANNEL_LEN: usize = 1024;
+/// Maximum length of a message's payload in bytes.
+pub const MAX_PAYLOAD_LEN: usize = 4 << 20;
+
+/// Maximum total length of the channel names that one transaction publishes to. Delivery takes one round trip per
+/// 2 KiB of names, and must finish before the request times out.
+pub const MAX_CHANNEL_BYTES: u64 = 128 << 10;
+/// The minimum number of bytes charged for a channel name. This bounds the number of messages in a transaction.
+pub const MIN_CHANNEL_COST: u64 = 16;
+
+/// A pub/sub message. Channels are shared by all databases.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Message {
+    /// The name of the channel.
+    pub channel: Blob,
+    /// The contents.
+    pub payload: Blob,
+}
+
+impl Message {
+    /// The approximate memory usage in bytes.
+    pub fn size(&self) -> usize {
+        size_of::<Message>() + self.channel.len() + self.payload.len()
+    }
+
+    /// Returns the number of bytes that the message counts toward [`MAX_CHANNEL_BYTES`].
+    pub fn channel_cost(&self) -> u64 {
+        MIN_CHANNEL_COST.max(self.channel.len() as u64)
+    }
+
+    /// Checks that `caller` may publish the message.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Forbidden`] or [`ErrorCode::RequestTooLarge`].
+    pub fn check(&self, caller: &Caller) -> Result<()> {
+        caller.check_role(Role::Write)?;
+        check_channel(caller, &self.channel)?;
+        if self.payload.len() > MAX_PAYLOAD_LEN {
+            let detail = format!("a message is limited to {} MiB", MAX_PAYLOAD_LEN >> 20);
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("store it, and publish its key"));
+        }
+        Ok(())
+    }
+}
+
+/// Checks that `channel` is a valid name that starts with the caller's prefix.
+///
+/// # Errors
+///
+/// [`ErrorCode::Forbidden`] or [`ErrorCode::RequestTooLarge`].
+pub fn check_channel(caller: &Caller, channel: &[u8]) -> Result<()> {
+    if !channel.starts_with(caller.prefix()) {
+        let detail =
+            format!("the token is restricted to channels that start with {}", printable(caller.prefix()));
+        return Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"));
+    }
+    if channel.len() > MAX_CHANNEL_LEN {
+        let detail = format!("a channel name is limited to {MAX_CHANNEL_LEN} bytes");
+        return Err(Error::new(ErrorCode::RequestTooLarge, detail));
+    }
+    Ok(())
+}

@@ -1,0 +1,352 @@
+//! A group's replicated migration state.
+
+use crate::cluster::slot_migration::SlotSet;
+use crate::codec;
+use crate::error::{Error, ErrorCode, Result};
+use serde::{Deserialize, Serialize};
+
+/// The first byte of the encoded row.
+const FORMAT: u8 = 4;
+
+/// What a group knows about its migrations.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Migrations {
+    /// The latest migration with this group as the source.
+    pub outgoing: Option<Outgoing>,
+    /// The latest migration with this group as the target.
+    pub incoming: Option<Incoming>,
+    /// Slots that the group does not own, but for which it may still store rows.
+    pub purge: SlotSet,
+    /// The last row that the purge has examined, or empty if it has not started.
+    #[serde(with = "serde_bytes")]
+    pub purge_cursor: Vec<u8>,
+    /// The sequence number of the next outbox entry.
+    pub outbox_end: u64,
+    /// The sequence number of the first outbox entry that has not been deleted.
+    pub outbox_start: u64,
+    /// The latest incarnation that has adopted the masters' slot assignment, or 0.
+    pub adopted: u64,
+    /// The limit on writes to the outgoing slots.
+    pub throttle: Option<Throttle>,
+    /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
+    /// from this point.
+    pub ownership_period: OwnershipPeriod,
+    /// The index of the entry that last cleared the group, or 0.
+    pub cleared_at: u64,
+}
+
+/// The source's view of a migration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outgoing {
+    /// The migration ID.
+    pub id: u64,
+    /// The migrating slots.
+    pub slots: SlotSet,
+    /// The target group.
+    pub to: u32,
+    /// The current phase.
+    pub phase: OutPhase,
+    /// The sequence number of this migration's first outbox entry.
+    pub first: u64,
+    /// Whether the source was promoted from an old replica. The target's rows may then come from a history that
+    /// has been lost, so nothing may be added to them.
+    pub is_source_promoted: bool,
+}
+
+/// The phase of a migration at its source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OutPhase {
+    /// The source serves the slots and records their changes.
+    Transferring,
+    /// Requests for the slots wait.
+    Frozen,
+    /// Final: the target owns the slots.
+    Transferred,
+    /// Final: the source has kept the slots.
+    Cancelled,
+}
+
+/// The target's view of a migration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Incoming {
+    /// The migration ID.
+    pub id: u64,
+    /// The migrating slots.
+    pub slots: SlotSet,
+    /// The current phase.
+    pub phase: InPhase,
+    /// The position at which the next chunk must start.
+    pub at: TransferPosition,
+    /// How far this group's clock is ahead of the source's, in milliseconds. It is the time here when the latest
+    /// rows were imported, minus the time at the source when they were read.
+    pub clock_offset: i64,
+}
+
+/// The phase of a migration at its target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InPhase {
+    /// The target accepts rows.
+    Receiving,
+    /// Final: the target owns the slots.
+    Owned,
+    /// Final: the target will not take the slots in this migration.
+    Aborted,
+}
+
+/// A position in the stream that the source sends: all rows in key order, then those that have changed since.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TransferPosition {
+    /// In the initial copy, just after this row. An empty row denotes the start of the copy.
+    Copy(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// At the outbox entry with this number.
+    Changes(u64),
+}
+
+impl Default for TransferPosition {
+    fn default() -> TransferPosition {
+        TransferPosition::Copy(Vec::new())
+    }
+}
+
+/// The state of a migration as its target reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TargetState {
+    /// The target cannot start yet: it still has rows of these slots, or has seen a later migration.
+    Busy,
+    /// The target expects the rows at this position.
+    Receiving(TransferPosition),
+    /// The target owns the slots.
+    Owned,
+    /// The target will not take the slots in this migration.
+    Aborted,
+}
+
+/// A temporary limit on the growth of the outbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Throttle {
+    /// Writes to the migrating slots wait while [`Migrations::outbox_end`] is at or above this.
+    pub limit: u64,
+    /// The time on the group clock at which the limit expires, so that an unresponsive target cannot block writes.
+    pub expires: u64,
+}
+
+impl Outgoing {
+    /// Returns `true` if the outcome is final.
+    pub fn is_finished(&self) -> bool {
+        matches!(self.phase, OutPhase::Transferred | OutPhase::Cancelled)
+    }
+}
+
+impl Migrations {
+    /// Encodes the row: a format byte followed by the fields in `postcard` format.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Internal`] if encoding fails, which is a bug.
+    pub fn encode(&self) -> Result<Vec<u8>> {
+        codec::encode_into(self, vec![FORMAT]).map_err(|error| {
+            Error::new(ErrorCode::Internal, "cannot encode the migration state").cause(error)
+        })
+    }
+
+    /// Decodes the row.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::IncompatibleDataDir`] for another format, and [`ErrorCode::Corrupt`] otherwise.
+    pub fn decode(row: &[u8]) -> Result<Migrations> {
+        let corrupt = || Error::new(ErrorCode::Corrupt, "cannot decode the migration state");
+        let (format, fields) = row.split_first().ok_or_else(corrupt)?;
+        if *format != FORMAT {
+            let detail = format!("unsupported migration state format {format}");
+            return Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
+                "it was written by a different catstore version; use that version with this data directory",
+            ));
+        }
+        postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
+    }
+
+    /// Returns the unfinished outgoing migration.
+    pub fn active_outgoing(&self) -> Option<&Outgoing> {
+        self.outgoing.as_ref().filter(|out| !out.is_finished())
+    }
+
+    /// Returns the unfinished incoming migration.
+    pub fn active_incoming(&self) -> Option<&Incoming> {
+        self.incoming.as_ref().filter(|incoming| incoming.phase == InPhase::Receiving)
+    }
+
+    /// Returns `true` if `slot` is frozen.
+    pub fn is_slot_frozen(&self, slot: u16) -> bool {
+        self.outgoing_in(OutPhase::Frozen).is_some_and(|out| out.slots.contains(slot))
+    }
+
+    /// Returns `true` if any slot is frozen.
+    pub fn has_frozen_slots(&self) -> bool {
+        self.outgoing_in(OutPhase::Frozen).is_some()
+    }
+
+    /// Returns `true` if changes to `slot` are recorded in the outbox.
+    pub fn records_changes_to(&self, slot: u16) -> bool {
+        self.outgoing_in(OutPhase::Transferring).is_some_and(|out| out.slots.contains(slot))
+    }
+
+    /// Returns the group that received `slot` in the latest outgoing migration. The masters may not know yet.
+    pub fn new_owner_of(&self, slot: u16) -> Option<u32> {
+        self.outgoing_in(OutPhase::Transferred).filter(|out| out.slots.contains(slot)).map(|out| out.to)
+    }
+
+    pub fn outgoing_in(&self, phase: OutPhase) -> Option<&Outgoing> {
+        self.outgoing.as_ref().filter(|out| out.phase == phase)
+    }
+
+    /// Returns the ID of an unfinished migration in either direction. The group must not be cleared during one.
+    pub fn active_id(&self) -> Option<u64> {
+        self.active_outgoing().map(|out| out.id).or(self.active_incoming().map(|incoming| incoming.id))
+    }
+
+    /// Returns `true` if finished migrations have left rows that [`Step::Purge`](crate::kv::migration::Step::Purge) must delete.
+    pub fn needs_purge(&self) -> bool {
+        !self.purge.is_empty() || self.outbox_start < self.first_needed_change()
+    }
+
+    /// Records that no rows remain to be purged, because the group has been cleared.
+    pub fn mark_purged(&mut self) {
+        (self.purge, self.purge_cursor, self.outbox_start) =
+            (SlotSet::default(), Vec::new(), self.outbox_end);
+    }
+
+    /// Returns the number of the first outbox entry that is still needed. Earlier ones belong to finished
+    /// migrations.
+    pub fn first_needed_change(&self) -> u64 {
+        self.active_outgoing().map_or(self.outbox_end, |out| out.first)
+    }
+
+    /// Returns `true` if the group has yet to adopt the masters' slot assignment after a forced promotion. Until
+    /// then it serves nothing and accepts no members. `promoted_incarnation` is the incarnation that this member
+    /// started, or 0.
+    pub fn awaits_slots(&self, promoted_incarnation: u64) -> bool {
+        self.adopted < promoted_incarnation
+    }
+
+    /// Returns the incarnation that the group's keys belong to.
+    pub fn incarnation(&self) -> u64 {
+        self.adopted.max(1)
+    }
+
+    /// Returns the highest migration ID that the group has seen, or 0.
+    pub fn latest(&self) -> u64 {
+        let outgoing = self.outgoing.as_ref().map_or(0, |out| out.id);
+        outgoing.max(self.incoming.as_ref().map_or(0, |incoming| incoming.id))
+    }
+
+    /// Returns the ID of the latest outgoing migration if it is over, and 0 otherwise.
+    pub fn done(&self) -> u64 {
+        self.outgoing.as_ref().filter(|out| out.is_finished()).map_or(0, |out| out.id)
+    }
+
+    /// Returns the ID of the latest incoming migration if the group has taken its slots.
+    pub fn received(&self) -> Option<u64> {
+        self.incoming.as_ref().filter(|incoming| incoming.phase == InPhase::Owned).map(|incoming| incoming.id)
+    }
+
+    /// Returns this group's state as the target of migration `id`.
+    pub fn target_state(&self, id: u64) -> TargetState {
+        match self.incoming.as_ref().filter(|incoming| incoming.id == id) {
+            None => TargetState::Busy,
+            Some(Incoming { phase: InPhase::Owned, .. }) => TargetState::Owned,
+            Some(Incoming { phase: InPhase::Aborted, .. }) => TargetState::Aborted,
+            Some(Incoming { at, .. }) => TargetState::Receiving(at.clone()),
+        }
+    }
+}
+
+pub(crate) fn migrated_to(migrations: &Migrations) -> Option<u32> {
+    let outgoing = migrations.outgoing.as_ref()?;
+    migrations.new_owner_of(outgoing.slots.spans().first()?.first)
+}
+
+/// An entry in the log of a migration's source group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// The group.
+    pub group: u32,
+    /// The group's incarnation.
+    pub incarnation: u64,
+    /// The index of the entry.
+    pub index: u64,
+}
+
+/// The period during which a group has owned slots without interruption. Zero for a cluster's first group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnershipPeriod {
+    /// The ID of the migration that started the period.
+    pub migration: u64,
+    /// The index of the entry that started the period.
+    pub index: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::slot_migration::SlotSpan;
+    use proptest::prelude::*;
+
+    fn migrations() -> Migrations {
+        let slots = SlotSet::from_spans([SlotSpan { first: 3, last: 9 }]);
+        let (phase, at) = (InPhase::Receiving, TransferPosition::Changes(300));
+        let incoming = Incoming { id: 8, slots: slots.clone(), phase, at, clock_offset: -2 };
+        let phase = OutPhase::Frozen;
+        Migrations {
+            outgoing: Some(Outgoing { id: 7, slots, to: 1, phase, first: 4, is_source_promoted: false }),
+            incoming: Some(incoming),
+            purge_cursor: vec![2, 9],
+            outbox_end: 6,
+            outbox_start: 4,
+            ..Migrations::default()
+        }
+    }
+
+    #[test]
+    fn golden_row() {
+        let row = migrations().encode().unwrap();
+        assert_eq!(
+            row,
+            [4, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0, 0]
+        );
+        assert_eq!(Migrations::decode(&row).unwrap(), migrations());
+        assert_eq!(Migrations::decode(&[2]).unwrap_err().code(), ErrorCode::IncompatibleDataDir);
+        assert_eq!(Migrations::decode(&row[..row.len() - 1]).unwrap_err().code(), ErrorCode::Corrupt);
+    }
+
+    #[test]
+    fn the_phase_determines_how_a_slot_is_served() {
+        let mut migrations = migrations();
+        assert!(
+            migrations.is_slot_frozen(3)
+                && !migrations.is_slot_frozen(10)
+                && !migrations.records_changes_to(3)
+                && !migrations.needs_purge()
+        );
+        let set = |migrations: &mut Migrations, phase| migrations.outgoing.as_mut().unwrap().phase = phase;
+        set(&mut migrations, OutPhase::Transferring);
+        assert!(
+            !migrations.is_slot_frozen(3)
+                && migrations.records_changes_to(3)
+                && migrations.new_owner_of(3).is_none()
+        );
+        set(&mut migrations, OutPhase::Transferred);
+        assert_eq!(
+            (migrations.new_owner_of(3), migrations.new_owner_of(10), migrations.active_id()),
+            (Some(1), None, Some(8))
+        );
+        assert!(migrations.needs_purge());
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_rows_never_panic(row: Vec<u8>) {
+            let _ = Migrations::decode(&row);
+        }
+    }
+}

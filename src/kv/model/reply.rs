@@ -1,0 +1,254 @@
+//! Replies to commands, and the response to a request.
+
+use super::migrations::TargetState;
+use super::summary::{GroupCounts, Page};
+use crate::cluster::slot_migration::SlotSet;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::store::record::{ChunkLayout, Meta};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+use std::any::Any;
+use std::borrow::Cow;
+use std::sync::Arc;
+
+/// The reply to one command. It has the same shape as the Redis reply to that command.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
+    /// `OK`.
+    Ok,
+    /// A short status message other than `OK`.
+    Status(Cow<'static, str>),
+    /// A missing value.
+    Nil,
+    /// A missing array.
+    NilArray,
+    /// An integer.
+    Integer(i64),
+    /// A floating-point number.
+    Double(f64),
+    /// A byte string.
+    Bytes(Blob),
+    /// An ordered list.
+    Array(Vec<Reply>),
+    /// An unordered list without duplicates.
+    Set(Vec<Reply>),
+    /// Key-value pairs.
+    Map(Vec<(Reply, Reply)>),
+    /// An ordered list of pairs: a flat array in RESP2, and an array of two-element arrays in RESP3.
+    Pairs(Vec<(Reply, Reply)>),
+    /// Key-value pairs: an array of two-element arrays in RESP2, and a map in RESP3.
+    PairMap(Vec<(Reply, Reply)>),
+    /// The command failed and changed nothing. The other commands of the transaction still execute.
+    Error(CommandError),
+    /// A stored value with its metadata. Sent to Redis clients as a bulk string.
+    Value(Box<Value>),
+    /// A value was stored. Sent to Redis clients as `OK`.
+    Stored {
+        /// The key's new version.
+        version: u64,
+        /// Whether the key did not exist before.
+        created: bool,
+    },
+    /// The command's condition did not hold, so nothing was changed. Sent to Redis clients as nil.
+    ConditionFailed {
+        /// The key's version, if it exists.
+        current: Option<u64>,
+    },
+    /// A page of one group's keys.
+    Page(Box<Page>),
+    /// One group's key counts.
+    Counts(Box<GroupCounts>),
+    /// The slots in which the flushed database is now empty. The caller must delete the keys in all other slots.
+    Flushed(SlotSet),
+    /// The state of a migration on the target group.
+    Migration(TargetState),
+    /// A boolean from a script. Encoded as `1` or `0` in RESP2.
+    Boolean(bool),
+    /// The digits of a big number from a script. Encoded as a bulk string in RESP2.
+    BigNumber(String),
+    /// The end of one group's log.
+    Head(Box<super::summary::Head>),
+}
+
+impl Reply {
+    /// Returns `1` or `0`.
+    pub fn from_bool(value: bool) -> Reply {
+        Reply::Integer(value.into())
+    }
+
+    /// Returns the approximate memory usage in bytes. Chunked values are not in memory and do not count.
+    pub fn size(&self) -> usize {
+        size_of::<Reply>()
+            + match self {
+                Reply::Bytes(bytes) => bytes.len(),
+                Reply::BigNumber(digits) => digits.len(),
+                Reply::Status(text) | Reply::Error(CommandError(text)) => text.len(),
+                Reply::Array(elements) | Reply::Set(elements) => elements.iter().map(Reply::size).sum(),
+                Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::PairMap(pairs) => {
+                    pairs.iter().map(|(key, value)| key.size() + value.size()).sum()
+                }
+                Reply::Value(value) => {
+                    let inline = if let ValueData::Inline(bytes) = &value.data { bytes.len() } else { 0 };
+                    size_of::<Value>() + value.meta.content_type.len() + inline
+                }
+                Reply::Page(page) => page.entries.iter().map(super::summary::ListEntry::weight).sum(),
+                _ => 0,
+            }
+    }
+
+    /// Calls `visit` for each chunked value in this reply.
+    pub fn for_each_chunked(&mut self, visit: &mut impl FnMut(&mut ChunkedValue)) {
+        match self {
+            Reply::Array(elements) | Reply::Set(elements) => {
+                elements.iter_mut().for_each(|element| element.for_each_chunked(visit));
+            }
+            Reply::Map(pairs) | Reply::Pairs(pairs) => {
+                pairs.iter_mut().for_each(|(_, value)| value.for_each_chunked(visit))
+            }
+            Reply::Value(value) => {
+                if let ValueData::Chunked(chunked) = &mut value.data {
+                    visit(chunked);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the error for a reply whose shape does not match its command. The command may have been executed.
+    pub fn unexpected(&self) -> Error {
+        log::error!("unexpected reply from the replica: {:?}", std::mem::discriminant(self));
+        Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
+            .hint("check that the Catstore-Request-Id was not used for another request")
+    }
+}
+
+/// An error from a single command, with the same message as in Redis. The first word is the error class, such as
+/// `ERR`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandError(pub Cow<'static, str>);
+
+impl From<String> for CommandError {
+    fn from(text: String) -> CommandError {
+        CommandError(text.into())
+    }
+}
+
+impl CommandError {
+    /// A value or an argument is not a 64-bit integer.
+    pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
+    /// A value or an argument is not a number.
+    pub const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
+    /// The command does not support the key's type.
+    pub const WRONG_TYPE: CommandError =
+        CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
+
+    /// Creates an error with a static message.
+    pub const fn new(text: &'static str) -> CommandError {
+        CommandError(Cow::Borrowed(text))
+    }
+}
+
+/// A stored value with its metadata.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Value {
+    /// The metadata. Its expiry time is measured on the group clock, so clients should use `ttl_ms` instead.
+    pub meta: Meta,
+    /// Milliseconds until the key expires. `None` if the key has no expiry. Also `None` for stale reads, because
+    /// only the leader knows the group's current time.
+    pub ttl_ms: Option<u64>,
+    /// The contents.
+    pub data: ValueData,
+}
+
+/// The contents of a [`Value`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum ValueData {
+    /// The value itself. It can exceed [`crate::store::record::CHUNK_SIZE`] bytes only if it is a string stored as blocks.
+    Inline(Blob),
+    /// A reference to chunks that have yet to be read.
+    Chunked(ChunkedValue),
+    /// The command requested only the metadata.
+    Omitted,
+}
+
+/// The result of a transaction that was not aborted.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// One reply per command.
+    Executed(SmallVec<[Reply; 1]>),
+    /// No command was executed.
+    PreconditionFailed {
+        /// The position of the first precondition that did not hold.
+        index: usize,
+        /// The current version of the precondition's key, if the key exists.
+        current: Option<u64>,
+    },
+}
+
+impl Outcome {
+    /// Returns the approximate memory usage in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Outcome::Executed(replies) => replies.iter().map(Reply::size).sum(),
+            Outcome::PreconditionFailed { .. } => size_of::<Outcome>(),
+        }
+    }
+
+    /// Returns the reply of a transaction with one command. A failed precondition becomes
+    /// [`Reply::ConditionFailed`].
+    pub fn into_reply(self) -> Reply {
+        match self {
+            Outcome::Executed(replies) => replies.into_iter().next().unwrap_or(Reply::Nil),
+            Outcome::PreconditionFailed { current, .. } => Reply::ConditionFailed { current },
+        }
+    }
+
+    /// Calls `visit` for each chunked value in the replies.
+    pub fn for_each_chunked(&mut self, visit: &mut impl FnMut(&mut ChunkedValue)) {
+        if let Outcome::Executed(replies) = self {
+            replies.iter_mut().for_each(|reply| reply.for_each_chunked(visit));
+        }
+    }
+}
+
+/// Keeps the chunks of a value from being deleted until the last clone is dropped.
+pub type ChunkPin = Arc<dyn Any + Send + Sync>;
+
+/// A reference to the chunks of a value.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ChunkedValue {
+    /// The slot of the value's key.
+    pub slot: u16,
+    /// Identifies the chunks.
+    pub layout: ChunkLayout,
+    /// The size of the value in bytes.
+    pub size: u64,
+    /// Protects the chunks for as long as the replica that evaluated the command is the leader.
+    #[serde(skip)]
+    pub pin: Option<ChunkPin>,
+    /// Identifies the pin if another node holds it.
+    pub lease: Option<ChunkLease>,
+}
+
+impl ChunkedValue {
+    /// Returns the number of chunks.
+    pub fn chunk_count(&self) -> u32 {
+        u32::try_from(self.size.div_ceil(self.layout.chunk_size.max(1).into())).unwrap_or(u32::MAX)
+    }
+}
+
+impl PartialEq for ChunkedValue {
+    fn eq(&self, other: &ChunkedValue) -> bool {
+        (self.slot, self.layout, self.size) == (other.slot, other.layout, other.size)
+    }
+}
+
+/// A pin that a node holds on behalf of another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChunkLease {
+    /// The address of the node.
+    pub address: String,
+    /// The ID of the lease on that node.
+    pub id: u64,
+}

@@ -1,0 +1,84 @@
+//! The replies that describe a whole group: pages of its keys, its key counts and the end of its log.
+
+use super::counters::DatabaseCounts;
+use super::migrations::OwnershipPeriod;
+use crate::cluster::slot_migration::SlotSet;
+use crate::codec::Blob;
+use crate::store::record::ValueType;
+use serde::{Deserialize, Serialize};
+
+/// A page of one group's keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// The keys, in byte order.
+    pub entries: Vec<ListEntry>,
+    /// The key after which the next page begins, or `None` on the last page. It need not be among `entries`:
+    /// a page can be short or empty without being the last.
+    pub after: Option<Blob>,
+    /// The slots that the page covers.
+    pub slots: SlotSet,
+    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
+    pub migrated_to: Option<u32>,
+}
+
+/// A key in a [`Page`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListEntry {
+    /// The key in its stored form.
+    pub key: Blob,
+    /// The type of its value.
+    pub value_type: ValueType,
+    /// Its version.
+    pub version: u64,
+    /// The size of its value in bytes.
+    pub size: u64,
+    /// The modification time, in milliseconds since the Unix epoch.
+    pub modified: u64,
+    /// The content type, without the content encoding.
+    pub content_type: String,
+    /// The value, if it was requested and is a string of at most [`CHUNK_SIZE`] bytes that is not chunked.
+    pub value: Option<Blob>,
+}
+
+impl ListEntry {
+    /// Returns the approximate size of the entry in a response, in bytes.
+    pub fn weight(&self) -> usize {
+        const OVERHEAD: usize = 96;
+        OVERHEAD
+            + self.key.len()
+            + self.content_type.len()
+            + self.value.as_ref().map_or(0, |value| value.len())
+    }
+}
+
+/// The key counts of one group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCounts {
+    /// The number of keys in `slots`, per database.
+    pub databases: DatabaseCounts,
+    /// The slots that the group owned when the keys were counted.
+    pub slots: SlotSet,
+    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
+    pub migrated_to: Option<u32>,
+}
+
+/// The end of a group's log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// The incarnation of the group.
+    pub incarnation: u64,
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The version counter.
+    pub version: u64,
+    /// The slots that the group owns.
+    pub slots: SlotSet,
+    /// Whether any of these slots are frozen, in which case another group may already be serving them.
+    pub is_frozen: bool,
+    /// The target of the group's last migration, which may not be in the routing table yet.
+    pub migrated_to: Option<u32>,
+    /// The IDs of the group's latest outgoing and incoming migrations.
+    pub migrations: (u64, u64),
+    /// The start of the group's current period of slot ownership.
+    pub ownership_period: OwnershipPeriod,
+}

@@ -1,0 +1,698 @@
+mod bounded_work;
+mod collections;
+mod disk_format;
+mod scripts;
+
+use super::txn::{Budget, Environment, GroupState, Overlay};
+use super::*;
+use crate::access::{Caller, Role, Tenant};
+use crate::cluster::slot_migration::{SlotSet, SlotSpan};
+use crate::cluster::slots::SlotTable;
+use crate::codec::Blob;
+use crate::error::{ErrorCode, Result};
+use crate::replica::{
+    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, Position,
+    StateMachine as _,
+};
+use crate::store::data_dir::FreeSpace;
+use crate::store::doubles::{MemoryGenerations, SimDisk};
+use crate::store::keys;
+use crate::store::log::SegmentLog;
+use crate::store::state::{Generations as _, View, Visitor};
+use crate::store::value_log::ValueLog;
+use proptest::prelude::*;
+use raft::eraftpb::ConfState;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+const MIB: usize = 1 << 20;
+
+type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A single replica without Raft.
+struct Group {
+    machine: Keyspace,
+    log: SegmentLog,
+    generations: MemoryGenerations,
+    clock: u64,
+    term: u64,
+    space: DiskAdmission,
+    /// The size of the last batch's log entry, or 0 if the batch was not logged.
+    entry_bytes: usize,
+}
+
+impl Group {
+    fn new() -> Group {
+        Group::with_config(Config::default())
+    }
+
+    fn with_config(config: Config) -> Group {
+        let rows = initial_rows(&SlotTable::with_single_owner(0)).unwrap();
+        let (log, generations) = SimDisk::new(1, ConfState::default(), &rows).open();
+        let machine = Keyspace::load(&*generations.live(), &config).unwrap();
+        let space = DiskAdmission::default();
+        Group { machine, log, generations, clock: 1_000_000, term: 1, space, entry_bytes: 0 }
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        let state = self.generations.live();
+        Snapshot { view: state.view().unwrap(), state, published: self.machine.publish() }
+    }
+
+    fn evaluate_on(&mut self, view: &dyn View, request: &Request, effort: Effort) -> Option<Response> {
+        let (term, clock, space) = (self.term, self.clock, self.space);
+        let context =
+            BatchContext { term, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
+        let mut batch = self.machine.begin_batch(view, context);
+        let response = batch.evaluate(request, effort);
+        let proposal = batch.finish().unwrap();
+        self.entry_bytes = proposal.payload.len();
+        if proposal.must_log {
+            self.apply(proposal.payload.into());
+        }
+        response
+    }
+
+    fn apply(&mut self, payload: Payload) {
+        let state = self.generations.live();
+        let at = Position { index: self.machine.position().index + 1, term: self.term };
+        match self.machine.apply(&*state, at, &payload).unwrap().effect {
+            Effect::Replace(rows) => drop(self.generations.replace(&rows, &mut self.log).unwrap()),
+            Effect::Write(mut rows) => {
+                // In production, large values stay in the Raft log.
+                let mut writer = state.value_log().writer();
+                for (row, value) in &mut rows.changes {
+                    *value = value.as_ref().map(|value| writer.separate(row, value).unwrap().into_owned());
+                }
+                writer.sync().unwrap();
+                writer.commit();
+                state.write(&rows).unwrap();
+            }
+        }
+    }
+
+    fn submit(&mut self, request: &Request) -> Response {
+        self.evaluate_on(&*self.snapshot().view, request, Effort::Full).unwrap()
+    }
+
+    fn transact(&mut self, transaction: Transaction) -> Result<Outcome> {
+        let mut response = self.submit(&pipeline([transaction]));
+        response.results.pop().unwrap_or_else(|| Err(response.stop.unwrap().into_error()))
+    }
+
+    fn multi(&mut self, commands: impl IntoIterator<Item = Command>) -> Result<Vec<Reply>> {
+        match self.transact(Transaction::atomic(commands))? {
+            Outcome::Executed(replies) => Ok(replies.into_vec()),
+            outcome => panic!("{outcome:?}"),
+        }
+    }
+
+    fn run(&mut self, command: impl Into<Command>) -> Reply {
+        self.transact(Transaction::single(command)).unwrap().into_reply()
+    }
+
+    fn read(&self, command: impl Into<Command>, budget: ReadBudget) -> (ReadProgress, Response) {
+        let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
+        (read(&self.snapshot(), &request, &mut response, self.clock, budget, &|| 0).unwrap(), response)
+    }
+
+    fn value(&mut self, name: &str) -> Option<Vec<u8>> {
+        let reply = self.run(get(name));
+        self.contents(&reply)
+    }
+
+    fn contents(&self, reply: &Reply) -> Option<Vec<u8>> {
+        let Reply::Value(value) = reply else { return None };
+        match &value.data {
+            ValueData::Inline(bytes) => Some(bytes.to_vec()),
+            ValueData::Chunked(value) => {
+                let chunk = |number| chunks::read_chunk(&*self.snapshot().view, value, number, None).unwrap();
+                Some((0..value.chunk_count()).map(chunk).collect::<Vec<_>>().concat())
+            }
+            ValueData::Omitted => None,
+        }
+    }
+
+    /// Advances the clock, and runs cleanup steps until no more are due. Returns the number of steps run.
+    fn clean_up_after(&mut self, milliseconds: u64) -> usize {
+        self.clock += milliseconds;
+        std::iter::from_fn(|| self.machine.due(self.clock).map(|request| self.submit(&request))).count()
+    }
+
+    fn watch(&mut self, name: &str) -> Transaction {
+        let Reply::Array(replies) = self.run(KeyCommand::Watch(vec![key(name)])) else { panic!() };
+        let expected = Expected::from_watch_reply(&replies[0]).unwrap();
+        Transaction {
+            preconditions: vec![Precondition { key: key(name), expected }],
+            ..Transaction::default()
+        }
+    }
+
+    fn holds(&mut self, watch: &Transaction) -> bool {
+        matches!(self.transact(watch.clone()).unwrap(), Outcome::Executed(_))
+    }
+
+    /// Returns all rows except the counters row, with their values resolved.
+    fn rows(&self) -> Rows {
+        let (state, mut rows) = (self.generations.live(), Rows::new());
+        let mut visit = |row: &[u8], value: &[u8]| {
+            rows.insert(row.to_vec(), state.value_log().resolve(row, value).unwrap().into_owned());
+            ControlFlow::Continue(())
+        };
+        state.scan(keys::ALL.0, keys::ALL.1, &mut visit).unwrap();
+        rows.remove(&keys::COUNTERS_ROW[..]);
+        rows
+    }
+
+    /// Checks the counters and the cached state against the rows.
+    fn check_counts(&self) {
+        let (rows, published) = (self.rows(), self.machine.publish());
+        let count = |filter: fn(&[u8]) -> bool| rows.keys().filter(|row| filter(row)).count() as u64;
+        let Counters { keys: records, expiring, sessions, unreferenced, .. } = published.counters;
+        assert_eq!(records, count(|row| keys::record_key(row).is_some()));
+        assert_eq!(expiring, count(|row| keys::decode_expiry(row).is_some()));
+        assert_eq!(sessions, count(|row| keys::decode_session(row).is_some()));
+        assert_eq!(unreferenced, count(|row| keys::is_upload(row) || keys::decode_garbage(row).is_some()));
+        assert_eq!(published.databases.iter().map(|count| count.keys).sum::<i64>(), records as i64);
+        assert_eq!(published.databases.iter().map(|count| count.expiring).sum::<i64>(), expiring as i64);
+        let loaded = Keyspace::load(&*self.generations.live(), &published.config).unwrap().publish();
+        assert_eq!((loaded.counters, loaded.databases), (published.counters, published.databases));
+    }
+}
+
+fn key(name: &str) -> Key {
+    Key::from_stored(name.to_owned().into()).unwrap()
+}
+
+fn pipeline(transactions: impl IntoIterator<Item = Transaction>) -> Request {
+    let transactions = transactions.into_iter().collect();
+    Request::new(Caller::admin(), transactions)
+}
+
+fn get(name: &str) -> Command {
+    StringCommand::Get(key(name)).into()
+}
+
+fn set(name: &str, value: impl Into<Blob>) -> Command {
+    Set::new(key(name), value.into()).into()
+}
+
+fn set_expiring(name: &str, ttl_ms: u64) -> Command {
+    Set { ttl: Ttl::from_millis(Some(ttl_ms)), ..Set::new(key(name), "v".into()) }.into()
+}
+
+fn delete(name: &str) -> Command {
+    KeyCommand::Delete(vec![key(name)]).into()
+}
+
+fn increment(name: &str) -> Command {
+    StringCommand::Increment { key: key(name), by: 1 }.into()
+}
+
+fn append(name: &str) -> Command {
+    StringCommand::Append { key: key(name), value: "x".into() }.into()
+}
+
+fn expire(name: &str, ttl_ms: i64) -> Command {
+    KeyCommand::Expire { key: key(name), expiry: Expiry::In(ttl_ms), flags: ExpireFlags::default() }.into()
+}
+
+fn rename(from: &str, to: &str) -> Command {
+    KeyCommand::Rename { from: key(from), to: key(to), replace: true }.into()
+}
+
+fn copy(from: &str, to: &str) -> Command {
+    KeyCommand::Copy { from: key(from), to: key(to), replace: true }.into()
+}
+
+fn migrate(step: migration::Step) -> Command {
+    InternalCommand::Migration(Box::new(step)).into()
+}
+
+fn with_id(id: &str, commands: impl IntoIterator<Item = Command>) -> Transaction {
+    Transaction::atomic(commands).with_id(Some(id.to_owned()))
+}
+
+#[test]
+fn command_error_does_not_abort_the_transaction() {
+    let mut group = Group::new();
+    let replies = group.multi([set("a", "cat"), increment("a"), increment("b"), get("b")]).unwrap();
+    assert_eq!(replies[1..3], [Reply::Error(CommandError::NOT_AN_INTEGER), Reply::Integer(1)]);
+    assert_eq!(group.contents(&replies[3]).unwrap(), b"1");
+    assert_eq!((group.value("a").unwrap(), group.entry_bytes), (b"cat".to_vec(), 0));
+}
+
+#[test]
+fn exceeding_the_budget_fails_only_that_transaction() {
+    let mut group = Group::new();
+    group.run(set("large", vec![1; MIB]));
+    let expand =
+        |number| KeyCommand::Copy { from: key("large"), to: key(&format!("k{number}")), replace: true };
+    let heavy =
+        Transaction::atomic([set("a", "2")].into_iter().chain((0..100).map(|number| expand(number).into())));
+    let response = group.submit(&pipeline([Transaction::single(set("a", "1")), heavy]));
+    assert_eq!(response.results[1].as_ref().unwrap_err().code(), ErrorCode::RequestTooLarge);
+    assert!(group.entry_bytes < 1000);
+    assert_eq!(group.value("a").unwrap(), b"1");
+    group.check_counts();
+}
+
+#[test]
+fn expensive_requests_are_deferred_and_spread_over_entries() {
+    let mut group = Group::new();
+    group.run(set("log", vec![1; MIB]));
+    let copy = KeyCommand::Copy { from: key("log"), to: key("copy"), replace: true };
+    let request = pipeline(vec![Transaction::single(copy); 100]);
+    assert!(group.evaluate_on(&*group.snapshot().view, &request, Effort::Light).is_none());
+    assert_eq!(group.entry_bytes, 0);
+    let response = group.submit(&request);
+    assert!(matches!(response.stop, Some(Stop::Yield)) && response.results.len() < 10);
+}
+
+#[test]
+fn appends_log_only_the_last_block() {
+    let mut group = Group::new();
+    group.run(set("log", vec![1; MIB / 2]));
+    group.run(append("log"));
+    group.multi(vec![append("log"); 2000]).unwrap();
+    assert!(group.entry_bytes < 4096);
+    assert_eq!(group.value("log").unwrap(), [vec![1; MIB / 2], vec![b'x'; 2001]].concat());
+    group.check_counts();
+}
+
+#[test]
+fn panic_fails_one_transaction_and_writes_nothing() {
+    struct Faulty(Arc<dyn View>);
+    impl View for Faulty {
+        fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+            assert_ne!(row, keys::record(b"bad"));
+            self.0.get(row)
+        }
+        fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+            self.0.scan(from, to, visit)
+        }
+        fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+            self.0.scan_reverse(from, to, visit)
+        }
+        fn value_log(&self) -> &Arc<ValueLog> {
+            self.0.value_log()
+        }
+    }
+    let mut group = Group::new();
+    let request =
+        pipeline([Transaction::atomic([set("a", "1"), get("bad")]), Transaction::single(set("b", "1"))]);
+    let response = group.evaluate_on(&Faulty(group.snapshot().view), &request, Effort::Full).unwrap();
+    assert_eq!(response.results[0].as_ref().unwrap_err().code(), ErrorCode::Internal);
+    assert_eq!((group.value("a"), group.value("b").is_some()), (None, true));
+}
+
+#[test]
+fn full_disk_rejects_only_transactions_that_add_data() {
+    let mut group = Group::new();
+    group.multi([set("a", "1"), set("b", "1")]).unwrap();
+    group.space = DiskAdmission::new(Some(FreeSpace { bytes: 100 << 20, inodes: 1000 }), 1 << 30);
+    let commands = [set("c", "1"), get("a"), delete("a"), expire("b", 1000), increment("b")];
+    let response = group.submit(&pipeline(commands.map(Transaction::single)));
+    let errors: Vec<_> =
+        response.results.iter().map(|result| result.as_ref().err().map(|e| e.code())).collect();
+    assert_eq!(errors, [Some(ErrorCode::DiskFull), None, None, None, Some(ErrorCode::DiskFull)]);
+    group.check_counts();
+}
+
+#[test]
+fn every_key_access_checks_permissions() {
+    let mut group = Group::new();
+    for (role, command) in [
+        (Role::Read, set("app/a", "1")),
+        (Role::Write, rename("app/a", "other")),
+        (Role::Write, KeyspaceCommand::Clear.into()),
+        (Role::Write, InternalCommand::Cleanup.into()),
+    ] {
+        let request =
+            Request::single(Caller::new(role, "app/".into(), Some(1)), Transaction::single(command));
+        assert_eq!(group.submit(&request).into_reply().unwrap_err().code(), ErrorCode::Forbidden);
+    }
+    let mut promoted = Group::with_config(Config { promoted_incarnation: 2, ..Config::default() });
+    assert_eq!(promoted.multi([get("a")]).unwrap_err().code(), ErrorCode::Migrating);
+}
+
+#[test]
+fn metadata_changes_do_not_copy_the_value() {
+    let mut group = Group::new();
+    let value = vec![7; 100_000];
+    group.run(set("a", value.clone()));
+    let replies =
+        group.multi([expire("a", 5000), rename("a", "b"), copy("b", "c"), set("a", "new"), get("c")]);
+    assert!(group.entry_bytes < 1000);
+    assert_eq!(group.contents(&replies.unwrap()[4]).unwrap(), value);
+    assert_eq!((group.value("b").unwrap(), group.value("c").unwrap()), (value.clone(), value));
+    group.check_counts();
+}
+
+fn environment(snapshot: &Snapshot) -> Environment<'_> {
+    Environment {
+        view: &*snapshot.view,
+        applied: &snapshot.published,
+        now: 0,
+        wall_offset: 0,
+        stale: false,
+        expiry_cursor: &[],
+        saw_unlogged_expiry: false.into(),
+    }
+}
+
+#[test]
+fn read_that_writes_fails_and_changes_nothing() {
+    let group = Group::new();
+    let snapshot = group.snapshot();
+    let (environment, state) = (environment(&snapshot), GroupState::of(&snapshot.published));
+    let (caller, budget, mut overlay) = (Caller::admin(), Budget::internal(), Overlay::default());
+    let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
+    assert!(txn.without_writes(|txn| get("a").execute(txn)).is_ok());
+    let result = txn.without_writes(|txn| set("a", "1").execute(txn));
+    assert!(matches!(result, Err(Failure::Abort(error)) if error.code() == ErrorCode::Internal));
+    assert!(!overlay.has_pending());
+}
+
+#[test]
+fn expiry_is_reported_only_once_it_is_logged() {
+    let mut group = Group::new();
+    group.run(set_expiring("a", 100));
+    assert_eq!(group.read(get("a"), ReadBudget::Small).0, ReadProgress::Done);
+    group.clock += 100;
+    assert_eq!(group.read(get("a"), ReadBudget::Small).0, ReadProgress::NeedsLog);
+    assert!(group.value("a").is_none() && group.entry_bytes > 0);
+    group.clock -= 50;
+    assert_eq!(group.read(get("a"), ReadBudget::Small).1.into_reply().unwrap(), Reply::Nil);
+    assert_eq!(group.value("a"), None);
+}
+
+#[test]
+fn idle_group_logs_its_clock_once_an_hour() {
+    let mut group = Group::new();
+    group.run(set_expiring("tomorrow", 24 * 3600 * 1000));
+    group.clean_up_after(1000);
+    let mut entries_after = |seconds| {
+        let before = group.machine.position().index;
+        (0..seconds).for_each(|_| assert_eq!(group.clean_up_after(1000), 1));
+        group.machine.position().index - before
+    };
+    assert_eq!([entries_after(3599), entries_after(1), entries_after(100)], [0, 1, 0]);
+}
+
+#[test]
+fn cleanup_is_bounded_and_skips_frozen_slots() {
+    let mut group = Group::with_config(Config { step_rows: 10, ..Config::default() });
+    let slot = key("{frozen}").slot();
+    let slots = SlotSet::from_spans([SlotSpan { first: slot, last: slot }]);
+    group.multi((0..25).map(|number| set_expiring(&format!("{{frozen}}{number}"), 100))).unwrap();
+    group.multi((0..25).map(|number| set_expiring(&format!("{{other}}{number}"), 200))).unwrap();
+    group.run(migrate(migration::Step::Begin { id: 1, slots, to: 1 }));
+    group.run(migrate(migration::Step::Freeze(1)));
+    assert_eq!(group.multi([set("{frozen}1", "v")]).unwrap_err().code(), ErrorCode::Migrating);
+    assert_eq!(group.clean_up_after(1000), 6);
+    assert_eq!(group.machine.publish().counters.keys, 25);
+    group.run(migrate(migration::Step::Cancel(1)));
+    group.clean_up_after(1000);
+    assert_eq!(group.machine.publish().counters.keys, 0);
+    group.check_counts();
+}
+
+#[test]
+fn watch_detects_a_key_that_was_created_and_deleted() {
+    let mut group = Group::new();
+    group.run(set_expiring("expired", 10));
+    group.clock += 10;
+    let [absent, untouched, expired] = ["a", "b", "expired"].map(|name| group.watch(name));
+    group.multi([set("a", "1"), delete("a"), set("other", "1")]).unwrap();
+    assert!(!group.holds(&absent) && group.holds(&expired));
+    group.clean_up_after(1000);
+    assert!(group.holds(&untouched) && group.holds(&expired));
+    group.term += 1;
+    assert!(!group.holds(&untouched), "another leader may have deleted it");
+
+    let (existing, absent) = (group.watch("other"), group.watch("a"));
+    group.run(KeyspaceCommand::Flush { database: None });
+    assert!(!group.holds(&existing) && group.holds(&absent));
+    group.run(set("a", "1"));
+    group.run(KeyspaceCommand::Clear);
+    assert!(!group.holds(&absent));
+}
+
+#[test]
+fn repeated_request_gets_the_original_reply_for_ten_minutes() {
+    let mut group = Group::new();
+    let numbered = |number| with_id(&format!("{:032x}:{number}", 7), [increment("n")]);
+    let reply = |group: &mut Group, transaction| {
+        group.transact(transaction).map(Outcome::into_reply).map_err(|error| error.code())
+    };
+    for number in [1, 1, 2, 2] {
+        assert_eq!(reply(&mut group, numbered(number)), Ok(Reply::Integer(number)));
+    }
+    assert_eq!(reply(&mut group, numbered(1)), Err(ErrorCode::UnknownOutcome));
+    assert_eq!(reply(&mut group, with_id(&numbered(2).id.unwrap(), [delete("n")])), Err(ErrorCode::Conflict));
+    group.run(KeyspaceCommand::Clear);
+    // A clock jump does not count toward the retention period.
+    group.clean_up_after(20 * 24 * 3600 * 1000);
+    for _ in 1..sessions::RETENTION_MS / 60_000 {
+        group.clean_up_after(60_000);
+    }
+    assert_eq!(reply(&mut group, numbered(2)), Ok(Reply::Integer(2)));
+    group.clean_up_after(60_000);
+    assert_eq!(reply(&mut group, numbered(2)), Ok(Reply::Integer(1)));
+    group.check_counts();
+
+    // The reply is still available after the slot has migrated.
+    group.run(migrate(migration::Step::Begin { id: 1, slots: SlotSet::all(), to: 1 }));
+    group.run(migrate(migration::Step::Freeze(1)));
+    group.run(migrate(migration::Step::Finish(1)));
+    assert_eq!(reply(&mut group, numbered(2)), Ok(Reply::Integer(1)));
+    let stop = group.submit(&pipeline([numbered(3)])).stop;
+    assert!(matches!(stop, Some(Stop::NotOwner { new_owner: Some(1), .. })));
+}
+
+#[test]
+fn versions_of_a_large_batch_are_replayed_from_a_small_row() {
+    let mut group = Group::new();
+    let command = |number| match number % 3 {
+        0 => KeyCommand::BatchDelete(key(&format!("k{}", number / 2))).into(),
+        _ => set(&format!("k{number}"), "v"),
+    };
+    let mut versions = || {
+        let Outcome::Executed(replies) = group.transact(with_id("batch", (0..500).map(command))).unwrap()
+        else {
+            panic!()
+        };
+        let version = |reply| if let Reply::Stored { version, .. } = reply { Some(version) } else { None };
+        replies.into_iter().map(version).collect::<Vec<_>>()
+    };
+    assert_eq!(versions(), versions());
+    assert!(group.rows().iter().all(|(row, value)| keys::decode_session(row).is_none() || value.len() < 50));
+}
+
+#[test]
+fn pinned_chunks_outlive_their_key() {
+    let mut group = Group::new();
+    let value: Vec<u8> = (0..5 * MIB / 2).map(|offset| (offset % 251) as u8).collect();
+    group.run(set("{a}1", value.clone()));
+    let range = StringCommand::GetRange { key: key("b"), start: MIB as i64 - 2, end: MIB as i64 + 1 };
+    let replies =
+        group.multi([rename("{a}1", "{a}2"), copy("{a}2", "b"), range.into(), delete("b")]).unwrap();
+    assert_eq!(replies[2], Reply::Bytes(value[MIB - 2..MIB + 2].to_vec().into()));
+
+    let old_snapshot = group.snapshot();
+    let reply = group.run(StringCommand::GetDelete(key("{a}2")));
+    group.clean_up_after(1000);
+    assert!(group.contents(&reply).unwrap() == value);
+    drop(reply);
+    group.clean_up_after(1000);
+    assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0), "only the slots row is left");
+
+    let (request, mut response) = (pipeline([Transaction::single(get("{a}2"))]), Response::default());
+    read(&old_snapshot, &request, &mut response, group.clock, ReadBudget::Small, &|| 0).unwrap();
+    assert!(matches!(response.stop, Some(Stop::Retry(_))), "it is too late to pin the chunks");
+}
+
+#[test]
+fn upload_either_stores_a_value_or_leaves_no_rows() {
+    let mut group = Group::new();
+    let id = |name| UploadId::new(Tenant::ADMIN, b"k", name);
+    let chunk = |name, number, bytes: &'static str| {
+        UploadCommand::put_chunk(key("k"), id(name), number, bytes.into())
+    };
+    let finish = |name, value: &str| {
+        Command::from(UploadCommand::Finish(FinishUpload {
+            key: key("k"),
+            upload: id(name),
+            size: value.len() as u64,
+            checksum: Some(checksum(value.as_bytes())),
+            content_type: String::new(),
+            ttl: Ttl::Never,
+            condition: Condition::Any,
+        }))
+    };
+    for name in ["good", "bad", "idle"] {
+        for command in [chunk(name, 1, "c"), chunk(name, 0, "ab"), chunk(name, 0, "ab")] {
+            assert_eq!(group.run(command), Reply::Ok);
+        }
+    }
+    for command in [chunk("good", 0, "xy").into(), chunk("good", 18, "x").into(), finish("bad", "abx")] {
+        assert_eq!(group.multi([command]).unwrap_err().code(), ErrorCode::Conflict);
+    }
+    assert_eq!(group.multi([finish("bad", "abc")]).unwrap_err().code(), ErrorCode::NotFound);
+    group.run(finish("good", "abc"));
+    assert_eq!(group.value("k").unwrap(), b"abc");
+    group.check_counts();
+    group.run(delete("k"));
+    group.clean_up_after(types::upload::UPLOAD_TTL_MS);
+    assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0));
+}
+
+#[test]
+fn values_with_the_same_checksum_are_not_mistaken_for_retries() {
+    // All values of the same length that end in their own CRC-32 have the same CRC-32.
+    let [first, second] =
+        [b"AAAA", b"BBBB"].map(|data| Blob::from([&data[..], &checksum(data).to_le_bytes()].concat()));
+    assert_eq!(checksum(&first), checksum(&second));
+    let chunk = |value: &Blob| UploadCommand::put_chunk(key("A"), UploadId::default(), 0, value.clone());
+    let by_request_id = |value: &Blob| with_id("id", [set("A", value.clone())]);
+
+    let mut group = Group::new();
+    group.transact(by_request_id(&first)).unwrap();
+    assert_eq!(group.transact(by_request_id(&second)).unwrap_err().code(), ErrorCode::Conflict);
+    assert_eq!([group.run(chunk(&first)), group.run(chunk(&first))], [Reply::Ok, Reply::Ok]);
+    assert_eq!(group.multi([chunk(&second).into()]).unwrap_err().code(), ErrorCode::Conflict);
+}
+
+#[test]
+fn listing_pages_through_database_zero() {
+    let mut group = Group::new();
+    let other = Set::new(Key::new(3, "a".into()).unwrap(), "1".into());
+    group.multi([set("a", "1"), set("b", "2"), set("c", "3"), other.into()]).unwrap();
+    let list = |after: Option<&'static str>| {
+        KeyspaceCommand::List(ListQuery {
+            after: after.map(Blob::from),
+            limit: 2,
+            values: true,
+            ..ListQuery::default()
+        })
+    };
+    assert_eq!(group.read(list(None), ReadBudget::Small).0, ReadProgress::OutOfBudget);
+    for (after, values, next) in [(None, "12", Some("b")), (Some("b"), "3", None)] {
+        let Ok(Reply::Page(page)) = group.read(list(after), ReadBudget::Large).1.into_reply() else {
+            panic!()
+        };
+        let listed: Vec<u8> = page.entries.iter().map(|entry| entry.value.as_ref().unwrap()[0]).collect();
+        assert_eq!((&listed[..], page.after), (values.as_bytes(), next.map(Blob::from)));
+    }
+    assert_eq!(group.run(KeyspaceCommand::Flush { database: Some(3) }), Reply::Flushed(SlotSet::default()));
+    assert_eq!(group.run(KeyspaceCommand::Flush { database: Some(4) }), Reply::Flushed(SlotSet::all()));
+    assert_eq!(group.machine.publish().counters.keys, 4);
+}
+
+#[test]
+fn overloaded_error_stops_the_rest_of_the_request() {
+    let (mut group, elapsed) = (Group::new(), std::cell::Cell::new(0));
+    let (snapshot, config) = (group.snapshot(), Config { batch_time_us: u64::MAX, ..Config::default() });
+    group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
+    let elapsed_us = &|| elapsed.replace(elapsed.get() + 1_000_000);
+    let context = BatchContext {
+        term: 1,
+        time: GroupTime { clock: 1, wall_offset: 0 },
+        space: group.space,
+        elapsed_us,
+    };
+    let request =
+        pipeline([Transaction::atomic(vec![increment("a"); 100]), Transaction::single(set("a", "v"))]);
+    let response =
+        group.machine.begin_batch(&*snapshot.view, context).evaluate(&request, Effort::Full).unwrap();
+    assert!(matches!(&response.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded));
+}
+
+fn any_command() -> impl Strategy<Value = Command> {
+    (0..9, "[abc]", "[abc]").prop_map(|(kind, name, other)| match kind {
+        0 => set(&name, "1"),
+        1 => set(&name, vec![b'v'; 300]),
+        2 => set_expiring(&name, 500),
+        3 => delete(&name),
+        4 => increment(&name),
+        5 => append(&name),
+        6 => expire(&name, 1000),
+        7 => rename(&name, &other),
+        _ => copy(&name, &other),
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn batching_does_not_change_the_results(
+        transactions in prop::collection::vec(prop::collection::vec(any_command(), 1..5), 1..12),
+    ) {
+        // The smaller budget aborts some transactions halfway.
+        let full = Limits { rows: 5, ..Config::default().full };
+        let [mut batched, mut single] = [(); 2].map(|()| Group::with_config(Config { full, ..Config::default() }));
+        let transactions: Vec<_> = transactions.into_iter().map(Transaction::atomic).collect();
+        for batch in transactions.chunks(4) {
+            let results = batched.submit(&pipeline(batch.to_vec())).results;
+            prop_assert_eq!(results.len(), batch.len());
+            for (transaction, result) in batch.iter().zip(results) {
+                prop_assert_eq!(single.transact(transaction.clone()).ok(), result.ok());
+            }
+        }
+        prop_assert_eq!(batched.rows(), single.rows());
+        batched.check_counts();
+    }
+
+    #[test]
+    fn scans_see_uncommitted_writes(
+        stored in prop::collection::btree_set(0..12u8, 0..8),
+        written in prop::collection::vec((0..12u8, any::<bool>()), 0..8),
+        (from, to, limit) in (0..12u8, 0..13u8, 1..10usize),
+    ) {
+        let (group, row) = (Group::new(), |number: u8| keys::outbox(number.into()));
+        let mut model: Rows = stored.into_iter().map(|number| (row(number), vec![0])).collect();
+        let changes = model.iter().map(|(row, value)| (row.clone(), Some(value.clone()))).collect();
+        group.generations.live().write(&crate::store::state::Batch { changes }).unwrap();
+        let snapshot = group.snapshot();
+        let (environment, applied) = (environment(&snapshot), &snapshot.published);
+        let (caller, budget, state) = (Caller::admin(), Budget::internal(), GroupState::of(applied));
+        let mut overlay = Overlay::default();
+        let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
+        for (number, put) in written {
+            if put {
+                txn.put(&row(number), vec![1]).unwrap();
+                model.insert(row(number), vec![1]);
+            } else {
+                txn.delete_row(&row(number)).unwrap();
+                model.remove(&row(number));
+            }
+        }
+        let rolled_back = txn.with_savepoint(|txn| {
+            (0..12).try_for_each(|number| txn.put(&row(number), vec![2]))?;
+            Err::<(), _>(CommandError::NOT_A_FLOAT.into())
+        });
+        prop_assert!(rolled_back.is_err());
+        let (from, to) = (row(from), row(to));
+        let mut expected: Vec<_> = model.into_iter().filter(|(row, _)| (&from..&to).contains(&row)).collect();
+        for reverse in [false, true] {
+            let mut found = Vec::new();
+            let visit = |row: &[u8], value: &[u8]| {
+                found.push((row.to_vec(), value.to_vec()));
+                Ok(if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            };
+            if reverse { txn.scan_reverse(&from, &to, visit) } else { txn.scan(&from, &to, visit) }.unwrap();
+            prop_assert_eq!(&found[..], &expected[..limit.min(expected.len())]);
+            expected.reverse();
+        }
+    }
+
+    #[test]
+    fn applying_arbitrary_entries_never_panics(body in prop::collection::vec(0..6u8, 0..40)) {
+        let mut group = Group::new();
+        let payload = [crate::replica::begin_payload(entry::FORMAT, 0, 0), body].concat();
+        let _ = group.machine.apply(&*group.generations.live(), Position::default(), &payload.into());
+    }
+}

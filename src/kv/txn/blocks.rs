@@ -1,0 +1,397 @@
+//! Strings that are modified in place.
+//!
+//! A short string is rewritten as a whole. A longer one is converted to a *block string*, so that a write touches
+//! only the blocks that it changes. The key remains a block string until its value is replaced.
+//!
+//! | Space | Subkey | Value |
+//! |---|---|---|
+//! | index | block number | up to `BLOCK_SIZE` bytes, without trailing zeros |
+//!
+//! Blocks that contain only zeros are not stored. The header holds the checksum and the number of set bits of the
+//! whole string.
+
+use super::Txn;
+use super::collection::{Collection, Order, State, malformed};
+use super::records::{Entry, store_plain};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::kv::model::{CommandError, Failure, Reply, ValueData, check_value_size};
+use crate::store::keys::Space;
+use crate::store::record::{CHUNK_SIZE, Meta, ValueType, checksum};
+use crc32fast::Hasher;
+use serde::{Deserialize, Serialize};
+use std::ops::{Bound, ControlFlow, Range};
+
+/// The maximum length of a string that is modified in place, as in Redis.
+pub const MAX_STRING_LEN: u64 = 512 << 20;
+pub const BLOCK_SIZE: u64 = 1024;
+/// A string of up to this length is rewritten as a whole.
+const MAX_PLAIN_LEN: u64 = 4096;
+/// The maximum number of bytes that one command may convert to blocks or produce as its result. The limit exists
+/// because the writes must fit into one log entry.
+const MAX_REWRITTEN_BYTES: u64 = 8 << 20;
+/// Up to this many blocks are read individually, which is cheaper than a scan.
+const MAX_POINT_READS: u64 = 4;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Header {
+    checksum: u32,
+    ones: u64,
+}
+
+impl State for Header {
+    const TYPE: ValueType = ValueType::BlockString;
+    const KEEP_EMPTY: bool = true;
+}
+
+type Blocks<'k> = Collection<'k, Header>;
+
+pub(crate) fn is_block_string(entry: &Entry<'_>) -> bool {
+    entry.meta().is_some_and(|meta| meta.value_type == ValueType::BlockString)
+}
+
+/// Returns the metadata that clients see, in which a block string is an ordinary string.
+pub(crate) fn visible_meta(entry: &Entry<'_>) -> Result<Option<Meta>, Failure> {
+    let mut meta = entry.meta().cloned();
+    if let Some(meta) = meta.as_mut().filter(|_| is_block_string(entry)) {
+        meta.checksum = Blocks::from_entry(entry.clone())?.state.checksum;
+        (meta.value_type, meta.collection) = (ValueType::String, None);
+    }
+    Ok(meta)
+}
+
+/// Reads the bytes in `range` from a block string. The range must lie within the string.
+pub(crate) fn read(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
+    txn.check_work(range.end - range.start)?;
+    let mut bytes = vec![0; (range.end - range.start) as usize];
+    Reader::open(txn, entry)?.read(txn, range.start, &mut bytes)?;
+    Ok(bytes.into())
+}
+
+/// Replies with the metadata of a block string and the bytes in `range`.
+pub(crate) fn value_reply(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Result<Reply, Failure> {
+    let meta = visible_meta(entry)?.ok_or_else(malformed)?;
+    charge_reply(txn, range.end - range.start)?;
+    let bytes = read(txn, entry, range)?;
+    if bytes.len() as u64 == meta.size && checksum(&bytes) != meta.checksum {
+        return Err(malformed());
+    }
+    Ok(txn.describe(meta, ValueData::Inline(bytes)))
+}
+
+/// Charges `length` bytes to the reply budget. They count in full because a block string cannot be streamed.
+fn charge_reply(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
+    let limit = txn.config().full.reply_bytes;
+    if length <= limit {
+        return txn.charge_reply(length);
+    }
+    let detail =
+        format!("at most {} MiB can be read at a time from a string that was modified in place", limit >> 20);
+    Err(Error::new(ErrorCode::RequestTooLarge, detail)
+        .hint("use GETRANGE, or HTTP with a Range header")
+        .into())
+}
+
+/// Returns an error if writing `bytes` bytes of blocks would exceed the limits for one command.
+pub fn check_rewrite(txn: &Txn<'_>, bytes: u64, subject: &str, hint: &str) -> Result<(), Failure> {
+    if bytes <= MAX_REWRITTEN_BYTES {
+        return txn.check_work(bytes);
+    }
+    let detail = format!("{subject} is limited to {} MiB", MAX_REWRITTEN_BYTES >> 20);
+    Err(Error::new(ErrorCode::RequestTooLarge, detail).hint(hint).into())
+}
+
+pub fn count_ones(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks();
+    let in_words = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones());
+    in_words.chain(rest.iter().map(|byte| byte.count_ones())).map(u64::from).sum()
+}
+
+/// Returns the numbers of the blocks that overlap the byte range `bytes`.
+fn block_numbers(bytes: Range<u64>) -> Range<u64> {
+    if bytes.is_empty() { 0..0 } else { bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE) }
+}
+
+fn subkey(number: u64) -> [u8; 4] {
+    (number as u32).to_be_bytes()
+}
+
+/// Copies the overlapping bytes from `source` to `target`. Both are slices of the same string, starting at the
+/// offsets `from` and `to` respectively.
+fn copy_overlap((from, source): (u64, &[u8]), (to, target): (u64, &mut [u8])) {
+    let source = source.get(to.saturating_sub(from) as usize..).unwrap_or_default();
+    let target = target.get_mut(from.saturating_sub(to) as usize..).unwrap_or_default();
+    let length = source.len().min(target.len());
+    target[..length].copy_from_slice(&source[..length]);
+}
+
+/// Advances the register of a CRC-32 over `count` zero bytes, in logarithmic time.
+fn advance_crc(register: u32, count: u64) -> u32 {
+    let mut hasher = Hasher::new_with_initial(register);
+    hasher.combine(&Hasher::new_with_initial_len(0, count));
+    hasher.finalize()
+}
+
+/// Reads a string of any representation block by block.
+pub enum Reader<'k> {
+    Whole(Blob),
+    Chunked(Entry<'k>),
+    Blocks(Blocks<'k>),
+}
+
+impl<'k> Reader<'k> {
+    /// Opens a string for reading. A missing key is treated as an empty string.
+    pub fn open(txn: &Txn<'_>, entry: &Entry<'k>) -> Result<Reader<'k>, Failure> {
+        if is_block_string(entry) {
+            Blocks::from_entry(entry.clone()).map(Reader::Blocks)
+        } else if entry.size() > CHUNK_SIZE as u64 {
+            Ok(Reader::Chunked(entry.clone()))
+        } else {
+            txn.read_value(entry).map(Reader::Whole)
+        }
+    }
+
+    pub fn len(&self) -> u64 {
+        match self {
+            Reader::Whole(value) => value.len() as u64,
+            Reader::Chunked(entry) => entry.size(),
+            Reader::Blocks(blocks) => blocks.len,
+        }
+    }
+
+    /// Returns the number of set bits, if it is known without reading the string.
+    pub fn ones(&self) -> Option<u64> {
+        if let Reader::Blocks(blocks) = self { Some(blocks.state.ones) } else { None }
+    }
+
+    /// Calls `visit` with the offset and contents of each block that overlaps `bytes`, in order. Any bytes that are
+    /// not visited are zero.
+    pub fn scan(
+        &self,
+        txn: &Txn<'_>,
+        bytes: Range<u64>,
+        mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), Failure> {
+        let numbers = block_numbers(bytes.start..bytes.end.min(self.len()));
+        let bytes = numbers.start * BLOCK_SIZE..self.len().min(numbers.end * BLOCK_SIZE);
+        let mut visit_piece = |offset: u64, piece: &[u8]| {
+            let offsets = (offset..).step_by(BLOCK_SIZE as usize);
+            offsets
+                .zip(piece.chunks(BLOCK_SIZE as usize))
+                .try_for_each(|(offset, block)| visit(offset, block))
+        };
+        match self {
+            Reader::Whole(value) => {
+                let _ = visit_piece(bytes.start, &value[bytes.start as usize..bytes.end as usize]);
+            }
+            Reader::Chunked(entry) => {
+                let mut start = bytes.start;
+                while start < bytes.end {
+                    let end = bytes.end.min((start + 1).next_multiple_of(CHUNK_SIZE as u64));
+                    if visit_piece(start, &txn.read_range(entry, start..end)?).is_break() {
+                        break;
+                    }
+                    start = end;
+                }
+            }
+            Reader::Blocks(blocks) => scan_blocks(txn, blocks, numbers, visit_piece)?,
+        }
+        Ok(())
+    }
+
+    /// Fills `buffer` with the bytes starting at `offset`. The buffer must be zeroed beforehand.
+    pub fn read(&self, txn: &Txn<'_>, offset: u64, buffer: &mut [u8]) -> Result<(), Failure> {
+        self.scan(txn, offset..offset + buffer.len() as u64, |start, block| {
+            copy_overlap((start, block), (offset, buffer));
+            ControlFlow::Continue(())
+        })
+    }
+}
+
+fn scan_blocks(
+    txn: &Txn<'_>,
+    blocks: &Blocks<'_>,
+    numbers: Range<u64>,
+    mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    if numbers.end - numbers.start > MAX_POINT_READS {
+        let (first, last) = (subkey(numbers.start), subkey(numbers.end - 1));
+        let bounds = (Bound::Included(&first[..]), Bound::Included(&last[..]));
+        return blocks.scan(txn, Space::Index, bounds, Order::Ascending, |row| {
+            let number = u32::from_be_bytes(row.subkey[..].try_into().map_err(|_| malformed())?);
+            Ok(visit(u64::from(number) * BLOCK_SIZE, &row.value(txn)?))
+        });
+    }
+    for number in numbers {
+        if let Some(row) = blocks.get(txn, Space::Index, &subkey(number))?
+            && visit(number * BLOCK_SIZE, &row.value(txn)?).is_break()
+        {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Modifies a string in place.
+pub struct Editor<'k> {
+    entry: Entry<'k>,
+    expires: Option<u64>,
+    contents: Contents<'k>,
+    changed: bool,
+}
+
+enum Contents<'k> {
+    Plain(Vec<u8>),
+    Blocks(Box<Blocks<'k>>),
+}
+
+impl<'k> Editor<'k> {
+    /// Opens a string, creates it if it is absent, and pads it with zeros to at least `min_len` bytes.
+    pub fn open(txn: &mut Txn<'_>, entry: Entry<'k>, min_len: u64) -> Result<Editor<'k>, Failure> {
+        let (length, expires) = (min_len.max(entry.size()), entry.expires());
+        if is_block_string(&entry) {
+            check_length(txn, length)?;
+            let mut blocks = Box::new(Blocks::from_entry(entry.clone())?);
+            let changed = length > blocks.len;
+            pad(&mut blocks, length);
+            return Ok(Editor { entry, expires, contents: Contents::Blocks(blocks), changed });
+        }
+        let mut editor = Editor { expires, ..Editor::replacing(txn, entry, length)? };
+        let subject = "in-place modification of a value that was stored as a whole";
+        check_rewrite(txn, editor.entry.size(), subject, "build it with APPEND or SETRANGE instead")?;
+        let value = txn.read_value(&editor.entry)?;
+        editor.write(txn, 0, &value)?;
+        editor.changed = !editor.entry.exists() || length > editor.entry.size() || length > MAX_PLAIN_LEN;
+        Ok(editor)
+    }
+
+    /// Creates a string of `length` zero bytes with no TTL. When saved, it replaces the key's current value,
+    /// regardless of that value's type.
+    pub fn replacing(txn: &Txn<'_>, entry: Entry<'k>, length: u64) -> Result<Editor<'k>, Failure> {
+        check_length(txn, length)?;
+        let contents = if length <= MAX_PLAIN_LEN {
+            Contents::Plain(vec![0; length as usize])
+        } else {
+            let mut blocks = Box::new(Blocks::replacing(entry.clone()));
+            pad(&mut blocks, length);
+            Contents::Blocks(blocks)
+        };
+        Ok(Editor { entry, expires: None, contents, changed: true })
+    }
+
+    /// Like [`Reader::read`].
+    pub fn read(&self, txn: &Txn<'_>, offset: u64, buffer: &mut [u8]) -> Result<(), Failure> {
+        match &self.contents {
+            Contents::Plain(value) => copy_overlap((0, value), (offset, buffer)),
+            Contents::Blocks(blocks) => {
+                scan_blocks(
+                    txn,
+                    blocks,
+                    block_numbers(offset..offset + buffer.len() as u64),
+                    |start, block| {
+                        copy_overlap((start, block), (offset, buffer));
+                        ControlFlow::Continue(())
+                    },
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes `bytes` at `offset`. The written range must lie within the string.
+    pub fn write(&mut self, txn: &mut Txn<'_>, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
+        match &mut self.contents {
+            Contents::Plain(value) => {
+                let target = &mut value[offset as usize..][..bytes.len()];
+                self.changed |= target != bytes;
+                target.copy_from_slice(bytes);
+            }
+            Contents::Blocks(blocks) => self.changed |= write_blocks(txn, blocks, offset, bytes)?,
+        }
+        Ok(())
+    }
+
+    /// Stores the string with a new version.
+    pub fn save(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        match self.contents {
+            Contents::Plain(value) => store_plain(txn, &self.entry, value.into(), self.expires),
+            Contents::Blocks(mut blocks) => {
+                blocks.expires = self.expires;
+                blocks.save(txn)
+            }
+        }
+    }
+
+    pub fn save_if_changed(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        if self.changed { self.save(txn) } else { Ok(()) }
+    }
+}
+
+fn check_length(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
+    if length > MAX_STRING_LEN {
+        return Err(CommandError::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)").into());
+    }
+    Ok(check_value_size(length, txn.config().max_value)?)
+}
+
+fn pad(blocks: &mut Blocks<'_>, length: u64) {
+    blocks.state.checksum = !advance_crc(!blocks.state.checksum, length - blocks.len);
+    blocks.len = length;
+}
+
+/// Overwrites bytes of a block string, and returns whether any of them changed.
+fn write_blocks(
+    txn: &mut Txn<'_>,
+    blocks: &mut Blocks<'_>,
+    offset: u64,
+    bytes: &[u8],
+) -> Result<bool, Failure> {
+    let end = offset + bytes.len() as u64;
+    let (mut replaced, mut changed) = (Hasher::new(), false);
+    // Skip the lookups if no blocks are stored yet. This speeds up converting a plain string to blocks.
+    let was_empty = blocks.rows(Space::Index) == 0;
+    for number in block_numbers(offset..end) {
+        let (start, subkey, mut block) = (number * BLOCK_SIZE, subkey(number), [0; BLOCK_SIZE as usize]);
+        let row = if was_empty { None } else { blocks.get(txn, Space::Index, &subkey)? };
+        if let Some(row) = &row {
+            copy_overlap((0, &row.value(txn)?), (0, &mut block));
+        }
+        let (from, to) = (offset.max(start), end.min(start + BLOCK_SIZE));
+        let old = &mut block[(from - start) as usize..(to - start) as usize];
+        let new = &bytes[(from - offset) as usize..(to - offset) as usize];
+        replaced.update(old);
+        if old == new {
+            continue;
+        }
+        changed = true;
+        blocks.state.ones = (blocks.state.ones + count_ones(new)).saturating_sub(count_ones(old));
+        old.copy_from_slice(new);
+        let used = (to - start).max(row.as_ref().map_or(0, |row| row.size().min(BLOCK_SIZE))) as usize;
+        let last = block[..used].iter().rposition(|byte| *byte != 0);
+        let contents = last.map(|last| Blob::from(block[..=last].to_vec()));
+        match (row, contents) {
+            (Some(row), Some(contents)) => blocks.update(txn, Space::Index, &subkey, row.size(), contents)?,
+            (Some(row), None) => blocks.remove_row(txn, &row)?,
+            (None, Some(contents)) => blocks.insert(txn, Space::Index, &subkey, contents)?,
+            (None, None) => {}
+        }
+    }
+    // A CRC is linear: the checksums of two strings of equal length differ by the CRC of their difference.
+    blocks.state.checksum ^= advance_crc(replaced.finalize() ^ checksum(bytes), blocks.len - end);
+    Ok(changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksums_stay_correct_after_padding_and_overwrites() {
+        assert_eq!(!advance_crc(!checksum(b"cat"), 0), checksum(b"cat"));
+        assert_eq!(!advance_crc(!checksum(b"cat"), 2), checksum(b"cat\0\0"));
+        assert_eq!(!advance_crc(!0, 5000), checksum(&[0; 5000]));
+        let difference = checksum(b"cat") ^ checksum(b"dog");
+        assert_eq!(checksum(b"a cat store") ^ advance_crc(difference, 6), checksum(b"a dog store"));
+        assert_eq!(checksum(b"a cat") ^ advance_crc(difference, 0), checksum(b"a dog"));
+    }
+}

@@ -1,0 +1,209 @@
+//! Accounting against [`Limits`]. Work is charged before it is done.
+
+use super::config::Limits;
+use crate::error::{Error, ErrorCode};
+use crate::kv::model::glob::{self, Matcher};
+use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, MIN_CHANNEL_COST, Message};
+use std::cell::Cell;
+
+/// The number of rows between time checks. The time is also checked before each scan, and for each value once the
+/// work exceeds [`UNTIMED_WORK_BYTES`]. A small transaction that only looks up rows therefore never fails because
+/// of a slow disk.
+const ROWS_PER_TIME_CHECK: u64 = 64;
+const UNTIMED_WORK_BYTES: u64 = 4 << 20;
+
+/// The limits for internal steps, which use [`Budget::is_half_spent`] to decide when to stop.
+const INTERNAL: Limits = Limits {
+    rows: u64::MAX,
+    work_bytes: u64::MAX,
+    written_bytes: 8 << 20,
+    reply_bytes: u64::MAX,
+    time_us: u64::MAX,
+};
+
+/// Tracks resource usage against a set of limits.
+pub struct Budget<'a> {
+    limits: Limits,
+    /// Whether a larger budget is available, so that exceeding this one is not an error.
+    reduced: bool,
+    elapsed_us: &'a dyn Fn() -> u64,
+    started_us: u64,
+    /// See [`Budget::limit_remaining_us`].
+    max_remaining_us: Cell<u64>,
+    rows: Cell<u64>,
+    work_bytes: Cell<u64>,
+    reply_bytes: Cell<u64>,
+    channel_bytes: Cell<u64>,
+    match_steps: Cell<u64>,
+}
+
+impl<'a> Budget<'a> {
+    pub fn full(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
+        let (rows, work_bytes, reply_bytes, channel_bytes, match_steps) = Default::default();
+        let (started_us, max_remaining_us) = (elapsed_us(), Cell::new(limits.time_us));
+        Budget {
+            limits,
+            reduced: false,
+            elapsed_us,
+            started_us,
+            max_remaining_us,
+            rows,
+            work_bytes,
+            reply_bytes,
+            channel_bytes,
+            match_steps,
+        }
+    }
+
+    pub fn reduced(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
+        Budget { reduced: true, ..Budget::full(limits, elapsed_us) }
+    }
+
+    pub fn internal() -> Budget<'a> {
+        Budget::full(INTERNAL, &|| 0)
+    }
+
+    pub fn is_reduced(&self) -> bool {
+        self.reduced
+    }
+
+    pub fn max_written_bytes(&self) -> u64 {
+        self.limits.written_bytes
+    }
+
+    /// Returns the number of microseconds left until the time limit.
+    pub fn remaining_us(&self) -> u64 {
+        let spent = (self.elapsed_us)().saturating_sub(self.started_us);
+        self.limits.time_us.saturating_sub(spent).min(self.max_remaining_us.get())
+    }
+
+    /// Records how much time was left when a script finished. This makes all scripts in a transaction share one
+    /// time limit, even though the budget's own clock discounts time that the thread spends waiting.
+    pub fn limit_remaining_us(&self, remaining_us: u64) {
+        self.max_remaining_us.set(remaining_us);
+    }
+
+    /// Returns the work so far. A step of pattern matching counts as a byte.
+    pub fn work_bytes(&self) -> u64 {
+        self.work_bytes.get() + self.match_steps.get()
+    }
+
+    pub fn is_half_spent(&self, written_bytes: u64) -> bool {
+        written_bytes > self.limits.written_bytes / 2
+            || self.rows.get() > self.limits.rows / 2
+            || self.work_bytes.get() > self.limits.work_bytes / 2
+    }
+
+    pub fn charge_row(&self) -> Result<(), Failure> {
+        let rows = self.rows.get() + 1;
+        if rows > self.limits.rows {
+            let detail = format!("a command or transaction may visit at most {} rows", self.limits.rows);
+            let hint = "split it, or narrow it with a range or COUNT";
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, hint));
+        }
+        self.rows.set(rows);
+        if rows.is_multiple_of(ROWS_PER_TIME_CHECK) { self.check_time() } else { Ok(()) }
+    }
+
+    pub fn charge_rows(&self, count: u64) -> Result<(), Failure> {
+        // If `count` exceeds the limit, fail on the first row rather than after a long loop.
+        if count > self.limits.rows {
+            self.rows.set(self.limits.rows);
+        }
+        (0..count).try_for_each(|_| self.charge_row())
+    }
+
+    /// Checks that all `count` elements of a collection could be read, without charging them.
+    pub fn check_collection_rows(&self, count: u64) -> Result<(), Failure> {
+        if count <= self.limits.rows {
+            return Ok(());
+        }
+        let detail =
+            format!("the key has {count} elements, but a command may read at most {}", self.limits.rows);
+        Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "read it in pages with HSCAN, SSCAN or ZSCAN"))
+    }
+
+    /// Checks that `bytes` of work would fit, without charging them.
+    pub fn check_work(&self, bytes: u64) -> Result<(), Failure> {
+        let fits = self.work_bytes.get().saturating_add(bytes) <= self.limits.work_bytes;
+        if fits { Ok(()) } else { Err(self.too_much_data()) }
+    }
+
+    pub fn charge_work(&self, bytes: u64) -> Result<(), Failure> {
+        self.check_work(bytes)?;
+        self.work_bytes.set(self.work_bytes.get() + bytes);
+        if self.work_bytes.get() > UNTIMED_WORK_BYTES { self.check_time() } else { Ok(()) }
+    }
+
+    /// Returns a matcher that charges this budget. All matchers together may take as many steps as the budget has
+    /// bytes of work.
+    pub fn matcher(&self) -> Matcher<impl FnMut(u64) -> Result<(), Failure>> {
+        Matcher::new(|steps| {
+            let total = self.match_steps.get() + steps;
+            if total > self.limits.work_bytes {
+                return Err(if self.reduced {
+                    Failure::NeedsFullBudget
+                } else {
+                    glob::too_expensive().into()
+                });
+            }
+            self.match_steps.set(total);
+            if total > UNTIMED_WORK_BYTES { self.check_time() } else { Ok(()) }
+        })
+    }
+
+    pub fn charge_reply(&self, bytes: u64) -> Result<(), Failure> {
+        let total = self.reply_bytes.get().saturating_add(bytes);
+        if total > self.limits.reply_bytes {
+            let limit = self.limits.reply_bytes >> 20;
+            let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
+            let hint = "read fewer keys at a time, or use HTTP";
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, hint));
+        }
+        self.reply_bytes.set(total);
+        Ok(())
+    }
+
+    pub fn charge_message(&self, message: &Message) -> Result<(), Failure> {
+        let total = self.channel_bytes.get() + message.channel_cost();
+        if total > MAX_CHANNEL_BYTES {
+            let detail = format!(
+                "a transaction may publish at most {} messages, with {} KiB of channel names in total",
+                MAX_CHANNEL_BYTES / MIN_CHANNEL_COST,
+                MAX_CHANNEL_BYTES >> 10
+            );
+            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones"));
+        }
+        self.channel_bytes.set(total);
+        self.charge_row()?;
+        self.charge_work(message.size() as u64)
+    }
+
+    /// Returns the failure for a transaction that reads or writes too many bytes.
+    pub fn too_much_data(&self) -> Failure {
+        let detail = format!(
+            "a transaction may read and rewrite at most {} MiB of stored values, and write at most {} MiB",
+            self.limits.work_bytes >> 20,
+            self.limits.written_bytes >> 20
+        );
+        self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones")
+    }
+
+    pub fn check_time(&self) -> Result<(), Failure> {
+        if (self.elapsed_us)().saturating_sub(self.started_us) <= self.limits.time_us {
+            return Ok(());
+        }
+        // Unlike the other limits, this one depends on the load, so a retry may succeed.
+        let limit = self.limits.time_us / 1000;
+        let detail = format!("the transaction did not finish within {limit} ms; nothing was written");
+        Err(self.exceeded(ErrorCode::Overloaded, detail, "split it into smaller ones"))
+    }
+
+    fn exceeded(&self, code: ErrorCode, detail: String, hint: &str) -> Failure {
+        if self.reduced {
+            Failure::NeedsFullBudget
+        } else {
+            Failure::Abort(Error::new(code, detail).hint(hint))
+        }
+    }
+}

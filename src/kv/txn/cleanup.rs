@@ -1,0 +1,175 @@
+//! Removes expired keys, idle sessions and uploads, and unreferenced chunks and members. Each log entry removes a
+//! bounded number of them.
+//!
+//! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
+//! (the source may since have removed its TTL), a frozen slot must not change because its outbox is final, and
+//! the rows of a slot that was migrated away are removed when the migration purges them. Each scan resumes from a
+//! cursor, so that rows that must be kept do not prevent it from reaching later ones.
+
+use super::chunks::{Garbage, Upload, UploadId, discard_upload};
+use super::{Txn, sessions};
+use crate::cluster::slots::slot;
+use crate::kv::model::entry::{Change, Instruction};
+use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS};
+use crate::store::keys::{self, RowRange};
+
+/// The factor by which the row limit of a cleanup step is raised for collection members. Members are found with a
+/// single scan rather than one lookup each, and a client can drop millions of them with one command.
+const MEMBERS_PER_STEP_ROW: u32 = 4;
+
+/// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
+/// implausibly long downtime.
+const MAX_UNLOGGED_MS: u64 = 3600 * 1000;
+
+/// Executes [`crate::kv::types::internal::InternalCommand::Cleanup`].
+pub fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
+    let mut more = txn.expire_keys()?;
+    more |= sessions::expire(txn)?;
+    if txn.counters().unreferenced > 0 {
+        expire_uploads(txn)?;
+        more |= collect_garbage(txn)?;
+    }
+    if more {
+        txn.push_instruction(Instruction::ContinueCleanup);
+    }
+    Ok(())
+}
+
+impl Txn<'_> {
+    /// Removes a bounded number of expired keys. Returns whether more expired keys may remain.
+    pub fn expire_keys(&mut self) -> Result<bool, Failure> {
+        let (first, end) = keys::expiries_until(self.now());
+        let from = self.environment.expiry_cursor.clamp(&first[..], &end[..]);
+        let rows = match self.counters().expiring {
+            0 => Vec::new(),
+            _ => self.scan_keys(from, &end, self.config().step_rows)?,
+        };
+        // Entries since the cursor last moved may have left tombstones, which the next scan should not have to skip.
+        let is_cursor_behind =
+            self.counters().expiring > 0 && *from < *keys::expiry(self.logged_clock(), &[]);
+        if rows.is_empty() && !is_cursor_behind && !self.must_log_clock() {
+            return Ok(false);
+        }
+        // Later transactions can still write keys that expire in the current millisecond.
+        let mut cursor = keys::expiry(self.now(), &[]);
+        let mut more = false;
+        for (count, row) in (1..).zip(rows) {
+            self.expire_key(&row)?;
+            if count >= self.config().step_rows || self.is_half_spent() {
+                (cursor, more) = (cursor.min([&row[..], &[0]].concat()), true);
+                break;
+            }
+        }
+        // This also forces a log entry, which records the clock.
+        self.push_instruction(Instruction::AdvanceExpiryCursor(cursor.into()));
+        Ok(more)
+    }
+
+    /// Whether the current time has to be logged even if nothing else changes.
+    fn must_log_clock(&self) -> bool {
+        let interval = if self.migrations().active_outgoing().is_some() {
+            // The target converts expiry times using the source's logged clock.
+            0
+        } else if self.counters().sessions > 0 {
+            // A longer gap would be treated as downtime, and the session clock would not advance.
+            MAX_CLOCK_STEP_MS / 2
+        } else {
+            MAX_UNLOGGED_MS
+        };
+        self.now() - self.logged_clock() >= interval
+            || self.wall_clock_offset() != self.environment.applied.counters.wall_offset
+    }
+
+    fn expire_key(&mut self, row: &[u8]) -> Result<(), Failure> {
+        let Some((time, key)) = keys::decode_expiry(row) else { return Ok(()) };
+        let slot = slot(key);
+        if !self.serves(slot) {
+            return Ok(());
+        }
+        match self.load(keys::record(key))? {
+            Some(stored) if stored.meta.expires == Some(time) => {
+                self.delete_record(key, slot, &stored.meta, Change::Expired)
+            }
+            _ => self.delete_row(row),
+        }
+    }
+}
+
+/// Returns the next rows of `range`. Successive calls cycle through all of them.
+fn next_rows(txn: &mut Txn<'_>, range: RowRange) -> Result<Vec<Vec<u8>>, Failure> {
+    let (cursor_row, limit) = (keys::cleanup_cursor(range), txn.config().step_rows);
+    let cursor = txn.get(&cursor_row)?;
+    let rows = txn.scan_keys(cursor.as_deref().unwrap_or(range.0), range.1, limit)?;
+    match rows.last().filter(|_| rows.len() >= limit) {
+        Some(last) => txn.put(&cursor_row, [&last[..], &[0]].concat())?,
+        None if cursor.is_some() => txn.delete_row(&cursor_row)?,
+        None => {}
+    }
+    Ok(rows)
+}
+
+fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
+    for row in next_rows(txn, keys::UPLOADS)? {
+        let Some((slot, id)) = keys::decode_slot(&row).zip(keys::upload_name(&row)) else { continue };
+        let Some(state) = txn.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else { continue };
+        if txn.serves(slot) && state.expires <= txn.now() {
+            discard_upload(txn, slot, UploadId(*id), &state)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a bounded number of chunks and members. Returns whether it stopped at the limit.
+fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
+    let applied = txn.environment.applied;
+    let mut allowance = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
+    let mut member_allowance = allowance.saturating_mul(MEMBERS_PER_STEP_ROW);
+    for row in next_rows(txn, keys::GARBAGE_ROWS)? {
+        let Some((slot, upload)) = keys::decode_garbage(&row) else { continue };
+        let Some(mut garbage) = txn.get(&row)?.map(|row| Garbage::decode(&row)).transpose()? else {
+            continue;
+        };
+        // Members need no pin, because they are only read from the snapshot in which their header was found.
+        if let Some(members) = garbage.members.as_mut().filter(|_| txn.serves(slot)) {
+            let before = members.clone();
+            let freed = members.delete_some(txn, (slot, upload), &mut member_allowance)?.min(garbage.bytes);
+            if members.is_done() {
+                txn.counters_mut().remove_unreferenced(1, garbage.bytes);
+                txn.delete_row(&row)?;
+            } else if *members != before {
+                txn.counters_mut().remove_unreferenced(0, freed);
+                garbage.bytes -= freed;
+                txn.put(&row, garbage.encode()?)?;
+            }
+            if member_allowance == 0 {
+                return Ok(true);
+            }
+            continue;
+        }
+        // Chunks that became garbage in the current batch are still referenced in the latest snapshot.
+        let is_unreferenced = garbage.unreferenced_since <= applied.counters.version;
+        if !txn.serves(slot) || !is_unreferenced || !applied.pins.try_collect(slot, upload, &garbage) {
+            continue;
+        }
+        let remaining = garbage.end.saturating_sub(garbage.next);
+        let count = remaining.min(allowance);
+        for number in garbage.next..garbage.next + count {
+            txn.delete_row(&keys::chunk(slot, upload, number))?;
+        }
+        if count == remaining {
+            txn.counters_mut().remove_unreferenced(1, garbage.bytes);
+            txn.delete_row(&row)?;
+        } else {
+            let bytes = garbage.bytes / u64::from(remaining) * u64::from(count);
+            txn.counters_mut().remove_unreferenced(0, bytes);
+            garbage.next += count;
+            garbage.bytes -= bytes;
+            txn.put(&row, garbage.encode()?)?;
+        }
+        allowance -= count;
+        if allowance == 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

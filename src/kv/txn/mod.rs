@@ -1,0 +1,495 @@
+//! The interface between commands and the rows. Operations on whole records are in [`records`].
+
+pub mod blocks;
+mod budget;
+pub mod chunks;
+pub mod cleanup;
+pub mod collection;
+mod config;
+mod deletions;
+pub mod hashed;
+mod overlay;
+mod published;
+pub mod quotas;
+mod records;
+pub mod sessions;
+
+pub use budget::Budget;
+pub use config::{Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
+pub use deletions::DeletionHistory;
+pub use overlay::Overlay;
+pub use published::{Published, head};
+pub use records::{Entry, is_expired, store_plain};
+
+use super::model::entry::{Change, Instruction};
+use super::model::migrations::Migrations;
+use super::model::{Counters, DatabaseCounts, Failure, Key, Message, add_owned, migrating};
+use crate::access::Caller;
+use crate::cluster::slots::SlotTable;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::store::record::{self, Meta};
+use crate::store::state::View;
+use overlay::{Contents, Savepoint};
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+/// The inputs shared by all transactions in a batch or a read request.
+pub struct Environment<'a> {
+    pub view: &'a dyn View,
+    /// The in-memory state that corresponds to `view`.
+    pub applied: &'a Published,
+    /// The current time on the group clock.
+    pub now: u64,
+    /// How far the wall clock is ahead of `now`.
+    pub wall_offset: i64,
+    /// Whether this is a stale read, in which case `now` is only the time of the last applied entry.
+    pub stale: bool,
+    /// See [`Instruction::AdvanceExpiryCursor`].
+    pub expiry_cursor: &'a [u8],
+    /// Set when a key was treated as expired although the log's clock has not reached its expiry time. A later
+    /// leader with a slower clock could return the key again, unless the current time is logged.
+    pub saw_unlogged_expiry: Cell<bool>,
+}
+
+/// The in-memory state that a transaction can change.
+#[derive(Debug)]
+pub struct GroupState<'a> {
+    pub counters: Counters,
+    pub slots: Cow<'a, SlotTable>,
+    pub migrations: Cow<'a, Migrations>,
+}
+
+impl<'a> GroupState<'a> {
+    pub fn of(applied: &'a Published) -> GroupState<'a> {
+        let (slots, migrations) = (Cow::Borrowed(&*applied.slots), Cow::Borrowed(&*applied.migrations));
+        GroupState { counters: applied.counters, slots, migrations }
+    }
+}
+
+/// The changes that a transaction made to state other than rows.
+pub struct StateChanges {
+    pub counters: Counters,
+    pub slots: Option<SlotTable>,
+    pub migrations: Option<Migrations>,
+    /// See [`Txn::require_disk_space`].
+    pub grows: bool,
+}
+
+/// A transaction that is being evaluated. It reads the applied state merged with the earlier writes of its
+/// batch, and charges its budget for every access.
+///
+/// All fallible methods fail if the budget is exceeded or the store cannot be read.
+pub struct Txn<'a> {
+    pub environment: &'a Environment<'a>,
+    caller: &'a Caller,
+    pub budget: &'a Budget<'a>,
+    pub overlay: &'a mut Overlay,
+    /// A copy of the group's state, so that dropping the transaction discards its changes.
+    state: GroupState<'a>,
+    /// `None` for a read from a snapshot.
+    pub deletions: Option<&'a mut DeletionHistory>,
+    /// The limit on the bytes that the transaction adds to the log entry.
+    pub max_written_bytes: u64,
+    /// Whether the transaction is a client write that has not yet been checked by [`throttle`].
+    pub may_throttle: bool,
+    touched_migrating_slot: bool,
+    /// See [`Txn::take_written_rows`].
+    rows_taken: Savepoint,
+    pub has_chunked_reply: bool,
+    /// Whether replies contain the bytes of chunked values instead of references to them. Scripts require this.
+    pub inlines_values: bool,
+    /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
+    grows: bool,
+}
+
+impl<'a> Txn<'a> {
+    pub fn new(
+        environment: &'a Environment<'a>,
+        caller: &'a Caller,
+        budget: &'a Budget<'a>,
+        state: &'a GroupState<'_>,
+        overlay: &'a mut Overlay,
+        deletions: Option<&'a mut DeletionHistory>,
+    ) -> Txn<'a> {
+        Txn {
+            environment,
+            caller,
+            budget,
+            rows_taken: overlay.savepoint(),
+            overlay,
+            state: GroupState {
+                counters: state.counters,
+                slots: Cow::Borrowed(&state.slots),
+                migrations: Cow::Borrowed(&state.migrations),
+            },
+            deletions,
+            max_written_bytes: budget.max_written_bytes(),
+            may_throttle: false,
+            touched_migrating_slot: false,
+            has_chunked_reply: false,
+            inlines_values: false,
+            grows: false,
+        }
+    }
+
+    pub fn into_changes(self) -> StateChanges {
+        fn modified<T: Clone>(value: Cow<'_, T>) -> Option<T> {
+            if let Cow::Owned(value) = value { Some(value) } else { None }
+        }
+        let GroupState { counters, slots, migrations } = self.state;
+        StateChanges { counters, slots: modified(slots), migrations: modified(migrations), grows: self.grows }
+    }
+
+    /// Runs `action`, and rolls back its writes if it fails with [`Failure::Command`].
+    pub fn with_savepoint<T>(
+        &mut self,
+        action: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (savepoint, counters) = (self.overlay.savepoint(), self.state.counters);
+        let result = action(self);
+        if let Err(Failure::Command(_)) = result {
+            self.overlay.roll_back(savepoint);
+            self.state.counters = counters;
+        }
+        result
+    }
+
+    /// Runs `read`, and aborts the transaction if it writes. The write would be lost if the transaction ran on a
+    /// snapshot, and it has not been authorized.
+    pub fn without_writes<T>(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (savepoint, version) = (self.overlay.savepoint(), self.state.counters.version);
+        let result = read(self);
+        if (self.overlay.savepoint(), self.state.counters.version) == (savepoint, version) {
+            return result;
+        }
+        self.overlay.roll_back(savepoint);
+        let error =
+            Error::new(ErrorCode::Internal, "a read-only command tried to write; nothing was written");
+        Err(Failure::Abort(error.hint("this is a bug in catstore; please report it with the command")))
+    }
+
+    /// Returns the replica's settings.
+    pub fn config(&self) -> &'a Config {
+        &self.environment.applied.config
+    }
+
+    /// Returns the client that sent the transaction.
+    pub fn caller(&self) -> &'a Caller {
+        self.caller
+    }
+
+    /// Returns a view of the rows as they were before the batch.
+    pub fn view(&self) -> &'a dyn View {
+        self.environment.view
+    }
+
+    /// Returns the current time on the group clock, in milliseconds.
+    pub fn now(&self) -> u64 {
+        self.environment.now
+    }
+
+    /// Returns the group clock time of the last applied entry.
+    pub fn logged_clock(&self) -> u64 {
+        self.environment.applied.counters.clock
+    }
+
+    /// Returns how far the wall clock is ahead of the group clock, in milliseconds.
+    pub fn wall_clock_offset(&self) -> i64 {
+        self.environment.wall_offset
+    }
+
+    /// Returns the current wall-clock time, in Unix milliseconds.
+    pub fn wall_clock(&self) -> u64 {
+        self.now().saturating_add_signed(self.wall_clock_offset())
+    }
+
+    /// Returns a pseudo-random number (SplitMix64). It is reproducible in the simulator and is not
+    /// cryptographically secure.
+    pub fn random(&self) -> u64 {
+        let draw = self.environment.applied.random_draws.fetch_add(1, Ordering::Relaxed);
+        let mut bits = draw.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(self.now());
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        bits ^ (bits >> 31)
+    }
+
+    /// Returns the group's counters, including this transaction's changes.
+    pub fn counters(&self) -> &Counters {
+        &self.state.counters
+    }
+
+    /// Returns a mutable reference to [`Txn::counters`].
+    pub fn counters_mut(&mut self) -> &mut Counters {
+        &mut self.state.counters
+    }
+
+    /// Allocates a version.
+    pub fn next_version(&mut self) -> u64 {
+        let counters = self.counters_mut();
+        counters.version += 1;
+        counters.version
+    }
+
+    /// Returns the slots that the group owns.
+    pub fn slots(&self) -> &SlotTable {
+        &self.state.slots
+    }
+
+    /// Returns a mutable reference to [`Txn::slots`]. Changes are persisted when the batch is closed.
+    pub fn slots_mut(&mut self) -> &mut SlotTable {
+        self.state.slots.to_mut()
+    }
+
+    /// Returns the group's migrations.
+    pub fn migrations(&self) -> &Migrations {
+        &self.state.migrations
+    }
+
+    /// Returns a mutable reference to [`Txn::migrations`]. Changes are persisted when the batch is closed.
+    pub fn migrations_mut(&mut self) -> &mut Migrations {
+        self.state.migrations.to_mut()
+    }
+
+    /// Returns the number of keys in the slots that the group owns.
+    pub fn database_counts(&self) -> DatabaseCounts {
+        let mut totals = self.environment.applied.databases;
+        add_owned(&mut totals, self.overlay.count_deltas.iter().copied(), self.slots());
+        totals
+    }
+
+    /// Returns whether the group owns `slot` and has not frozen it.
+    pub fn serves(&self, slot: u16) -> bool {
+        self.slots().owner(slot).is_some() && !self.migrations().is_slot_frozen(slot)
+    }
+
+    /// Checks that the caller may use `key` and that the group serves it, and returns the key's slot.
+    pub fn check_access(&mut self, key: &Key) -> Result<u16, Failure> {
+        self.caller.check_key(key)?;
+        let slot = key.slot();
+        if self.slots().owner(slot).is_none() {
+            return Err(Failure::NotOwner(slot));
+        }
+        if self.migrations().is_slot_frozen(slot) {
+            return Err(Failure::Retry(migrating(slot)));
+        }
+        if self.migrations().records_changes_to(slot) {
+            self.touched_migrating_slot = true;
+            if std::mem::take(&mut self.may_throttle) {
+                throttle(self, slot)?;
+            }
+        }
+        Ok(slot)
+    }
+
+    /// Returns whether the transaction accessed a key in a slot whose changes are being recorded for a migration.
+    pub fn touched_migrating_slot(&self) -> bool {
+        self.touched_migrating_slot
+    }
+
+    /// Returns the rows that the transaction has put or deleted since the last call.
+    pub fn take_written_rows(&mut self) -> Vec<Vec<u8>> {
+        let since = std::mem::replace(&mut self.rows_taken, self.overlay.savepoint());
+        self.overlay.rows_since(since).map(<[u8]>::to_vec).collect()
+    }
+
+    /// Reads a row. A record may hold a pointer instead of its value.
+    pub fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+        self.budget.charge_row()?;
+        match self.overlay.get(row) {
+            Some(contents) => Ok(contents.encoded().map(Cow::into_owned)),
+            None => Ok(self.view().get(row)?),
+        }
+    }
+
+    /// Visits the rows with `from <= row < to` in ascending order.
+    pub fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        self.scan_merged(from, to, false, &mut visit)
+    }
+
+    /// Visits the rows with `from <= row < to` in descending order.
+    pub fn scan_reverse(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        self.scan_merged(from, to, true, &mut visit)
+    }
+
+    /// Returns the first `limit` rows with `from <= row < to`, without their values.
+    pub fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>, Failure> {
+        let mut rows = Vec::new();
+        self.scan(from, to, |row, _| {
+            rows.push(row.to_vec());
+            Ok(if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        Ok(rows)
+    }
+
+    fn scan_merged(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        reverse: bool,
+        visit: &mut RowVisitor<'_>,
+    ) -> Result<(), Failure> {
+        if from >= to {
+            return Ok(());
+        }
+        // The store does not report the tombstones that a scan skips, so that work is bounded only by the time
+        // limit.
+        self.budget.check_time()?;
+        let mut written = self.overlay.range(from, to);
+        let mut written =
+            std::iter::from_fn(|| if reverse { written.next_back() } else { written.next() }).peekable();
+        let mut emit = |row: &[u8], value: &[u8]| self.budget.charge_row().and_then(|()| visit(row, value));
+        // Emits the overlay's rows up to `stored`, followed by `stored` itself unless the overlay shadows it.
+        // `None` marks the end of the stored rows.
+        let mut advance = |stored: Option<(&[u8], &[u8])>| {
+            let is_due =
+                |row: &[u8]| stored.is_none_or(|(next, _)| if reverse { row >= next } else { row <= next });
+            let mut shadowed = false;
+            while let Some((row, contents)) = written.next_if(|(row, _)| is_due(row)) {
+                shadowed = stored.is_some_and(|(next, _)| row == next);
+                if let Some(value) = contents.encoded()
+                    && emit(row, &value)?.is_break()
+                {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
+            stored
+                .filter(|_| !shadowed)
+                .map_or(Ok(ControlFlow::Continue(())), |(row, value)| emit(row, value))
+        };
+        let mut flow = Ok(ControlFlow::Continue(()));
+        let mut visit_stored = |row: &[u8], value: &[u8]| {
+            flow = advance(Some((row, value)));
+            flow.as_ref().map_or(ControlFlow::Break(()), |flow| *flow)
+        };
+        if reverse {
+            self.view().scan_reverse(from, to, &mut visit_stored)?;
+        } else {
+            self.view().scan(from, to, &mut visit_stored)?;
+        }
+        if flow?.is_continue() { advance(None).map(drop) } else { Ok(()) }
+    }
+
+    /// Writes a row, without any access check.
+    pub fn put(&mut self, row: &[u8], value: Vec<u8>) -> Result<(), Failure> {
+        self.write(row, Contents::Row(value), None)
+    }
+
+    /// Deletes a row, without any access check.
+    pub fn delete_row(&mut self, row: &[u8]) -> Result<(), Failure> {
+        self.write(row, Contents::Deleted, None)
+    }
+
+    /// Writes a row in the record format, without updating any counters.
+    pub fn put_value(&mut self, row: &[u8], meta: &Meta, value: Blob) -> Result<(), Failure> {
+        self.budget.charge_work(value.len() as u64)?;
+        self.write(row, Contents::Value { header: record::encode(meta, &[]), value }, None)
+    }
+
+    pub fn write(&mut self, row: &[u8], contents: Contents, change: Option<Change>) -> Result<(), Failure> {
+        // A superseded write is omitted from the log entry, but stays in memory.
+        if self.overlay.write(row, contents, change) {
+            self.budget.charge_work(row.len() as u64)?;
+        }
+        if self.overlay.pending_bytes() > self.max_written_bytes {
+            Err(self.budget.too_much_data())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Publishes `message` once the transaction has committed.
+    pub fn publish(&mut self, message: &Message) -> Result<(), Failure> {
+        message.check(self.caller)?;
+        self.budget.charge_message(message)?;
+        self.overlay.messages.push(message.clone());
+        Ok(())
+    }
+
+    pub fn push_instruction(&mut self, instruction: Instruction) {
+        self.overlay.instructions.push(instruction);
+    }
+
+    /// Makes the replicas reclaim the space of deleted rows soon.
+    pub fn request_compaction(&mut self) {
+        self.push_instruction(Instruction::Compact);
+    }
+
+    /// Marks the transaction as adding data, so that it is rejected if the disk is nearly full.
+    pub fn require_disk_space(&mut self) {
+        self.grows = true;
+    }
+
+    /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
+    pub fn clear(&mut self) {
+        let Counters { index, term, version, clock, sessions, session_clock, wall_offset, .. } =
+            *self.counters();
+        *self.counters_mut() = Counters {
+            index,
+            term,
+            version: version + 1,
+            clock,
+            sessions,
+            session_clock,
+            wall_offset,
+            ..Counters::default()
+        };
+        self.migrations_mut().mark_purged();
+        self.migrations_mut().cleared_at = index + 1;
+        self.push_instruction(Instruction::Clear);
+    }
+
+    /// Returns whether half of the budget has been spent, in which case a resumable step should stop.
+    pub fn is_half_spent(&self) -> bool {
+        self.budget.is_half_spent(self.overlay.pending_bytes())
+    }
+
+    /// Defers the transaction if it runs with a reduced budget.
+    pub fn require_full_budget(&self) -> Result<(), Failure> {
+        if self.budget.is_reduced() { Err(Failure::NeedsFullBudget) } else { Ok(()) }
+    }
+
+    /// Fails early if reading and writing `bytes` of values would exceed the budget.
+    pub fn check_work(&self, bytes: u64) -> Result<(), Failure> {
+        self.budget.check_work(bytes)
+    }
+
+    pub fn charge_reply(&self, bytes: u64) -> Result<(), Failure> {
+        self.budget.charge_reply(bytes)
+    }
+}
+
+type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure> + 'a;
+
+/// Checks whether a client may write to `slot` now.
+///
+/// # Errors
+///
+/// Returns [`Failure::Retry`] if the slot is migrating and the outbox has reached the limit set by its
+/// [`Throttle`](super::model::migrations::Throttle).
+fn throttle(txn: &Txn<'_>, slot: u16) -> Result<(), Failure> {
+    let migrations = txn.migrations();
+    let is_limited = migrations
+        .throttle
+        .is_some_and(|throttle| migrations.outbox_end >= throttle.limit && txn.now() < throttle.expires);
+    if !is_limited || !migrations.records_changes_to(slot) {
+        return Ok(());
+    }
+    let detail = format!("writes to slot {slot} are throttled until its migration has caught up");
+    Err(Failure::Retry(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment")))
+}

@@ -1,0 +1,79 @@
+//! The part of the state that is kept in memory, and that readers see together with the rows.
+
+use super::chunks::ChunkPins;
+use super::config::Config;
+use crate::cluster::slots::SlotTable;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::migrations::{Migrations, migrated_to};
+use crate::kv::model::{Counters, DatabaseCounts, Head, migrating, not_owner};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+/// The in-memory state of a keyspace at one applied index.
+#[derive(Debug, Clone, Default)]
+pub struct Published {
+    /// The group's totals.
+    pub counters: Counters,
+    /// The number of keys in the slots that the group owns, per Redis database.
+    pub databases: DatabaseCounts,
+    /// The slots that the group owns.
+    pub slots: Arc<SlotTable>,
+    /// The group's active and most recent migrations.
+    pub migrations: Arc<Migrations>,
+    /// The replica's settings.
+    pub config: Arc<Config>,
+    pub pins: Arc<ChunkPins>,
+    /// The number of calls to [`super::Txn::random`] on this replica.
+    pub random_draws: Arc<AtomicU64>,
+}
+
+impl Published {
+    /// Whether the group was promoted and has not adopted its slots yet. It does not serve clients until it has.
+    pub fn awaits_slots(&self) -> bool {
+        self.migrations.awaits_slots(self.config.promoted_incarnation)
+    }
+
+    /// Checks that the group knows which slots it owns.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Migrating`] if it [awaits them](Published::awaits_slots).
+    pub fn check_adopted(&self) -> Result<()> {
+        if !self.awaits_slots() {
+            return Ok(());
+        }
+        let detail =
+            "this group is waiting for its slot assignment after a promotion; the request was not executed";
+        Err(Error::new(ErrorCode::Migrating, detail)
+            .hint("retry in a moment; if the error persists, check that a master is running"))
+    }
+
+    /// Checks that the group serves `slot`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Moved`] if it does not own the slot, [`ErrorCode::Migrating`] if the slot is frozen.
+    pub fn check_serves(&self, slot: u16) -> Result<()> {
+        self.check_adopted()?;
+        if self.slots.owner(slot).is_none() {
+            return Err(not_owner(slot));
+        }
+        if self.migrations.is_slot_frozen(slot) { Err(migrating(slot)) } else { Ok(()) }
+    }
+}
+
+/// Returns the head that corresponds to a member's applied state.
+pub fn head(applied: &Published) -> Head {
+    let migrations = &*applied.migrations;
+    let outgoing = migrations.outgoing.as_ref().map_or(0, |outgoing| outgoing.id);
+    Head {
+        incarnation: migrations.incarnation(),
+        index: applied.counters.index,
+        version: applied.counters.version,
+        slots: applied.slots.assigned_slots(),
+        is_frozen: migrations.has_frozen_slots(),
+        migrated_to: migrated_to(migrations),
+        migrations: (outgoing, migrations.incoming.as_ref().map_or(0, |incoming| incoming.id)),
+        ownership_period: migrations.ownership_period,
+    }
+}

@@ -1,0 +1,528 @@
+//! Reading and writing keys. A write keeps the counts, the expiry index and the chunks consistent with the
+//! record.
+
+use super::chunks::Garbage;
+use super::overlay::Contents;
+use super::{Txn, blocks};
+use crate::cluster::slots::split_database;
+use crate::cluster::view::Condition;
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
+use crate::kv::model::entry::Change;
+use crate::kv::model::{
+    ChunkedValue, CommandError, Failure, Key, KeyCount, Reply, Value, ValueData, check_value_size,
+};
+use crate::store::keys;
+use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
+use bytes::{Buf as _, Bytes};
+use std::ops::Range;
+
+/// A row in the record format, whose value has not been read or verified yet.
+#[derive(Debug, Clone)]
+pub struct Stored {
+    pub meta: Meta,
+    body: Body,
+}
+
+#[derive(Debug, Clone)]
+enum Body {
+    /// The value itself. Empty for a chunked record.
+    Inline(Blob),
+    /// A pointer into the value log. `row` is the row of the applied state that holds the same pointer.
+    Indirect { row: Vec<u8>, record: Vec<u8> },
+}
+
+/// A key and its record, as found by [`Txn::lookup`]. A write to the key invalidates it.
+#[derive(Debug, Clone)]
+pub struct Entry<'k> {
+    key: &'k Key,
+    slot: u16,
+    /// The record, even if it has expired.
+    stored: Option<Stored>,
+    expired: bool,
+}
+
+impl Entry<'_> {
+    /// The metadata, unless the key is absent or has expired.
+    pub fn meta(&self) -> Option<&Meta> {
+        self.live().map(|stored| &stored.meta)
+    }
+
+    pub fn exists(&self) -> bool {
+        self.live().is_some()
+    }
+
+    pub fn version(&self) -> Option<u64> {
+        self.meta().map(|meta| meta.version)
+    }
+
+    pub fn expires(&self) -> Option<u64> {
+        self.meta()?.expires
+    }
+
+    /// The size of the value, or 0 if there is none.
+    pub fn size(&self) -> u64 {
+        self.meta().map_or(0, |meta| meta.size)
+    }
+
+    pub fn satisfies(&self, condition: Condition) -> bool {
+        match condition {
+            Condition::Any => true,
+            Condition::Absent => !self.exists(),
+            Condition::Exists => self.exists(),
+            Condition::Version(version) => self.version() == Some(version),
+        }
+    }
+
+    /// The metadata of the record, even if it has expired.
+    pub fn stored_meta(&self) -> Option<&Meta> {
+        self.stored.as_ref().map(|stored| &stored.meta)
+    }
+
+    pub fn slot(&self) -> u16 {
+        self.slot
+    }
+
+    /// Whether the key exists and is not a string.
+    pub fn is_other_than_string(&self) -> bool {
+        self.meta().is_some_and(|meta| !meta.value_type.is_string())
+    }
+
+    /// Returns the value stored in a collection's header, after verifying its checksum.
+    pub fn collection_state(&self) -> Result<Blob, Failure> {
+        match self.live() {
+            Some(Stored { meta, body: Body::Inline(state) }) if checksum(state) == meta.checksum => {
+                Ok(state.clone())
+            }
+            _ => {
+                Err(Error::new(ErrorCode::Corrupt, "a collection header does not match its checksum").into())
+            }
+        }
+    }
+
+    /// Makes the caller responsible for releasing the rows of the collection.
+    pub fn detach_members(&mut self) {
+        if let Some(stored) = &mut self.stored {
+            (stored.meta.size, stored.meta.collection) = (stored.meta.stored_size(), None);
+        }
+    }
+
+    fn live(&self) -> Option<&Stored> {
+        self.stored.as_ref().filter(|_| !self.expired)
+    }
+}
+
+/// Whether a record has expired at the time `clock`.
+pub fn is_expired(meta: &Meta, clock: u64) -> bool {
+    meta.expires.is_some_and(|time| time <= clock)
+}
+
+impl Txn<'_> {
+    /// Looks up a key, after checking that the caller may use it and that the group serves it.
+    pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<Entry<'k>, Failure> {
+        let slot = self.check_access(key)?;
+        let stored = self.load(keys::record(key))?;
+        let is_expired_at = |clock| stored.as_ref().is_some_and(|stored| is_expired(&stored.meta, clock));
+        let expired = is_expired_at(self.now());
+        if expired && !is_expired_at(self.logged_clock()) {
+            self.environment.saw_unlogged_expiry.set(true);
+        }
+        Ok(Entry { key, slot, stored, expired })
+    }
+
+    /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
+    pub fn lookup_string<'k>(&mut self, key: &'k Key) -> Result<Entry<'k>, Failure> {
+        let entry = self.lookup(key)?;
+        if entry.is_other_than_string() { Err(CommandError::WRONG_TYPE.into()) } else { Ok(entry) }
+    }
+
+    /// Reads a record or chunk row.
+    pub fn load(&self, row: Vec<u8>) -> Result<Option<Stored>, Failure> {
+        self.budget.charge_row()?;
+        let (row, encoded) = match self.overlay.get(&row) {
+            None => match self.view().get(&row)? {
+                Some(encoded) => (row, encoded),
+                None => return Ok(None),
+            },
+            Some(Contents::Deleted) => return Ok(None),
+            Some(Contents::Row(encoded)) => (row, encoded.clone()),
+            Some(Contents::Link { source, record, .. }) => (source.clone(), record.clone()),
+            Some(Contents::Value { header, value }) => {
+                let meta = Meta { size: value.len() as u64, ..record::decode_meta(header)?.0 };
+                return Ok(Some(Stored { meta, body: Body::Inline(value.clone()) }));
+            }
+        };
+        let (mut meta, offset) = record::decode_meta(&encoded)?;
+        let body = if std::mem::take(&mut meta.indirect) {
+            Body::Indirect { row, record: encoded }
+        } else if meta.chunks.is_some() {
+            Body::Inline(Blob::default())
+        } else {
+            let mut value = Bytes::from(encoded);
+            value.advance(offset);
+            Body::Inline(Blob(value))
+        };
+        Ok(Some(Stored { meta, body }))
+    }
+
+    /// Reads and verifies the value of a record that is not chunked.
+    fn read_body(&self, meta: &Meta, body: Body) -> Result<Blob, Failure> {
+        self.budget.charge_work(meta.size)?;
+        match body {
+            Body::Inline(value) if checksum(&value) == meta.checksum => Ok(value),
+            Body::Inline(_) => {
+                Err(Error::new(ErrorCode::Corrupt, "a stored value does not match its checksum").into())
+            }
+            Body::Indirect { row, record } => {
+                let resolved = self.view().value_log().resolve(&row, &record)?;
+                Ok(Blob(Record::decode_unverified(resolved.into_owned())?.into_value()))
+            }
+        }
+    }
+
+    /// Reads the value of a chunk row, or of a record row that is not chunked. The row must exist.
+    pub fn load_row_value(&self, row: &[u8]) -> Result<Blob, Failure> {
+        let missing = || Error::new(ErrorCode::ValueUnrecoverable, "a chunk of the value is missing");
+        let Stored { meta, body } = self.load(row.to_vec())?.ok_or_else(missing)?;
+        self.read_body(&meta, body)
+    }
+
+    /// Reads a whole value into memory. The value of an absent key is empty.
+    pub fn read_value(&self, entry: &Entry<'_>) -> Result<Blob, Failure> {
+        match entry.live() {
+            Some(Stored { meta, body }) if meta.chunks.is_none() && meta.collection.is_none() => {
+                self.read_body(meta, body.clone())
+            }
+            _ => self.read_range(entry, 0..entry.size()),
+        }
+    }
+
+    /// Reads `range` of a value. The range must lie within the value.
+    pub fn read_range(&self, entry: &Entry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
+        let Some(Stored { meta, body }) = entry.live().filter(|_| !range.is_empty()) else {
+            return Ok(Blob::default());
+        };
+        if blocks::is_block_string(entry) {
+            return blocks::read(self, entry, range);
+        }
+        let Some(layout) = meta.chunks else {
+            // A slice would keep the whole value in memory.
+            let value = self.read_body(meta, body.clone())?;
+            return Ok(value[range.start as usize..range.end as usize].to_vec().into());
+        };
+        self.check_work(range.end - range.start)?;
+        let chunk_size = u64::from(layout.chunk_size);
+        let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
+        for number in range.start / chunk_size..range.end.div_ceil(chunk_size) {
+            let chunk = self.load_row_value(&keys::chunk(entry.slot, layout.upload, number as u32))?;
+            let within =
+                |offset: u64| offset.saturating_sub(number * chunk_size).min(chunk.len() as u64) as usize;
+            bytes.extend_from_slice(&chunk[within(range.start)..within(range.end)]);
+        }
+        Ok(bytes.into())
+    }
+
+    /// Reads the value of a key that a listing has found, without an access check and even if it has expired.
+    pub fn read_listed(&self, key: &Key) -> Result<Blob, Failure> {
+        self.read_value(&Entry {
+            key,
+            slot: key.slot(),
+            stored: self.load(keys::record(key))?,
+            expired: false,
+        })
+    }
+
+    /// Whether the key exists and has the value `expected`.
+    pub fn value_equals(&self, entry: &Entry<'_>, expected: &[u8]) -> Result<bool, Failure> {
+        Ok(entry.exists() && entry.size() == expected.len() as u64 && *self.read_value(entry)? == *expected)
+    }
+
+    /// Returns the value of a key as a reply, or nil. A chunked value is pinned instead of read.
+    pub fn value_reply(&mut self, entry: Entry<'_>) -> Result<Reply, Failure> {
+        /// Each chunk is charged at least one disk block, because it requires a separate read.
+        const MIN_CHUNK_COST: u64 = 4096;
+        if self.inlines_values && entry.meta().is_some_and(|meta| meta.chunks.is_some()) {
+            self.charge_reply(entry.size())?;
+            return self.read_value(&entry).map(Reply::Bytes);
+        }
+        if blocks::is_block_string(&entry) {
+            return blocks::value_reply(self, &entry, 0..entry.size());
+        }
+        let Some(Stored { meta, body }) = entry.stored.filter(|_| !entry.expired) else {
+            return Ok(Reply::Nil);
+        };
+        let Some(layout) = meta.chunks else {
+            self.charge_reply(meta.size)?;
+            let value = self.read_body(&meta, body)?;
+            return Ok(self.describe(meta, ValueData::Inline(value)));
+        };
+        let pin = self.environment.applied.pins.pin(entry.slot, layout.upload, self.counters().version)?;
+        let value = ChunkedValue { slot: entry.slot, layout, size: meta.size, pin: Some(pin), lease: None };
+        // Chunks are streamed, so the first chunked value may be of any size. Further values are charged to the
+        // budget, to bound the length of the reply.
+        if std::mem::replace(&mut self.has_chunked_reply, true) {
+            self.charge_reply(meta.size.max(u64::from(value.chunk_count()) * MIN_CHUNK_COST))?;
+        }
+        Ok(self.describe(meta, ValueData::Chunked(value)))
+    }
+
+    pub fn describe(&self, meta: Meta, data: ValueData) -> Reply {
+        let ttl_ms =
+            meta.expires.filter(|_| !self.environment.stale).map(|time| time.saturating_sub(self.now()));
+        Reply::Value(Box::new(Value { meta, ttl_ms, data }))
+    }
+
+    /// Stores a value and returns its version. `meta` supplies the expiry time, checksum and content type.
+    pub fn store(&mut self, entry: &Entry<'_>, meta: Meta, value: Blob) -> Result<u64, Failure> {
+        self.store_as(entry, meta, value, Change::Set)
+    }
+
+    fn store_as(
+        &mut self,
+        entry: &Entry<'_>,
+        mut meta: Meta,
+        value: Blob,
+        change: Change,
+    ) -> Result<u64, Failure> {
+        check_value_size(value.len() as u64, self.config().max_value)?;
+        self.require_disk_space();
+        (meta.size, meta.chunks) = (value.len() as u64, None);
+        if value.len() <= CHUNK_SIZE {
+            return self.replace(entry, meta, Body::Inline(value), change);
+        }
+        // The chunks use the record's upcoming version as their upload number.
+        let layout = ChunkLayout { upload: self.counters().version + 1, chunk_size: CHUNK_SIZE as u32 };
+        for (number, chunk) in (0..).zip(value.chunks(CHUNK_SIZE)) {
+            let meta = Meta { checksum: checksum(chunk), ..Meta::default() };
+            self.put_value(
+                &keys::chunk(entry.slot, layout.upload, number),
+                &meta,
+                Blob(value.0.slice_ref(chunk)),
+            )?;
+        }
+        self.replace(entry, Meta { chunks: Some(layout), ..meta }, Body::Inline(Blob::default()), change)
+    }
+
+    /// Stores a record for chunks that already exist, and returns its version.
+    pub fn store_chunked(&mut self, entry: &Entry<'_>, meta: Meta) -> Result<u64, Failure> {
+        self.replace(entry, meta, Body::Inline(Blob::default()), Change::Set)
+    }
+
+    /// Stores the header of a collection. Releases the rows of the previous value, unless the collection ID is
+    /// unchanged.
+    pub fn store_header(
+        &mut self,
+        entry: &Entry<'_>,
+        meta: Meta,
+        state: Blob,
+        change: Change,
+    ) -> Result<(), Failure> {
+        self.replace(entry, meta, Body::Inline(state), change).map(drop)
+    }
+
+    /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
+    pub fn set_expiry(&mut self, entry: &Entry<'_>, expires: Option<u64>) -> Result<(), Failure> {
+        let Some(Stored { meta, body }) = entry.live().cloned() else { return Ok(()) };
+        if expires.is_some_and(|time| time <= self.now()) {
+            return self.delete(entry, Change::Delete).map(drop);
+        }
+        self.replace(entry, Meta { expires, ..meta }, body, Change::TtlChanged).map(drop)
+    }
+
+    /// Copies an existing key to a different one.
+    pub fn copy(&mut self, source: &Entry<'_>, destination: &Entry<'_>) -> Result<(), Failure> {
+        // The copy may share the stored value, but a Raft snapshot or a migration sends it once per key.
+        if source.meta().is_some_and(|meta| meta.collection.is_none()) {
+            self.budget.charge_work(source.size())?;
+        }
+        self.require_disk_space();
+        self.duplicate(source, destination, Change::CopiedTo)
+    }
+
+    /// Moves an existing key to a different one.
+    pub fn rename(&mut self, source: &Entry<'_>, destination: &Entry<'_>) -> Result<(), Failure> {
+        match source.live().cloned() {
+            // Within a slot, chunks and members can change owner without being rewritten.
+            Some(Stored { meta, body })
+                if (meta.chunks.is_some() || meta.collection.is_some())
+                    && source.slot == destination.slot =>
+            {
+                self.remove_record(source.key, source.slot, &meta, Some(Change::RenamedFrom))?;
+                self.replace(destination, meta, body, Change::RenamedTo).map(drop)
+            }
+            _ => {
+                self.duplicate(source, destination, Change::RenamedTo)?;
+                self.delete(source, Change::RenamedFrom).map(drop)
+            }
+        }
+    }
+
+    fn duplicate(
+        &mut self,
+        source: &Entry<'_>,
+        destination: &Entry<'_>,
+        change: Change,
+    ) -> Result<(), Failure> {
+        let Some(Stored { meta, body }) = source.live().cloned() else { return Ok(()) };
+        if let Some(collection) = meta.collection {
+            let collection = Some(self.copy_members(source.slot, collection, destination.slot)?);
+            return self.replace(destination, Meta { collection, ..meta }, body, change).map(drop);
+        }
+        if meta.chunks.is_none() {
+            return self.replace(destination, meta, body, change).map(drop);
+        }
+        if meta.size > self.max_written_bytes {
+            return Err(self.budget.too_much_data());
+        }
+        let value = self.read_value(source)?;
+        self.store_as(destination, meta, value, change).map(drop)
+    }
+
+    /// Deletes a key. Returns whether it existed.
+    pub fn delete(&mut self, entry: &Entry<'_>, change: Change) -> Result<bool, Failure> {
+        if let Some(meta) = entry.stored_meta() {
+            self.delete_record(
+                entry.key,
+                entry.slot,
+                meta,
+                if entry.expired { Change::Expired } else { change },
+            )?;
+        }
+        Ok(entry.exists())
+    }
+
+    /// Deletes a record and releases its chunks or members.
+    pub fn delete_record(
+        &mut self,
+        key: &[u8],
+        slot: u16,
+        meta: &Meta,
+        change: Change,
+    ) -> Result<(), Failure> {
+        self.next_version();
+        self.release_chunks(slot, meta)?;
+        if let Some(collection) = meta.collection {
+            self.release_members(slot, collection)?;
+        }
+        self.remove_record(key, slot, meta, Some(change))
+    }
+
+    /// Deletes a record, but not its chunks or members.
+    pub fn remove_record(
+        &mut self,
+        key: &[u8],
+        slot: u16,
+        meta: &Meta,
+        change: Option<Change>,
+    ) -> Result<(), Failure> {
+        if let Some(deletions) = self.deletions.as_mut().filter(|_| change.is_some()) {
+            deletions.record(key, meta.version);
+        }
+        self.update_indexes(key, slot, Some(meta), None)?;
+        // A rename within a slot allocates its version afterwards.
+        let (value_type, version) = (meta.value_type, self.counters().version.max(meta.version + 1));
+        let change =
+            change.map(|change| Change::Removed { expired: change == Change::Expired, value_type, version });
+        self.write(&keys::record(key), Contents::Deleted, change)
+    }
+
+    /// Writes the record of `entry` with a new version, and returns that version.
+    fn replace(
+        &mut self,
+        entry: &Entry<'_>,
+        mut meta: Meta,
+        body: Body,
+        change: Change,
+    ) -> Result<u64, Failure> {
+        (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
+        if let Some(old) = entry.stored_meta().filter(|old| old.chunks != meta.chunks) {
+            self.release_chunks(entry.slot, old)?;
+        }
+        if let Some(old) = entry.stored_meta().and_then(|old| old.collection)
+            && meta.collection.is_none_or(|new| new.id != old.id)
+        {
+            self.release_members(entry.slot, old)?;
+        }
+        self.update_indexes(entry.key, entry.slot, entry.stored_meta(), Some(&meta))?;
+        let header = record::encode(&meta, &[]);
+        let contents = match body {
+            Body::Inline(_) if meta.chunks.is_some() => Contents::Row(header),
+            Body::Inline(state) if meta.collection.is_some() => {
+                self.budget.charge_work(state.len() as u64)?;
+                Contents::Row([&header[..], &state[..]].concat())
+            }
+            Body::Inline(value) => {
+                // No data is copied if this batch already wrote the value and only its metadata changes.
+                let is_shared = value.len() > 4096
+                    && matches!(self.overlay.get(&keys::record(entry.key)),
+                        Some(Contents::Value { value: old, .. }) if std::ptr::eq(&old[..], &value[..]));
+                self.budget.charge_work(if is_shared { 0 } else { value.len() as u64 })?;
+                Contents::Value { header, value }
+            }
+            Body::Indirect { row, record } => {
+                let malformed = || Error::new(ErrorCode::Corrupt, "a stored record is malformed");
+                let (pointer, _, length) = record::row_pointer(&row, &record).ok_or_else(malformed)?;
+                Contents::Link {
+                    record: record::encode_indirect(&header, pointer, length),
+                    header,
+                    source: row,
+                }
+            }
+        };
+        let is_link = matches!(contents, Contents::Link { .. });
+        let change = if is_link { Change::Linked { size: meta.size } } else { change };
+        self.write(&keys::record(entry.key), contents, Some(change))?;
+        Ok(meta.version)
+    }
+
+    /// Marks the chunks of a record as garbage. The caller must have just allocated a version.
+    fn release_chunks(&mut self, slot: u16, meta: &Meta) -> Result<(), Failure> {
+        let Some(layout) = meta.chunks else { return Ok(()) };
+        let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);
+        let unreferenced_since = self.counters().version;
+        let garbage = Garbage { unreferenced_since, end, bytes: meta.size, ..Garbage::default() };
+        garbage.create(self, slot, layout.upload)
+    }
+
+    /// Updates the counts and the expiry index for a record that changes from `old` to `new`.
+    pub fn update_indexes(
+        &mut self,
+        key: &[u8],
+        slot: u16,
+        old: Option<&Meta>,
+        new: Option<&Meta>,
+    ) -> Result<(), Failure> {
+        let expires = |meta: Option<&Meta>| meta?.expires;
+        let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.stored_size());
+        let delta = KeyCount {
+            keys: i64::from(new.is_some()) - i64::from(old.is_some()),
+            expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),
+        };
+        let counters = self.counters_mut();
+        counters.keys = counters.keys.saturating_add_signed(delta.keys);
+        counters.expiring = counters.expiring.saturating_add_signed(delta.expiring);
+        counters.bytes = (counters.bytes + bytes(new)).saturating_sub(bytes(old));
+        if delta != KeyCount::default() {
+            self.overlay.count_deltas.push(((slot, split_database(key).0), delta));
+        }
+        if expires(old) != expires(new) {
+            if let Some(time) = expires(old) {
+                self.delete_row(&keys::expiry(time, key))?;
+            }
+            if let Some(time) = expires(new) {
+                self.put(&keys::expiry(time, key), Vec::new())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Stores a value without a content type. `expires` is a timestamp on the group clock.
+pub fn store_plain(
+    txn: &mut Txn<'_>,
+    entry: &Entry<'_>,
+    value: Blob,
+    expires: Option<u64>,
+) -> Result<(), Failure> {
+    txn.store(entry, Meta { expires, checksum: checksum(&value), ..Meta::default() }, value).map(drop)
+}

@@ -1,0 +1,245 @@
+//! The command type, which dispatches to the data types in [`crate::kv::types`].
+
+use super::bitmap::BitmapCommand;
+use super::hash::HashCommand;
+use super::internal::InternalCommand;
+use super::key::KeyCommand;
+use super::keyspace::KeyspaceCommand;
+use super::list::ListCommand;
+use super::set::SetCommand;
+use super::sorted_set::SortedSetCommand;
+use super::stream::StreamCommand;
+use super::string::{Set, StringCommand};
+use super::upload::UploadCommand;
+use crate::kv::model::{Failure, Key, Keys, Reply};
+use crate::kv::txn::Txn;
+use serde::{Deserialize, Serialize};
+
+/// A command with typed, validated arguments.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Command {
+    /// A command on string values.
+    String(StringCommand),
+    /// A command on hashes.
+    Hash(HashCommand),
+    /// A command on sets.
+    Set(SetCommand),
+    /// A command on lists.
+    List(ListCommand),
+    /// A command on sorted sets.
+    SortedSet(SortedSetCommand),
+    /// A command on streams.
+    Stream(StreamCommand),
+    /// A command on the bits of a string.
+    Bitmap(BitmapCommand),
+    /// A command on keys of any type.
+    Key(KeyCommand),
+    /// A step of a chunked upload.
+    Upload(UploadCommand),
+    /// A Lua script.
+    Script(Box<crate::kv::script::ScriptCommand>),
+    /// A command that is addressed to a group rather than to keys.
+    Keyspace(KeyspaceCommand),
+    /// A command that only nodes issue.
+    Internal(InternalCommand),
+    /// Publishes a message once the transaction has committed.
+    Publish(crate::kv::model::Message),
+}
+
+impl Command {
+    /// Returns the keys that the command refers to, in order.
+    pub fn keys(&self) -> Keys<'_> {
+        match self {
+            Command::String(command) => command.keys(),
+            Command::Hash(command) => command.keys(),
+            Command::Set(command) => command.keys(),
+            Command::List(command) => command.keys(),
+            Command::SortedSet(command) => command.keys(),
+            Command::Stream(command) => command.keys(),
+            Command::Bitmap(command) => command.keys(),
+            Command::Key(command) => command.keys(),
+            Command::Upload(command) => command.keys(),
+            Command::Script(command) => command.keys(),
+            Command::Keyspace(_) | Command::Internal(_) | Command::Publish(_) => Keys::new(),
+        }
+    }
+
+    /// Returns the slots that determine which group runs the command: the slot of each key and, for a script, the
+    /// slot of its database.
+    pub fn slots(&self) -> impl Iterator<Item = u16> {
+        let database = if let Command::Script(script) = self { script.database_slot() } else { None };
+        self.keys().into_iter().map(Key::slot).chain(database)
+    }
+
+    /// Whether the command never writes.
+    pub fn is_read(&self) -> bool {
+        match self {
+            Command::String(command) => command.is_read(),
+            Command::Hash(command) => command.is_read(),
+            Command::Set(command) => command.is_read(),
+            Command::List(command) => command.is_read(),
+            Command::SortedSet(command) => command.is_read(),
+            Command::Stream(command) => command.is_read(),
+            Command::Bitmap(command) => command.is_read(),
+            Command::Key(command) => command.is_read(),
+            Command::Upload(command) => command.is_read(),
+            Command::Keyspace(command) => command.is_read(),
+            Command::Script(command) => command.is_read(),
+            Command::Internal(_) | Command::Publish(_) => false,
+        }
+    }
+
+    /// Whether it is safe to execute the command twice, even if other clients write in between.
+    pub fn is_idempotent(&self) -> bool {
+        self.is_read()
+            || matches!(self, Command::Upload(UploadCommand::PutChunk { .. } | UploadCommand::Abort { .. }))
+    }
+
+    /// Whether the command needs a separate log entry.
+    pub fn is_exclusive(&self) -> bool {
+        match self {
+            Command::Keyspace(command) => !command.is_read(),
+            Command::Internal(command) => *command != InternalCommand::Cleanup,
+            Command::String(_)
+            | Command::Hash(_)
+            | Command::Set(_)
+            | Command::List(_)
+            | Command::SortedSet(_)
+            | Command::Stream(_)
+            | Command::Bitmap(_)
+            | Command::Key(_)
+            | Command::Upload(_)
+            | Command::Script(_)
+            | Command::Publish(_) => false,
+        }
+    }
+
+    /// Returns how long a blocking command may wait, where 0 means no limit. Returns `None` for other commands.
+    pub fn block_timeout_ms(&self) -> Option<u64> {
+        match self {
+            Command::List(command) => command.block_timeout_ms(),
+            Command::SortedSet(command) => command.block_timeout_ms(),
+            Command::Stream(command) => command.block_timeout_ms(),
+            _ => None,
+        }
+    }
+
+    pub fn blocking_keys(&self) -> Keys<'_> {
+        match self {
+            Command::List(command) => command.blocking_keys(),
+            Command::SortedSet(command) => command.blocking_keys(),
+            Command::Stream(command) => command.blocking_keys(),
+            _ => Keys::new(),
+        }
+    }
+
+    /// Whether [`Command::scatter`] can split the command.
+    pub fn can_scatter(&self) -> bool {
+        match self {
+            Command::String(command) => command.gather().is_some(),
+            Command::Key(command) => command.gather().is_some(),
+            _ => false,
+        }
+    }
+
+    /// Splits a command whose keys are independent of each other into one command per key, preserving their order.
+    pub fn scatter(&self) -> Option<(Vec<Command>, Gather)> {
+        match self {
+            Command::String(command) => command.gather().map(|gather| (command.split(), gather)),
+            Command::Key(command) => command.gather().map(|gather| (command.split(), gather)),
+            _ => None,
+        }
+    }
+
+    /// Returns a lower bound on the size of the largest value that the command stores, in bytes.
+    pub fn value_size(&self) -> u64 {
+        match self {
+            Command::String(command) => command.value_size(),
+            Command::Upload(command) => command.value_size(),
+            _ => 0,
+        }
+    }
+
+    pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        if self.is_read() { txn.without_writes(|txn| self.dispatch(txn)) } else { self.dispatch(txn) }
+    }
+
+    fn dispatch(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Command::String(command) => command.execute(txn),
+            Command::Hash(command) => command.execute(txn),
+            Command::Set(command) => command.execute(txn),
+            Command::List(command) => command.execute(txn),
+            Command::SortedSet(command) => command.execute(txn),
+            Command::Stream(command) => command.execute(txn),
+            Command::Bitmap(command) => command.execute(txn),
+            Command::Key(command) => command.execute(txn),
+            Command::Upload(command) => command.execute(txn),
+            Command::Script(command) => command.execute(txn),
+            Command::Keyspace(command) => command.execute(txn),
+            Command::Internal(command) => command.execute(txn),
+            Command::Publish(message) => txn.publish(message).map(|()| Reply::Integer(0)),
+        }
+    }
+}
+
+macro_rules! impl_from {
+    ($($variant:ident($type:ty)),*) => {$(
+        impl From<$type> for Command {
+            fn from(command: $type) -> Command {
+                Command::$variant(command)
+            }
+        }
+    )*};
+}
+
+impl_from!(
+    List(ListCommand),
+    SortedSet(SortedSetCommand),
+    Hash(HashCommand),
+    Set(SetCommand),
+    String(StringCommand),
+    Stream(StreamCommand),
+    Bitmap(BitmapCommand),
+    Key(KeyCommand),
+    Upload(UploadCommand),
+    Keyspace(KeyspaceCommand),
+    Internal(InternalCommand)
+);
+
+impl From<Set> for Command {
+    fn from(set: Set) -> Command {
+        Command::String(StringCommand::Set(set))
+    }
+}
+
+/// How the replies to the pieces of a scattered command are combined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gather {
+    /// Concatenates arrays.
+    Concatenate,
+    /// Adds up integers.
+    Sum,
+    /// Replies `OK`.
+    Ok,
+}
+
+impl Gather {
+    /// Combines `replies`, which must be in the same order as the keys. The first error becomes the result.
+    pub fn merge(self, replies: impl IntoIterator<Item = Reply>) -> Reply {
+        let (mut elements, mut sum) = (Vec::new(), 0);
+        for reply in replies {
+            match reply {
+                Reply::Error(_) => return reply,
+                Reply::Array(array) => elements.extend(array),
+                Reply::Integer(count) => sum += count,
+                _ => {}
+            }
+        }
+        match self {
+            Gather::Concatenate => Reply::Array(elements),
+            Gather::Sum => Reply::Integer(sum),
+            Gather::Ok => Reply::Ok,
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Reads a collection of any type in pages of bounded size, for the HTTP API and for backups.
+
+use super::hash::HashCommand;
+use super::list::ListCommand;
+use super::set::SetCommand;
+use super::sorted_set;
+use super::stream::{self, StreamId};
+use crate::cluster::view::{CollectionPage, Item, JsonBytes, KeyType};
+use crate::error::{Error, ErrorCode};
+use crate::kv::model::{Failure, Key, Reply};
+use crate::kv::txn::Txn;
+use crate::kv::txn::collection::malformed;
+use crate::kv::txn::hashed::ScanOptions;
+use crate::store::record::ValueType;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use serde::{Deserialize, Serialize};
+
+/// A page ends once its items reach this total size.
+const MAX_PAGE_BYTES: usize = 1 << 20;
+/// This many list elements fit into the budget of a read, whatever their size.
+const SAFE_LIST_STEP: u64 = 8;
+/// If a list has at most this many bytes, any range of it fits into the budget of a read.
+const SMALL_LIST_BYTES: u64 = 4 << 20;
+
+/// Selects a page of a collection.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PageQuery {
+    /// The key.
+    pub key: Key,
+    /// The cursor returned with the previous page.
+    pub cursor: Option<String>,
+    /// The maximum number of items. A small hash or set is returned whole.
+    pub limit: usize,
+    /// Whether to include the consumer groups and the counters of a stream. The stream must not change between pages.
+    pub with_state: bool,
+}
+
+/// Where a page starts.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Cursor {
+    /// A scan cursor of a hash or a set, or an index in a list.
+    Number(u64),
+    /// A prefix of a position in a sorted set, the number of members to skip from there, and the hash of
+    /// the next member if its name was truncated.
+    Position(Vec<u8>, u64, Option<[u8; blake3::OUT_LEN]>),
+    /// The ID of a stream entry.
+    Entry(StreamId),
+    /// A position in the state of a consumer group: the group's rank, a lower bound on its name, and the next item.
+    /// Only backups use this cursor, so it does not need to fit into a URL.
+    Group(u64, Vec<u8>, GroupItem),
+}
+
+/// An item of the state of a consumer group.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum GroupItem {
+    Header,
+    /// The rank and the name of a consumer.
+    Consumer(u64, Vec<u8>),
+    Pending(StreamId),
+}
+
+/// Collects the items of a page.
+pub struct PageBuilder {
+    items: Vec<Item>,
+    bytes: usize,
+    limit: usize,
+}
+
+impl PageBuilder {
+    pub fn is_full(&self) -> bool {
+        self.items.len() >= self.limit || self.bytes >= MAX_PAGE_BYTES
+    }
+
+    pub fn push(&mut self, item: Item) {
+        self.bytes += item.size();
+        self.items.push(item);
+    }
+}
+
+/// Returns the type that is reported to clients for `value_type`.
+pub fn key_type(value_type: ValueType) -> KeyType {
+    match value_type {
+        ValueType::String | ValueType::BlockString => KeyType::String,
+        ValueType::Hash => KeyType::Hash,
+        ValueType::List => KeyType::List,
+        ValueType::Set => KeyType::Set,
+        ValueType::SortedSet => KeyType::SortedSet,
+        ValueType::Stream => KeyType::Stream,
+    }
+}
+
+pub fn invalid_cursor() -> Failure {
+    let error = Error::new(ErrorCode::BadRequest, "the cursor is not valid for this key");
+    Failure::Abort(error.hint("pass the `cursor` of the previous page, or start again without one"))
+}
+
+impl PageQuery {
+    /// Replies with a [`CollectionPage`] in JSON, or nil if the key is absent or a string.
+    pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        let key = &self.key;
+        let Some(meta) = txn.lookup(key)?.meta().cloned() else { return Ok(Reply::Nil) };
+        let (key_type, length) = (key_type(meta.value_type), meta.collection.map_or(0, |rows| rows.length));
+        let decode = |text| postcard::from_bytes::<Cursor>(&BASE64.decode(text).ok()?).ok();
+        let cursor = self.cursor.as_ref().map(|text| decode(text).ok_or_else(invalid_cursor)).transpose()?;
+        let mut page = PageBuilder { items: Vec::new(), bytes: 0, limit: self.limit.max(1) };
+        let next = match key_type {
+            KeyType::String => return Ok(Reply::Nil),
+            KeyType::Hash | KeyType::Set => scan(txn, key, key_type, number(cursor)?, &mut page)?,
+            KeyType::List => list(txn, key, number(cursor)?..length, meta.size, &mut page)?,
+            KeyType::SortedSet => sorted_set::export(txn, key, cursor, &mut page)?,
+            KeyType::Stream => stream::export(txn, key, cursor, self.with_state, &mut page)?,
+        };
+        let next = next.map(|cursor| postcard::to_allocvec(&cursor)).transpose().map_err(|_| malformed())?;
+        let cursor = next.map(|bytes| BASE64.encode(bytes));
+        let page = CollectionPage { key_type, version: meta.version, length, items: page.items, cursor };
+        txn.bulk(serde_json::to_vec(&page).map_err(|_| malformed())?.into())
+    }
+}
+
+fn number(cursor: Option<Cursor>) -> Result<u64, Failure> {
+    match cursor {
+        None => Ok(0),
+        Some(Cursor::Number(number)) => Ok(number),
+        Some(_) => Err(invalid_cursor()),
+    }
+}
+
+fn elements(reply: Reply) -> Result<Vec<Reply>, Failure> {
+    if let Reply::Array(elements) = reply { Ok(elements) } else { Err(malformed()) }
+}
+
+fn bytes(reply: Reply) -> Result<JsonBytes, Failure> {
+    if let Reply::Bytes(bytes) = reply { Ok(JsonBytes(bytes.to_vec())) } else { Err(malformed()) }
+}
+
+/// Reads a page of a hash or a set. The scan commands limit its size.
+fn scan(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    key_type: KeyType,
+    cursor: u64,
+    page: &mut PageBuilder,
+) -> Result<Option<Cursor>, Failure> {
+    let (key, options) = (key.clone(), ScanOptions { cursor, pattern: None, count: page.limit as u64 });
+    let reply = match key_type {
+        KeyType::Hash => HashCommand::Scan { key, options }.execute(txn)?,
+        _ => SetCommand::Scan { key, options }.execute(txn)?,
+    };
+    let [next, found] = <[Reply; 2]>::try_from(elements(reply)?).map_err(|_| malformed())?;
+    let mut strings = elements(found)?.into_iter().map(bytes);
+    while let Some(name) = strings.next().transpose()? {
+        page.push(match key_type {
+            KeyType::Hash => Item::Field { field: name, value: strings.next().ok_or_else(malformed)?? },
+            _ => Item::Value(name),
+        });
+    }
+    let next: u64 = String::from_utf8_lossy(&bytes(next)?.0).parse().map_err(|_| malformed())?;
+    Ok((next != 0).then_some(Cursor::Number(next)))
+}
+
+/// Reads one page from the start of `indexes`. `size` is the size of the list in bytes.
+fn list(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    mut indexes: std::ops::Range<u64>,
+    size: u64,
+    page: &mut PageBuilder,
+) -> Result<Option<Cursor>, Failure> {
+    let step = if size <= SMALL_LIST_BYTES { page.limit as u64 } else { SAFE_LIST_STEP };
+    while !indexes.is_empty() {
+        let (start, stop) = (indexes.start as i64, indexes.end.min(indexes.start + step) as i64 - 1);
+        let found = elements(ListCommand::Range { key: key.clone(), start, stop }.execute(txn)?)?;
+        if found.is_empty() {
+            return Err(malformed());
+        }
+        for element in found {
+            page.push(Item::Value(bytes(element)?));
+            indexes.start += 1;
+            if page.is_full() {
+                return Ok((!indexes.is_empty()).then_some(Cursor::Number(indexes.start)));
+            }
+        }
+    }
+    Ok(None)
+}

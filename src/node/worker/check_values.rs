@@ -1,0 +1,71 @@
+//! Online verification: checks that every value of one replica is complete and matches its checksum.
+
+use crate::cluster::slots::slot;
+use crate::cluster::verification::VerificationStats;
+use crate::error::Result;
+use crate::kv::Keyspace;
+use crate::replica::Replica;
+use crate::store::record::Record;
+use crate::store::{inspect, keys};
+use crate::system::lower_thread_priority;
+use parking_lot::Mutex;
+use std::time::{Duration, Instant};
+
+/// The number of keys listed per snapshot. Holding a snapshot for long would delay value-log GC and shutdown.
+const PAGE_ROWS: usize = 2000;
+/// How long to wait for a corrupt value to be repaired from another replica, and how often to check.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Verifies the values in the slots that the group owns, and updates `stats` as it goes. Reading a corrupt value
+/// triggers its repair.
+///
+/// Blocks until it is done, and permanently lowers the priority of the calling thread.
+///
+/// # Errors
+///
+/// `Corrupt` if the index itself is corrupt; `Closed` or `StorageFailure` if the replica stops.
+pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
+    lower_thread_priority();
+    replica.snapshot()?.state.value_log().clear_unrecoverable();
+    let (first, to) = keys::RECORDS;
+    let mut from = first.to_vec();
+    let list = |from: &[u8], to: &[u8], limit| replica.snapshot()?.view.scan_keys(from, to, limit);
+    loop {
+        let rows = list(&from, to, PAGE_ROWS)?;
+        for key in rows.iter().filter_map(|row| keys::record_key(row)) {
+            let snapshot = replica.snapshot()?;
+            if snapshot.published.slots.owner(slot(key)).is_none() {
+                continue;
+            }
+            let parts = inspect::check_parts(&*snapshot.view, key, &|| replica.snapshot().map(drop));
+            let state = snapshot.state.clone();
+            drop(snapshot);
+            let read = &mut |row: &[u8]| read_repaired(replica, row, stats);
+            let result = parts.and_then(|()| inspect::read_value(key, read, &list, stats));
+            inspect::record_result(key, result, &*state, stats)?;
+        }
+        let Some(last) = rows.last() else { return Ok(()) };
+        from = [&last[..], &[0]].concat();
+    }
+}
+
+/// Reads a row with its value, waiting for a repair if necessary.
+fn read_repaired(
+    replica: &Replica<Keyspace>,
+    row: &[u8],
+    stats: &Mutex<VerificationStats>,
+) -> Result<Option<Record>> {
+    let (started, mut waited) = (Instant::now(), false);
+    loop {
+        // Bypass the snapshot's view, because a repair changes the row without a log entry.
+        let read = replica.snapshot()?.state.record_at(row);
+        let is_repairing = read.as_ref().is_err_and(|error| error.code().is_data_in_transit());
+        if !is_repairing || started.elapsed() > REPAIR_TIMEOUT {
+            stats.lock().repaired += u64::from(waited && matches!(read, Ok(Some(_))));
+            return read;
+        }
+        waited = true;
+        std::thread::sleep(REPAIR_POLL_INTERVAL);
+    }
+}

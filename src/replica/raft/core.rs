@@ -1,0 +1,637 @@
+//! A deterministic wrapper around raft-rs, which adds the following:
+//!
+//! - No message is sent before a change of term or vote is synced.
+//! - Election timeouts derive from a seed, so that a simulation is reproducible.
+//! - The *promise*: a member neither votes nor campaigns for [`PROMISE_MS`] after it has heard from the
+//!   leader, or after it has started.
+//! - The *lease*, which relies on the promise: if a quorum confirms a round of heartbeats sent at *t*, the
+//!   leader may serve reads locally until *t* + [`LEASE_MS`] (Ongaro's dissertation, section 6.4.1).
+//!
+//! `now` is always in milliseconds, on a monotonic clock that keeps running while the machine is suspended.
+
+use super::change::conf_change;
+use super::lease::Lease;
+use super::storage::LogStorage;
+use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::log::{LogWrite, RaftLog};
+use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, Snapshot};
+use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
+use std::collections::BTreeMap;
+
+/// The length of a tick, in milliseconds.
+pub const TICK_MS: u64 = 100;
+/// The minimum election timeout, in ticks. The actual timeout is random and up to twice as long.
+pub const ELECTION_TICKS: usize = 10;
+/// The range of a follower's random election timeout, in ticks. It is narrow so that a failover ends before Redis
+/// commands time out. If that election fails, the candidates retry with the full range.
+const FOLLOWER_JITTER_TICKS: usize = ELECTION_TICKS / 2;
+/// The heartbeat interval, in ticks.
+const HEARTBEAT_TICKS: usize = 2;
+/// How long a member keeps its promise not to vote.
+pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
+/// The lease duration: the promise minus a margin for clock drift of up to 5%.
+pub const LEASE_MS: u64 = PROMISE_MS - 100;
+/// A peer is considered active for this long after its last message.
+const ACTIVE_MS: u64 = 1500;
+/// A peer is considered caught up if it lags by at most this many entries.
+const MAX_CAUGHT_UP_LAG: u64 = 256;
+/// The target size of the entries in one message. A single entry may be larger.
+const MAX_MESSAGE: u64 = 1 << 20;
+/// The maximum size of all uncommitted entries.
+const MAX_UNCOMMITTED: u64 = 64 << 20;
+/// The commit of an entry of at least this size is broadcast immediately. See [`Core::propose`].
+const EAGER_COMMIT_BYTES: usize = 64 << 10;
+/// The context of a vote request during a leadership transfer: `CAMPAIGN_TRANSFER` in raft-rs.
+const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
+
+/// The role of a member in its group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum RaftRole {
+    /// Evaluates and orders writes.
+    Leader,
+    /// A voter that follows a leader.
+    #[default]
+    Follower,
+    /// A voter that is campaigning.
+    Candidate,
+    /// A replica that does not vote.
+    Learner,
+}
+
+impl RaftRole {
+    /// Returns `leader`, `follower`, `candidate` or `learner`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RaftRole::Leader => "leader",
+            RaftRole::Follower => "follower",
+            RaftRole::Candidate => "candidate",
+            RaftRole::Learner => "learner",
+        }
+    }
+}
+
+/// The Raft state that other threads act on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Status {
+    /// The current role.
+    pub role: RaftRole,
+    /// The current term.
+    pub term: u64,
+    /// The Raft id of the leader, or 0 if it is unknown.
+    pub leader: u64,
+    /// When the lease expires: 0 if there is none, `u64::MAX` for a sole voter.
+    pub lease: u64,
+}
+
+/// Pending work. The caller must send `messages`, install `snapshot`, and then call [`Core::write`].
+#[derive(Debug, Default)]
+pub struct Ready {
+    /// Messages that may be sent immediately.
+    pub messages: Vec<Message>,
+    /// A snapshot that must replace the state before anything is written.
+    pub snapshot: Option<Snapshot>,
+    /// Each confirmed round, with the index that must be applied before its reads proceed.
+    pub confirmed: Vec<(u64, u64)>,
+    /// Messages that must not be sent until the write has been synced.
+    held: Vec<Message>,
+    inner: raft::Ready,
+}
+
+/// The work to do after a write. The caller must send `messages`, apply `committed`, and then call
+/// [`Core::applied`].
+#[derive(Debug, Default)]
+pub struct Written {
+    /// Messages that were held back until the write was synced.
+    pub messages: Vec<Message>,
+    /// Committed entries to apply, in order.
+    pub committed: Vec<Entry>,
+}
+
+/// The Raft state of one member.
+pub struct Core<L: RaftLog> {
+    pub node: RawNode<LogStorage<L>>,
+    seed: u64,
+    incarnation: u64,
+    stored_state: HardState,
+    applied: (u64, u64),
+    membership: ConfState,
+    promise: u64,
+    lease: Lease,
+    last_contact: BTreeMap<u64, u64>,
+    ticks: u64,
+    fault: Option<Error>,
+}
+
+impl<L: RaftLog> Core<L> {
+    /// Starts member `id`, whose state machine has applied up to index `applied`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Internal` if raft-rs rejects the stored state.
+    pub fn new(id: u64, incarnation: u64, applied: u64, seed: u64, now: u64, log: L) -> Result<Core<L>> {
+        let config = Config {
+            id,
+            applied,
+            election_tick: ELECTION_TICKS,
+            heartbeat_tick: HEARTBEAT_TICKS,
+            max_size_per_msg: MAX_MESSAGE,
+            max_inflight_msgs: 64,
+            check_quorum: true,
+            pre_vote: true,
+            max_uncommitted_size: MAX_UNCOMMITTED,
+            max_committed_size_per_ready: 16 * MAX_MESSAGE,
+            ..Config::default()
+        };
+        let membership = log.membership().0;
+        let storage = LogStorage::new(log, applied);
+        let stored_state = storage.log.hard_state();
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let mut node = RawNode::new(&config, storage, &logger)
+            .map_err(|error| Error::new(ErrorCode::Internal, format!("cannot start Raft: {error}")))?;
+        // Followers learn the commit index from the next append or heartbeat. Broadcasting it would double
+        // the traffic.
+        node.skip_bcast_commit(true);
+        let mut core = Core {
+            node,
+            seed,
+            incarnation,
+            stored_state,
+            applied: (applied, 0),
+            membership,
+            // This member may have promised not to vote just before it restarted.
+            promise: now + PROMISE_MS,
+            lease: Lease::default(),
+            last_contact: BTreeMap::new(),
+            ticks: 0,
+            fault: None,
+        };
+        core.reset_election_timeout();
+        if core.is_sole_voter() {
+            // A sole voter has made no promise, so it need not wait for an election timeout.
+            core.node.campaign().map_err(|error| {
+                Error::new(ErrorCode::Internal, format!("cannot start an election: {error}"))
+            })?;
+        }
+        Ok(core)
+    }
+
+    /// Advances the logical clock. Missed ticks must be dropped, not replayed in a burst.
+    pub fn tick(&mut self, now: u64) {
+        let raft = &mut self.node.raft;
+        let campaigns = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
+        // While the promise not to vote is in effect, the election timer stops one tick before it would fire.
+        if raft.state == StateRole::Leader || !campaigns || now >= self.promise {
+            self.node.tick();
+        }
+        self.reset_election_timeout();
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(HEARTBEAT_TICKS as u64) {
+            self.renew_lease(now);
+        }
+    }
+
+    /// Handles a message from another member.
+    pub fn step(&mut self, now: u64, message: Message) {
+        let kind = message.get_msg_type();
+        let vote = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+        if vote && now < self.promise && message.context[..] != *TRANSFER_CONTEXT {
+            return;
+        }
+        let (from, term) = (message.from, message.term);
+        if kind == MessageType::MsgHeartbeat
+            && term >= self.node.raft.term
+            && message.commit > self.last_index()
+        {
+            self.fault = Some(self.lost_entries_error(message.commit));
+            return;
+        }
+        if term >= self.node.raft.term {
+            self.last_contact.insert(from, now);
+        }
+        // raft-rs rejects only stale or misdirected messages. The sender recovers after a timeout.
+        if let Err(error) = self.node.step(message) {
+            log::debug!("Raft rejected a message: {error}");
+        }
+        let from_leader =
+            matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
+        if from_leader && term == self.node.raft.term {
+            self.promise = self.promise.max(now + PROMISE_MS);
+        }
+        self.reset_election_timeout();
+    }
+
+    /// Returns the error for a log that has lost entries. A heartbeat's commit index never exceeds what the
+    /// recipient has acknowledged, so a log that ends before that index has lost acknowledged entries, and raft-rs
+    /// would panic.
+    fn lost_entries_error(&self, acknowledged: u64) -> Error {
+        Error::new(
+            ErrorCode::Corrupt,
+            format!(
+                "this member acknowledged entry {acknowledged}, but its log ends at entry {}: the data \
+                 directory is an old copy, or its log was truncated",
+                self.last_index()
+            ),
+        )
+        .hint("use the current data directory, or start a new worker with --replace")
+    }
+
+    /// Returns the fatal error detected while handling an incoming message, if any.
+    pub fn fault(&self) -> Option<&Error> {
+        self.fault.as_ref()
+    }
+
+    /// Checks that this member is the leader and is not transferring leadership.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotLeader` if either condition does not hold.
+    pub fn check_may_propose(&self) -> Result<()> {
+        if !self.is_leader() {
+            return Err(Error::new(ErrorCode::NotLeader, "this member is not the leader of its group"));
+        }
+        if self.is_transferring() {
+            return Err(Error::new(ErrorCode::NotLeader, "this member is transferring leadership"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether this member is transferring leadership.
+    pub fn is_transferring(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
+    /// Proposes an entry, and returns its index and term.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotLeader` if this member cannot propose, or `NoQuorum` if there is too much uncommitted data. In
+    /// both cases, nothing was written.
+    pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
+        self.check_may_propose()?;
+        let previous = self.node.raft.raft_log.last_index();
+        // Followers normally learn of a commit from the next append, which is sent only after the leader has
+        // applied the entry. A follower sends no acknowledgements while it is applying an entry, so later writes
+        // would wait for a large entry twice. Broadcasting its commit lets all replicas apply it concurrently.
+        self.node.skip_bcast_commit(data.len() < EAGER_COMMIT_BYTES);
+        self.node.propose(Vec::new(), data).map_err(|error| {
+            Error::new(
+                ErrorCode::NoQuorum,
+                format!("the group cannot accept more writes at the moment: {error}"),
+            )
+        })?;
+        let index = self.node.raft.raft_log.last_index();
+        debug_assert_eq!(index, previous + 1);
+        Ok((index, self.node.raft.term))
+    }
+
+    /// Starts a round of heartbeats and returns its number, which appears in [`Ready::confirmed`] unless the
+    /// role changes first. Returns `None` unless this member is a leader that has committed an entry in its
+    /// term.
+    pub fn start_round(&mut self, now: u64) -> Option<u64> {
+        if self.node.raft.state != StateRole::Leader || !self.node.raft.commit_to_current_term() {
+            return None;
+        }
+        let number = self.lease.begin(self.node.raft.term, now);
+        // The context is unique because a term has only one leader, which numbers its rounds.
+        let mut context = self.node.raft.term.to_be_bytes().to_vec();
+        context.extend_from_slice(&number.to_be_bytes());
+        self.node.read_index(context);
+        Some(number)
+    }
+
+    /// Returns the pending work, if any.
+    pub fn ready(&mut self) -> Option<Ready> {
+        if !self.node.has_ready() {
+            return None;
+        }
+        let mut inner = self.node.ready();
+        let (mut immediate, mut held) = (inner.take_messages(), Vec::new());
+        self.forfeit_lease_on_transfer(&immediate);
+        let votes = |state: &HardState| (state.term, state.vote);
+        if inner.hs().is_some_and(|now| votes(now) != votes(&self.stored_state)) {
+            // raft-rs lets a leader send immediately, even if the vote that elected it has not been synced
+            // yet.
+            held = std::mem::take(&mut immediate);
+        }
+        let rounds = inner.take_read_states().into_iter();
+        let confirmed =
+            rounds.filter_map(|round| Some((self.confirm(&round.request_ctx)?, round.index))).collect();
+        let snapshot = (!inner.snapshot().is_empty()).then(|| inner.snapshot().clone());
+        Some(Ready { messages: immediate, snapshot, confirmed, held, inner })
+    }
+
+    /// Persists the entries and hard state of `ready`.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from [`RaftLog::write`]. The member must stop.
+    pub fn write(&mut self, ready: Ready) -> Result<Written> {
+        let Ready { held: mut messages, mut inner, .. } = ready;
+        messages.append(&mut inner.take_persisted_messages());
+        let (entries, mut committed) = (inner.take_entries(), inner.take_committed_entries());
+        let commit = self.node.raft.raft_log.committed;
+        // Piggyback the commit index on a write of entries.
+        let piggybacks = !entries.is_empty() && commit > self.stored_state.commit;
+        let with_commit = || HardState { commit, ..self.stored_state.clone() };
+        let hard_state = inner.hs().cloned().or_else(|| piggybacks.then(with_commit));
+        if !entries.is_empty() || hard_state.is_some() {
+            self.stored_state = hard_state.clone().unwrap_or_else(|| self.stored_state.clone());
+            self.log_mut().write(LogWrite { entries, hard_state, ..LogWrite::default() })?;
+        }
+        let mut light = self.node.advance_append(inner);
+        messages.append(&mut light.take_messages());
+        self.forfeit_lease_on_transfer(&messages);
+        committed.append(&mut light.take_committed_entries());
+        Ok(Written { messages, committed })
+    }
+
+    /// Notifies Raft that the state machine has applied up to the entry at (`index`, `term`).
+    pub fn applied(&mut self, now: u64, index: u64, term: u64) {
+        let first = self.applied.1 < term;
+        self.applied = (index, term);
+        self.node.mut_store().applied = index;
+        self.node.advance_apply_to(index);
+        if first && term == self.node.raft.term {
+            self.renew_lease(now);
+        }
+    }
+
+    /// Records that a snapshot at (`index`, `term`) has replaced the state and the log.
+    pub fn installed(&mut self, index: u64, term: u64) {
+        self.membership = self.node.store().log.membership().0;
+        self.applied = (index, term);
+        self.node.mut_store().applied = index;
+    }
+
+    /// Applies and syncs the membership change at `index`. It is ignored if it was proposed in another
+    /// `incarnation`, or is invalid for the current configuration.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from [`RaftLog::write`].
+    pub fn change_membership(&mut self, change: &ConfChangeV2, incarnation: u64, index: u64) -> Result<()> {
+        if index <= self.node.store().log.membership().1 || incarnation != self.incarnation {
+            return Ok(());
+        }
+        let membership = match self.node.apply_conf_change(change) {
+            Ok(membership) => membership,
+            Err(error) => {
+                // All members have the same configuration at this index, so all of them ignore it.
+                log::warn!("ignoring the invalid membership change at entry {index}: {error}");
+                return Ok(());
+            }
+        };
+        self.lease.drop_all();
+        self.membership = membership.clone();
+        let write = LogWrite { membership: Some((membership, index)), ..LogWrite::default() };
+        self.log_mut().write(write)?;
+        self.step_down_if_removed();
+        Ok(())
+    }
+
+    /// Steps down if this leader is no longer a voter. A leader normally transfers leadership before it is removed,
+    /// but the entry that removes it may have been proposed by the previous leader. raft-rs would let it remain the
+    /// leader, and it could then confirm reads without a real quorum.
+    fn step_down_if_removed(&mut self) {
+        let raft = &mut self.node.raft;
+        let votes = |half: &[u64]| half.contains(&raft.id);
+        if raft.state != StateRole::Leader
+            || votes(&self.membership.voters)
+            || votes(&self.membership.voters_outgoing)
+        {
+            return;
+        }
+        log::info!("stepping down: this leader is no longer a voter");
+        let term = raft.term;
+        raft.become_follower(term, INVALID_ID);
+        self.reset_election_timeout();
+    }
+
+    /// Proposes a membership change. Does nothing on a non-leader, or while another change is pending.
+    pub fn change(&mut self, change: &MembershipChange) {
+        if let MembershipChange::TransferLeader(to) = change {
+            if self.node.raft.lead_transferee != Some(*to) {
+                self.node.transfer_leader(*to);
+            }
+            return;
+        }
+        if self.node.raft.state != StateRole::Leader || self.node.raft.has_pending_conf() {
+            return;
+        }
+        let context = self.incarnation.to_be_bytes().to_vec();
+        // Rejected only during a leadership transfer or while there is too much uncommitted data. The next tick
+        // retries.
+        if let Err(error) = self.node.propose_conf_change(context, conf_change(change)) {
+            log::debug!("a membership change was rejected: {error}");
+        }
+    }
+
+    /// Returns whether this member is the leader and has applied an entry of the current term, and thus all earlier
+    /// entries.
+    pub fn has_caught_up(&self) -> bool {
+        self.is_leader() && self.applied.1 == self.node.raft.term
+    }
+
+    /// Returns whether this member is the leader and has applied every entry in its log.
+    pub fn has_applied_entire_log(&self) -> bool {
+        self.has_caught_up() && self.applied.0 == self.last_index()
+    }
+
+    /// Returns whether this member is a leader that can start a membership change.
+    pub fn may_change(&self) -> bool {
+        let raft = &self.node.raft;
+        self.has_caught_up() && !raft.has_pending_conf() && raft.lead_transferee.is_none()
+    }
+
+    /// Returns the lowest index that a recently active peer still needs, or `u64::MAX`.
+    pub fn lowest_needed(&self, now: u64) -> u64 {
+        let raft = &self.node.raft;
+        if raft.state != StateRole::Leader {
+            return u64::MAX;
+        }
+        let needed = raft.prs().iter().filter(|(id, _)| {
+            **id != raft.id
+                && self
+                    .last_contact
+                    .get(id)
+                    .is_some_and(|last_contact| now.saturating_sub(*last_contact) < 10 * ACTIVE_MS)
+        });
+        needed
+            .map(|(_, progress)| progress.matched.max(progress.pending_snapshot) + 1)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Discards the log up to `index`, which must be applied and flushed.
+    pub fn truncate_log(&mut self, index: u64) -> Result<()> {
+        let index = index.min(self.applied.0);
+        if index > self.node.store().log.truncated().0 {
+            self.log_mut().compact_to(index)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the current role, term, leader and lease.
+    pub fn status(&self) -> Status {
+        let raft = &self.node.raft;
+        Status { role: self.role(), term: raft.term, leader: raft.leader_id, lease: self.lease_until() }
+    }
+
+    fn lease_until(&self) -> u64 {
+        let raft = &self.node.raft;
+        let settled = raft.state == StateRole::Leader
+            && self.applied.1 == raft.term
+            && self.membership.voters_outgoing.is_empty()
+            && self.membership.voters.contains(&raft.id);
+        match settled {
+            true if self.is_sole_voter() => u64::MAX,
+            true => self.lease.until(raft.term),
+            false => 0,
+        }
+    }
+
+    fn role(&self) -> RaftRole {
+        match self.node.raft.state {
+            StateRole::Leader => RaftRole::Leader,
+            _ if !self.node.raft.promotable() => RaftRole::Learner,
+            StateRole::Follower => RaftRole::Follower,
+            StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
+        }
+    }
+
+    /// Returns whether this member believes that it is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    /// Returns the Raft id of this member.
+    pub fn id(&self) -> u64 {
+        self.node.raft.id
+    }
+
+    /// Returns the Raft term.
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
+    }
+
+    /// Returns the latest commit index known to this member.
+    pub fn commit(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    /// Returns the index of the last entry.
+    pub fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
+    }
+
+    /// Returns the term of the last entry.
+    pub fn last_term(&self) -> u64 {
+        self.node.raft.raft_log.last_term()
+    }
+
+    /// Returns the peers that this member has recently heard from.
+    pub fn active(&self, now: u64) -> Vec<u64> {
+        let recent = self
+            .last_contact
+            .iter()
+            .filter(|(_, last_contact)| now.saturating_sub(**last_contact) < ACTIVE_MS);
+        recent.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the current configuration.
+    pub fn membership(&self) -> &ConfState {
+        &self.membership
+    }
+
+    /// Returns the log.
+    pub fn log(&self) -> &L {
+        &self.node.store().log
+    }
+
+    /// Returns the log mutably, for changes that bypass Raft.
+    pub fn log_mut(&mut self) -> &mut L {
+        &mut self.node.mut_store().log
+    }
+
+    /// Consumes the core and returns its log.
+    pub fn into_log(self) -> L {
+        self.node.raft.r.raft_log.store.log
+    }
+
+    /// Returns whether the group has no other member, not even a learner.
+    pub fn is_only_member(&self) -> bool {
+        self.membership.voters.len() + self.membership.learners.len() <= 1
+    }
+
+    /// Returns the configuration and the progress of each peer. Meaningful only on the leader.
+    pub fn current(&self, now: u64) -> CurrentMembership {
+        let raft = &self.node.raft;
+        let last = raft.raft_log.last_index();
+        let peers = raft.prs().iter().map(|(id, progress)| {
+            let own = *id == raft.id;
+            let active = own
+                || self
+                    .last_contact
+                    .get(id)
+                    .is_some_and(|last_contact| now.saturating_sub(*last_contact) < ACTIVE_MS);
+            // After a snapshot, a peer stays in the probe state until there is something to send.
+            let caught_up = own
+                || progress.state != ProgressState::Snapshot
+                    && progress.matched > 0
+                    && progress.matched + MAX_CAUGHT_UP_LAG >= last;
+            (*id, PeerProgress { active, caught_up })
+        });
+        let set = |ids: &[u64]| ids.iter().copied().collect();
+        CurrentMembership {
+            leader_id: raft.id,
+            voters: set(&self.membership.voters),
+            outgoing_voters: set(&self.membership.voters_outgoing),
+            learners: set(&self.membership.learners),
+            learners_next: set(&self.membership.learners_next),
+            peers: peers.collect(),
+        }
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.membership.voters == [self.node.raft.id] && self.membership.voters_outgoing.is_empty()
+    }
+
+    fn renew_lease(&mut self, now: u64) {
+        if !self.is_sole_voter() {
+            self.start_round(now);
+        }
+    }
+
+    /// Confirms the round that `context` identifies and returns its number, if it belongs to this term.
+    fn confirm(&mut self, context: &[u8]) -> Option<u64> {
+        let (term, number) = context.split_first_chunk::<8>()?;
+        let (term, number) = (u64::from_be_bytes(*term), u64::from_be_bytes(number.try_into().ok()?));
+        (term == self.node.raft.term && self.node.raft.state == StateRole::Leader).then(|| {
+            self.lease.confirm(term, number);
+            number
+        })
+    }
+
+    /// Gives up the lease for the rest of the term if `messages` start a leadership transfer. Votes in a transfer
+    /// bypass the promise and can be delayed arbitrarily.
+    fn forfeit_lease_on_transfer(&mut self, messages: &[Message]) {
+        if messages.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow) {
+            self.lease.forfeit(self.node.raft.term);
+        }
+    }
+
+    /// Replaces the random election timeout of raft-rs with a deterministic function of the seed and the Raft
+    /// state.
+    fn reset_election_timeout(&mut self) {
+        let raft = &mut self.node.raft;
+        let mut mixed = self.seed ^ raft.id.rotate_left(48) ^ raft.term.rotate_left(16) ^ raft.state as u64;
+        // SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
+        mixed = mixed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^= mixed >> 31;
+        let jitter = if raft.state == StateRole::Follower { FOLLOWER_JITTER_TICKS } else { ELECTION_TICKS };
+        raft.set_randomized_election_timeout(ELECTION_TICKS + (mixed % jitter as u64) as usize);
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads applied entries back from the log, and releases them when their retention expires.
+
+use super::Member;
+use crate::error::Result;
+use crate::replica::machine::StateMachine;
+use crate::store::log::{LogRead, RaftLog};
+use crate::store::state::Generations;
+
+/// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
+pub const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
+
+impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
+    /// Starts reading applied entries at index `from`, up to about `max_bytes`. Returns `None` if that entry has
+    /// been discarded.
+    pub fn read_log(&self, from: u64, max_bytes: u64) -> Option<LogRead> {
+        let (log, end) = (self.core.log(), self.machine.position().index + 1);
+        match from {
+            _ if from <= log.truncated().0 => None,
+            _ if from >= end => Some(LogRead::Ready(Vec::new())),
+            _ => Some(log.read_detached(from, end, max_bytes)),
+        }
+    }
+
+    /// Whether the log has entries that are retained only as history.
+    pub(in crate::replica) fn holds_history(&self) -> bool {
+        self.replicated > self.core.log().truncated().0
+    }
+
+    /// Whether the log may contain history. Unlike [`Member::holds_history`], this includes history from the
+    /// previous run, which is not known until the first flush.
+    pub(in crate::replica) fn may_hold_history(&self) -> bool {
+        let has_applied_entries = self.machine.position().index > self.core.log().truncated().0;
+        self.holds_history() || self.flushed == 0 && self.config.history.millis > 0 && has_applied_entries
+    }
+
+    /// Marks the entries up to `index` as no longer needed for recovery or replication. They are discarded as
+    /// soon as their retention period has expired.
+    pub(super) fn release_log(&mut self, index: u64) -> Result<()> {
+        self.replicated = index;
+        self.core.truncate_log(index.min(self.history.expired(self.core.log())))
+    }
+
+    /// Discards expired history. Each truncation costs a sync, so the log is truncated only if that frees a segment
+    /// or discards all remaining history.
+    pub(in crate::replica) fn expire_history(&mut self, free: Option<u64>, reserve: u64) -> Result<()> {
+        self.history.set_free_space(free, reserve);
+        if !self.holds_history() || free.is_some_and(|free| free < MIN_FREE_TO_TRUNCATE) {
+            return Ok(());
+        }
+        let log = self.core.log();
+        let index = self.replicated.min(self.history.expired(log));
+        let frees_segment = log.data_pointer(index + 1).is_some_and(|next| next.file > log.first_segment());
+        if frees_segment || index == self.replicated { self.core.truncate_log(index) } else { Ok(()) }
+    }
+}

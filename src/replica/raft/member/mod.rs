@@ -1,0 +1,606 @@
+//! One member of a group: the Raft core, the log, and the state machine with its rows.
+//!
+//! The host runs it in rounds. [`Member::evaluate`] turns queued requests into an entry. [`Member::run`] then
+//! publishes status changes, sends messages, syncs the log, applies committed entries and returns the
+//! responses. A member uses no threads, clocks or sockets, and reaches the disk only through the traits of
+//! `store`.
+//!
+//! After any error the member must not be used again, and the outcome of its entry in flight is unknown.
+
+mod evaluation;
+mod history;
+mod install;
+
+use super::change::decode_change;
+use super::churn::Churn;
+use super::clock::GroupClock;
+use super::core::{Core, Ready, Status};
+use super::history::History;
+pub use super::outputs::{DigestTask, FlushTask, Host, MemberConfig, Outputs};
+use super::queue::FairQueue;
+pub use super::queue::QueueLimits;
+use super::read_index::PendingReads;
+use super::snapshot::{Offers, SnapshotName};
+use super::space::{DiskAdmission, retained_log_bytes, should_truncate_for_space};
+use crate::cluster::membership::{DesiredMembership, next_change};
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::machine::{DigestInstruction, Effect, Payload, Position, Snapshot, StateMachine, Ticket};
+use crate::store::gc::{Relocation, relocation_batch};
+use crate::store::log::{RaftLog, check_matches_state};
+use crate::store::state::{Generations, MAX_WRITE_BACKLOG, State};
+use evaluation::InFlight;
+pub use history::MIN_FREE_TO_TRUNCATE;
+use raft::SnapshotStatus;
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use std::sync::{Arc, Weak};
+
+/// The maximum number of log entries retained for other members. There is a limit because each entry takes some
+/// memory.
+const MAX_RETAINED_ENTRIES: u64 = 2 << 20;
+/// The cost of replaying one row change, in the units of [`MemberConfig::flush_bytes`].
+const REPLAY_COST_PER_ROW: u64 = 512;
+/// The number of entry bytes that count as one unit of replay cost. Entry bytes are mostly values, which a replay
+/// only reads. If they were counted in full, large values would cause several flushes per second.
+const REPLAY_BYTES_PER_COST: u64 = 4;
+/// The amount of the log that is read at a time to validate it at startup.
+const VALIDATION_BYTES: u64 = 4 << 20;
+/// A leader stops evaluating requests when the [write backlog](State::write_backlog) reaches this limit. Otherwise,
+/// a write to the index could block the leader's thread and cause it to miss heartbeats.
+const MAX_LEADER_BACKLOG: usize = MAX_WRITE_BACKLOG / 4;
+/// A follower drops new entries when the write backlog reaches this limit. It is higher than the leader's limit
+/// because dropped entries are not resent until the next heartbeat.
+const MAX_FOLLOWER_BACKLOG: usize = MAX_WRITE_BACKLOG / 2;
+/// Throttling ends if the index makes no progress for this many ticks. The member then either writes to the index
+/// itself or blocks on it, in which case it is reported as stalled and another member takes over.
+const MAX_THROTTLED_TICKS: u32 = 30;
+
+/// A Raft snapshot that is being transferred to this member.
+struct IncomingSnapshot<B> {
+    name: SnapshotName,
+    message: Message,
+    built: Option<B>,
+}
+
+/// One member of one Raft group.
+pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
+    core: Core<L>,
+    machine: M,
+    generations: G,
+    state: Arc<dyn State>,
+    config: MemberConfig,
+    machine_config: M::Config,
+    /// The result of [`Member::snapshot`], cached until the rows change or a tick passes.
+    snapshot: Option<Arc<Snapshot<M>>>,
+    queue: FairQueue<M>,
+    in_flight: Option<InFlight<M::Response>>,
+    /// How long the previous entry took to commit after it was proposed, in milliseconds.
+    commit_latency: u64,
+    /// Set by each tick.
+    background_check_due: bool,
+    expiry_check_due: bool,
+    /// The number of ticks since the write backlog was last below [`MAX_LEADER_BACKLOG`].
+    backlogged_ticks: u32,
+    space: DiskAdmission,
+    reads: PendingReads,
+    desired: Option<DesiredMembership>,
+    /// `Some` once the node begins to shut down. The value is whether it was the leader at that time.
+    leaving: Option<bool>,
+    offers: Offers,
+    last_offer: u64,
+    incoming: Option<IncomingSnapshot<G::Builder>>,
+    /// The outputs of the current round.
+    outputs: Outputs<M::Response, G::Builder>,
+    published: Status,
+    fresh: Freshness,
+    unflushed: u64,
+    flushing: bool,
+    flushed: u64,
+    /// The log may be truncated up to this index after the next flush. See [`Member::trim_log`].
+    trim_index: u64,
+    /// The entries up to this index are needed only as history.
+    replicated: u64,
+    history: History,
+    churn: Churn,
+    clock: GroupClock,
+}
+
+/// Bounds how far this member lags behind its leader.
+#[derive(Debug, Default)]
+struct Freshness {
+    /// The leader's latest commit index, and when it was received.
+    leader_commit: Option<(u64, u64)>,
+    /// The last time at which this member had applied everything that was committed.
+    at: Option<u64>,
+}
+
+impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
+    /// Opens a member. The state may lag behind the log, whose committed entries are then replayed.
+    ///
+    /// # Errors
+    ///
+    /// `Corrupt` if the state is ahead of the log or behind its first entry.
+    pub fn open(
+        config: MemberConfig,
+        machine_config: M::Config,
+        log: L,
+        generations: G,
+    ) -> Result<Member<M, L, G>> {
+        let state = config.with_memtable(generations.live());
+        let machine = M::load(&*state, &machine_config)?;
+        validate_log(&log, machine.position())?;
+        let applied = machine.position().index;
+        let core = Core::new(config.id, config.incarnation, applied, config.seed, config.now, log)?;
+        Ok(Member {
+            core,
+            machine,
+            generations,
+            state,
+            config,
+            machine_config,
+            snapshot: None,
+            queue: FairQueue::new(config.queue),
+            in_flight: None,
+            commit_latency: 0,
+            background_check_due: false,
+            expiry_check_due: false,
+            backlogged_ticks: 0,
+            space: DiskAdmission::default(),
+            reads: PendingReads::default(),
+            desired: None,
+            leaving: None,
+            offers: Offers::default(),
+            last_offer: config.seed,
+            incoming: None,
+            outputs: Outputs::default(),
+            published: Status::default(),
+            fresh: Freshness::default(),
+            unflushed: 0,
+            flushing: false,
+            flushed: 0,
+            trim_index: 0,
+            replicated: 0,
+            history: History::new(config.history),
+            churn: Churn::default(),
+            clock: GroupClock::new(config.now, config.wall_clock),
+        })
+    }
+
+    /// Advances Raft's logical clock. Call it every [`super::core::TICK_MS`].
+    pub fn tick(&mut self, now: u64) {
+        self.core.tick(now);
+        self.history.tick(now, self.machine.position().index);
+        // An old view would keep value-log GC from deleting files.
+        self.snapshot = None;
+        (self.background_check_due, self.expiry_check_due) = (true, true);
+        self.backlogged_ticks = self.backlogged_ticks.saturating_add(1);
+        if let Some(desired) = self.machine.desired_membership() {
+            self.desired = Some(desired);
+        }
+        self.reconcile_membership(now);
+    }
+
+    /// Handles a message from another member.
+    pub fn step(&mut self, now: u64, mut message: Message) {
+        if carries_clock(&message)
+            && let Some((context, clock)) = message.context.split_last_chunk()
+        {
+            let clock = u64::from_be_bytes(*clock);
+            message.context.truncate(context.len());
+            match message.get_msg_type() {
+                MessageType::MsgHeartbeat if message.term >= self.core.term() => {
+                    self.clock.follow(now, clock)
+                }
+                MessageType::MsgRequestVoteResponse => self.clock.limit(now, clock),
+                _ => {}
+            }
+        }
+        if message.get_msg_type() == MessageType::MsgAppend && self.space.must_wait(false) {
+            // The entries might not fit until the history has been released. The leader will resend them.
+            return;
+        }
+        if message.get_msg_type() == MessageType::MsgAppend && self.is_throttled_at(MAX_FOLLOWER_BACKLOG) {
+            return;
+        }
+        if message.get_msg_type() != MessageType::MsgSnapshot {
+            self.core.step(now, message);
+            return;
+        }
+        // The message is passed to Raft only after the rows have arrived. Until then, it is treated as a heartbeat.
+        let mut heartbeat = Message::default();
+        heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+        (heartbeat.from, heartbeat.to, heartbeat.term) = (message.from, message.to, message.term);
+        self.core.step(now, heartbeat);
+        self.begin_fetch(now, message);
+    }
+
+    /// Records the commit index that member `from` reported with its latest messages.
+    pub fn observe_commit(&mut self, now: u64, from: u64, commit: u64) {
+        // Appends use their own connection, so an older commit index can arrive after a newer one.
+        let is_old = self.fresh.leader_commit.is_some_and(|(known, _)| commit < known);
+        if self.core.status().leader == from && !is_old {
+            self.fresh.leader_commit = Some((commit, now));
+        }
+    }
+
+    /// The last time at which this member had applied everything that its leader had committed.
+    pub fn fresh_at(&self) -> Option<u64> {
+        self.fresh.at
+    }
+
+    /// Sets the membership that the group converges to while this member is its leader.
+    pub fn set_desired_membership(&mut self, desired: DesiredMembership) {
+        self.desired = Some(desired);
+    }
+
+    /// Starts to transfer leadership before a shutdown. See [`Member::can_shut_down`].
+    pub fn leave(&mut self, now: u64) {
+        self.leaving.get_or_insert(self.core.status().leader == self.core.id());
+        self.reconcile_membership(now);
+    }
+
+    /// Whether this member can stop without disrupting its group. A leader can stop if it has no possible
+    /// successor. A former leader must first learn who the new leader is and whether its own last entry was
+    /// committed. The group must not be in a joint configuration, because leaving one may require every voter.
+    pub fn can_shut_down(&self, now: u64) -> bool {
+        let leader = self.core.status().leader;
+        if leader == self.core.id() {
+            let current = self.core.current(now);
+            return !current
+                .peers
+                .iter()
+                .any(|(id, peer)| *id != current.leader_id && peer.active && peer.caught_up);
+        }
+        let was_leader = self.leaving == Some(true);
+        let settled = leader != 0 && self.in_flight.is_none();
+        (settled || !was_leader) && self.core.membership().voters_outgoing.is_empty()
+    }
+
+    /// Reports that a message to `peer` may have been lost.
+    pub fn peer_unreachable(&mut self, peer: u64) {
+        self.core.node.report_unreachable(peer);
+    }
+
+    /// Records that `peer` is still reading the Raft snapshot `id`.
+    pub fn snapshot_used(&mut self, now: u64, id: u64, peer: u64) {
+        self.offers.used(id, peer, now);
+    }
+
+    /// Completes a [`super::snapshot::Fetch`] with the finished generation, or with `None` if it failed.
+    pub fn fetched(&mut self, id: u64, built: Option<G::Builder>) {
+        // After a failure, the leader times out and offers another snapshot.
+        if let (Some(incoming), Some(built)) =
+            (self.incoming.take_if(|incoming| incoming.name.id == id), built)
+        {
+            self.incoming = Some(IncomingSnapshot { built: Some(built), ..incoming });
+        }
+    }
+
+    /// Performs all work that Raft has ready, and returns the results of the round.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure, an entry that cannot be applied, or `Corrupt` if acknowledged entries are missing
+    /// from the log. The member must not be used again.
+    pub fn run(&mut self, now: u64, host: &mut dyn Host) -> Result<Outputs<M::Response, G::Builder>> {
+        if let Some(fault) = self.core.fault() {
+            return Err(fault.clone());
+        }
+        if self.state.write_backlog() < MAX_LEADER_BACKLOG {
+            self.backlogged_ticks = 0;
+        }
+        self.deliver_snapshot(now);
+        self.reads.start_round(now, &mut self.core);
+        self.offer_if_requested(now)?;
+        loop {
+            self.publish(host);
+            let Some(ready) = self.core.ready() else { break };
+            self.publish(host);
+            self.handle(now, ready, host)?;
+            self.reads.start_round(now, &mut self.core);
+        }
+        // A snapshot that Raft did not accept immediately is obsolete.
+        self.incoming.take_if(|incoming| incoming.built.is_some() && self.published.leader != 0);
+        let mut outputs = std::mem::take(&mut self.outputs);
+        let is_leader = self.core.status().leader == self.core.id();
+        outputs.reads.extend(self.reads.take_ready(is_leader, self.machine.position().index));
+        if self.fresh.leader_commit.is_some_and(|(commit, _)| commit <= self.machine.position().index) {
+            self.fresh.at = self.fresh.leader_commit.map(|(_, at)| at);
+        }
+        if self.published.lease > now {
+            // Under the lease, no other member can have committed anything.
+            self.fresh = Freshness { at: Some(now), leader_commit: None };
+        }
+        if self.unflushed >= self.config.flush_bytes && !self.flushing {
+            self.flushing = true;
+            self.unflushed = 0;
+            outputs.flush =
+                Some(FlushTask { state: self.state.clone(), index: self.machine.position().index });
+        }
+        Ok(outputs)
+    }
+
+    /// Completes a [`FlushTask`] and truncates the log.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure. The member must not be used again.
+    pub fn flushed(&mut self, now: u64, index: u64) -> Result<()> {
+        self.flushing = false;
+        // Retain one flush interval, and whatever active peers need.
+        let alone = self.core.is_only_member();
+        let log = self.core.log();
+        let is_long = log.size_bytes() > self.config.retained_log_bytes
+            || index.saturating_sub(log.truncated().0) > MAX_RETAINED_ENTRIES;
+        let kept = if alone || is_long {
+            index
+        } else {
+            index.min(self.flushed.max(self.trim_index)).min(self.core.lowest_needed(now).saturating_sub(1))
+        };
+        self.flushed = index;
+        self.release_log(kept)
+    }
+
+    /// Adjusts log retention to the `free` disk space, and returns the size of the log. Schedules a flush if
+    /// the log occupies space that writes need.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure. The member must not be used again.
+    pub fn check_log_size(&mut self, free: Option<u64>, reserve: u64) -> Result<u64> {
+        self.expire_history(free, reserve)?;
+        let bytes = self.core.log().size_bytes();
+        self.config.retained_log_bytes = retained_log_bytes(free, reserve);
+        if should_truncate_for_space(free, reserve, bytes) {
+            self.unflushed = self.config.flush_bytes;
+        }
+        self.core.log_mut().seal_if_idle()?;
+        Ok(bytes)
+    }
+
+    /// Schedules a flush, after which the log is truncated up to the last applied entry, except for entries that
+    /// an active follower still needs. Values can be garbage-collected only after the log has released their
+    /// segments.
+    pub fn trim_log(&mut self) {
+        self.trim_index = self.machine.position().index;
+        self.unflushed = self.config.flush_bytes;
+    }
+
+    /// Whether the flush that [`Member::trim_log`] scheduled has yet to complete.
+    pub fn is_trimming(&self) -> bool {
+        self.flushed < self.trim_index
+    }
+
+    /// Returns the changes applied since the previous call.
+    pub fn take_churn(&mut self) -> Churn {
+        std::mem::take(&mut self.churn)
+    }
+
+    /// Updates the rows that still point to the old locations of copied values.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure. The member must not be used again.
+    pub fn relocate(&mut self, relocations: &[Relocation]) -> Result<()> {
+        self.snapshot = None;
+        relocation_batch(&*self.state, relocations)
+            .and_then(|rows| self.state.write(&rows))
+            .map_err(|error| self.root_cause(error))
+    }
+
+    /// Handles a failed [`FlushTask`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the flush error, unless `state` has been replaced in the meantime.
+    pub fn flush_failed(&mut self, state: &Weak<dyn State>, error: Error) -> Result<()> {
+        if std::ptr::addr_eq(state.as_ptr(), Arc::as_ptr(&self.state)) {
+            return Err(self.root_cause(error));
+        }
+        self.flushing = false;
+        Ok(())
+    }
+
+    /// Returns the corruption error that another thread has recorded for the state, if any, and otherwise `error`.
+    fn root_cause(&self, error: Error) -> Error {
+        self.state.failure().filter(|failure| failure.code() == ErrorCode::Corrupt).unwrap_or(error)
+    }
+
+    /// Whether no request or read is pending.
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.is_none() && self.queue.len() == 0 && self.reads.is_empty()
+    }
+
+    /// Starts a linearizable read. [`Outputs::reads`] reports when it may proceed.
+    pub fn read_index(&mut self, ticket: Ticket) {
+        self.reads.add(ticket);
+    }
+
+    /// Forgets the pending reads for which `keep` returns false.
+    pub fn retain_reads(&mut self, keep: impl Fn(Ticket) -> bool) {
+        self.reads.retain(keep);
+    }
+
+    /// Replaces the disk admission state after the free space was measured.
+    pub fn set_disk_admission(&mut self, space: DiskAdmission) {
+        self.space = space;
+    }
+
+    /// The current role, term, leader and lease.
+    pub fn status(&self) -> Status {
+        self.core.status()
+    }
+
+    /// The Raft core.
+    pub fn core(&self) -> &Core<L> {
+        &self.core
+    }
+
+    /// The state machine.
+    pub fn machine(&self) -> &M {
+        &self.machine
+    }
+
+    /// The settings that this member was opened with.
+    pub fn config(&self) -> &MemberConfig {
+        &self.config
+    }
+
+    /// Returns a snapshot of the applied state. Consecutive calls return the same one until the rows change
+    /// or a tick passes.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure. The member must not be used again.
+    pub fn snapshot(&mut self) -> Result<Arc<Snapshot<M>>> {
+        if let Some(snapshot) = &self.snapshot {
+            return Ok(snapshot.clone());
+        }
+        let view = self.state.view().map_err(|error| self.root_cause(error))?;
+        let snapshot = Snapshot { view, state: self.state.clone(), published: self.machine.publish() };
+        Ok(self.snapshot.insert(Arc::new(snapshot)).clone())
+    }
+
+    /// The live generation.
+    pub fn state(&self) -> Arc<dyn State> {
+        self.state.clone()
+    }
+
+    /// Flushes the state and returns the stores. A failed flush is reported again when they are closed.
+    pub fn into_stores(self) -> (L, G) {
+        let _ = self.state.flush();
+        (self.core.into_log(), self.generations)
+    }
+
+    /// Whether to hold back new entries because the write backlog has reached `limit`.
+    fn is_throttled_at(&self, limit: usize) -> bool {
+        self.backlogged_ticks <= MAX_THROTTLED_TICKS && self.state.write_backlog() >= limit
+    }
+
+    fn publish(&mut self, host: &mut dyn Host) {
+        let status = self.core.status();
+        if status != self.published {
+            self.published = status;
+            host.publish(&status);
+        }
+    }
+
+    fn handle(&mut self, now: u64, mut ready: Ready, host: &mut dyn Host) -> Result<()> {
+        for (number, index) in std::mem::take(&mut ready.confirmed) {
+            self.reads.confirm(number, index);
+        }
+        self.send(now, std::mem::take(&mut ready.messages), host);
+        let installed = ready.snapshot.take().map(|snapshot| self.install(now, &snapshot)).transpose()?;
+        let written = self.core.write(ready)?;
+        if let Some(at) = installed {
+            self.core.applied(now, at.index, at.term);
+        }
+        self.publish(host);
+        self.send(now, written.messages, host);
+        for entry in written.committed {
+            self.apply(now, &entry).map_err(|error| self.root_cause(error))?;
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn Host) {
+        for message in &mut messages {
+            if carries_clock(message) {
+                let clock = self.clock.estimate(now, self.machine.time());
+                message.context = [&message.context[..], &clock.to_be_bytes()].concat().into();
+            }
+            if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.offers.sent(message.to, now);
+            }
+        }
+        if !messages.is_empty() {
+            host.send(messages);
+        }
+    }
+
+    /// Takes one step toward the desired membership.
+    fn reconcile_membership(&mut self, now: u64) {
+        for peer in self.offers.expire_sent(now) {
+            self.core.node.report_snapshot(peer, SnapshotStatus::Failure);
+        }
+        if !self.core.may_change() {
+            return;
+        }
+        let current = self.core.current(now);
+        let all_peers = || DesiredMembership {
+            members: current.peers.keys().copied().collect(),
+            ..DesiredMembership::default()
+        };
+        let desired = self.desired.clone().unwrap_or_else(all_peers);
+        if let Some(change) = next_change(&desired, &current, self.leaving.is_some()) {
+            log::info!("membership change: {change}");
+            self.core.change(&change);
+        }
+    }
+
+    fn apply(&mut self, now: u64, entry: &Entry) -> Result<()> {
+        self.snapshot = None;
+        let at = Position { index: entry.index, term: entry.term };
+        let applied = match entry.get_entry_type() {
+            EntryType::EntryNormal => {
+                let payload =
+                    Payload { bytes: entry.data.clone(), pointer: self.core.log().data_pointer(entry.index) };
+                self.machine.apply(&*self.state, at, &payload)?
+            }
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+                self.change_membership(entry)?;
+                self.machine.apply(&*self.state, at, &Payload::default())?
+            }
+        };
+        let rows = if let Effect::Write(batch) = &applied.effect { batch.changes.len() } else { 0 };
+        self.unflushed += REPLAY_COST_PER_ROW * rows as u64 + entry.data.len() as u64 / REPLAY_BYTES_PER_COST;
+        match applied.effect {
+            Effect::Write(batch) => {
+                self.churn.record(entry.data.len(), &batch);
+                self.state.write_owned(batch)?;
+                self.core.applied(now, entry.index, entry.term);
+            }
+            Effect::Replace(rows) => {
+                self.state = self.config.with_memtable(self.generations.replace(&rows, self.core.log_mut())?);
+                self.core.applied(now, entry.index, entry.term);
+                // A new generation is durable when it goes live, so the log can be truncated immediately.
+                self.core.truncate_log(entry.index.min(self.core.lowest_needed(now).saturating_sub(1)))?;
+                self.unflushed = 0;
+            }
+        }
+        if let Some(DigestInstruction { id, members }) = applied.digest
+            && members.contains(&self.core.id())
+        {
+            let (view, state) = (self.state.view()?, self.state.clone());
+            self.outputs.digests.push(DigestTask { id, index: at.index, view, state });
+        }
+        self.outputs.needs_compaction |= applied.needs_compaction;
+        self.outputs.entries += 1;
+        self.resolve_in_flight(now, at);
+        Ok(())
+    }
+
+    fn change_membership(&mut self, entry: &Entry) -> Result<()> {
+        let (change, incarnation) = decode_change(entry)?;
+        self.core.change_membership(&change, incarnation, entry.index)
+    }
+}
+
+/// Checks that `log` is consistent with a state whose last applied entry is `applied`.
+fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
+    check_matches_state(log, applied.index, applied.term)?;
+    // raft-rs reads these entries next, and would panic if one is corrupt.
+    let (mut next, end) = (applied.index + 1, log.hard_state().commit + 1);
+    while next < end {
+        next += log.entries(next, end, VALIDATION_BYTES)?.len() as u64;
+    }
+    Ok(())
+}
+
+/// Whether the sender's group clock is appended to the context of `message`, where Raft never sees it.
+fn carries_clock(message: &Message) -> bool {
+    let kind = message.get_msg_type();
+    kind == MessageType::MsgHeartbeat || kind == MessageType::MsgRequestVoteResponse && !message.reject
+}
+
+#[cfg(test)]
+mod tests;

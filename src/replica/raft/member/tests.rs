@@ -1,0 +1,541 @@
+//! Tests of a group whose members exchange messages in memory. The simulator adds random faults.
+
+use super::*;
+use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS};
+use crate::replica::raft::snapshot::{self, Offer};
+use crate::replica::test_machine::{Reply, Request, TestMachine, initial_rows, put};
+use crate::store::doubles::{MemoryGenerations, SimDisk};
+use crate::store::log::SegmentLog;
+use crate::store::state::GenerationBuilder as _;
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
+
+#[derive(Default)]
+struct Outbox(Vec<Message>);
+
+impl Host for Outbox {
+    fn publish(&mut self, _status: &Status) {}
+    fn send(&mut self, mut messages: Vec<Message>) {
+        self.0.append(&mut messages);
+    }
+}
+
+struct Group {
+    now: u64,
+    members: BTreeMap<u64, TestMember>,
+    /// The members that are partitioned from all others.
+    isolated: BTreeSet<u64>,
+    /// Returns whether a message should be dropped.
+    lose: fn(&BTreeMap<u64, TestMember>, &Message) -> bool,
+    in_transit: Vec<Message>,
+    /// The delivered messages, except heartbeats.
+    script: Vec<String>,
+    offers: BTreeMap<u64, Offer>,
+    replies: Vec<(Ticket, Result<Reply>)>,
+    reads: Vec<(Ticket, Result<()>)>,
+}
+
+impl Group {
+    /// Bootstraps member 1 as the only voter, and starts the others empty.
+    fn new(size: u64) -> Group {
+        Group::configured(size, |config| config)
+    }
+
+    /// Like [`Group::new`], but lets `configure` change the settings of each member.
+    fn configured(size: u64, configure: impl Fn(MemberConfig) -> MemberConfig) -> Group {
+        let mut group = Group {
+            now: 10_000,
+            members: BTreeMap::new(),
+            isolated: BTreeSet::new(),
+            lose: |_, _| false,
+            in_transit: Vec::new(),
+            script: Vec::new(),
+            offers: BTreeMap::new(),
+            replies: Vec::new(),
+            reads: Vec::new(),
+        };
+        for id in 1..=size {
+            let membership = match id {
+                1 => ConfState { voters: vec![1], ..ConfState::default() },
+                _ => ConfState::default(),
+            };
+            let (log, generations) = SimDisk::new(id, membership, &initial_rows()).open();
+            let config = configure(MemberConfig::new(id, 1, id, group.now));
+            let mut member = Member::open(config, (), log, generations).unwrap();
+            member.set_desired_membership(DesiredMembership {
+                members: (1..=size).collect(),
+                ..DesiredMembership::default()
+            });
+            group.members.insert(id, member);
+        }
+        group.settle();
+        group
+    }
+
+    /// Returns a group that has reached its desired membership.
+    fn converged(size: u64) -> Group {
+        let mut group = Group::new(size);
+        let voters = (size - 1 + size % 2) as usize;
+        group.ticks_until(|group| {
+            let configuration = group.members[&1].core().membership();
+            let copied =
+                |member: &TestMember| member.machine().position() == group.members[&1].machine().position();
+            group.members.values().all(copied)
+                && configuration.voters.len() == voters
+                && configuration.voters_outgoing.is_empty()
+                && group.lease(1) > group.now
+        });
+        group
+    }
+
+    /// Runs all members until no messages or requests remain.
+    fn settle(&mut self) {
+        loop {
+            for (id, member) in &mut self.members {
+                let mut outbox = Outbox::default();
+                member.evaluate(self.now, 1, &outbox).unwrap();
+                let outputs = member.run(self.now, &mut outbox).unwrap();
+                let isolated = &self.isolated;
+                self.in_transit.extend(
+                    outbox
+                        .0
+                        .into_iter()
+                        .filter(|message| !isolated.contains(&message.to) && !isolated.contains(id)),
+                );
+                self.replies.extend(outputs.responses);
+                self.reads.extend(outputs.reads);
+                self.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
+                if let Some(mut fetch) = outputs.fetch {
+                    let offer = &self.offers[&fetch.name.id];
+                    let chunk = snapshot::encode(offer, &[], snapshot::CHUNK_BYTES).unwrap();
+                    let chunk = snapshot::decode(&chunk).unwrap();
+                    fetch.builder.write(&chunk.rows).unwrap();
+                    fetch.builder.finish().unwrap();
+                    member.fetched(fetch.name.id, Some(fetch.builder));
+                    self.in_transit.push(Message { to: *id, ..Message::default() });
+                }
+            }
+            if self.in_transit.is_empty() && !self.members.values().any(Member::has_work) {
+                return;
+            }
+            for message in std::mem::take(&mut self.in_transit) {
+                if message.from != 0
+                    && !(self.lose)(&self.members, &message)
+                    && let Some(member) = self.members.get_mut(&message.to)
+                {
+                    self.script.extend(describe_message(&message));
+                    member.step(self.now, message);
+                }
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        self.now += TICK_MS;
+        for member in self.members.values_mut() {
+            member.tick(self.now);
+        }
+        self.settle();
+    }
+
+    fn ticks_until(&mut self, done: impl Fn(&Group) -> bool) {
+        for _ in 0..200 {
+            if done(self) {
+                return;
+            }
+            self.tick();
+        }
+        let seen: Vec<_> = self
+            .members
+            .values()
+            .map(|m| (m.status(), m.core().membership().clone(), m.core().last_index()))
+            .collect();
+        panic!("the condition did not hold within 20 s: {} {seen:?}", self.now);
+    }
+
+    fn lease(&self, id: u64) -> u64 {
+        self.members[&id].status().lease
+    }
+
+    fn is_leader(&self, id: u64) -> bool {
+        self.members[&id].status().role == RaftRole::Leader
+    }
+
+    fn put(&mut self, id: u64, ticket: Ticket) {
+        self.submit(id, ticket, put("A"));
+    }
+
+    fn submit(&mut self, id: u64, ticket: Ticket, request: Request) {
+        self.members.get_mut(&id).unwrap().submit(self.now, ticket, request, u64::MAX);
+        self.settle();
+    }
+
+    fn error(&self, ticket: Ticket) -> Option<ErrorCode> {
+        self.response(ticket)?.as_ref().err().map(Error::code)
+    }
+
+    fn response(&self, ticket: Ticket) -> Option<&Result<Reply>> {
+        self.replies.iter().find(|(response, _)| *response == ticket).map(|(_, reply)| reply)
+    }
+}
+
+#[test]
+fn clones_join_and_the_number_of_voters_stays_odd() {
+    for (size, voters) in [(2, 1), (3, 3), (4, 3), (5, 5)] {
+        let mut group = Group::converged(size);
+        assert_eq!(group.members[&1].core().membership().voters.len(), voters);
+        group.put(1, 7);
+        group.tick();
+        group.tick();
+        assert!(matches!(group.response(7), Some(Ok(Reply::Stored { .. }))));
+        for member in group.members.values() {
+            assert_eq!(member.machine().position(), group.members[&1].machine().position());
+            assert_eq!(member.machine().publish().keys, 1);
+        }
+    }
+}
+
+#[test]
+fn slow_index_delays_writes_without_blocking_the_member() {
+    thread_local! {
+        static DRAINS: RefCell<Vec<Box<dyn FnOnce() + Send>>> = RefCell::default();
+    }
+    for (slow, does_drain) in [(&[1][..], true), (&[2, 3], true), (&[1], false), (&[2, 3], false)] {
+        DRAINS.take();
+        let mut group = Group::configured(3, |config| match slow.contains(&config.id) {
+            true => MemberConfig {
+                memtable_bytes: 2000,
+                spawn: |drain| DRAINS.with_borrow_mut(|drains| drains.push(drain)),
+                ..config
+            },
+            false => config,
+        });
+        group.ticks_until(|group| {
+            let membership = group.members[&1].core().membership();
+            membership.voters.len() == 3 && membership.voters_outgoing.is_empty()
+        });
+        let term = group.members[&1].core().term();
+        let is_delayed = |ticket: &Ticket| {
+            group.put(1, *ticket);
+            group.response(*ticket).is_none()
+        };
+        let delayed = (1..2000).find(is_delayed).expect("a write should be delayed");
+
+        (1..MAX_THROTTLED_TICKS).for_each(|_| group.tick());
+        assert!(group.response(delayed).is_none());
+        // The write must complete eventually even if the background task never runs.
+        if does_drain {
+            DRAINS.take().into_iter().for_each(|drain| drain());
+        }
+        group.ticks_until(|group| group.response(delayed).is_some());
+        assert!(matches!(group.response(delayed), Some(Ok(_))));
+        assert_eq!(group.members[&1].core().term(), term);
+    }
+}
+
+#[test]
+fn new_leader_is_elected_only_after_the_promise_expires() {
+    let mut group = Group::converged(3);
+    let died = group.now;
+    group.isolated.insert(1);
+    group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
+    assert!(group.now >= died + PROMISE_MS);
+    assert!(group.lease(1) <= died + LEASE_MS, "the old lease has expired");
+    let leader = if group.is_leader(2) { 2 } else { 3 };
+    group.put(leader, 8);
+    assert!(matches!(group.response(8), Some(Ok(_))));
+    group.isolated.clear();
+    group.ticks_until(|group| !group.is_leader(1) && group.members[&1].machine().publish().keys == 1);
+}
+
+#[test]
+fn restarted_member_does_not_vote_until_the_promise_expires() {
+    let mut group = Group::converged(3);
+    let Group { members, now, .. } = &mut group;
+    let (log, generations) = members.remove(&2).unwrap().into_stores();
+    let mut opened: TestMember =
+        Member::open(MemberConfig::new(2, 1, 9, *now), (), log, generations).unwrap();
+    let mut vote_request = Message {
+        from: 3,
+        to: 2,
+        term: opened.core().term() + 1,
+        index: 1000,
+        log_term: 1000,
+        ..Message::default()
+    };
+    vote_request.set_msg_type(MessageType::MsgRequestVote);
+    let mut outbox = Outbox::default();
+    opened.step(*now + PROMISE_MS - 1, vote_request.clone());
+    opened.run(*now + PROMISE_MS - 1, &mut outbox).unwrap();
+    assert!(outbox.0.is_empty(), "it may have made a promise before the restart");
+    opened.step(*now + PROMISE_MS, vote_request.clone());
+    opened.run(*now + PROMISE_MS, &mut outbox).unwrap();
+    assert_eq!(outbox.0.len(), 1);
+    assert!(!outbox.0[0].reject);
+    let (log, generations) = opened.into_stores();
+    let mut again: TestMember = Member::open(MemberConfig::new(2, 1, 9, *now), (), log, generations).unwrap();
+    vote_request.term += 1;
+    vote_request.context = b"CampaignTransfer".to_vec().into();
+    again.step(*now, vote_request);
+    let mut outbox = Outbox::default();
+    again.run(*now, &mut outbox).unwrap();
+    assert_eq!(outbox.0.len(), 1, "a leadership transfer overrides the promise");
+}
+
+#[test]
+fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
+    let mut group = Group::converged(3);
+    assert!(group.lease(1) > group.now && group.lease(1) < u64::MAX);
+    group.isolated.extend([2, 3]);
+    let isolated = group.now;
+    group.members.get_mut(&1).unwrap().read_index(5);
+    for _ in 0..30 {
+        group.tick();
+    }
+    assert!(group.lease(1) <= isolated + LEASE_MS);
+    assert!(!group.is_leader(1), "a leader without a quorum should step down");
+    assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::NotLeader);
+    assert_eq!(group.reads.len(), 1);
+}
+
+#[test]
+fn one_round_confirms_all_pending_reads() {
+    let mut group = Group::converged(3);
+    for ticket in 1..=3 {
+        group.members.get_mut(&1).unwrap().read_index(ticket);
+    }
+    group.settle();
+    let tickets: Vec<Ticket> =
+        group.reads.iter().map(|(ticket, result)| result.as_ref().map(|()| *ticket).unwrap()).collect();
+    assert_eq!(tickets, [1, 2, 3]);
+    group.members.get_mut(&2).unwrap().read_index(4);
+    group.settle();
+    assert_eq!(
+        group.reads[3].1.as_ref().unwrap_err().code(),
+        ErrorCode::NotLeader,
+        "a follower rejects reads"
+    );
+}
+
+#[test]
+fn leadership_transfer_forfeits_the_lease_for_the_term() {
+    let mut group = Group::converged(3);
+    let (now, term) = (group.now, group.members[&1].status().term);
+    // The transfer message is lost.
+    group.isolated.insert(1);
+    let leader = group.members.get_mut(&1).unwrap();
+    leader.leave(now);
+    let mut outbox = Outbox::default();
+    leader.run(now, &mut outbox).unwrap();
+    assert!(outbox.0.iter().any(|message| message.get_msg_type() == MessageType::MsgTimeoutNow));
+    assert_eq!((leader.status().lease, leader.status().term), (0, term));
+    group.isolated.clear();
+    for _ in 0..5 {
+        group.tick();
+        assert!(group.members[&1].status().term > term || group.lease(1) == 0);
+    }
+}
+
+#[test]
+fn shutdown_transfers_leadership_even_to_a_learner() {
+    for size in [2, 3] {
+        let mut group = Group::converged(size);
+        let now = group.now;
+        group.members.get_mut(&1).unwrap().leave(now);
+        group.settle();
+        group.ticks_until(|group| group.members[&1].can_shut_down(group.now) && !group.is_leader(1));
+        // The group no longer needs member 1.
+        group.isolated.insert(1);
+        group.ticks_until(|group| {
+            group.members.keys().any(|id| *id != 1 && group.is_leader(*id) && group.lease(*id) > group.now)
+        });
+        let leader = group.members.keys().copied().find(|id| *id != 1 && group.is_leader(*id)).unwrap();
+        group.put(leader, 9);
+        assert!(matches!(group.response(9), Some(Ok(_))), "{size} members");
+    }
+}
+
+#[test]
+fn deposed_leader_rejects_queued_requests_and_learns_the_outcome_of_its_entry() {
+    let mut group = Group::converged(3);
+    let last = group.members[&1].core().last_index();
+    group.isolated.insert(1);
+    group.put(1, 10);
+    group.put(1, 11);
+    assert_eq!(group.members[&1].core().last_index(), last + 1, "one entry at a time");
+    group.ticks_until(|group| !group.is_leader(1));
+    assert_eq!((group.error(10), group.error(11)), (None, Some(ErrorCode::NotLeader)));
+    group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
+    group.isolated.clear();
+    group.ticks_until(|group| group.members[&1].is_idle());
+    assert_eq!(group.error(10), Some(ErrorCode::NotLeader));
+}
+
+#[test]
+fn batch_without_effects_skips_the_log_only_under_the_lease() {
+    let mut group = Group::converged(3);
+    let last_index = |group: &Group| group.members[&1].core().last_index();
+    let start = last_index(&group);
+    group.submit(1, 1, Request::Delete("absent".into()));
+    assert!(matches!(group.response(1), Some(Ok(Reply::Absent))));
+    assert_eq!(last_index(&group), start);
+
+    group.members.get_mut(&1).unwrap().config.quorum_reads = true;
+    group.submit(1, 2, Request::Delete("absent".into()));
+    assert!(matches!(group.response(2), Some(Ok(Reply::Absent))));
+    assert_eq!(last_index(&group), start + 1);
+
+    group.members.get_mut(&1).unwrap().config.quorum_reads = false;
+    group.isolated.insert(1);
+    group.now = group.lease(1);
+    group.submit(1, 3, Request::Delete("absent".into()));
+    assert!(group.response(3).is_none(), "the response could be stale");
+    assert_eq!(last_index(&group), start + 2);
+}
+
+#[test]
+fn commit_index_is_broadcast_only_for_large_entries() {
+    let mut group = Group::converged(3);
+    for (ticket, size, lag) in [(1, 64 << 10, 0), (2, 10, 1)] {
+        group.submit(1, ticket, Request::Put("A".into(), vec![0; size]));
+        let applied = |id| group.members[&id].machine().position().index;
+        assert_eq!(applied(1) - applied(2), lag);
+    }
+}
+
+#[test]
+fn background_work_waits_for_the_entry_in_flight() {
+    let mut group = Group::converged(3);
+    group.put(1, 1);
+    group.members.get_mut(&1).unwrap().machine.background = Some(put("background"));
+    let last = group.members[&1].core().last_index();
+    group.isolated.insert(1);
+    group.put(1, 2);
+    (0..3).for_each(|_| group.tick());
+    assert_eq!(group.members[&1].core().last_index(), last + 1);
+    group.isolated.clear();
+    group.ticks_until(|group| group.members[&1].machine().publish().keys == 2);
+    assert_eq!(group.replies.len(), 2, "background work has no caller");
+}
+
+#[test]
+fn queued_request_is_rejected_before_its_deadline() {
+    let mut group = Group::converged(3);
+    group.isolated.insert(1);
+    group.put(1, 1);
+    let deadline = group.now + 6 * TICK_MS;
+    group.members.get_mut(&1).unwrap().submit(group.now, 2, put("B"), deadline);
+    group.ticks_until(|group| group.response(2).is_some());
+    assert_eq!(group.error(2), Some(ErrorCode::DeadlineExceeded));
+    assert!(group.now < deadline);
+}
+
+#[test]
+fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
+    let mut group = Group::converged(2);
+    // Member 2 takes over, but never learns that member 1 has received the entry that ends the joint configuration.
+    group.lose = |members, message| {
+        let log = members[&1].core().log();
+        let last = log.entries(log.last_index(), log.last_index() + 1, 1 << 20).unwrap();
+        let ends = |entry: &Entry| {
+            let change = ConfChangeV2::parse_from_bytes(&entry.data).unwrap_or_default();
+            entry.get_entry_type() == EntryType::EntryConfChangeV2 && change.changes.is_empty()
+        };
+        let responses = [MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
+        message.from == 1 && responses.contains(&message.get_msg_type()) && last.iter().any(ends)
+    };
+    let now = group.now;
+    group.members.get_mut(&1).unwrap().leave(now);
+    group.ticks_until(|group| group.is_leader(2));
+    let joint = group.members[&1].core().membership().clone();
+    assert_eq!((&joint.voters[..], &joint.voters_outgoing[..]), (&[2][..], &[1][..]));
+    // Member 1 is therefore elected again, and commits that entry.
+    group.ticks_until(|group| group.members[&1].core().membership().voters_outgoing.is_empty());
+    assert!(!group.is_leader(1), "it is no longer a voter");
+    group.lose = |_, _| false;
+    group.ticks_until(|group| group.is_leader(2) && group.lease(2) > group.now);
+    group.put(2, 9);
+    assert!(matches!(group.response(9), Some(Ok(_))));
+}
+
+fn describe_message(message: &Message) -> Option<String> {
+    let Message { from, to, term, index, commit, msg_type, reject, .. } = message;
+    let entries: String =
+        message.entries.iter().map(|entry| format!(" entry {}@{}", entry.index, entry.term)).collect();
+    let kind = format!("{msg_type:?}").replace("Msg", "");
+    let more = match &kind[..] {
+        "Heartbeat" | "HeartbeatResponse" => return None,
+        _ if *reject => " rejected".into(),
+        "Append" => format!("{entries} commit {commit}"),
+        "AppendResponse" if *index > 0 => format!(" synced {index}"),
+        _ => String::new(),
+    };
+    Some(format!("{from} -> {to}  term {term}  {kind}{more}"))
+}
+
+impl Group {
+    /// Returns one paragraph of a golden file: the description, the messages and the resulting state.
+    fn record(&mut self, what: &str, action: impl FnOnce(&mut Group)) -> String {
+        self.script = vec![format!("# {what}")];
+        action(self);
+        for (ticket, reply) in self.replies.drain(..) {
+            self.script.push(format!("client {ticket} receives {:?}", reply.map_err(|error| error.code())));
+        }
+        for (id, member) in &self.members {
+            let (Status { role, term, .. }, last) = (member.status(), member.core().last_index());
+            let applied = member.machine().position().index;
+            self.script
+                .push(format!("    member {id}: {role:?}, term {term}, log to {last}, applied {applied}"));
+        }
+        self.script.join("\n") + "\n\n"
+    }
+}
+
+/// Compares `text` with `tests/golden/NAME.txt`. `UPDATE_GOLDEN=1` rewrites the file.
+fn golden(name: &str, text: &str) {
+    let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
+        std::fs::write(&path, text).unwrap();
+    }
+    assert!(std::fs::read_to_string(&path).unwrap() == text, "{path} would be:\n{text}");
+}
+
+#[test]
+fn golden_election_and_recovery() {
+    let mut group = Group::converged(3);
+    let mut text = group.record(
+        "A put is acknowledged once a majority has fsynced it. Entries are shown as INDEX@TERM.",
+        |group| group.put(1, 1),
+    );
+    group.isolated.insert(1);
+    text += &group
+        .record("The leader is partitioned. It appends another put but cannot commit it.", |group| {
+            group.put(1, 2)
+        });
+    text += &group.record(
+        "The followers campaign, and retry after a split vote. The winner commits an empty entry.",
+        |group| {
+            group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
+        },
+    );
+    golden("election", &text);
+    let leader = if group.is_leader(2) { 2 } else { 3 };
+    let mut text = group
+        .record("Continues election.txt: the group accepts writes without member 1.", |group| {
+            group.put(leader, 3)
+        });
+    group.isolated.clear();
+    text += &group.record(
+        "Member 1 reconnects. Its last entry is overwritten, and that client is told that nothing was written.",
+        |group| {
+            group.ticks_until(|group| {
+                group.members[&1].machine().position() == group.members[&leader].machine().position()
+            });
+        },
+    );
+    golden("recovery", &text);
+}

@@ -1,0 +1,16 @@
+//! The deterministic core of a member. It uses no threads, clocks or sockets, so the simulator runs it unchanged.
+
+pub mod change;
+pub mod churn;
+pub mod clock;
+pub mod core;
+pub mod envelope;
+pub mod history;
+pub mod lease;
+pub mod member;
+pub mod outputs;
+pub mod queue;
+pub mod read_index;
+pub mod snapshot;
+pub mod space;
+pub mod storage;

@@ -1,0 +1,161 @@
+//! The interface between a [`super::member::Member`] and its host: the replica thread in production, or the
+//! simulator.
+
+use super::core::Status;
+use super::history::HistoryLimits;
+use super::queue::QueueLimits;
+use super::snapshot::{Fetch, Offer};
+use crate::error::Result;
+use crate::replica::machine::Ticket;
+use crate::store::memtable::{Memtable, SpawnFn};
+use crate::store::state::{State, View};
+use crate::system::{scale_to_memory, spawn};
+use raft::eraftpb::Message;
+use std::sync::Arc;
+
+/// The size of the memtable on a machine with enough memory.
+const MEMTABLE_BYTES: usize = 4 << 20;
+
+/// The settings and initial conditions of a member.
+#[derive(Debug, Clone, Copy)]
+pub struct MemberConfig {
+    /// The Raft id, which is the node index plus one.
+    pub id: u64,
+    /// The incarnation of the group.
+    pub incarnation: u64,
+    /// A random seed that differs for each run.
+    pub seed: u64,
+    /// The current time in milliseconds, on a monotonic clock that keeps running while the machine is
+    /// suspended.
+    pub now: u64,
+    /// The wall clock in Unix milliseconds, or 0 if it is not trustworthy.
+    pub wall_clock: u64,
+    /// The estimated replay cost, in bytes, at which the state is flushed and the log is truncated.
+    pub flush_bytes: u64,
+    /// The log is truncated beyond this size even if a live member still needs it. That member then receives a
+    /// snapshot.
+    pub retained_log_bytes: u64,
+    /// How much of the log is retained for watchers.
+    pub history: HistoryLimits,
+    /// The size at which the memtable is drained.
+    pub memtable_bytes: usize,
+    /// Runs the task that drains the memtable.
+    pub spawn: SpawnFn,
+    /// Whether to confirm leadership with a quorum even while the lease is valid.
+    pub quorum_reads: bool,
+    /// The capacity of the request queue.
+    pub queue: QueueLimits,
+}
+
+impl MemberConfig {
+    /// Returns the production settings, without history.
+    pub fn new(id: u64, incarnation: u64, seed: u64, now: u64) -> MemberConfig {
+        MemberConfig {
+            id,
+            incarnation,
+            seed,
+            now,
+            wall_clock: 0,
+            flush_bytes: 32 << 20,
+            retained_log_bytes: 512 << 20,
+            history: HistoryLimits::NONE,
+            memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
+            spawn: |work| spawn("index", work),
+            quorum_reads: false,
+            queue: QueueLimits::default(),
+        }
+    }
+
+    pub fn with_memtable(&self, state: Arc<dyn State>) -> Arc<dyn State> {
+        Memtable::new(state, self.memtable_bytes, self.spawn)
+    }
+}
+
+/// The environment that a member calls during a round.
+pub trait Host {
+    /// Publishes a new status. Readers must see it before any later message is sent.
+    fn publish(&mut self, status: &Status);
+
+    /// Sends messages to other members.
+    fn send(&mut self, messages: Vec<Message>);
+
+    /// Whether the caller with this ticket has stopped waiting.
+    fn is_cancelled(&self, _ticket: Ticket) -> bool {
+        false
+    }
+
+    /// A monotonic time in microseconds, used only for the time budgets of evaluation.
+    fn now_us(&self) -> u64 {
+        0
+    }
+
+    /// The CPU time of the calling thread in microseconds, used like [`Host::now_us`].
+    fn cpu_time_us(&self) -> u64 {
+        0
+    }
+}
+
+/// Instructs the host to run [`State::flush`] in the background and then call [`super::member::Member::flushed`].
+pub struct FlushTask {
+    /// The generation to flush.
+    pub state: Arc<dyn State>,
+    /// The last applied index, which is durable after the flush.
+    pub index: u64,
+}
+
+/// Instructs the host to compute a digest in the background.
+pub struct DigestTask {
+    /// The id of the [`crate::replica::machine::DigestInstruction`].
+    pub id: u64,
+    /// The last entry that `view` reflects.
+    pub index: u64,
+    /// The rows.
+    pub view: Arc<dyn View>,
+    /// The generation that `view` was taken from.
+    pub state: Arc<dyn State>,
+}
+
+/// The results of a round. The host must publish the member's snapshot before it delivers `responses` and
+/// `reads`.
+pub struct Outputs<R, B> {
+    /// Responses and rejections for submitted requests.
+    pub responses: Vec<(Ticket, Result<R>)>,
+    /// Reads that may proceed, or that were rejected with `NotLeader`.
+    pub reads: Vec<(Ticket, Result<()>)>,
+    /// A flush to start.
+    pub flush: Option<FlushTask>,
+    /// Raft snapshots to hold for other members.
+    pub offers: Vec<Offer>,
+    /// The ids of Raft snapshots that are no longer needed.
+    pub released: Vec<u64>,
+    /// A Raft snapshot to fetch. It supersedes any transfer in progress.
+    pub fetch: Option<Fetch<B>>,
+    /// Digests to compute.
+    pub digests: Vec<DigestTask>,
+    /// The number of entries that were applied.
+    pub entries: u64,
+    /// The number of requests that were submitted to this member and committed by those entries.
+    pub commands: u64,
+    /// Whether a Raft snapshot replaced the state.
+    pub installed: bool,
+    /// Whether many rows were deleted, so that their space should be reclaimed soon.
+    pub needs_compaction: bool,
+}
+
+impl<R, B> Default for Outputs<R, B> {
+    fn default() -> Self {
+        Outputs {
+            responses: Vec::new(),
+            reads: Vec::new(),
+            flush: None,
+            offers: Vec::new(),
+            released: Vec::new(),
+            fetch: None,
+            digests: Vec::new(),
+            entries: 0,
+            commands: 0,
+            installed: false,
+            needs_compaction: false,
+        }
+    }
+}

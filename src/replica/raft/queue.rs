@@ -1,0 +1,475 @@
+//! A fair queue for requests waiting to be evaluated. No I/O.
+//!
+//! Requests wait in one of three *lanes*, and each lane gives its flows equal shares of evaluation time (Goyal et
+//! al., "Start-time fair queueing", 1996). A small request starts in the light lane, where it is evaluated with
+//! [`Effort::Light`]. If that is not enough, or if the request is large, it waits in the heavy lane. A batch drains
+//! the lanes in priority order, except that a lane that contributed no request to the previous batch goes first.
+//! Expensive requests therefore delay a cheap one by about two entries, however many of them are queued.
+//!
+//! The member sends no heartbeat while it evaluates. A slow request is therefore followed by a *cooldown*, during
+//! which the heavy lane skips that request's flow and all requests that run client code.
+
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::machine::Ticket;
+use crate::replica::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine};
+use crate::system::scale_to_memory;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The capacity of the queue. A flow other than 0 may use half of each lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QueueLimits {
+    /// Larger requests go straight to the heavy lane.
+    pub small_request_bytes: usize,
+    /// The maximum number of requests in each lane.
+    pub max_requests: usize,
+    /// The maximum size of the requests in the light lane.
+    pub max_light_bytes: usize,
+    /// The maximum size of the requests in each of the other lanes.
+    pub max_heavy_bytes: usize,
+    /// The maximum number of requests that one batch evaluates.
+    pub max_batch_requests: usize,
+}
+
+impl Default for QueueLimits {
+    fn default() -> QueueLimits {
+        QueueLimits {
+            small_request_bytes: 64 << 10,
+            max_requests: 16384,
+            max_light_bytes: scale_to_memory(64 << 20),
+            max_heavy_bytes: scale_to_memory(128 << 20),
+            max_batch_requests: 4096,
+        }
+    }
+}
+
+/// The lanes, in priority order.
+const INTERNAL: usize = 0;
+const LIGHT: usize = 1;
+const HEAVY: usize = 2;
+
+/// A heavy request that takes at least this many milliseconds is followed by a cooldown of half its duration.
+const SLOW_REQUEST_MS: u64 = 100;
+
+/// [`RequestClass::flow`] and [`RequestClass::runs_code`].
+type FlowId = (u64, bool);
+
+fn flow_id(class: &RequestClass) -> FlowId {
+    (class.flow, class.runs_code)
+}
+
+/// A request waiting to be evaluated. Times are in milliseconds of the monotonic clock.
+pub struct Queued<R> {
+    /// `None` for background work, which has no caller.
+    pub ticket: Option<Ticket>,
+    pub request: R,
+    pub class: RequestClass,
+    pub arrival: u64,
+    pub deadline: u64,
+}
+
+/// Decides which requests are no longer worth evaluating.
+pub struct Cutoff<'a> {
+    pub now: u64,
+    /// How long a commit is expected to take.
+    pub margin: u64,
+    pub is_cancelled: &'a dyn Fn(Ticket) -> bool,
+}
+
+impl Cutoff<'_> {
+    /// Returns whether `queued` is cancelled or too close to its deadline. The margin is capped at half of the
+    /// request's own timeout. Otherwise one slow commit could reject all later requests, and no commit would ever
+    /// correct the estimate.
+    fn excludes<R>(&self, queued: &Queued<R>) -> bool {
+        let margin = self.margin.min(queued.deadline.saturating_sub(queued.arrival) / 2);
+        queued.deadline.saturating_sub(self.now) <= margin || queued.ticket.is_some_and(self.is_cancelled)
+    }
+}
+
+struct Flow<R> {
+    requests: VecDeque<Queued<R>>,
+    bytes: usize,
+    /// The virtual time at which this flow's next request starts.
+    start: u64,
+}
+
+struct Lane<R> {
+    /// An empty flow is kept until virtual time reaches its start. Otherwise a flow could shed the time that it has
+    /// used by letting its requests expire.
+    flows: BTreeMap<FlowId, Flow<R>>,
+    /// The virtual start time of the last request served, in microseconds of evaluation time. New flows start here.
+    virtual_time: u64,
+    /// The flows that caused the current cooldown. Empty if there is none.
+    paused: Vec<FlowId>,
+    paused_until: u64,
+    len: usize,
+    bytes: usize,
+    max_bytes: usize,
+    /// The number of consecutive batches that took nothing from this lane although it was not empty.
+    skipped: u32,
+}
+
+impl<R> Lane<R> {
+    fn new(max_bytes: usize) -> Lane<R> {
+        Lane {
+            flows: BTreeMap::new(),
+            virtual_time: 0,
+            paused: Vec::new(),
+            paused_until: 0,
+            len: 0,
+            bytes: 0,
+            max_bytes,
+            skipped: 0,
+        }
+    }
+
+    /// Whether a request fits. The first request of an empty lane or flow may exceed its size limit.
+    fn has_capacity(&self, class: &RequestClass, max_requests: usize) -> bool {
+        let fits = |len: usize, bytes: usize, divisor: usize| {
+            len == 0 || len < max_requests / divisor && bytes + class.bytes <= self.max_bytes / divisor
+        };
+        let flows = self.flows.range((class.flow, false)..=(class.flow, true));
+        let (len, bytes) =
+            flows.fold((0, 0), |(len, bytes), (_, flow)| (len + flow.requests.len(), bytes + flow.bytes));
+        fits(self.len, self.bytes, 1) && (class.flow == 0 || fits(len, bytes, 2))
+    }
+
+    fn push(&mut self, queued: Queued<R>) {
+        let empty = || Flow { requests: VecDeque::new(), bytes: 0, start: self.virtual_time };
+        let flow = self.flows.entry(flow_id(&queued.class)).or_insert_with(empty);
+        flow.start = flow.start.max(self.virtual_time);
+        self.len += 1;
+        self.bytes += queued.class.bytes;
+        flow.bytes += queued.class.bytes;
+        flow.requests.push_back(queued);
+    }
+
+    /// The flows that may be served now.
+    fn ready_flows(&self) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
+        let is_ready =
+            |id @ (_, runs_code): &FlowId| self.paused.is_empty() || !runs_code && !self.paused.contains(id);
+        self.flows.iter().filter(move |(id, flow)| !flow.requests.is_empty() && is_ready(id))
+    }
+
+    /// Removes the next request, unless it is exclusive and `allow_exclusive` is false.
+    fn pop(&mut self, allow_exclusive: bool) -> Option<Queued<R>> {
+        let id = *self.ready_flows().min_by_key(|(_, flow)| flow.start)?.0;
+        let flow = self.flows.get_mut(&id)?;
+        if flow.requests.front()?.class.exclusive && !allow_exclusive {
+            return None;
+        }
+        let queued = flow.requests.pop_front()?;
+        flow.bytes -= queued.class.bytes;
+        self.virtual_time = self.virtual_time.max(flow.start);
+        self.len -= 1;
+        self.bytes -= queued.class.bytes;
+        Some(queued)
+    }
+
+    /// Charges a flow for the request that was removed last.
+    fn charge(&mut self, id: FlowId, duration_us: u64) {
+        if let Some(flow) = self.flows.get_mut(&id) {
+            flow.start = self.virtual_time + duration_us.max(1);
+        }
+    }
+
+    /// Forgets the empty flows that are not ahead of virtual time, and all of them if the lane is idle.
+    fn forget_idle_flows(&mut self) {
+        let is_busy = self.len > 0;
+        self.flows.retain(|_, flow| !flow.requests.is_empty() || is_busy && flow.start > self.virtual_time);
+    }
+
+    fn retain(&mut self, keep: &mut impl FnMut(&Queued<R>) -> bool) {
+        for Flow { requests, bytes, .. } in self.flows.values_mut() {
+            requests.retain(|queued| {
+                let is_kept = keep(queued);
+                if !is_kept {
+                    self.len -= 1;
+                    self.bytes -= queued.class.bytes;
+                    *bytes -= queued.class.bytes;
+                }
+                is_kept
+            });
+        }
+    }
+}
+
+/// The rejections and responses that are ready to be delivered.
+type Responses<M> = Vec<(Ticket, Result<<M as StateMachine>::Response>)>;
+
+pub struct FairQueue<M: StateMachine> {
+    lanes: [Lane<M::Request>; 3],
+    limits: QueueLimits,
+}
+
+impl<M: StateMachine> FairQueue<M> {
+    pub fn new(limits: QueueLimits) -> FairQueue<M> {
+        let lanes = [limits.max_heavy_bytes, limits.max_light_bytes, limits.max_heavy_bytes].map(Lane::new);
+        FairQueue { lanes, limits }
+    }
+
+    pub fn len(&self) -> usize {
+        self.lanes.iter().map(|lane| lane.len).sum()
+    }
+
+    /// Whether [`FairQueue::fill`] would find a request.
+    pub fn is_ready(&self) -> bool {
+        self.lanes.iter().any(|lane| lane.ready_flows().next().is_some())
+    }
+
+    /// Ends the heavy lane's cooldown if it has elapsed.
+    pub fn end_cooldown_if_due(&mut self, now: u64) {
+        if now >= self.lanes[HEAVY].paused_until {
+            self.lanes[HEAVY].paused.clear();
+        }
+    }
+
+    /// Whether background work is already queued.
+    pub fn has_background_work(&self) -> bool {
+        let mut requests = self.lanes[INTERNAL].flows.values().flat_map(|flow| &flow.requests);
+        requests.any(|queued| queued.ticket.is_none())
+    }
+
+    /// Queues a request, or rejects it with `Overloaded`.
+    pub fn push(&mut self, queued: Queued<M::Request>, rejected: &mut Responses<M>) {
+        let lane = match queued.class {
+            RequestClass { internal: true, .. } => INTERNAL,
+            RequestClass { exclusive: false, bytes, .. } if bytes <= self.limits.small_request_bytes => LIGHT,
+            _ => HEAVY,
+        };
+        self.push_to(lane, queued, rejected);
+    }
+
+    fn push_to(&mut self, lane: usize, queued: Queued<M::Request>, rejected: &mut Responses<M>) {
+        let lane = &mut self.lanes[lane];
+        if lane.has_capacity(&queued.class, self.limits.max_requests) {
+            lane.push(queued);
+        } else {
+            reject(rejected, queued.ticket, overloaded("writes are waiting for a quorum"));
+        }
+    }
+
+    /// Rejects the requests that `cutoff` excludes. Without a quorum they would otherwise accumulate.
+    pub fn expire(&mut self, cutoff: &Cutoff<'_>, rejected: &mut Responses<M>) {
+        self.remove(|queued| cutoff.excludes(queued).then(deadline_exceeded), rejected);
+    }
+
+    /// Rejects all requests.
+    pub fn reject_all(&mut self, error: &Error, rejected: &mut Responses<M>) {
+        self.remove(|_| Some(error.clone()), rejected);
+    }
+
+    fn remove(&mut self, reason: impl Fn(&Queued<M::Request>) -> Option<Error>, rejected: &mut Responses<M>) {
+        for lane in &mut self.lanes {
+            lane.retain(&mut |queued| {
+                reason(queued).map(|error| reject(rejected, queued.ticket, error)).is_none()
+            });
+        }
+    }
+
+    /// Evaluates requests until `batch` is full or the queue is empty. Returns their responses, or `None` if
+    /// nothing was evaluated. `elapsed_us` returns the microseconds since `cutoff.now`.
+    pub fn fill(
+        &mut self,
+        batch: &mut impl Evaluator<M>,
+        cutoff: &Cutoff<'_>,
+        elapsed_us: &dyn Fn() -> u64,
+        rejected: &mut Responses<M>,
+    ) -> Option<Vec<(Ticket, M::Response)>> {
+        let mut order = [INTERNAL, LIGHT, HEAVY];
+        order.sort_by_key(|lane| Reverse(self.lanes[*lane].skipped));
+        let responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
+        let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
+        let (mut attempts, mut is_empty, mut is_closed) = (0, true, false);
+        let mut finished_us = elapsed_us();
+        for lane in order {
+            let effort = if lane == LIGHT { Effort::Light } else { Effort::Full };
+            let attempts_before = attempts;
+            while !is_closed && let Some(queued) = self.lanes[lane].pop(is_empty) {
+                if cutoff.excludes(&queued) {
+                    reject(rejected, queued.ticket, deadline_exceeded());
+                    continue;
+                }
+                attempts += 1;
+                is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
+                let is_evaluated =
+                    batch.evaluate_or_park(queued.ticket, &queued.request, effort, &mut callers);
+                let started_us = std::mem::replace(&mut finished_us, elapsed_us());
+                let (id, duration_us) = (flow_id(&queued.class), finished_us.saturating_sub(started_us));
+                self.lanes[lane].charge(id, duration_us);
+                if lane == HEAVY && duration_us / 1000 >= SLOW_REQUEST_MS {
+                    self.lanes[HEAVY].paused.push(id);
+                    self.lanes[HEAVY].paused_until = cutoff.now + (finished_us + duration_us / 2) / 1000;
+                }
+                match is_evaluated {
+                    true => is_empty = false,
+                    false if effort == Effort::Light => self.push_to(HEAVY, queued, rejected),
+                    false => {
+                        let error = Error::new(ErrorCode::Internal, "the request was not evaluated");
+                        reject(rejected, queued.ticket, error);
+                    }
+                }
+                is_closed |= batch.is_full();
+            }
+            let lane = &mut self.lanes[lane];
+            lane.forget_idle_flows();
+            lane.skipped = if attempts == attempts_before && lane.len > 0 { lane.skipped + 1 } else { 0 };
+        }
+        (batch.resume_parked(&mut callers) || !is_empty).then_some(callers.responses)
+    }
+}
+
+fn reject<R>(rejected: &mut Vec<(Ticket, Result<R>)>, ticket: Option<Ticket>, error: Error) {
+    rejected.extend(ticket.map(|ticket| (ticket, Err(error))));
+}
+
+fn deadline_exceeded() -> Error {
+    let detail = "the deadline passed while the request was queued; nothing was written";
+    Error::new(ErrorCode::DeadlineExceeded, detail)
+}
+
+/// The error for a full queue. `what` completes the phrase "too many".
+pub fn overloaded(what: &str) -> Error {
+    Error::new(ErrorCode::Overloaded, format!("too many {what}")).hint("retry later")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::machine::Proposal;
+    use crate::replica::test_machine::{Reply, Request, TestMachine, put};
+
+    /// A batch with capacity for a number of cheap requests. A deletion is expensive and fills it.
+    struct Budget(usize);
+
+    impl Evaluator<TestMachine> for Budget {
+        fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Reply> {
+            self.0 = match (request, effort) {
+                (Request::Delete(_), Effort::Light) => return None,
+                (Request::Delete(_), Effort::Full) => 0,
+                _ => self.0 - 1,
+            };
+            Some(Reply::Absent)
+        }
+
+        fn is_full(&self) -> bool {
+            self.0 == 0
+        }
+
+        fn finish(self) -> Result<Proposal> {
+            Ok(Proposal::default())
+        }
+    }
+
+    type Queue = FairQueue<TestMachine>;
+
+    /// Returns whether the request was accepted.
+    fn push(queue: &mut Queue, ticket: Ticket, request: Request, class: RequestClass) -> bool {
+        let mut rejected = Vec::new();
+        queue
+            .push(Queued { ticket: Some(ticket), request, class, arrival: 0, deadline: 1000 }, &mut rejected);
+        rejected.is_empty()
+    }
+
+    fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
+        // Newly queued requests must not be rejected, even though the margin exceeds their timeouts.
+        let cutoff = Cutoff { now: 0, margin: 5000, is_cancelled: &|_| false };
+        let responses = queue.fill(&mut Budget(capacity), &cutoff, &|| 0, &mut Vec::new());
+        responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()
+    }
+
+    fn flow(flow: u64) -> RequestClass {
+        RequestClass { flow, ..RequestClass::default() }
+    }
+
+    #[test]
+    fn flows_take_turns_across_batches() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in [10, 11, 12, 13, 20, 21, 30] {
+            push(&mut queue, ticket, put("A"), flow(ticket / 10));
+        }
+        assert_eq!(next_batch(&mut queue, 2), [10, 20]);
+        assert_eq!(next_batch(&mut queue, 9), [30, 11, 21, 12, 13]);
+    }
+
+    /// Evaluates one request, which takes `duration_us`.
+    fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
+        let (cutoff, elapsed) =
+            (Cutoff { now, margin: 0, is_cancelled: &|_| false }, std::cell::Cell::new(0));
+        queue.end_cooldown_if_due(now);
+        let responses =
+            queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
+        responses.map(|responses| responses[0].0)
+    }
+
+    #[test]
+    fn flows_get_equal_time_rather_than_equal_turns() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in [10, 11, 20, 21, 22, 23] {
+            push(&mut queue, ticket, put("A"), flow(ticket / 10));
+        }
+        let order = [1000, 400, 400, 400, 1, 1].map(|duration_us| next_request(&mut queue, 0, duration_us));
+        assert_eq!(order, [10, 20, 21, 22, 11, 23].map(Some));
+    }
+
+    #[test]
+    fn flow_whose_requests_expire_is_still_charged_for_its_time() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in [10, 11, 20] {
+            push(&mut queue, ticket, put("A"), flow(ticket / 10));
+        }
+        assert_eq!(next_request(&mut queue, 0, 1000), Some(10));
+        queue.expire(&Cutoff { now: 0, margin: 0, is_cancelled: &|ticket| ticket == 11 }, &mut Vec::new());
+        push(&mut queue, 12, put("A"), flow(1));
+        assert_eq!(next_request(&mut queue, 0, 1), Some(20));
+    }
+
+    #[test]
+    fn client_code_is_paused_after_a_slow_request() {
+        let mut queue = Queue::new(QueueLimits::default());
+        let heavy = |id, runs_code| RequestClass { bytes: 1 << 20, runs_code, ..flow(id) };
+        for ticket in [10, 11, 20] {
+            push(&mut queue, ticket, put("A"), heavy(ticket / 10, true));
+        }
+        assert_eq!(next_request(&mut queue, 0, 500_000), Some(10));
+        assert!(!queue.is_ready());
+        push(&mut queue, 12, put("A"), heavy(1, false));
+        let order = [500, 749, 750, 750].map(|now| next_request(&mut queue, now, 1));
+        assert_eq!(order, [Some(12), None, Some(20), Some(11)]);
+    }
+
+    #[test]
+    fn cheap_and_expensive_requests_do_not_starve_each_other() {
+        let mut queue = Queue::new(QueueLimits::default());
+        for ticket in 100..200 {
+            push(&mut queue, ticket, Request::Delete("A".into()), flow(0));
+        }
+        push(&mut queue, 0, put("A"), flow(0));
+        assert_eq!(next_batch(&mut queue, 2), [0, 100]);
+        for ticket in 1..10 {
+            push(&mut queue, ticket, put("A"), flow(0));
+        }
+        let batches = [(); 4].map(|()| next_batch(&mut queue, 2));
+        assert_eq!(batches, [vec![1, 2], vec![101], vec![3, 4], vec![102]]);
+    }
+
+    #[test]
+    fn exclusive_requests_run_alone_and_alternate_with_clients() {
+        let mut queue = Queue::new(QueueLimits::default());
+        let exclusive = RequestClass { exclusive: true, ..flow(0) };
+        push(&mut queue, 1, put("A"), flow(0));
+        push(&mut queue, 2, Request::Clear, exclusive);
+        for ticket in [3, 4] {
+            push(&mut queue, ticket, put("A"), RequestClass { internal: true, ..exclusive });
+        }
+        assert_eq!([(); 4].map(|()| next_batch(&mut queue, 9)), [[3], [1], [2], [4]]);
+    }
+
+    #[test]
+    fn large_requests_of_one_flow_do_not_crowd_out_others() {
+        let mut queue = Queue::new(QueueLimits { max_heavy_bytes: 4 << 20, ..QueueLimits::default() });
+        let mut accepts = |id, bytes| push(&mut queue, 1, put("A"), RequestClass { bytes, ..flow(id) });
+        assert_eq!([1, 1, 1, 2, 0, 0].map(|id| accepts(id, 1 << 20)), [true, true, false, true, true, false]);
+        assert!(accepts(1, 100));
+    }
+}

@@ -1,0 +1,319 @@
+//! Raft snapshots: their names, the views that a leader holds for them, and the chunks in which they are
+//! transferred.
+//!
+//! A chunk consists of a version byte, a postcard-encoded body and a CRC-32. The body holds a flag that marks the
+//! last chunk, the approximate total size, and the rows with their values. Each request names the last row
+//! received, so a transfer can be resumed.
+
+use super::envelope::{seal, unseal};
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::state::{Batch, State, View, try_scan};
+use crate::store::{keys, record};
+use raft::eraftpb::Message;
+use serde_bytes::ByteBuf;
+use std::any::Any;
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+/// The target size of a chunk. A single row may be larger.
+pub const CHUNK_BYTES: usize = 6 << 20;
+const VERSION: u8 = 2;
+/// A transfer has failed if the peer sends no request for this long.
+const PEER_IDLE_MS: u64 = 15_000;
+/// An unused view is released after this time. This is longer than `PEER_IDLE_MS` because a backup may be written
+/// slowly.
+const OFFER_IDLE_MS: u64 = 60_000;
+
+/// Identifies a snapshot. Raft's message carries this instead of the rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SnapshotName {
+    /// A pseudorandom id that differs between runs of the leader.
+    pub id: u64,
+    /// The index of the last entry that the snapshot reflects.
+    pub index: u64,
+    /// That entry's term.
+    pub term: u64,
+}
+
+impl SnapshotName {
+    /// Layout: id, index and term, each u64 big-endian.
+    pub fn encode(self) -> Vec<u8> {
+        [self.id, self.index, self.term].iter().flat_map(|number| number.to_be_bytes()).collect()
+    }
+
+    /// Returns `None` if `bytes` has the wrong length.
+    pub fn decode(bytes: &[u8]) -> Option<SnapshotName> {
+        let (&[id, index, term], []) = bytes.as_chunks::<8>() else { return None };
+        let [id, index, term] = [id, index, term].map(u64::from_be_bytes);
+        Some(SnapshotName { id, index, term })
+    }
+
+    /// The name of the snapshot that `message` offers.
+    pub fn of(message: &Message) -> Option<SnapshotName> {
+        SnapshotName::decode(&message.get_snapshot().data)
+    }
+}
+
+/// A snapshot that the leader holds for transfer.
+#[derive(Clone)]
+pub struct Offer {
+    /// The name of the snapshot.
+    pub name: SnapshotName,
+    /// The rows in the snapshot.
+    pub view: Arc<dyn View>,
+    /// The generation that `view` was taken from.
+    pub state: Arc<dyn State>,
+    /// The approximate size of the keys and values.
+    pub bytes: u64,
+    /// For a backup, the state machine's in-memory state that corresponds to `view`.
+    pub published: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+/// Instructs the host to fetch a snapshot and then call [`super::member::Member::fetched`].
+pub struct Fetch<B> {
+    /// The Raft id of the leader that has it.
+    pub from: u64,
+    /// The snapshot to fetch.
+    pub name: SnapshotName,
+    /// The generation that receives the rows.
+    pub builder: B,
+}
+
+/// Tracks when each offered snapshot, and each peer that was sent one, was last active.
+#[derive(Debug, Default)]
+pub struct Offers {
+    held: BTreeMap<u64, u64>,
+    sent: BTreeMap<u64, u64>,
+}
+
+impl Offers {
+    /// Records that snapshot `id` is held.
+    pub fn hold(&mut self, id: u64, now: u64) {
+        self.held.insert(id, now);
+    }
+
+    /// Records that a snapshot message was sent to `peer`.
+    pub fn sent(&mut self, peer: u64, now: u64) {
+        self.sent.insert(peer, now);
+    }
+
+    /// Records a request from `peer` for snapshot `id`.
+    pub fn used(&mut self, id: u64, peer: u64, now: u64) {
+        // This also starts the tracking of a backup.
+        self.held.insert(id, now);
+        if let Some(last) = self.sent.get_mut(&peer) {
+            *last = now;
+        }
+    }
+
+    /// Removes and returns the ids of idle snapshots.
+    pub fn expire_held(&mut self, now: u64) -> Vec<u64> {
+        expire(&mut self.held, now, OFFER_IDLE_MS)
+    }
+
+    /// Removes and returns the peers whose transfer has timed out.
+    pub fn expire_sent(&mut self, now: u64) -> Vec<u64> {
+        expire(&mut self.sent, now, PEER_IDLE_MS)
+    }
+
+    /// Removes and returns the ids of all snapshots.
+    pub fn clear(&mut self) -> Vec<u64> {
+        self.sent.clear();
+        std::mem::take(&mut self.held).into_keys().collect()
+    }
+}
+
+fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
+    let is_active = |last: u64| now.saturating_sub(last) <= idle;
+    let (active, expired): (BTreeMap<u64, u64>, BTreeMap<u64, u64>) =
+        std::mem::take(map).into_iter().partition(|(_, last)| is_active(*last));
+    *map = active;
+    expired.into_keys().collect()
+}
+
+/// A decoded chunk.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Chunk {
+    /// The rows in this chunk.
+    pub rows: Batch,
+    /// The last row, after which the next chunk starts.
+    pub end: Option<Vec<u8>>,
+    /// Whether this is the last chunk.
+    pub last: bool,
+    /// The approximate size of the entire snapshot.
+    pub bytes: u64,
+}
+
+/// Encodes about `size` bytes of the rows that follow `after`, omitting local rows.
+///
+/// # Errors
+///
+/// Any error from reading the state, or `Corrupt` if a value does not match its checksum.
+pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
+    let (mut rows, mut bytes, mut last): (Vec<(ByteBuf, ByteBuf)>, _, _) = (Vec::new(), 0, true);
+    let from = if after.is_empty() { Vec::new() } else { [after, &[0]].concat() };
+    try_scan(
+        |visit| offer.view.scan(&from, keys::END, visit),
+        |row, value| {
+            if bytes >= size {
+                last = false;
+                return Ok(ControlFlow::Break(()));
+            }
+            if !keys::is_local(row) {
+                let resolved = offer.view.value_log().resolve(row, value);
+                let resolved = resolved.or_else(|error| repaired_value(offer, row, value).ok_or(error))?;
+                verify_value(row, &resolved)?;
+                bytes += row.len() + resolved.len();
+                rows.push((ByteBuf::from(row), ByteBuf::from(resolved.into_owned())));
+            }
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
+    let chunk = postcard::to_extend(&(last, offer.bytes, &rows), vec![VERSION])
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a snapshot chunk").cause(error))?;
+    Ok(seal(chunk))
+}
+
+fn verify_value(row: &[u8], value: &[u8]) -> Result<()> {
+    if !keys::holds_value(row) {
+        return Ok(());
+    }
+    let (meta, offset) = record::decode_meta(value)?;
+    record::verify_checksum(value, &meta, offset)
+}
+
+/// Returns the repaired copy of a value that is corrupt in the view, if it has been repaired since.
+fn repaired_value(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>> {
+    let now = offer.state.record_at(row).ok()??.into_row();
+    record::is_same_record(value, &now).then_some(Cow::Owned(now))
+}
+
+/// Decodes a chunk.
+///
+/// # Errors
+///
+/// `Corrupt` if it is malformed or fails its checksum.
+pub fn decode(chunk: &[u8]) -> Result<Chunk> {
+    let corrupt = |what: &str| Error::new(ErrorCode::Corrupt, format!("a snapshot chunk {what}"));
+    let body = unseal(chunk).ok_or_else(|| corrupt("failed its checksum"))?;
+    let Some((&VERSION, body)) = body.split_first() else {
+        return Err(corrupt("has an unsupported version"));
+    };
+    let (last, bytes, rows): (bool, u64, Vec<(ByteBuf, ByteBuf)>) =
+        postcard::from_bytes(body).map_err(|error| corrupt("cannot be decoded").cause(error))?;
+    let end = rows.last().map(|(row, _)| row.to_vec());
+    if end.is_none() && !last {
+        return Err(corrupt("is empty but is not the last chunk"));
+    }
+    let changes = rows.into_iter().map(|(row, value)| (row.into_vec(), Some(value.into_vec()))).collect();
+    Ok(Chunk { rows: Batch { changes }, end, last, bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::doubles::SimDisk;
+    use crate::store::record::{Meta, checksum};
+    use crate::store::state::Generations;
+    use proptest::prelude::*;
+    use raft::eraftpb::ConfState;
+
+    fn offer(rows: &Batch) -> Offer {
+        let (_, generations) = SimDisk::new(1, ConfState::default(), rows).open();
+        let state = generations.live();
+        let name = SnapshotName { id: 1, index: 2, term: 3 };
+        Offer { name, view: state.view().unwrap(), state, bytes: 9, published: None }
+    }
+
+    fn record_row(key: &str, value: &[u8], sum: u32) -> (Vec<u8>, Vec<u8>) {
+        let meta = Meta { version: 1, modified: 2, checksum: sum, ..Meta::default() };
+        (keys::record(key.as_bytes()), record::encode(&meta, value))
+    }
+
+    fn collect(offer: &Offer) -> Batch {
+        let (mut all, mut after) = (Batch::default(), Vec::new());
+        loop {
+            let chunk = decode(&encode(offer, &after, CHUNK_BYTES).unwrap()).unwrap();
+            assert_eq!(chunk.bytes, 9);
+            all.changes.extend(chunk.rows.changes);
+            if chunk.last {
+                return all;
+            }
+            after = chunk.end.unwrap();
+        }
+    }
+
+    #[test]
+    fn golden_name() {
+        let name = SnapshotName { id: 1, index: 2, term: 3 };
+        assert_eq!(SnapshotName::decode(&name.encode()), Some(name));
+        assert_eq!(name.encode(), [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3]);
+    }
+
+    #[test]
+    fn offers_expire_unless_used() {
+        let mut offers = Offers::default();
+        offers.hold(7, 0);
+        offers.hold(8, 0);
+        offers.sent(2, 0);
+        offers.used(7, 2, PEER_IDLE_MS);
+        assert_eq!(
+            (offers.expire_held(OFFER_IDLE_MS + 1), offers.expire_sent(PEER_IDLE_MS + 1)),
+            (vec![8], vec![])
+        );
+        let at = OFFER_IDLE_MS + PEER_IDLE_MS + 1;
+        assert_eq!((offers.expire_held(at), offers.expire_sent(at)), (vec![7], vec![2]));
+        assert_eq!((offers.expire_held(u64::MAX), offers.expire_sent(u64::MAX)), (vec![], vec![]));
+    }
+
+    #[test]
+    fn every_row_arrives_once_and_in_order() {
+        let mut rows = Batch::default();
+        rows.put(keys::COUNTERS_ROW.to_vec(), vec![0; 64]);
+        for number in 0..3000 {
+            let value = vec![number as u8; 2000];
+            let (row, value) = record_row(&format!("{number:05}"), &value, checksum(&value));
+            rows.put(row, value);
+        }
+        assert_eq!(collect(&offer(&rows)), rows);
+        assert_eq!(collect(&offer(&Batch::default())), Batch::default());
+    }
+
+    #[test]
+    fn corrupt_value_is_not_sent() {
+        let mut rows = Batch::default();
+        let (row, value) = record_row("cat", b"picture", 1);
+        rows.put(row, value);
+        assert_eq!(encode(&offer(&rows), &[], CHUNK_BYTES).unwrap_err().code(), ErrorCode::Corrupt);
+    }
+
+    #[test]
+    fn local_rows_are_not_sent() {
+        let mut rows = Batch::default();
+        rows.put(keys::FLUSH_ROW.to_vec(), vec![1]);
+        assert_eq!(collect(&offer(&rows)), Batch::default());
+    }
+
+    proptest! {
+        #[test]
+        fn flipped_bit_is_detected(position: prop::sample::Index, bit in 0u8..8) {
+            let mut rows = Batch::default();
+            rows.put(vec![4, 1, 2], vec![3; 20]);
+            let mut chunk = encode(&offer(&rows), &[], CHUNK_BYTES).unwrap();
+            let position = position.index(chunk.len());
+            chunk[position] ^= 1u8 << bit;
+            prop_assert_eq!(decode(&chunk).unwrap_err().code(), ErrorCode::Corrupt);
+        }
+
+        #[test]
+        fn arbitrary_bytes_never_panic(mut bytes: Vec<u8>, sealed: bool) {
+            if sealed {
+                let checksum = crc32fast::hash(&bytes);
+                bytes.extend_from_slice(&checksum.to_be_bytes());
+            }
+            let _ = (decode(&bytes), SnapshotName::decode(&bytes));
+        }
+    }
+}

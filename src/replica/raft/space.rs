@@ -1,0 +1,153 @@
+//! Disk admission and log retention, based on the measured free space. No I/O.
+
+use crate::error::{Error, ErrorCode, Result};
+use crate::store::data_dir::FreeSpace;
+use crate::store::log::MAX_ENTRY_SIZE;
+
+/// Even deletions are rejected below this many free bytes, or below a quarter of the reserve if that is less.
+/// The space is needed to write LevelDB's two memtables to tables during crash recovery.
+const RECOVERY_RESERVE: u64 = 48 << 20;
+
+/// The factor by which admitted bytes are multiplied when they are counted against the free space.
+const WRITE_AMPLIFICATION: u64 = 3;
+
+/// The bounds of [`retained_log_bytes`]. The whole log is read at startup.
+const RETAINED_LOG_RANGE: (u64, u64) = (512 << 20, 16 << 30);
+
+/// The maximum size of the log that is retained for lagging members: a quarter of the `free` space. A small
+/// `reserve` indicates a small disk, and lowers the minimum.
+pub fn retained_log_bytes(free: Option<u64>, reserve: u64) -> u64 {
+    let minimum = RETAINED_LOG_RANGE.0.min(reserve / 2);
+    free.map_or(minimum, |free| (free / 4).clamp(minimum, RETAINED_LOG_RANGE.1))
+}
+
+/// Whether writes are being rejected while the log holds `bytes` that could be freed, and there is still
+/// enough space for the flush that must precede truncation.
+pub fn should_truncate_for_space(free: Option<u64>, reserve: u64, bytes: u64) -> bool {
+    let rejects_writes = free.is_some_and(|free| (RECOVERY_RESERVE..reserve).contains(&free));
+    rejects_writes && bytes > retained_log_bytes(free, reserve)
+}
+
+/// Admits writes against the free space that was last measured. Admitted bytes count three times: for the
+/// Raft log, LevelDB's write-ahead log, and a table. The default admits everything.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DiskAdmission {
+    free: Option<FreeSpace>,
+    reserve: u64,
+    admitted: u64,
+    /// Whether the watch history might be occupying space that is about to be released.
+    awaits_history: bool,
+}
+
+impl DiskAdmission {
+    /// Creates the admission state. `free` is `None` if the free space is unknown. Writes that grow the data are
+    /// rejected below `reserve` free bytes.
+    pub fn new(free: Option<FreeSpace>, reserve: u64) -> DiskAdmission {
+        DiskAdmission { free, reserve, admitted: 0, awaits_history: false }
+    }
+
+    /// Sets whether the watch history might be occupying space that is about to be released. See
+    /// [`DiskAdmission::must_wait`].
+    pub fn awaiting_history(self, awaits_history: bool) -> DiskAdmission {
+        DiskAdmission { awaits_history, ..self }
+    }
+
+    /// Returns whether free space is so low that part of a maximum-size batch could be rejected.
+    pub fn is_short(&self, grows: bool) -> bool {
+        let batch = WRITE_AMPLIFICATION * (self.admitted + MAX_ENTRY_SIZE as u64);
+        self.free.is_some_and(|free| free.bytes.saturating_sub(batch) < self.required(grows))
+    }
+
+    /// Whether writes must wait until the history has been released. The space used by the history cannot simply be
+    /// counted as free, because it may still contain live values and the log must never run out of disk space.
+    pub fn must_wait(&self, grows: bool) -> bool {
+        self.awaits_history && self.is_short(grows)
+    }
+
+    /// Returns the number of bytes that must be free for a write to be admitted.
+    fn required(&self, grows: bool) -> u64 {
+        if grows { self.reserve } else { RECOVERY_RESERVE.min(self.reserve / 4) }
+    }
+
+    /// Counts `bytes` against the free space unconditionally.
+    pub fn charge(&mut self, bytes: u64) {
+        self.admitted += bytes;
+    }
+
+    /// Admits a write of `bytes`. A write that frees space (`grows` is false) may use most of the reserve.
+    ///
+    /// # Errors
+    ///
+    /// `DiskFull`.
+    pub fn admit(&mut self, bytes: u64, grows: bool) -> Result<()> {
+        let Some(free) = self.free else { return Ok(()) };
+        free.check_inodes(!grows)?;
+        let free = free.bytes.saturating_sub(WRITE_AMPLIFICATION * self.admitted);
+        if free >= self.required(grows) {
+            self.admitted += bytes;
+            return Ok(());
+        }
+        let reserves = format!(
+            "free some disk space or lower --reserve; writes need more than {} MiB and deletes more than \
+             {} MiB",
+            self.reserve >> 20,
+            self.required(false) >> 20
+        );
+        let detail = format!("only {} MiB of disk space is free on this node", free >> 20);
+        Err(Error::new(ErrorCode::DiskFull, detail).hint(reserves))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_may_use_a_quarter_of_the_free_space() {
+        let kept = |free| retained_log_bytes(free, 1 << 30);
+        assert_eq!((kept(None), kept(Some(0)), kept(Some(8 << 30))), (512 << 20, 512 << 20, 2 << 30));
+        assert_eq!(kept(Some(1 << 50)), 16 << 30);
+        assert_eq!(retained_log_bytes(Some(50 << 20), 64 << 20), 32 << 20, "the disk is small");
+    }
+
+    #[test]
+    fn long_log_is_truncated_when_writes_are_rejected() {
+        assert!(should_truncate_for_space(Some(1 << 29), 1 << 30, 600 << 20));
+        assert!(!should_truncate_for_space(Some(1 << 29), 1 << 30, 500 << 20), "little would be freed");
+        assert!(!should_truncate_for_space(Some(2 << 30), 1 << 30, 3 << 30), "nothing is rejected");
+        assert!(!should_truncate_for_space(Some(1 << 20), 1 << 30, 3 << 30), "a flush would fail");
+        assert!(!should_truncate_for_space(None, 1 << 30, 3 << 30));
+    }
+
+    #[test]
+    fn writes_wait_for_history_release_instead_of_being_rejected() {
+        const RESERVE: u64 = 1 << 30;
+        let free = FreeSpace { bytes: RESERVE + (100 << 20), inodes: 100 };
+        let mut space = DiskAdmission::new(Some(free), RESERVE).awaiting_history(true);
+        assert!(!space.must_wait(true));
+        while !space.must_wait(true) {
+            let mut batch = space;
+            assert!(batch.admit(MAX_ENTRY_SIZE as u64 - 1, true).is_ok() && batch.admit(1, true).is_ok());
+            space.charge(1 << 20);
+        }
+        assert!(!space.must_wait(false), "a follower may use the reserve");
+        assert!(!space.awaiting_history(false).must_wait(true), "there is nothing to wait for");
+    }
+
+    #[test]
+    fn admitted_bytes_count_against_the_free_space() {
+        const RESERVE: u64 = 64 << 20;
+        let free = FreeSpace { bytes: RESERVE + (20 << 20), inodes: 100 };
+        let mut space = DiskAdmission::new(Some(free), RESERVE);
+        assert!(space.admit(8 << 20, true).is_ok());
+        assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
+        assert!(space.admit(1, false).is_ok(), "a delete may use the reserve");
+        let mut space = DiskAdmission::new(Some(FreeSpace { inodes: 20, ..free }), RESERVE);
+        assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
+        assert!(space.admit(1, false).is_ok(), "a delete may use the last inodes");
+        assert!(
+            DiskAdmission::new(None, RESERVE).admit(u64::MAX, true).is_ok(),
+            "unknown free space admits everything"
+        );
+    }
+}

@@ -1,0 +1,532 @@
+//! The replica thread. It supplies a [`Member`] with input and time, and publishes the results.
+//!
+//! Requests accumulate while an entry is in flight and are batched into the next entry (group commit). Two
+//! orderings matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
+//! revoked before any message that lets another member become the leader is sent.
+
+mod background;
+mod release;
+
+use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
+use super::shared::Shared;
+use super::transport::{self, PeerTransport};
+use crate::clock::{now_ms, wall_clock_ms};
+use crate::cluster::membership::index_of;
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::machine::{Snapshot, StateMachine, Ticket};
+use crate::replica::raft::core::{Status, TICK_MS};
+use crate::replica::raft::envelope;
+use crate::replica::raft::member::Member;
+use crate::replica::raft::outputs::{Host, Outputs};
+use crate::replica::raft::queue::overloaded;
+use crate::replica::raft::space::DiskAdmission;
+use crate::store::data_dir::FreeSpace;
+use crate::store::log::RaftLog;
+use crate::store::state::Generations;
+use background::Reclaimer;
+use foldhash::HashMap;
+use raft::eraftpb::Message;
+use release::Release;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// How long a batch may be delayed to let more requests arrive, and how often the inbox is polled meanwhile.
+const LINGER: Duration = Duration::from_millis(1);
+const LINGER_POLL: Duration = Duration::from_micros(50);
+/// A batch with this many requests is never delayed.
+const LINGER_MAX_REQUESTS: usize = 1024;
+/// How often a throttled member checks whether it may continue.
+const THROTTLE_POLL: Duration = Duration::from_millis(2);
+/// Bounds the time between two steps while jobs keep arriving.
+const MAX_JOBS_PER_STEP: usize = 16384;
+const TICKS_PER_SPACE_CHECK: u64 = 10;
+
+/// The dependencies of the replica thread.
+pub struct Environment {
+    pub transport: Arc<dyn PeerTransport>,
+    /// This member's identity in outgoing envelopes.
+    pub sender: envelope::Sender,
+    /// Measures the free disk space, if possible.
+    pub free_space: Box<dyn Fn() -> Option<FreeSpace> + Send>,
+    /// Writes are rejected when fewer bytes are free.
+    pub reserve: u64,
+}
+
+/// Starts the replica thread for `member`.
+pub fn start<M, L, G>(
+    mut member: Member<M, L, G>,
+    environment: Environment,
+) -> Result<Inbox<M, (L, G), G::Builder>>
+where
+    M: StateMachine,
+    L: RaftLog + 'static,
+    G: Generations + 'static,
+{
+    let shared = Shared::new(member.core().id(), member.snapshot()?, member.config().queue);
+    let (sender, jobs) = channel();
+    let inbox = Inbox { jobs: sender, shared: Arc::new(shared) };
+    let has_history = member.may_hold_history();
+    let space = DiskAdmission::new((environment.free_space)(), environment.reserve);
+    member.set_disk_admission(space.awaiting_history(has_history));
+    let driver = Driver {
+        member,
+        environment,
+        inbox: inbox.clone(),
+        jobs,
+        submitted: Vec::new(),
+        callers: HashMap::default(),
+        readers: HashMap::default(),
+        last_ticket: 0,
+        published: Weak::new(),
+        started_at: Instant::now(),
+        next_tick: Instant::now() + Duration::from_millis(TICK_MS),
+        ticks: 0,
+        cancel_transfer: Arc::default(),
+        leaving: None,
+        writers: 0,
+        reclaimer: Reclaimer::default(),
+        release: Release::new(has_history),
+        repairing: Arc::default(),
+    };
+    std::thread::Builder::new()
+        .name("replica".into())
+        .spawn(move || driver.run())
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the replica thread").cause(error))?;
+    Ok(inbox)
+}
+
+type Callers<R> = HashMap<Ticket, oneshot::Sender<Result<R>>>;
+
+struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
+    member: Member<M, L, G>,
+    environment: Environment,
+    inbox: Inbox<M, (L, G), G::Builder>,
+    jobs: Receiver<Job<(L, G), G::Builder>>,
+    /// An empty buffer that is swapped with the inbox's request buffer.
+    submitted: Vec<Submitted<M>>,
+    callers: Callers<M::Response>,
+    readers: Callers<()>,
+    last_ticket: Ticket,
+    /// The snapshot that was published last.
+    published: Weak<Snapshot<M>>,
+    started_at: Instant,
+    next_tick: Instant,
+    ticks: u64,
+    /// Cancels the incoming snapshot transfer.
+    cancel_transfer: Arc<AtomicBool>,
+    /// Notified when the leadership transfer is complete.
+    leaving: Option<Sender<()>>,
+    /// The number of concurrent writers when the last batch completed.
+    writers: usize,
+    reclaimer: Reclaimer,
+    release: Release,
+    /// Whether corrupt values are being fetched from other members.
+    repairing: Arc<AtomicBool>,
+}
+
+struct DriverHost<'a, M: StateMachine> {
+    shared: &'a Shared<M>,
+    environment: &'a Environment,
+    callers: &'a Callers<M::Response>,
+    started_at: Instant,
+    /// The commit index for outgoing envelopes. It must cover every acknowledged write, or a stale follower would
+    /// consider itself fresh.
+    commit: u64,
+}
+
+impl<M: StateMachine> Host for DriverHost<'_, M> {
+    fn publish(&mut self, status: &Status) {
+        let previous = self.shared.status();
+        self.shared.publish_status(status);
+        // Term 1 begins when the group is created, so its leader is not logged.
+        if let Some(leader) = index_of(status.leader)
+            && status.term > 1
+            && (status.term, status.leader) != (previous.term, previous.leader)
+        {
+            log::info!("member {leader} is the leader in term {}", status.term);
+        }
+    }
+
+    fn send(&mut self, messages: Vec<Message>) {
+        transport::send(&*self.environment.transport, &self.environment.sender, self.commit, messages);
+    }
+
+    fn is_cancelled(&self, ticket: Ticket) -> bool {
+        self.callers.get(&ticket).is_none_or(oneshot::Sender::is_closed)
+    }
+
+    fn now_us(&self) -> u64 {
+        self.started_at.elapsed().as_micros() as u64
+    }
+
+    fn cpu_time_us(&self) -> u64 {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+        Duration::try_from(time).map_or(0, |time| time.as_micros() as u64)
+    }
+}
+
+impl<M, L, G> Driver<M, L, G>
+where
+    M: StateMachine,
+    L: RaftLog + 'static,
+    G: Generations + 'static,
+{
+    /// Runs until the replica is closed or fails.
+    fn run(mut self) {
+        let outcome = catch_unwind(AssertUnwindSafe(|| self.event_loop()));
+        self.cancel_transfer.store(true, Ordering::Relaxed);
+        let failure = match outcome {
+            Ok(Ok(close)) => {
+                self.inbox.shared.stop_reads();
+                self.abort_pending("the node was closed before the write was committed");
+                // If the caller has timed out, the stores are dropped.
+                let _ = close.send(self.member.into_stores());
+                return;
+            }
+            Ok(Err(error)) => error,
+            Err(panic) => self.member.core().node.store().error.take().unwrap_or_else(|| {
+                let text = panic.downcast_ref::<String>().map(String::as_str);
+                let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default();
+                Error::new(ErrorCode::Internal, format!("the replica thread panicked: {text}"))
+            }),
+        };
+        self.inbox.shared.fail(failure);
+        let close = self.abort_pending("the disk failed during the write");
+        // Release the stores first, because the closing thread may reopen them immediately.
+        drop(self);
+        drop(close);
+    }
+
+    /// Steps the member until it is closed. Returns the channel that the stores must be sent on.
+    fn event_loop(&mut self) -> Result<Sender<(L, G)>> {
+        self.step()?;
+        self.publish_membership();
+        self.inbox.shared.started.store(true, Ordering::Release);
+        loop {
+            let mut close = self.receive_jobs(self.next_tick)?;
+            loop {
+                if close.is_none() {
+                    close = self.linger()?;
+                }
+                self.step()?;
+                if !self.member.has_work() {
+                    break;
+                }
+                if close.is_none() {
+                    close = self.receive_jobs(Instant::now())?;
+                }
+            }
+            if let Some(close) = close {
+                return Ok(close);
+            }
+        }
+    }
+
+    /// Waits briefly until as many requests are queued as there were concurrent writers when the last batch
+    /// completed, because a client that has just received a response is likely to write again. A single writer
+    /// never waits.
+    fn linger(&mut self) -> Result<Option<Sender<(L, G)>>> {
+        let core = self.member.core();
+        // Without replication, waiting for half of the writers is enough: their sync then overlaps with the network
+        // handling of the other half.
+        let writers = if core.is_only_member() { self.writers / 2 } else { self.writers };
+        let (target, until) = (writers.min(LINGER_MAX_REQUESTS), Instant::now() + LINGER);
+        let can_evaluate = core.has_applied_entire_log();
+        while can_evaluate && (1..target).contains(&self.member.queued()) && Instant::now() < until {
+            std::thread::sleep(LINGER_POLL);
+            let close = self.receive_jobs(Instant::now())?;
+            if close.is_some() {
+                return Ok(close);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Waits for input until `deadline`, and handles all jobs that have arrived. If one of them is a close request,
+    /// stops there and returns it.
+    fn receive_jobs(&mut self, deadline: Instant) -> Result<Option<Sender<(L, G)>>> {
+        // Check for throttling before calling `poll_submissions`. In the opposite order, throttling could end
+        // between the two calls, and the thread would sleep without being woken by new submissions.
+        let max_wait = if self.member.is_throttled() { THROTTLE_POLL } else { Duration::MAX };
+        let timeout = match self.poll_submissions() || self.member.has_work() {
+            true => Duration::ZERO,
+            false => deadline.saturating_duration_since(Instant::now()).min(max_wait),
+        };
+        let mut next = self.jobs.recv_timeout(timeout).ok();
+        let (mut handled, mut close) = (0, None);
+        while let Some(job) = next {
+            if let Job::Close(sender) = job {
+                close = Some(sender);
+                break;
+            }
+            self.handle_job(job)?;
+            handled += 1;
+            next = if handled < MAX_JOBS_PER_STEP { self.jobs.try_recv().ok() } else { None };
+        }
+        self.queue_submissions();
+        Ok(close)
+    }
+
+    /// Returns whether there are waiting requests that the member can handle now. If the member is ready but no
+    /// request is waiting, the next submission wakes the thread.
+    fn poll_submissions(&self) -> bool {
+        let is_ready = self.member.accepts_requests();
+        let mut submissions = self.inbox.shared.submissions.lock();
+        let has_requests = !submissions.requests.is_empty();
+        submissions.wake = is_ready && !has_requests;
+        is_ready && has_requests
+    }
+
+    fn queue_submissions(&mut self) {
+        self.inbox.shared.submissions.lock().take_into(&mut self.submitted);
+        if self.submitted.is_empty() {
+            return;
+        }
+        let (now, instant) = (now_ms(), Instant::now());
+        for Submitted { request, deadline, responder } in self.submitted.drain(..) {
+            self.last_ticket += 1;
+            self.callers.insert(self.last_ticket, responder);
+            let timeout = deadline.saturating_duration_since(instant).as_millis() as u64;
+            self.member.submit(now, self.last_ticket, request, now.saturating_add(timeout));
+        }
+    }
+
+    fn handle_job(&mut self, job: Job<(L, G), G::Builder>) -> Result<()> {
+        let (member, shared) = (&mut self.member, &self.inbox.shared);
+        match job {
+            Job::Wake | Job::Close(_) => {}
+            Job::Read(responder) => {
+                shared.queued_reads.fetch_sub(1, Ordering::Relaxed);
+                if self.readers.len() >= MAX_PENDING_READS {
+                    let _ = responder.send(Err(overloaded("reads are waiting for a quorum")));
+                    return Ok(());
+                }
+                self.last_ticket += 1;
+                self.readers.insert(self.last_ticket, responder);
+                member.read_index(self.last_ticket);
+            }
+            Job::Messages { from, commit, messages, bytes } => {
+                shared.message_bytes.fetch_sub(bytes, Ordering::Relaxed);
+                // The clock is read after the messages arrived, so a promise not to vote ends late rather
+                // than early.
+                let now = now_ms();
+                messages.into_iter().for_each(|message| member.step(now, message));
+                member.observe_commit(now, from, commit);
+            }
+            Job::Unreachable(peer) => member.peer_unreachable(peer),
+            Job::SnapshotUsed { id, peer } => member.snapshot_used(now_ms(), id, peer),
+            Job::Fetched(id, built) => member.fetched(id, built),
+            Job::Flushed(_, Ok(index)) => member.flushed(now_ms(), index)?,
+            Job::Flushed(state, Err(error)) => member.flush_failed(&state, error)?,
+            Job::Relocate(relocations, done) => {
+                member.relocate(&relocations)?;
+                // Readers must stop seeing the old pointers before their files are retired or considered
+                // repaired.
+                if shared.check_open().is_ok() {
+                    self.publish_snapshot()?;
+                }
+                let _ = done.send(());
+            }
+            Job::SetMembership(desired) => member.set_desired_membership(desired),
+            Job::Leave(done) => {
+                member.leave(now_ms());
+                self.leaving = Some(done);
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails everything that is pending when the thread exits. Requests that were already evaluated fail with an
+    /// unknown outcome, and `reason` is included in the error. Returns the queued close request, if any.
+    fn abort_pending(&mut self, reason: &str) -> Option<Sender<(L, G)>> {
+        self.inbox.shared.submissions.lock().closed = true;
+        self.inbox.shared.submissions.lock().log_readers.clear();
+        self.queue_submissions();
+        let rejection = self.inbox.shared.closed_error();
+        for (ticket, error) in self.member.abort_queued(&rejection) {
+            respond(&mut self.callers, ticket, Err(error));
+        }
+        let unknown = Error::unknown_outcome(format!("{reason}; the write may have been applied"));
+        self.callers.drain().for_each(|(_, caller)| drop(caller.send(Err(unknown.clone()))));
+        self.readers.drain().for_each(|(_, reader)| drop(reader.send(Err(rejection.clone()))));
+        let mut close = None;
+        for job in self.jobs.try_iter() {
+            match job {
+                Job::Read(reader) => drop(reader.send(Err(rejection.clone()))),
+                Job::Close(sender) => close = Some(sender),
+                _ => {}
+            }
+        }
+        close
+    }
+
+    /// Runs one round: a tick if it is due, at most one batch, and all work that Raft has ready.
+    fn step(&mut self) -> Result<()> {
+        let (now, wall_clock) = (now_ms(), wall_clock_ms());
+        let clock = self.member.time(now, wall_clock).clock;
+        self.inbox.shared.clock_offset.store(clock as i64 - now as i64, Ordering::Release);
+        if Instant::now() >= self.next_tick {
+            self.tick(now)?;
+        }
+        let shared = &*self.inbox.shared;
+        let mut host = DriverHost {
+            shared,
+            environment: &self.environment,
+            callers: &self.callers,
+            started_at: self.started_at,
+            commit: self.member.core().commit(),
+        };
+        self.member.evaluate(now, wall_clock, &host)?;
+        let outputs = self.member.run(now, &mut host)?;
+        shared.watchdog.step_completed(self.member.core().log().sync_count());
+        if !outputs.responses.is_empty() {
+            let arrived = shared.submissions.lock().requests.len();
+            self.writers = outputs.responses.len() + self.member.queued() + arrived;
+        }
+        // Updated before the applied index, so that the statistics never pair it with an older configuration.
+        if outputs.entries > 0 {
+            self.publish_membership();
+        }
+        self.publish(&outputs)?;
+        self.dispatch(outputs);
+        self.serve_log_readers()
+    }
+
+    /// Responds to each log reader whose requested entry has been applied, or whose deadline has passed.
+    fn serve_log_readers(&mut self) -> Result<()> {
+        let applied = self.member.machine().position().index;
+        let due: Vec<_> = (self.inbox.shared.submissions.lock().log_readers)
+            .extract_if(.., |reader| reader.from <= applied || reader.deadline <= Instant::now())
+            .collect();
+        for reader in due {
+            // The reader may have timed out.
+            let _ = reader
+                .responder
+                .send((self.member.snapshot()?, self.member.read_log(reader.from, reader.max_bytes)));
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, now: u64) -> Result<()> {
+        // Missed ticks are dropped. A burst of them would trigger spurious elections.
+        self.next_tick = Instant::now() + Duration::from_millis(TICK_MS);
+        self.ticks += 1;
+        self.readers.retain(|_, reader| !reader.is_closed());
+        self.member.retain_reads(|ticket| self.readers.contains_key(&ticket));
+        self.member.tick(now);
+        let free = (self.environment.free_space)();
+        let mut space = DiskAdmission::new(free, self.environment.reserve);
+        let is_disk_exhausted = space.admit(0, false).is_err();
+        let free = free.map(|free| free.bytes);
+        let is_deleting = self.delete_unpinned_files();
+        let awaits_history =
+            self.release_history(free, space.is_short(true), is_disk_exhausted, is_deleting)?;
+        self.member.set_disk_admission(space.awaiting_history(awaits_history));
+        if is_disk_exhausted {
+            // The remaining space is reserved for the log.
+            self.cancel_transfer.store(true, Ordering::Relaxed);
+        }
+        if self.ticks % TICKS_PER_SPACE_CHECK == 1 {
+            let log_bytes = self.member.check_log_size(free, self.environment.reserve)?;
+            self.inbox.shared.stats.lock().log_bytes = log_bytes;
+            self.reclaim(free, log_bytes, is_disk_exhausted);
+        }
+        self.repair_values();
+        self.publish_membership();
+        Ok(())
+    }
+
+    /// Makes the results of a round visible to readers.
+    fn publish(&mut self, outputs: &Outputs<M::Response, G::Builder>) -> Result<()> {
+        self.publish_snapshot()?;
+        let (member, shared) = (&self.member, &*self.inbox.shared);
+        let core = member.core();
+        {
+            let mut stats = shared.stats.lock();
+            (stats.last_index, stats.last_term) = (core.last_index(), core.last_term());
+            (stats.applied, stats.syncs) = (member.machine().position().index, core.log().sync_count());
+            stats.queue = member.queued() as u64;
+            stats.entries += outputs.entries;
+            stats.commands += outputs.commands;
+            stats.snapshots += u64::from(outputs.installed);
+        }
+        // Readers load these before the snapshot, so they must be stored after it.
+        shared.fresh_at.store(member.fresh_at().unwrap_or(0), Ordering::Release);
+        if shared.check_open().is_ok() {
+            shared.lease.store(member.status().lease, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn publish_snapshot(&mut self) -> Result<()> {
+        let snapshot = self.member.snapshot()?;
+        if self.published.as_ptr() != Arc::as_ptr(&snapshot) {
+            self.published = Arc::downgrade(&snapshot);
+            self.inbox.shared.applied_clock.store(self.member.machine().time().clock, Ordering::Release);
+            self.inbox.shared.publish_snapshot(Some(snapshot));
+        }
+        Ok(())
+    }
+
+    fn publish_membership(&self) {
+        let core = self.member.core();
+        let indices = |ids: &[u64]| {
+            let mut indices: Vec<u32> = ids.iter().filter_map(|id| index_of(*id)).collect();
+            indices.sort_unstable();
+            indices
+        };
+        let mut stats = self.inbox.shared.stats.lock();
+        stats.voters = indices(&core.membership().voters);
+        stats.outgoing = indices(&core.membership().voters_outgoing);
+        stats.learners = indices(&core.membership().learners);
+        stats.active = if core.is_leader() { indices(&core.active(now_ms())) } else { Vec::new() };
+    }
+
+    /// Delivers the responses of a round and starts its background tasks.
+    fn dispatch(&mut self, outputs: Outputs<M::Response, G::Builder>) {
+        for (ticket, response) in outputs.responses {
+            respond(&mut self.callers, ticket, response);
+        }
+        for (ticket, confirmation) in outputs.reads {
+            respond(&mut self.readers, ticket, confirmation);
+        }
+        for id in outputs.released {
+            let released = self.inbox.shared.offers.lock().remove(&id);
+            // Dropped outside of the lock, because it may close a generation.
+            drop(released);
+        }
+        for offer in outputs.offers {
+            log::info!("offering snapshot {:016x} at entry {}", offer.name.id, offer.name.index);
+            self.inbox.shared.offers.lock().insert(offer.name.id, offer);
+        }
+        if let Some(fetch) = outputs.fetch {
+            self.start_transfer(fetch);
+        }
+        for task in outputs.digests {
+            self.start_digest(task);
+        }
+        if let Some(task) = outputs.flush {
+            self.start_flush(task);
+        }
+        if outputs.needs_compaction {
+            self.request_compaction();
+        }
+        if let Some(done) = self.leaving.take_if(|_| self.member.can_shut_down(now_ms())) {
+            let _ = done.send(());
+        }
+    }
+}
+
+fn respond<R>(callers: &mut Callers<R>, ticket: Ticket, response: Result<R>) {
+    if let Some(caller) = callers.remove(&ticket) {
+        // The caller may have timed out.
+        let _ = caller.send(response);
+    }
+}
+
+#[cfg(test)]
+mod tests;

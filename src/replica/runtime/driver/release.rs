@@ -1,0 +1,110 @@
+//! Frees the disk space used by the watch history when writes need that space.
+//!
+//! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
+//! history is released immediately, and writes wait for the release to finish instead of being rejected. This
+//! applies to both leaders and followers.
+
+use super::Driver;
+use crate::error::Result;
+use crate::replica::machine::StateMachine;
+use crate::replica::raft::core::TICK_MS;
+use crate::replica::raft::member::MIN_FREE_TO_TRUNCATE;
+use crate::store::log::RaftLog;
+use crate::store::state::Generations;
+
+/// The maximum number of ticks that writes wait for a release. The wait is bounded because it also delays
+/// deletions, and scanning a very large index can take a long time.
+const MAX_WAIT_TICKS: u64 = 8_000 / TICK_MS;
+/// The number of ticks after which the regular value-log GC is assumed to have deleted expired history.
+const EXPIRED_HISTORY_TICKS: u64 = 30_000 / TICK_MS;
+
+/// Tracks the progress of releasing the watch history. A release advances by at most one stage per tick.
+pub(super) struct Release {
+    stage: Stage,
+    /// The tick at which the latest release started.
+    started: u64,
+    /// The last tick at which the log may have contained history.
+    last_retained: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// No history has been retained since the last release.
+    Released,
+    /// History is being retained, or it has expired but its segments may not have been deleted yet.
+    Retained,
+    /// The log is being flushed and truncated.
+    Trimming,
+    /// Value-log GC is retiring the segments.
+    Collecting,
+    /// The retired segments are being deleted or recycled. This starts once the published snapshot is replaced,
+    /// which happens on every tick.
+    Deleting,
+}
+
+impl Release {
+    pub(super) fn new(has_history: bool) -> Release {
+        Release {
+            stage: if has_history { Stage::Retained } else { Stage::Released },
+            started: 0,
+            last_retained: 0,
+        }
+    }
+}
+
+impl<M, L, G> Driver<M, L, G>
+where
+    M: StateMachine,
+    L: RaftLog + 'static,
+    G: Generations + 'static,
+{
+    /// Starts a release if `is_short` is set, or advances the release in progress. Returns whether writes that do
+    /// not fit in the `free` bytes should wait for more space to be released. Called once per tick.
+    pub(super) fn release_history(
+        &mut self,
+        free: Option<u64>,
+        is_short: bool,
+        is_disk_exhausted: bool,
+        is_deleting: bool,
+    ) -> Result<bool> {
+        let is_collecting = self.is_collecting();
+        if self.member.may_hold_history() {
+            self.release.last_retained = self.ticks;
+        }
+        self.release.stage = match self.release.stage {
+            Stage::Released if !self.member.holds_history() => return Ok(false),
+            Stage::Retained if self.ticks - self.release.last_retained > EXPIRED_HISTORY_TICKS => {
+                self.release.stage = Stage::Released;
+                return Ok(false);
+            }
+            Stage::Released | Stage::Retained if !is_short || !can_truncate(free) => {
+                self.release.stage = Stage::Retained;
+                return Ok(can_truncate(free));
+            }
+            Stage::Released | Stage::Retained => {
+                self.release.started = self.ticks;
+                self.member.expire_history(free, self.environment.reserve)?;
+                // Retaining the history has also delayed trimming the rest of the log, so trim it now.
+                if !is_disk_exhausted {
+                    self.member.trim_log();
+                }
+                Stage::Trimming
+            }
+            Stage::Trimming if !self.member.is_trimming() && !is_collecting => {
+                self.collect_urgently(free);
+                Stage::Collecting
+            }
+            Stage::Collecting if !is_collecting => Stage::Deleting,
+            Stage::Deleting if !is_deleting => {
+                self.member.state().value_log().remove_recycled();
+                Stage::Released
+            }
+            stage @ (Stage::Trimming | Stage::Collecting | Stage::Deleting) => stage,
+        };
+        Ok(self.ticks - self.release.started < MAX_WAIT_TICKS)
+    }
+}
+
+fn can_truncate(free: Option<u64>) -> bool {
+    free.is_none_or(|free| free >= MIN_FREE_TO_TRUNCATE)
+}

@@ -1,0 +1,620 @@
+//! The thread-safe handle to a running replica.
+
+use super::digest::Digest;
+use super::driver::{self, Environment};
+use super::inbox::{Inbox, Job, LogReader};
+use super::shared::{ReplicaStats, Shared};
+use super::transport::PeerTransport;
+use crate::clock::now_ms;
+use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
+use crate::cluster::view::SnapshotProgress;
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::machine::{Snapshot, StateMachine};
+use crate::replica::raft::core::Status;
+use crate::replica::raft::envelope::{self, Gate, MASTERS, Sender};
+use crate::replica::raft::history::HistoryLimits;
+use crate::replica::raft::member::Member;
+use crate::replica::raft::outputs::MemberConfig;
+use crate::replica::raft::queue::overloaded;
+use crate::replica::raft::snapshot::{self, Offer, SnapshotName};
+use crate::store::data_dir::{DataDir, Stores, available_space};
+use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
+use crate::store::identity::Role;
+use crate::store::log::{LogRead, SegmentLog};
+use crate::store::record::Record;
+use crate::system::random_u64;
+use parking_lot::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot::error::RecvError;
+
+/// How long closing waits for the replica thread to finish its work.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A backup is rejected while this many backups and Raft snapshots are held.
+const MAX_OFFERS: usize = 8;
+/// Backups are not urgent, and small chunks interfere less with clients.
+const BACKUP_CHUNK_BYTES: usize = 64 << 10;
+/// The peer id that backups use when reading chunks.
+const BACKUP_PEER: u64 = 0;
+
+/// The settings for opening a replica.
+#[derive(Clone)]
+pub struct Options {
+    /// The size of the row cache, in bytes.
+    pub cache: usize,
+    /// The transport used to reach the other members.
+    pub transport: Arc<dyn PeerTransport>,
+    /// Whether every read is confirmed by a quorum (`--reads quorum`).
+    pub quorum_reads: bool,
+    /// Writes are rejected when fewer bytes are free on the disk (`--reserve`).
+    pub reserve: u64,
+    /// How much of the log is retained for watchers.
+    pub history: HistoryLimits,
+}
+
+/// The leader of a group, as known to one member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Leader {
+    /// This member.
+    Local,
+    /// The member with this node index.
+    Remote(u32),
+    /// No leader is known.
+    Unknown,
+}
+
+/// A running replica of state machine `M`, stored in a data directory.
+///
+/// Every fallible method returns `Closed` after [`Replica::close`], and `StorageFailure` after the replica
+/// has failed.
+pub struct Replica<M: StateMachine> {
+    inbox: Inbox<M, (SegmentLog, LevelDbGenerations), LevelDbBuilder>,
+    shared: Arc<Shared<M>>,
+    gate: Gate,
+    incarnation: u64,
+    promoted_incarnation: u64,
+    quorum_reads: bool,
+    /// `None` once the replica is closed.
+    data_dir: Mutex<Option<DataDir>>,
+    path: PathBuf,
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Opens the stores of a bootstrapped data directory and starts the replica thread. `run_id` is a random
+    /// number that identifies this process.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Corrupt` if the log and the state do not match, and any error from opening the stores.
+    pub fn open(
+        mut data_dir: DataDir,
+        options: &Options,
+        config: M::Config,
+        run_id: u64,
+    ) -> Result<Arc<Replica<M>>> {
+        let path = data_dir.path().to_owned();
+        if let Some(incarnation) = data_dir.identity().pending_promotion {
+            let detail =
+                format!("the promotion of {} to incarnation {incarnation} was interrupted", path.display());
+            return Err(Error::new(ErrorCode::StorageFailure, detail)
+                .hint("restart this worker while a master is running"));
+        }
+        let Stores { log, state } = data_dir.open_stores(options.cache)?;
+        let sender = sender_of(&data_dir, run_id)?;
+        let member_config = MemberConfig {
+            wall_clock: data_dir.bounded_wall_clock_ms(),
+            quorum_reads: options.quorum_reads,
+            history: options.history,
+            ..MemberConfig::new(sender.id, sender.incarnation, random_u64()?, now_ms())
+        };
+        let member =
+            Member::open(member_config, config, log, state).map_err(|error| with_path(error, &path))?;
+        let disk = path.clone();
+        let environment = Environment {
+            transport: options.transport.clone(),
+            sender: sender.clone(),
+            free_space: Box::new(move || available_space(&disk).ok()),
+            reserve: options.reserve,
+        };
+        let inbox = driver::start(member, environment)?;
+        Ok(Arc::new(Replica {
+            shared: inbox.shared.clone(),
+            inbox,
+            incarnation: sender.incarnation,
+            gate: Gate::new(sender),
+            promoted_incarnation: data_dir.identity().promoted_incarnation.unwrap_or_default(),
+            quorum_reads: options.quorum_reads,
+            data_dir: Mutex::new(Some(data_dir)),
+            path,
+        }))
+    }
+
+    /// Blocks until the log is replayed and, if this member is the only voter, until it can serve requests. With
+    /// several voters, that depends on messages from peers, which arrive only after this call has returned.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that stopped the replica, or `NoQuorum` if the deadline passes.
+    pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
+        loop {
+            self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
+            let is_sole_voter = || {
+                let (stats, own) = (self.shared.stats.lock(), index_of(self.shared.id));
+                stats.voters == [own.unwrap_or_default()] && stats.outgoing.is_empty()
+            };
+            if self.shared.started.load(Ordering::Acquire) && (self.has_lease() || !is_sole_voter()) {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(
+                    Error::new(ErrorCode::NoQuorum, "the group has no leader yet").hint("retry later")
+                );
+            }
+            std::thread::sleep(READY_POLL_INTERVAL);
+        }
+    }
+
+    /// Evaluates a request and returns its response once its effects are committed and published. Dropping
+    /// the future cancels a request that is still queued.
+    ///
+    /// # Errors
+    ///
+    /// Returns `UnknownOutcome` if the request may have taken effect. Any other error means that nothing was
+    /// written: `NotLeader`, `Overloaded`, `DeadlineExceeded`, `NoQuorum`, `DiskFull` or `RequestTooLarge`.
+    pub async fn submit(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
+        let receiver = self.inbox.submit(request, deadline)?;
+        write_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
+    }
+
+    /// Like [`Replica::submit`], for threads without an async runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Replica::submit`].
+    pub fn submit_blocking(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
+        write_result(block_until(self.inbox.submit(request, deadline)?, deadline))
+    }
+
+    /// Submits all requests before waiting for any of them, so that they can share a log entry. Returns the result
+    /// of each request, in order. The possible errors are those of [`Replica::submit`].
+    pub fn submit_all_blocking(
+        &self,
+        requests: impl IntoIterator<Item = M::Request>,
+        deadline: Instant,
+    ) -> Vec<Result<M::Response>> {
+        let pending: Vec<_> =
+            requests.into_iter().map(|request| self.inbox.submit(request, deadline)).collect();
+        pending.into_iter().map(|receiver| write_result(block_until(receiver?, deadline))).collect()
+    }
+
+    /// Returns a snapshot for a linearizable read under the lease, or `None` if the caller must use
+    /// [`Replica::confirmed_snapshot`].
+    pub fn leased_snapshot(&self) -> Result<Option<Arc<Snapshot<M>>>> {
+        self.shared.check_open()?;
+        if !self.shared.has_lease() || self.quorum_reads && !self.shared.is_sole_leader() {
+            return Ok(None);
+        }
+        self.snapshot().map(Some)
+    }
+
+    /// Returns a snapshot for a linearizable read after a quorum has confirmed that this member is the
+    /// leader.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotLeader` or `Overloaded` if the read is rejected, or `NoQuorum` if the deadline passes.
+    pub async fn confirmed_snapshot(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
+        let receiver = self.inbox.confirm_read()?;
+        self.read_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
+    }
+
+    /// Like [`Replica::confirmed_snapshot`], for threads without an async runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Replica::confirmed_snapshot`].
+    pub fn confirmed_snapshot_blocking(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
+        self.read_result(block_until(self.inbox.confirm_read()?, deadline))
+    }
+
+    fn read_result(&self, received: Option<Result<Result<()>, RecvError>>) -> Result<Arc<Snapshot<M>>> {
+        let received = received.ok_or_else(|| {
+            Error::new(ErrorCode::NoQuorum, "no quorum: a majority of the group did not reply in time")
+                .hint("run `catstore status` to see which members are down and how to restart them")
+        })?;
+        received.map_err(|_| self.shared.closed_error())??;
+        self.snapshot()
+    }
+
+    /// Returns the latest snapshot and, if known, a bound on its lag behind the leader in milliseconds. The
+    /// bound excludes the transit time of the leader's last message.
+    pub fn stale_snapshot(&self) -> Result<(Arc<Snapshot<M>>, Option<u64>)> {
+        self.shared.check_open()?;
+        // Computed first, so that the snapshot can only be fresher than the bound.
+        let lag = match self.shared.fresh_at.load(Ordering::Acquire) {
+            _ if self.has_lease() => Some(0),
+            0 => None,
+            at => Some(now_ms().saturating_sub(at)),
+        };
+        Ok((self.snapshot()?, lag))
+    }
+
+    /// Returns the latest snapshot, without any guarantee of freshness.
+    pub fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
+        self.shared.snapshot()
+    }
+
+    /// Reads about `max_bytes` of applied entries starting at index `from`, waiting up to `wait` for the first one.
+    /// Returns a snapshot that includes those entries, and the entries themselves, or `None` if entry `from` has been
+    /// discarded.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Overloaded` if too many reads are waiting.
+    pub async fn read_log(
+        &self,
+        from: u64,
+        max_bytes: u64,
+        wait: Duration,
+    ) -> Result<(Arc<Snapshot<M>>, Option<LogRead>)> {
+        let (responder, receiver) = tokio::sync::oneshot::channel();
+        self.inbox.read_log(LogReader { from, max_bytes, deadline: Instant::now() + wait, responder })?;
+        receiver.await.map_err(|_| self.shared.closed_error())
+    }
+
+    /// Handles an error from reading `snapshot`, and returns the error to report to the client. Corruption and
+    /// storage failures stop the replica, because other rows could have undetected corruption. Such errors are
+    /// harmless in a generation that has since been replaced.
+    pub fn report_failure(&self, snapshot: &Snapshot<M>, error: &Error) -> Error {
+        if !is_fatal(error) || self.shared.fail_if_live(&snapshot.state, error) {
+            return error.clone();
+        }
+        self.shared.check_open().err().unwrap_or_else(|| {
+            Error::new(ErrorCode::Repairing, "the replica was replaced by a snapshot during the read")
+                .hint("retry in a moment")
+        })
+    }
+
+    /// Returns whether this member holds the lease. If so, it has applied everything that earlier leaders
+    /// committed.
+    pub fn has_lease(&self) -> bool {
+        self.shared.has_lease()
+    }
+
+    /// Returns the current group clock in Unix milliseconds. It is only an estimate unless this member is the
+    /// leader.
+    pub fn clock(&self) -> u64 {
+        let offset = self.shared.clock_offset.load(Ordering::Acquire);
+        now_ms().saturating_add_signed(offset).max(self.shared.applied_clock.load(Ordering::Acquire))
+    }
+
+    /// Returns the Raft term.
+    pub fn term(&self) -> u64 {
+        self.shared.status().term
+    }
+
+    /// Returns the leader of the group. It is unknown while the replica thread is stuck.
+    pub fn leader(&self) -> Leader {
+        match self.shared.status().leader {
+            0 => Leader::Unknown,
+            _ if self.is_thread_stuck() => Leader::Unknown,
+            leader if leader == self.shared.id => Leader::Local,
+            leader => index_of(leader).map_or(Leader::Unknown, Leader::Remote),
+        }
+    }
+
+    /// Returns the current status and counters.
+    pub fn stats(&self) -> ReplicaStats {
+        let (status, stalled) = (self.shared.status(), self.is_stalled());
+        let submitted = self.shared.submissions.lock().requests.len() as u64;
+        let stats = self.shared.stats.lock().clone();
+        let unrecoverable =
+            self.snapshot().map_or(0, |snapshot| snapshot.state.value_log().unrecoverable_count());
+        ReplicaStats {
+            role: if stalled { "stalled" } else { status.role.as_str() },
+            term: status.term,
+            leader: index_of(status.leader).filter(|_| !stalled),
+            incarnation: self.incarnation,
+            queue: stats.queue + submitted + self.shared.queued_reads.load(Ordering::Relaxed),
+            unrecoverable: unrecoverable as u64,
+            ..stats
+        }
+    }
+
+    /// Queues an envelope from another member.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Conflict` if the sender does not belong to this group, `BadRequest` if the envelope is malformed,
+    /// or `Overloaded`.
+    pub fn receive(&self, envelope: &[u8]) -> Result<()> {
+        let received = envelope::open(envelope, &self.gate)?;
+        self.inbox.receive(received.sender.id, received.commit, received.messages, envelope.len())
+    }
+
+    /// Reports that a message to `member` may have been lost. Never blocks.
+    pub fn peer_unreachable(&self, member: u64) {
+        self.inbox.post(Job::Unreachable(member));
+    }
+
+    /// Reads the chunk that follows row `after` in the Raft snapshot or backup `id`. `peer` is the requesting
+    /// member, or 0 for a backup. Without `after`, the call only keeps the snapshot alive. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotFound` if the snapshot is not held, and any error from reading it.
+    pub fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
+        self.shared.check_open()?;
+        self.inbox.post(Job::SnapshotUsed { id, peer });
+        let Some(after) = after else { return Ok(Vec::new()) };
+        let offer = self.shared.offers.lock().get(&id).cloned().ok_or_else(|| {
+            Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"))
+        })?;
+        let bytes = if peer == BACKUP_PEER { BACKUP_CHUNK_BYTES } else { snapshot::CHUNK_BYTES };
+        snapshot::encode(&offer, after, bytes).inspect_err(|error| {
+            if is_fatal(error) {
+                self.shared.fail_if_live(&offer.state, error);
+            }
+        })
+    }
+
+    /// Reads a row with its value for a member whose own copy is corrupt. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Conflict` if the sender does not belong to this group, `NotFound`, and any error from reading the
+    /// row.
+    pub fn serve_row(&self, envelope: &[u8]) -> Result<Vec<u8>> {
+        self.shared.check_open()?;
+        let row = envelope::open_request(envelope, &self.gate)?;
+        let record = self.snapshot()?.state.record_at(row)?;
+        record
+            .map(Record::into_row)
+            .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
+    }
+
+    /// Retains the rows of `snapshot` so that they can be read with [`Replica::snapshot_chunk`]. `bytes` is their
+    /// approximate size. They are released after a minute without reads, or when this member is not the leader.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Overloaded` if too many backups are held.
+    pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64) -> Result<()>
+    where
+        M::Published: Clone,
+    {
+        let mut offers = self.shared.offers.lock();
+        // Checked under the lock, because a backup that was added after closing would never be released.
+        self.shared.check_open()?;
+        if offers.len() >= MAX_OFFERS {
+            return Err(overloaded("backups are in progress")
+                .hint("retry later; an abandoned backup expires after one minute"));
+        }
+        let name = SnapshotName { id, index: 0, term: 0 };
+        let (view, state) = (snapshot.view.clone(), snapshot.state.clone());
+        offers.insert(
+            id,
+            Offer { name, view, state, bytes, published: Some(Arc::new(snapshot.published.clone())) },
+        );
+        drop(offers);
+        self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
+        Ok(())
+    }
+
+    /// Returns the snapshot of backup `id`, and resets its expiry timer.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotFound` if the backup has expired.
+    pub fn backup_snapshot(&self, id: u64) -> Result<Snapshot<M>>
+    where
+        M::Published: Clone,
+    {
+        self.shared.check_open()?;
+        self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
+        let offer = self.shared.offers.lock().get(&id).cloned();
+        let snapshot = offer.and_then(|Offer { view, state, published, .. }| {
+            Some(Snapshot { view, state, published: published?.downcast_ref::<M::Published>()?.clone() })
+        });
+        snapshot.ok_or_else(|| Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired")))
+    }
+
+    /// Releases the rows of backup `id`. May block while files are deleted.
+    pub fn release_backup(&self, id: u64) {
+        let released = self.shared.offers.lock().remove(&id);
+        drop(released);
+    }
+
+    /// Returns the digest for the [`crate::replica::machine::DigestInstruction`] with this id, once it has been computed.
+    pub fn digest(&self, id: u64) -> Option<Digest> {
+        let digests = self.shared.digests.lock();
+        digests.iter().find(|(digest_id, _)| *digest_id == id).map(|(_, digest)| digest.clone())
+    }
+
+    /// Sets the membership that the group converges to while this member is its leader.
+    pub fn set_desired_membership(&self, desired: DesiredMembership) {
+        self.inbox.post(Job::SetMembership(desired));
+    }
+
+    /// Returns the progress of the current or most recent incoming snapshot transfer.
+    pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
+        *self.shared.transfer.lock()
+    }
+
+    /// Returns whether this member is receiving a snapshot, or has not yet caught up with a leader since it was
+    /// opened.
+    pub fn is_catching_up(&self) -> bool {
+        let never_current = self.shared.fresh_at.load(Ordering::Acquire) == 0;
+        !self.shared.is_leader()
+            && (never_current || self.snapshot_progress().is_some_and(|progress| !progress.done))
+    }
+
+    /// Returns whether the replica thread is stuck. Its last published role and leader are then out of date.
+    pub fn is_thread_stuck(&self) -> bool {
+        self.shared.watchdog.is_thread_stuck()
+    }
+
+    /// Returns whether the replica thread is stuck, or would be after the next write.
+    pub fn is_stalled(&self) -> bool {
+        self.shared.watchdog.is_stalled()
+    }
+
+    /// Checks that the disk completes a write, unless the log was synced since the last call. Blocks until the
+    /// write completes. The result is reported by [`Replica::is_stalled`].
+    pub fn probe_disk(&self) {
+        self.shared.watchdog.probe_disk(&self.path);
+    }
+
+    /// Returns the error that stopped the replica, if any.
+    pub fn failure(&self) -> Option<Error> {
+        self.shared.failure()
+    }
+
+    /// Stops serving because of `error`.
+    pub fn fail(&self, error: Error) {
+        self.shared.fail(error);
+    }
+
+    /// See [`DataDir::mark_damaged`].
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the replica is closed.
+    pub fn mark_damaged(&self, reason: &str) -> Result<()> {
+        self.data_dir.lock().as_ref().ok_or_else(|| self.shared.closed_error())?.mark_damaged(reason)
+    }
+
+    /// Prepares for a shutdown by transferring leadership, if another member can take it. Blocks for at most
+    /// `timeout`.
+    pub fn leave(&self, timeout: Duration) {
+        self.inbox.leave(timeout);
+    }
+
+    /// Finishes the accepted work, closes the stores and returns the data directory, even if the replica has
+    /// failed. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns `StorageFailure` if the replica thread does not stop in time or the stores cannot be closed.
+    pub fn close(&self) -> Result<DataDir> {
+        self.shared.closing.store(true, Ordering::Release);
+        self.shared.publish_status(&Status::default());
+        let data_dir = self.data_dir.lock().take().ok_or_else(|| self.shared.closed_error())?;
+        match self.inbox.close(CLOSE_TIMEOUT)? {
+            Some((log, state)) => data_dir.close_stores(Stores { log, state })?,
+            None => log::warn!("unclean shutdown of the store: {}", self.shared.closed_error()),
+        }
+        Ok(data_dir)
+    }
+
+    /// Returns the incarnation of the group.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// Returns the incarnation that was created by promoting this member, or 0 if there is none.
+    pub fn promoted_incarnation(&self) -> u64 {
+        self.promoted_incarnation
+    }
+
+    /// Returns the path of the data directory.
+    pub fn path(&self) -> PathBuf {
+        self.path.clone()
+    }
+
+    /// Returns the number of times the data directory has been opened, or 0 once the replica is closed.
+    pub fn start_count(&self) -> u64 {
+        self.data_dir.lock().as_ref().map_or(0, |data_dir| data_dir.identity().start_count)
+    }
+
+    /// Calls [`DataDir::bump_start_count`] unless the replica is closed. Blocks on a disk sync.
+    pub fn bump_start_count(&self) -> Result<Option<u64>> {
+        self.data_dir.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
+    }
+
+    /// Calls [`DataDir::confirm_start`] unless the replica is closed. Blocks on a disk sync.
+    pub fn confirm_start(&self) -> Result<()> {
+        self.data_dir.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)
+    }
+}
+
+impl<M: StateMachine> Drop for Replica<M> {
+    /// Stops all threads without a clean shutdown of the stores.
+    fn drop(&mut self) {
+        self.shared.closing.store(true, Ordering::Release);
+        if self.data_dir.lock().is_some() {
+            let _ = self.inbox.close(CLOSE_TIMEOUT);
+        }
+    }
+}
+
+fn is_fatal(error: &Error) -> bool {
+    matches!(error.code(), ErrorCode::Corrupt | ErrorCode::StorageFailure | ErrorCode::Internal)
+}
+
+/// Converts the value received on a write's response channel into a result. `None` means a timeout.
+fn write_result<R>(received: Option<Result<Result<R>, RecvError>>) -> Result<R> {
+    let unknown = |reason: &str| Error::unknown_outcome(format!("{reason}; the write may have been applied"));
+    match received {
+        Some(Ok(response)) => response,
+        Some(Err(_)) => Err(unknown("the replica stopped before replying")),
+        None => Err(unknown("timed out waiting for the commit")),
+    }
+}
+
+/// Parks the current thread until `future` completes, or returns `None` at the deadline.
+fn block_until<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let mut future = std::pin::pin!(tokio::task::unconstrained(future));
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        std::thread::park_timeout(deadline.checked_duration_since(Instant::now())?);
+    }
+}
+
+/// Returns the sender identity that the member in `data_dir` uses in its envelopes.
+fn sender_of(data_dir: &DataDir, run: u64) -> Result<Sender> {
+    let identity = data_dir.identity();
+    let missing = |what: &str| {
+        let detail = format!("this data directory has not been assigned its {what} yet");
+        Error::new(ErrorCode::StorageFailure, detail)
+    };
+    let index = identity.index.ok_or_else(|| missing("index"))?;
+    let group = match identity.role {
+        Role::Master => MASTERS,
+        Role::Worker => identity.group.ok_or_else(|| missing("group"))?,
+    };
+    Ok(Sender {
+        cluster: identity.cluster.clone().ok_or_else(|| missing("cluster"))?,
+        group,
+        incarnation: identity.incarnation,
+        id: raft_id(index),
+        starts: identity.start_count,
+        run,
+    })
+}
+
+/// Adds the data directory and recovery advice to a `Corrupt` error.
+fn with_path(error: Error, path: &Path) -> Error {
+    if error.code() != ErrorCode::Corrupt {
+        return error;
+    }
+    let hint = error.hint_text().unwrap_or("restore the data directory from a backup").to_owned();
+    Error::new(ErrorCode::Corrupt, format!("{}: {}", path.display(), error.detail())).hint(hint)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,227 @@
+//! The state that the replica thread shares with other threads: the published snapshot, the lease, statistics
+//! and failures.
+
+use super::digest::Digest;
+use super::inbox::Submissions;
+use super::watchdog::Watchdog;
+use crate::clock::now_ms;
+use crate::cluster::view::SnapshotProgress;
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::machine::{Snapshot, StateMachine};
+use crate::replica::raft::core::{RaftRole, Status};
+use crate::replica::raft::queue::QueueLimits;
+use crate::replica::raft::snapshot::Offer;
+use crate::store::state::State;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+
+/// The number of recent digests that are kept.
+const MAX_DIGESTS: usize = 16;
+
+/// The status and counters of a replica. Members are given as node indices, and counters start when the
+/// replica is opened.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReplicaStats {
+    /// The [`RaftRole`] as a string, or `stalled` while the replica makes no progress.
+    pub role: &'static str,
+    /// The Raft term.
+    pub term: u64,
+    /// The leader, if known.
+    pub leader: Option<u32>,
+    /// The voters.
+    pub voters: Vec<u32>,
+    /// The outgoing voters of a joint configuration.
+    pub outgoing: Vec<u32>,
+    /// The learners.
+    pub learners: Vec<u32>,
+    /// On a leader, the peers from which it has recently received a message.
+    pub active: Vec<u32>,
+    /// The incarnation of the group.
+    pub incarnation: u64,
+    /// The index of the last applied entry.
+    pub applied: u64,
+    /// The index of the last entry in the log.
+    pub last_index: u64,
+    /// The term of the last entry in the log.
+    pub last_term: u64,
+    /// Raft snapshots installed.
+    pub snapshots: u64,
+    /// Log syncs.
+    pub syncs: u64,
+    /// Entries applied.
+    pub entries: u64,
+    /// Requests that this member has evaluated and committed.
+    pub commands: u64,
+    /// Requests and reads that are currently queued.
+    pub queue: u64,
+    /// The size of the Raft log on disk.
+    pub log_bytes: u64,
+    /// Corrupt values that were repaired from another member.
+    pub repaired: u64,
+    /// Corrupt values that no member could supply.
+    pub unrecoverable: u64,
+}
+
+pub struct Shared<M: StateMachine> {
+    pub id: u64,
+    /// `None` once the replica has stopped.
+    pub snapshot: RwLock<Option<Arc<Snapshot<M>>>>,
+    /// See [`Status::lease`]. Extended only after `snapshot` is up to date.
+    pub lease: AtomicU64,
+    status: RwLock<Status>,
+    pub stats: Mutex<ReplicaStats>,
+    /// Set once the committed part of the log has been replayed.
+    pub started: AtomicBool,
+    pub closing: AtomicBool,
+    failure: Mutex<Option<Error>>,
+    pub submissions: Mutex<Submissions<M>>,
+    /// The number of reads in the job channel.
+    pub queued_reads: AtomicU64,
+    /// The size of the peer messages in the job channel.
+    pub message_bytes: AtomicU64,
+    /// The last time at which this member was caught up with its leader's commit index, or 0 if it never was.
+    pub fresh_at: AtomicU64,
+    /// The group clock minus [`now_ms`].
+    pub clock_offset: AtomicI64,
+    /// The group clock as of the last applied entry.
+    pub applied_clock: AtomicU64,
+    /// The Raft snapshots and backups that this member holds, by id.
+    pub offers: Mutex<HashMap<u64, Offer>>,
+    /// The current or most recent incoming snapshot transfer.
+    pub transfer: Mutex<Option<SnapshotProgress>>,
+    /// The most recent digests, with the IDs of the instructions that requested them.
+    pub digests: Mutex<VecDeque<(u64, Digest)>>,
+    pub watchdog: Watchdog,
+}
+
+impl<M: StateMachine> Shared<M> {
+    pub fn new(id: u64, snapshot: Arc<Snapshot<M>>, limits: QueueLimits) -> Shared<M> {
+        Shared {
+            id,
+            snapshot: RwLock::new(Some(snapshot)),
+            lease: AtomicU64::default(),
+            status: RwLock::default(),
+            stats: Mutex::default(),
+            started: AtomicBool::default(),
+            closing: AtomicBool::default(),
+            failure: Mutex::default(),
+            submissions: Mutex::new(Submissions::new(limits)),
+            queued_reads: AtomicU64::default(),
+            message_bytes: AtomicU64::default(),
+            fresh_at: AtomicU64::default(),
+            clock_offset: AtomicI64::default(),
+            applied_clock: AtomicU64::default(),
+            offers: Mutex::default(),
+            transfer: Mutex::default(),
+            digests: Mutex::default(),
+            watchdog: Watchdog::new(),
+        }
+    }
+
+    /// Fails with `Closed` or `StorageFailure` if the replica no longer accepts requests.
+    pub fn check_open(&self) -> Result<()> {
+        if self.closing.load(Ordering::Acquire) { Err(self.closed_error()) } else { Ok(()) }
+    }
+
+    /// Returns the published snapshot, which may be stale.
+    pub fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
+        let snapshot = self.snapshot.read().clone();
+        // The replica thread may still publish after another thread has reported a failure.
+        let has_failed = || self.closing.load(Ordering::Acquire) && self.failure().is_some();
+        snapshot.filter(|_| !has_failed()).ok_or_else(|| self.closed_error())
+    }
+
+    pub fn publish_snapshot(&self, snapshot: Option<Arc<Snapshot<M>>>) {
+        let previous = std::mem::replace(&mut *self.snapshot.write(), snapshot);
+        // Dropped outside of the lock, because dropping the last reference closes the generation.
+        drop(previous);
+    }
+
+    /// Whether `state` is the generation that readers see.
+    fn is_live(&self, state: &Arc<dyn State>) -> bool {
+        self.snapshot.read().as_ref().is_some_and(|snapshot| Arc::ptr_eq(&snapshot.state, state))
+    }
+
+    /// Whether the replica is open and `state` is the generation that readers see.
+    pub fn is_serving(&self, state: &Arc<dyn State>) -> bool {
+        self.is_live(state) && !self.closing.load(Ordering::Relaxed)
+    }
+
+    pub fn has_lease(&self) -> bool {
+        match self.lease.load(Ordering::Acquire) {
+            0 => false,
+            u64::MAX => true,
+            until => now_ms() < until,
+        }
+    }
+
+    /// Whether this member holds an unlimited lease because it is the only voter.
+    pub fn is_sole_leader(&self) -> bool {
+        self.lease.load(Ordering::Acquire) == u64::MAX
+    }
+
+    pub fn status(&self) -> Status {
+        *self.status.read()
+    }
+
+    /// Publishes a status during a round. This can shorten the lease but never extends it.
+    pub fn publish_status(&self, status: &Status) {
+        self.lease.fetch_min(status.lease, Ordering::AcqRel);
+        *self.status.write() = *status;
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.status().role == RaftRole::Leader
+    }
+
+    pub fn record_digest(&self, id: u64, digest: Digest) {
+        let mut digests = self.digests.lock();
+        digests.push_back((id, digest));
+        if digests.len() > MAX_DIGESTS {
+            digests.pop_front();
+        }
+    }
+
+    pub fn failure(&self) -> Option<Error> {
+        self.failure.lock().clone()
+    }
+
+    /// The error for requests to a replica that has stopped.
+    pub fn closed_error(&self) -> Error {
+        let Some(failure) = self.failure() else {
+            return Error::new(ErrorCode::Closed, "this node is closed");
+        };
+        Error::new(ErrorCode::StorageFailure, format!("this node has stopped serving: {}", failure.detail()))
+            .hint("check the node's log, disk and data directory")
+    }
+
+    /// Revokes the lease and releases all views.
+    pub fn stop_reads(&self) {
+        self.publish_status(&Status::default());
+        self.publish_snapshot(None);
+        let offers = std::mem::take(&mut *self.offers.lock());
+        drop(offers);
+    }
+
+    /// Stops serving because of an error in `state`, unless that generation has been replaced. Returns whether
+    /// the generation was still live.
+    pub fn fail_if_live(&self, state: &Arc<dyn State>, error: &Error) -> bool {
+        let is_live = self.is_live(state);
+        if is_live {
+            self.fail(error.clone());
+        }
+        is_live
+    }
+
+    /// Stops serving. Only the first error is kept.
+    pub fn fail(&self, error: Error) {
+        self.failure.lock().get_or_insert_with(|| {
+            log::error!("this node has stopped serving after a fatal error: {error}");
+            error
+        });
+        self.closing.store(true, Ordering::Release);
+        self.stop_reads();
+    }
+}

@@ -1,0 +1,64 @@
+//! The transport that a member uses to communicate with its peers. Raft messages are fire-and-forget: Raft
+//! resends whatever is reported as lost.
+
+use crate::error::Result;
+use crate::replica::raft::envelope::{self, Sender};
+use bytes::Bytes;
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+
+/// The target size of an envelope. A single message may be larger.
+const ENVELOPE_BYTES: usize = 4 << 20;
+
+/// The network between the members of a group, which are identified by Raft id.
+pub trait PeerTransport: Send + Sync + 'static {
+    /// Queues an envelope for [`super::handle::Replica::receive`] on member `to`. Must not block. Appends should use
+    /// a separate connection, so that heartbeats never wait behind them. A possible loss must be reported
+    /// with [`super::handle::Replica::peer_unreachable`].
+    fn send(&self, to: u64, is_append: bool, envelope: Bytes);
+
+    /// Calls [`super::handle::Replica::snapshot_chunk`] on member `from`. Blocks for a bounded time.
+    ///
+    /// # Errors
+    ///
+    /// The peer's error, or `Unreachable`.
+    fn fetch_snapshot_chunk(&self, from: u64, snapshot_id: u64, after: Option<&[u8]>) -> Result<Bytes>;
+
+    /// Calls [`super::handle::Replica::serve_row`] on member `from`. Blocks for a bounded time.
+    ///
+    /// # Errors
+    ///
+    /// The peer's error, or `Unreachable`.
+    fn fetch_row(&self, from: u64, envelope: Bytes) -> Result<Bytes>;
+
+    /// Whether `member` was removed from the cluster, even if the Raft configuration still lists it.
+    fn is_removed(&self, _member: u64) -> bool {
+        false
+    }
+}
+
+/// Sends `messages` in as few envelopes as possible, preserving their order for each peer and connection.
+pub fn send(transport: &dyn PeerTransport, sender: &Sender, commit: u64, mut messages: Vec<Message>) {
+    // Empty appends also use the append connection. If one overtook earlier appends, it would be rejected, and
+    // Raft would fall back to probing.
+    let route = |message: &Message| (message.to, message.get_msg_type() == MessageType::MsgAppend);
+    messages.sort_by_key(route);
+    for messages in messages.chunk_by(|left, right| route(left) == route(right)) {
+        let (to, is_append) = route(&messages[0]);
+        let (mut encoded, mut bytes) = (Vec::with_capacity(messages.len()), 0);
+        for (index, message) in messages.iter().enumerate() {
+            match message.write_to_bytes() {
+                Ok(message) => {
+                    bytes += message.len();
+                    encoded.push(message);
+                }
+                Err(error) => log::debug!("dropped a message to member {to}: {error}"),
+            }
+            if bytes >= ENVELOPE_BYTES || index + 1 == messages.len() {
+                transport.send(to, is_append, envelope::encode(sender, to, commit, &encoded).into());
+                encoded.clear();
+                bytes = 0;
+            }
+        }
+    }
+}
