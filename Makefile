@@ -177,7 +177,7 @@ test-job-loss: setup
 	@scripts/test-clients job-loss
 
 test-million-keys: setup
-	$(CARGO) test --locked --release --test processes migration_failover:: -- --ignored --nocapture
+	$(CARGO) test --locked --release --test processes migration::failover:: -- --ignored --nocapture
 
 test-multi-host: build-test-binary
 	@scripts/setup multi-host

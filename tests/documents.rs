@@ -1,6 +1,6 @@
 //! Checks that the links, make targets and metrics in the Markdown documents exist.
 //!
-//! The commands in the README are tested in `tests/processes/readme.rs`.
+//! The commands in the README are tested in `tests/processes/cli/readme.rs`.
 
 // Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]

@@ -1,6 +1,6 @@
 //! Pins the encoding of rows, log entries and log frames in `tests/golden/disk-format.txt`.
 //!
-//! `tests/processes/format_compatibility.rs` tests the other direction: that stored data can still be read.
+//! `tests/processes/storage/format_compatibility.rs` tests the other direction: that stored data can still be read.
 
 use super::*;
 use crate::cluster::slot_migration::MigrationTask;

@@ -10,10 +10,10 @@ use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-const README: &str = include_str!("../../README.md");
-const MAKEFILE: &str = include_str!("../../Makefile");
-const COMPOSE_FILE: &str = include_str!("../../compose.yaml");
-const IMAGE: &[u8] = include_bytes!("../../examples/cat.jpg");
+const README: &str = include_str!("../../../README.md");
+const MAKEFILE: &str = include_str!("../../../Makefile");
+const COMPOSE_FILE: &str = include_str!("../../../compose.yaml");
+const IMAGE: &[u8] = include_bytes!("../../../examples/cat.jpg");
 
 /// The ports that the README uses.
 const PORTS: RangeInclusive<u16> = 3000..=3006;

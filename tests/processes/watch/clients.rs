@@ -17,10 +17,10 @@ use std::thread;
 use std::time::Duration;
 
 mod config {
-    include!("../../examples/config_reload/config.rs");
+    include!("../../../examples/config_reload/config.rs");
 }
 mod election {
-    include!("../../examples/leader_election/election.rs");
+    include!("../../../examples/leader_election/election.rs");
 }
 
 /// A running `catstore watch`.

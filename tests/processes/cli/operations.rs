@@ -161,7 +161,7 @@ fn help_fits_in_80_columns() {
     command.arg("help").env("COLUMNS", "80");
     let help = run_command(command, &[]).assert_exit(0).text();
     assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
-    assert!(help.contains(include_str!("../../src/cmd/manual.txt")), "the examples were wrapped:\n{help}");
+    assert!(help.contains(include_str!("../../../src/cmd/manual.txt")), "the examples were wrapped:\n{help}");
 }
 
 #[test]

@@ -136,7 +136,7 @@ fn hostile_scripts_need_at_most_half_of_the_native_stack() {
     let spec = env.node_spec("worker", free_port(), &["--master", &master.address()]);
     let worker = spec.env("RUST_MIN_STACK", "1048576").spawn();
     let mut redis = connect(&worker);
-    for source in include_str!("../hostile-scripts.txt").lines() {
+    for source in include_str!("../../hostile-scripts.txt").lines() {
         for command in ["EVAL", "EVAL_RO"] {
             let reply = format!("{:?}", redis.call(&[command, source, "0"]));
             println!("{source:.70} => {reply:.130}");

@@ -46,7 +46,7 @@ fn every_http_endpoint_enforces_its_role() {
         );
     }
     // Unstable endpoints are not in the OpenAPI document.
-    for row in include_str!("../../src/server/http/endpoint.rs").split("unstable(\"").skip(1) {
+    for row in include_str!("../../../src/server/http/endpoint.rs").split("unstable(\"").skip(1) {
         let parts: Vec<&str> = row.split('"').collect();
         endpoints.push((parts[0].to_owned(), parts[2]));
     }

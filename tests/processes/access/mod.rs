@@ -1,0 +1,11 @@
+//! Tokens, tenants, TLS and browser checks.
+
+mod access_control;
+mod authentication;
+mod authorization;
+mod ca_reload;
+mod certificate_validation;
+mod cross_site_requests;
+mod put_file_secrets;
+mod tenant_isolation;
+mod tls_connections;

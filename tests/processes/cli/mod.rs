@@ -1,0 +1,11 @@
+//! The command line, and the commands in the README.
+
+mod clear_command;
+mod close_and_open;
+mod command_line;
+mod delete_prefix;
+mod file_transfer;
+mod interrupt;
+mod operations;
+mod quick_start;
+mod readme;

@@ -1,0 +1,13 @@
+//! Crashes, partitions and the loss of a quorum.
+
+mod exactly_once;
+mod forced_promotion;
+mod graceful_shutdown;
+mod master_outage;
+mod master_recovery;
+mod network_partition;
+mod quorum_loss;
+mod replica_failures;
+mod rolling_restart;
+mod unresponsive_owner;
+mod wall_clock_jumps;

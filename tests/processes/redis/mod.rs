@@ -1,0 +1,13 @@
+//! The Redis protocol.
+
+mod block_strings;
+mod blocking;
+mod computed_values;
+mod differential;
+mod keyspace;
+mod limits;
+mod linearizability;
+mod malformed_requests;
+mod pubsub;
+mod scripts;
+mod transactions;

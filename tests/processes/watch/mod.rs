@@ -1,0 +1,8 @@
+//! The change feed.
+
+mod clients;
+mod failover;
+mod http;
+mod liveness;
+mod resets;
+mod resources;
