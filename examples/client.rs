@@ -8,7 +8,7 @@
 //!
 //! The example writes keys that start with `example/`, and deletes all such keys before it exits.
 
-use catstore::client::Client;
+use catstore_client::Client;
 
 fn main() -> anyhow::Result<()> {
     let node = std::env::args().nth(1).unwrap_or_else(|| "localhost:3000".to_owned());

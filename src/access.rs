@@ -3,7 +3,7 @@
 //! A protocol adapter authenticates a token and obtains a [`Caller`], which travels with the request to the
 //! group's leader. The leader checks the caller's permissions on every key access.
 
-use crate::cluster::slots::split_database;
+use crate::api::slots::split_database;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};

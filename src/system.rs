@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
-use std::thread::{self, Builder};
+use std::thread::Builder;
 
 /// The memory limit at which budgets reach their full size. Below this limit, they are scaled down proportionally.
 const FULL_BUDGET_MEMORY: u64 = 2 << 30;
@@ -52,7 +52,6 @@ fn scale_budget(full: usize, memory: u64) -> usize {
 
 /// Lowers the CPU priority of the calling thread and of any threads it spawns, so that background work yields
 /// to request handling. An unprivileged process cannot undo this.
-#[cfg(feature = "server")]
 pub fn lower_thread_priority() {
     /// Nice values range from -20 (highest priority) to 19 (lowest).
     const NICE: i32 = 10;
@@ -84,34 +83,6 @@ fn spawn_or_queue(name: String, task: Task) {
         log::debug!("cannot spawn thread {name}, will retry: {error}");
         PENDING_SPAWNS.lock().extend(take(&task).map(|task| (name, task)));
     }
-}
-
-/// Applies `task` to all `items` concurrently, one thread each, and returns the results in order.
-///
-/// Items whose thread cannot be spawned are processed on the calling thread. A panic in a spawned thread
-/// becomes an error for its item.
-pub fn parallel_map<T: Sync, R: Send>(items: &[T], task: impl Fn(&T) -> Result<R> + Sync) -> Vec<Result<R>> {
-    parallel_map_while(items, task, || ())
-}
-
-/// Like [`parallel_map`], but also runs `meanwhile` on the calling thread before waiting for the results.
-pub fn parallel_map_while<T: Sync, R: Send>(
-    items: &[T],
-    task: impl Fn(&T) -> Result<R> + Sync,
-    meanwhile: impl FnOnce(),
-) -> Vec<Result<R>> {
-    let task = &task;
-    thread::scope(|scope| {
-        let start = |item| Builder::new().spawn_scoped(scope, move || task(item)).map_err(|_| item);
-        let threads: Vec<_> = items.iter().map(start).collect();
-        meanwhile();
-        let panicked = |_| Err(Error::new(ErrorCode::Internal, "a thread panicked"));
-        let finish = |thread: std::result::Result<thread::ScopedJoinHandle<'_, Result<R>>, &T>| match thread {
-            Ok(thread) => thread.join().unwrap_or_else(panicked),
-            Err(item) => task(item),
-        };
-        threads.into_iter().map(finish).collect()
-    })
 }
 
 /// Parses `MemTotal` from `/proc/meminfo` and returns it in bytes. See proc_meminfo(5).
@@ -168,16 +139,6 @@ mod tests {
     fn budgets_scale_with_available_memory() {
         let budgets = [128 << 20, GIB, 2 * GIB, 1 << 50].map(|memory| scale_budget(256 << 20, memory));
         assert_eq!(budgets, [16 << 20, 128 << 20, 256 << 20, 256 << 20]);
-    }
-
-    #[test]
-    fn parallel_map_preserves_order() {
-        let half = |number: &u32| match number % 2 {
-            0 => Ok(number / 2),
-            _ => Err(Error::new(ErrorCode::BadRequest, "odd")),
-        };
-        let results = parallel_map(&[2, 3, 8], half).into_iter().map(Result::ok).collect::<Vec<_>>();
-        assert_eq!(results, [Some(1), None, Some(4)]);
     }
 
     #[test]

@@ -116,7 +116,7 @@ fn checker_detects_violations() {
         ("store/log.rs", "use crate::server::Thing;", "server"),
         ("store/log.rs", "fn f() { super::super::replica::go() }", "replica"),
         ("cmd/put.rs", "use crate::{client::Client, replica::{core, member}};", "replica"),
-        ("main.rs", "use catstore::store;", "store"),
+        ("main.rs", "use catstore::internals::store;", "store"),
         ("client/mod.rs", "use crate::*;", "*"),
         ("store/directory.rs", "use leveldb::database::Database;", "leveldb"),
         ("store/mod.rs", "fn f() { println!(\"{}\", ::leveldb::version()) }", "leveldb"),

@@ -1,11 +1,11 @@
 //! Writes and watches keys on catstore and on etcd's JSON gateway, with the same client code.
 
-use crate::common::http_client::encode_request;
-use crate::common::{Session, percent_encode};
 use crate::wrk::Script;
 use crate::{Result, VALUE_SIZE};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use catstore_harness::http_client::encode_request;
+use catstore_harness::{Session, percent_encode};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -10,13 +10,11 @@
 //! `target/bench/watch.md`.
 
 mod client;
-#[path = "../../tests/common/mod.rs"]
-mod common;
 mod servers;
 mod wrk;
 
+use catstore_harness::{Session, anon_rss_bytes};
 use client::{HOT_KEY, Server, Watch};
-use common::{Session, anon_rss_bytes};
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use servers::{Catstore, Etcd};

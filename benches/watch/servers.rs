@@ -1,9 +1,9 @@
 //! Starts catstore and etcd, and loads the same keys into both. The servers are killed on drop.
 
-use crate::common::{ChildGuard, Node, Session, TestEnv, free_port, wait_until};
 use crate::{Result, VALUE_SIZE};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use catstore_harness::{ChildGuard, Node, Session, TestEnv, free_port, wait_until};
 use serde_json::json;
 use std::fs::File;
 use std::path::Path;

@@ -1,5 +1,6 @@
-use catstore::client::{Client, KeyType, WatchEventKind, WatchOptions};
-use catstore::error::Result;
+use catstore_client::api::KeyType;
+use catstore_client::error::Result;
+use catstore_client::{Client, WatchEventKind, WatchOptions};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 

@@ -9,10 +9,10 @@
 
 mod config;
 
-use catstore::client::Client;
+use catstore_client::Client;
 use std::ops::ControlFlow;
 
-fn main() -> catstore::error::Result<()> {
+fn main() -> catstore_client::error::Result<()> {
     let node = std::env::args().nth(1).unwrap_or_else(|| "localhost:3000".to_owned());
     config::follow(&Client::connect(&node)?, "config/", |config| {
         println!("configuration: {config:?}");

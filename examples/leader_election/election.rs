@@ -1,5 +1,6 @@
-use catstore::client::{Client, Condition, PutOptions, WatchEventKind, WatchOptions};
-use catstore::error::{ErrorCode, Result};
+use catstore_client::api::Condition;
+use catstore_client::error::{ErrorCode, Result};
+use catstore_client::{Client, PutOptions, WatchEventKind, WatchOptions};
 use std::time::Duration;
 
 /// Ownership of a key that expires unless it is renewed.

@@ -10,13 +10,13 @@
 
 mod election;
 
-use catstore::client::Client;
+use catstore_client::Client;
 use election::Leadership;
 use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(5);
 
-fn main() -> catstore::error::Result<()> {
+fn main() -> catstore_client::error::Result<()> {
     let node = std::env::args().nth(1).unwrap_or_else(|| "localhost:3000".to_owned());
     let name = std::env::args().nth(2).unwrap_or_else(|| std::process::id().to_string());
     let client = Client::connect(&node)?;

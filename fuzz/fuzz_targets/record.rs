@@ -1,7 +1,7 @@
 //! Fuzzes the decoder for on-disk records.
 #![no_main]
 
-use catstore::store::record::{Record, checksum, encode};
+use catstore::internals::store::record::{Record, checksum, encode};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -1,7 +1,7 @@
 //! Checks that the RESP parser returns the same requests regardless of how its input is split into reads.
 #![no_main]
 
-use catstore::server::resp::parser::{Arguments, Parser};
+use catstore::internals::server::resp::parser::{Arguments, Parser};
 use libfuzzer_sys::fuzz_target;
 
 /// Parses `bytes` in chunks. Returns the requests, and whether parsing ended with a protocol error.

@@ -2,7 +2,7 @@
 #![no_main]
 
 use bytes::BytesMut;
-use catstore::rpc::frame::{FrameDecoder, HEADER_BYTES};
+use catstore::internals::rpc::frame::{FrameDecoder, HEADER_BYTES};
 use libfuzzer_sys::fuzz_target;
 use tokio_util::codec::Decoder as _;
 

@@ -3,23 +3,21 @@
 #![no_main]
 
 #[allow(dead_code, unused_imports)]
-#[path = "../../tests/common/doubles/mod.rs"]
-mod doubles;
 
-use catstore::access::Caller;
-use catstore::cluster::slots::SlotTable;
-use catstore::error::ErrorCode;
-use catstore::kv::{self, Command, Keyspace, Request, Transaction, Script, ScriptCommand, ScriptConfig};
-use catstore::replica::{BatchContext, Effort, Evaluator as _, StateMachine as _};
-use catstore::server::resp::execute_script_call;
-use catstore::store::state::{Generations as _, State};
+use catstore::internals::access::Caller;
+use catstore_client::api::slots::SlotTable;
+use catstore_client::error::ErrorCode;
+use catstore::internals::kv::{self, Command, Keyspace, Request, Transaction, Script, ScriptCommand, ScriptConfig};
+use catstore::internals::replica::{BatchContext, Effort, Evaluator as _, StateMachine as _};
+use catstore::internals::server::resp::execute_script_call;
+use catstore::internals::store::state::{Generations as _, State};
 use libfuzzer_sys::fuzz_target;
 use std::sync::{Arc, LazyLock};
 
 /// An empty keyspace. The effects of scripts are never applied to it.
 static STATE: LazyLock<Arc<dyn State>> = LazyLock::new(|| {
     let rows = kv::initial_rows(&SlotTable::with_single_owner(0)).unwrap();
-    doubles::SimDisk::new(1, Default::default(), &rows).open().1.live()
+    catstore::internals::store::doubles::SimDisk::new(1, Default::default(), &rows).open().1.live()
 });
 
 fn run(script: Script) {

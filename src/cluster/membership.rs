@@ -18,7 +18,7 @@
 //! All IDs in this module are Raft IDs: the node's index plus one.
 
 use super::topology::Topology;
-use super::view::ClusterView;
+use crate::api::ClusterView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 

@@ -1,8 +1,8 @@
 //! The cluster model: data placement, membership and the messages that describe them.
 //!
-//! Each key hashes to a *slot* ([`slots`]), each slot is owned by a *group*, and each group is a Raft group
+//! Each key hashes to a *slot* ([`crate::api::slots`]), each slot is owned by a *group*, and each group is a Raft group
 //! of workers that replicate the same data. The masters replicate this mapping as the [`topology`]. Nodes and
-//! clients route requests with a [`view`] derived from it.
+//! clients route requests with a [view](crate::api::ClusterView) derived from it.
 //!
 //! Workers report their state in heartbeats. [`overview`] combines these reports with the topology for
 //! operators, [`planning`] uses them to schedule slot migrations, and [`membership`] tells a group's leader
@@ -18,16 +18,9 @@
 //! This module performs no I/O. Replication and persistence are in `replica`; transport is in `rpc` and
 //! `client`.
 
-mod changed_key;
-mod deletion;
-mod items;
-mod json;
 pub mod membership;
-mod messages;
+pub mod messages;
 pub mod overview;
 pub mod planning;
-pub mod slot_migration;
-pub mod slots;
+pub mod reports;
 pub mod topology;
-pub mod verification;
-pub mod view;

@@ -1,204 +1,69 @@
 //! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
-use super::messages::{confirmed_leader, latest_config_report};
-use super::slot_migration::MigrationStatus;
-use super::slots::SlotTable;
-use super::topology::NodeEntry;
-use super::view::{GroupView, WorkerReport};
-use serde::{Deserialize, Serialize};
+use super::reports::{confirmed_leader, latest_config_report};
+use crate::api::{GroupStatus, GroupView, WorkerReport, WorkerStatus};
 
-/// A worker's topology entry and latest heartbeat.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WorkerStatus {
-    /// The worker's index.
-    pub index: u32,
-    /// The worker's entry in the topology.
-    #[serde(flatten)]
-    pub entry: NodeEntry,
-    /// Whether a heartbeat arrived within the last 3 seconds. `None` if none did, but the master has just started
-    /// or may be cut off.
-    pub alive: Option<bool>,
-    /// Milliseconds since the last heartbeat, or `None` if none has arrived since this master started.
-    pub heartbeat_age_ms: Option<u64>,
-    /// The report from the last heartbeat.
-    pub report: Option<WorkerReport>,
-    /// The command that restarts the worker, if it is down.
-    pub restart_command: Option<String>,
-}
-
-/// The status of a group, as seen by a master.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupStatus {
-    /// The group ID.
-    pub group: u32,
-    /// The indices of the members.
-    pub members: Vec<u32>,
-    /// The number of slots that the group owns.
-    pub slots: u16,
-    /// The number of keys, as reported by the leader or else by the most up-to-date member that is alive.
-    pub keys: Option<u64>,
-    /// The total size of keys and values in bytes, from the same report as `keys`.
-    pub bytes: Option<u64>,
-    /// The leader's index, if known.
-    pub leader: Option<u32>,
-    /// The voters in the latest reported configuration, sorted.
-    pub voters: Vec<u32>,
-    /// The learners in the latest reported configuration, sorted.
-    pub learners: Vec<u32>,
-    /// The group's incarnation.
-    pub incarnation: u64,
-    /// A description of the failures that the group can survive, such as
-    /// `tolerates 1 failure among 3 voters`.
-    pub fault_tolerance: String,
-    /// Whether the group is migrating its slots away in order to be dissolved.
-    pub draining: bool,
-    /// The reason the group owns fewer slots than its share, such as
-    /// `group 3 needs 2 more members before it receives slots`.
-    pub waiting_reason: Option<String>,
-    /// The ID of the group's active migration.
-    #[serde(default)]
-    pub migration: Option<u64>,
-}
-
-/// The response to `GET /master`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MasterStatus {
-    /// The cluster ID.
-    pub cluster: String,
-    /// The topology's epoch.
-    pub epoch: u64,
-    /// `open`, `stalled`, `closed` or `failed`.
-    pub state: String,
-    /// This master's address (`host:port`).
-    pub address: String,
-    /// The path of this master's data directory.
-    pub data: String,
-    /// This master's catstore version.
-    pub software_version: String,
-    /// The workers, sorted by index.
-    pub workers: Vec<WorkerStatus>,
-    /// The groups, sorted by ID.
-    pub groups: Vec<GroupStatus>,
-    /// Slot ranges and their owners.
-    pub slots: SlotTable,
-    /// The index of this master, once it is known.
-    pub index: Option<u32>,
-    /// This master's Raft role: `leader`, `follower`, `candidate` or `learner`. Empty if it is not open.
-    pub role: String,
-    /// The voting masters in this master's configuration (the incoming voters, if it is joint).
-    pub voters: Vec<u32>,
-    /// The outgoing voters of a joint configuration.
-    pub outgoing_voters: Vec<u32>,
-    /// The masters that have not been removed, sorted by index.
-    pub masters: Vec<MasterStatusEntry>,
-    /// The master leader's index, if known.
-    pub leader: Option<u32>,
-    /// Migrations in progress, sorted by ID.
-    pub migrations: Vec<MigrationStatus>,
-    /// Whether this master started so recently that a running worker may not have sent it a heartbeat yet.
-    #[serde(default)]
-    pub warming_up: bool,
-}
-
-/// The status of one master, as reported by any master.
-///
-/// `catstore status` fills in `state`, `role` and `software_version` by querying the master directly.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MasterStatusEntry {
-    /// The master's index.
-    pub index: u32,
-    /// The master's address (`host:port`).
-    pub address: String,
-    /// The path of the master's data directory.
-    pub data: String,
-    /// Whether the master is the leader.
-    pub leader: bool,
-    /// Whether the master has responded recently, or `None` if unknown. Only the leader is in contact with
-    /// all masters.
-    pub alive: Option<bool>,
-    /// Whether the master has been down for too long to vote.
-    pub dead: bool,
-    /// The command that restarts the master, if it is or may be down.
-    pub restart_command: Option<String>,
-    /// `open`, `starting`, `stalled`, `closed`, `failed` or `unreachable`.
-    pub state: Option<String>,
-    /// `leader`, `follower`, `candidate` or `learner`. `None` unless the master is open.
-    pub role: Option<String>,
-    /// The master's catstore version.
-    pub software_version: Option<String>,
-}
-
-impl WorkerStatus {
-    /// Returns the report from the last heartbeat, if that is recent.
-    pub fn live_report(&self) -> Option<&WorkerReport> {
-        self.report.as_ref().filter(|_| self.alive == Some(true))
-    }
-
-    fn has_live_replica(&self) -> bool {
-        self.live_report().is_some_and(WorkerReport::has_replica)
-    }
-
-    /// Returns the term and index of the last log entry, as of the last heartbeat.
-    fn last_entry(&self) -> (u64, u64) {
-        self.report.as_ref().map(|report| (report.last_term, report.last_index)).unwrap_or_default()
-    }
-
-    /// Describes why the worker has no live replica, such as `worker 1 is down`.
-    fn describe_problem(&self) -> String {
-        let problem = match self.report.as_ref().map(|report| report.state.as_str()) {
-            _ if self.alive == Some(false) => "is down",
-            _ if self.live_report().is_none() => "has not reported",
-            Some("open") => "is receiving a snapshot",
-            Some("closed") => "is closed",
-            Some("stalled") => "is stalled; check its disk",
-            _ => "is not serving; check its log",
-        };
-        format!("worker {} {problem}", self.index)
+/// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index.
+pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {
+    let find = |index| workers.get(workers.binary_search_by_key(&index, |worker| worker.index).ok()?);
+    let members: Vec<&WorkerStatus> = group.members.iter().filter_map(|member| find(member.index)).collect();
+    let reports = |live_only: bool| {
+        let members = members.iter().filter(move |member| member.alive == Some(true) || !live_only);
+        let reports = members.filter_map(|member| member.report.as_ref());
+        reports.filter(|report| report.belongs_to(group.group, group.incarnation))
+    };
+    let leader = confirmed_leader(reports(true));
+    let latest = latest_config_report(reports(false));
+    let voters = match (latest, members.as_slice()) {
+        (Some(report), _) => sorted(&report.voters),
+        (None, [only]) => vec![only.index],
+        (None, _) => Vec::new(),
+    };
+    let with_size = reports(true).filter(|report| report.keys.is_some());
+    let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
+    GroupStatus {
+        group: group.group,
+        slots,
+        keys: size_report.and_then(|report| report.keys),
+        bytes: size_report.and_then(|report| report.bytes),
+        leader,
+        learners: latest.map(|report| sorted(&report.learners)).unwrap_or_default(),
+        incarnation: group.incarnation,
+        fault_tolerance: match slots {
+            0 => "no slots assigned".to_owned(),
+            _ => {
+                let is_joint = latest.is_some_and(|report| !report.outgoing_voters.is_empty());
+                describe_fault_tolerance(group.group, &members, &voters, is_joint, leader.is_some())
+            }
+        },
+        voters,
+        members: members.iter().map(|member| member.index).collect(),
+        draining: group.draining,
+        waiting_reason: None,
+        migration: None,
     }
 }
 
-impl GroupStatus {
-    /// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index.
-    pub fn new(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {
-        let find = |index| workers.get(workers.binary_search_by_key(&index, |worker| worker.index).ok()?);
-        let members: Vec<&WorkerStatus> =
-            group.members.iter().filter_map(|member| find(member.index)).collect();
-        let reports = |live_only: bool| {
-            let members = members.iter().filter(move |member| member.alive == Some(true) || !live_only);
-            let reports = members.filter_map(|member| member.report.as_ref());
-            reports.filter(|report| report.belongs_to(group.group, group.incarnation))
-        };
-        let leader = confirmed_leader(reports(true));
-        let latest = latest_config_report(reports(false));
-        let voters = match (latest, members.as_slice()) {
-            (Some(report), _) => sorted(&report.voters),
-            (None, [only]) => vec![only.index],
-            (None, _) => Vec::new(),
-        };
-        let with_size = reports(true).filter(|report| report.keys.is_some());
-        let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
-        GroupStatus {
-            group: group.group,
-            slots,
-            keys: size_report.and_then(|report| report.keys),
-            bytes: size_report.and_then(|report| report.bytes),
-            leader,
-            learners: latest.map(|report| sorted(&report.learners)).unwrap_or_default(),
-            incarnation: group.incarnation,
-            fault_tolerance: match slots {
-                0 => "no slots assigned".to_owned(),
-                _ => {
-                    let is_joint = latest.is_some_and(|report| !report.outgoing_voters.is_empty());
-                    describe_fault_tolerance(group.group, &members, &voters, is_joint, leader.is_some())
-                }
-            },
-            voters,
-            members: members.iter().map(|member| member.index).collect(),
-            draining: group.draining,
-            waiting_reason: None,
-            migration: None,
-        }
-    }
+fn has_live_replica(worker: &WorkerStatus) -> bool {
+    worker.live_report().is_some_and(WorkerReport::has_replica)
+}
+
+/// Returns the term and index of the last log entry, as of the last heartbeat.
+fn last_entry(worker: &WorkerStatus) -> (u64, u64) {
+    worker.report.as_ref().map(|report| (report.last_term, report.last_index)).unwrap_or_default()
+}
+
+/// Describes why the worker has no live replica, such as `worker 1 is down`.
+fn describe_problem(worker: &WorkerStatus) -> String {
+    let problem = match worker.report.as_ref().map(|report| report.state.as_str()) {
+        _ if worker.alive == Some(false) => "is down",
+        _ if worker.live_report().is_none() => "has not reported",
+        Some("open") => "is receiving a snapshot",
+        Some("closed") => "is closed",
+        Some("stalled") => "is stalled; check its disk",
+        _ => "is not serving; check its log",
+    };
+    format!("worker {} {problem}", worker.index)
 }
 
 fn sorted(indices: &[u32]) -> Vec<u32> {
@@ -218,13 +83,13 @@ fn describe_fault_tolerance(
     has_leader: bool,
 ) -> String {
     let is_live =
-        |index: &&u32| members.iter().any(|member| member.index == **index && member.has_live_replica());
+        |index: &&u32| members.iter().any(|member| member.index == **index && has_live_replica(member));
     let live_voters = voters.iter().filter(is_live).count();
     let spare_voters = live_voters.checked_sub(voters.len() / 2 + 1);
-    let promotable = members.iter().filter(|member| member.has_live_replica() && voters != [member.index]);
-    let candidate = promotable.max_by_key(|member| member.last_entry()).map(|member| member.index);
-    let unhealthy = members.iter().filter(|member| !member.has_live_replica());
-    let problems = unhealthy.map(|member| member.describe_problem()).collect::<Vec<_>>().join(", ");
+    let promotable = members.iter().filter(|member| has_live_replica(member) && voters != [member.index]);
+    let candidate = promotable.max_by_key(|member| last_entry(member)).map(|member| member.index);
+    let unhealthy = members.iter().filter(|member| !has_live_replica(member));
+    let problems = unhealthy.map(|member| describe_problem(member)).collect::<Vec<_>>().join(", ");
 
     let summary = match (spare_voters, voters, candidate) {
         _ if members.iter().any(|member| member.alive.is_none()) => "unknown".to_owned(),
@@ -232,7 +97,7 @@ fn describe_fault_tolerance(
         (Some(_), _, _) if is_joint => {
             "membership change in progress; a failure may make the group unavailable".to_owned()
         }
-        (None, [], _) if members.iter().any(|member| member.has_live_replica()) => {
+        (None, [], _) if members.iter().any(|member| has_live_replica(member)) => {
             "unknown: voters not reported yet".to_owned()
         }
         (None, _, Some(candidate)) => {
@@ -258,13 +123,13 @@ fn describe_fault_tolerance(
 /// its group.
 pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
     let promoted = members.iter().find(|member| member.index == index);
-    let (_, last_index) = promoted.map(WorkerStatus::last_entry).unwrap_or_default();
+    let (_, last_index) = promoted.map(last_entry).unwrap_or_default();
     let reported = members.iter().filter(|member| member.index != index && member.report.is_some());
-    let others = match reported.max_by_key(|member| member.last_entry()) {
+    let others = match reported.max_by_key(|member| last_entry(member)) {
         None => "no other member has reported since this master started".to_owned(),
         Some(other) => {
             let age_secs = other.heartbeat_age_ms.unwrap_or_default() / 1000;
-            let (_, other_last_index) = other.last_entry();
+            let (_, other_last_index) = last_entry(other);
             format!("worker {} last reported entry {other_last_index}, {age_secs} s ago", other.index)
         }
     };
@@ -277,7 +142,8 @@ pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::view::{MemberView, SnapshotProgress};
+    use crate::api::NodeEntry;
+    use crate::api::{MemberView, SnapshotProgress};
 
     /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`, `copying` or a
     /// worker state such as `closed`.
@@ -388,21 +254,21 @@ mod tests {
             data: String::new(),
         };
         let group = GroupView::new(0, None, (0..4).map(view).collect());
-        let status = GroupStatus::new(&group, 16384, &workers);
+        let status = group_status(&group, 16384, &workers);
         assert_eq!((status.leader, status.keys), (Some(1), Some(9)));
         assert_eq!((status.voters.as_slice(), status.learners.as_slice()), (&[0, 1, 2][..], &[3][..]));
         assert_eq!(status.fault_tolerance, "tolerates 1 failure among 3 voters");
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
-        assert!(GroupStatus::new(&group, 16384, &workers).fault_tolerance.starts_with("membership change"));
+        assert!(group_status(&group, 16384, &workers).fault_tolerance.starts_with("membership change"));
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();
         // After the leader fails, a follower still reports it as the leader, and the last configuration that the
         // failed leader reported is still the most recent one.
         workers[1].alive = Some(false);
-        let status = GroupStatus::new(&group, 16384, &workers);
+        let status = group_status(&group, 16384, &workers);
         assert_eq!((status.leader, status.voters.len(), status.keys), (None, 3, Some(8)));
         assert!(status.fault_tolerance.starts_with("unavailable: no leader"));
         workers.iter_mut().for_each(|worker| worker.alive = Some(false));
-        assert_eq!(GroupStatus::new(&group, 16384, &workers).keys, None);
+        assert_eq!(group_status(&group, 16384, &workers).keys, None);
     }
 
     #[test]

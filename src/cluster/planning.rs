@@ -12,14 +12,13 @@
 //! All functions are pure. Groups run migrations independently of the masters, so a master that was offline can
 //! catch up using only the latest heartbeats.
 
-use super::messages::{latest_config_report, reported_leader};
-use super::slot_migration::{
-    MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
-};
-use super::slots::SlotTable;
+use super::reports::{latest_config_report, reported_leader};
 use super::topology::{RebalanceOptions, Topology, TopologyCommand};
-use super::view::WorkerReport;
-use serde::{Deserialize, Serialize};
+use crate::api::slots::SlotTable;
+use crate::api::{
+    MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, Plan, PlannedMigration, SlotSet,
+    SlotSpan, WorkerReport,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of a group, as passed to [`balance_slots`].
@@ -38,79 +37,6 @@ pub struct Candidate {
     pub busy: bool,
     /// Whether the group must give up all of its slots.
     pub draining: bool,
-}
-
-/// A migration that has been planned but not started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlannedMigration {
-    /// The source group.
-    pub from: u32,
-    /// The target group.
-    pub to: u32,
-    /// The slots to migrate. Never empty.
-    pub slots: SlotSet,
-    /// The estimated number of keys, assuming that the source's keys are spread evenly over its slots.
-    pub keys: u64,
-    /// The size of keys and values in bytes, estimated in the same way.
-    pub bytes: u64,
-}
-
-/// The migrations needed to balance the slots.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
-    /// The planned migrations. Those that involve the same group run sequentially.
-    pub migrations: Vec<PlannedMigration>,
-    /// The migrations already in progress.
-    pub running: Vec<MigrationStatus>,
-    /// The groups that get less than an equal share because they have too few voters, each with an
-    /// explanation for the operator.
-    pub waiting_groups: BTreeMap<u32, String>,
-    /// The number of slots that each group will own once the plan has been executed.
-    pub target_slots: BTreeMap<u32, u16>,
-    /// The groups that cannot take part because they have no known leader.
-    pub leaderless_groups: Vec<u32>,
-}
-
-/// The body of `POST /admin/rebalance`. The reply is a [`Plan`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RebalanceRequest {
-    /// Returns the plan without executing it.
-    pub dry_run: bool,
-    /// Allows slots to move to groups with fewer voters.
-    pub accept_fewer_copies: bool,
-    /// Enables or disables automatic rebalancing. Disabling it also cancels migrations where possible.
-    pub auto: Option<bool>,
-}
-
-/// The body of `POST /admin/drain`, which dissolves a group after migrating its slots away, or removes one
-/// worker from its group. Exactly one of `group` and `index` must be set.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DrainRequest {
-    /// The worker to remove.
-    pub index: Option<u32>,
-    /// The group to drain.
-    pub group: Option<u32>,
-    /// Reports the effect without changing anything.
-    pub dry_run: bool,
-    /// Stops draining the group, which keeps its remaining slots.
-    pub undo: bool,
-}
-
-/// The reply to a [`DrainRequest`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DrainReply {
-    /// The ID of the affected group.
-    pub group: u32,
-    /// The workers that leave, sorted by index.
-    pub leaving: Vec<u32>,
-    /// Whether the drain is complete.
-    pub done: bool,
-    /// Whether the group keeps its slots because this is a dry run and the group is not already being drained.
-    pub keeps_slots: bool,
-    /// The planned migrations, if a group is being drained.
-    pub plan: Plan,
 }
 
 /// Computes each group's target slot count and the migrations that can start now.

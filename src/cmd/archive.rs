@@ -1,6 +1,6 @@
 //! The backup archive format: a tar file with one entry per string, and one or more per collection.
 //!
-//! A collection is a sequence of adjacent *parts*, each of which is a [`crate::cluster::view::CollectionPage`] in
+//! A collection is a sequence of adjacent *parts*, each of which is a [`crate::api::CollectionPage`] in
 //! JSON. They are named `KEY%part-000001.json` and so on.
 //!
 //! Metadata is stored in PAX records as extended attributes, which `tar` accepts without warnings: the

@@ -9,10 +9,10 @@
 
 use super::options::{ClientArgs, masters_or_default};
 use super::redis_connection::{Connection, Pipeline, error_text};
+use crate::api::slots::{database_prefix, slot, split_database};
+use crate::api::{ClusterView, Item, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, parse_address};
 use crate::clock::wall_clock_ms;
-use crate::cluster::slots::{database_prefix, slot, split_database};
-use crate::cluster::view::{ClusterView, Item, KeyType};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS};
 use crate::server::http::MAX_TTL_MS;

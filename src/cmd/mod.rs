@@ -15,13 +15,16 @@
 mod admin;
 mod archive;
 mod backup;
+mod exit;
 mod import;
 mod keys;
 mod loader;
 mod options;
 mod redis_connection;
 mod run;
-pub mod terminal;
+mod terminal;
+
+pub use exit::main;
 
 use crate::error::{Error, ErrorCode};
 use crate::kv;

@@ -2,8 +2,8 @@
 
 use super::terminal::logging::LogFormat;
 use super::terminal::{output, text};
+use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::client::{Client, ClientBuilder, parse_address};
-use crate::cluster::slots::{DATABASE_COUNT, database_prefix};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{NodeOptions, NodeTls, Tokens};
 use crate::reload::Reloadable;

@@ -13,8 +13,8 @@ use super::types::export::{PageQuery, key_type};
 use super::types::key::KeyCommand;
 use super::types::string::StringCommand;
 use crate::access::printable;
-use crate::cluster::slots::slot;
-use crate::cluster::view::{BackupView, KeyType};
+use crate::api::slots::slot;
+use crate::api::{BackupView, KeyType};
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::Replica;
@@ -87,7 +87,7 @@ pub struct Part {
     pub key: Vec<u8>,
     /// The key's metadata.
     pub meta: Meta,
-    /// The next bytes of a string, or a [`crate::cluster::view::CollectionPage`] in JSON.
+    /// The next bytes of a string, or a [`crate::api::CollectionPage`] in JSON.
     pub data: Blob,
     /// Whether this is the last part of the value.
     pub is_last: bool,

@@ -96,11 +96,6 @@ impl MemoryBudget {
 }
 
 impl Reservation {
-    /// Returns the number of bytes reserved.
-    pub fn held(&self) -> usize {
-        self.bytes
-    }
-
     /// Waits until reserving `more` bytes would leave half of the budget for requests that cannot wait, then
     /// reserves them.
     ///

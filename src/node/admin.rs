@@ -8,7 +8,8 @@ use super::{
     Node, NodeInfo, NodeRole, SOFTWARE_VERSION, health, lifecycle, metrics, not_leader_error, starting_error,
 };
 use crate::access::{Caller, Role};
-use crate::cluster::view::{BackupView, ClusterView, RecoveryReport, WorkerReport};
+use crate::api::{BackupView, ClusterView, WorkerReport};
+use crate::cluster::messages::RecoveryReport;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::backup;
 use crate::limits::blocking;

@@ -1,10 +1,10 @@
 //! Initialization of a data directory before its replica first opens, and the cached topology.
 
 use super::topology;
+use crate::api::slots::SlotTable;
 use crate::cluster::membership::raft_id;
-use crate::cluster::slots::SlotTable;
+use crate::cluster::messages::RegisterReply;
 use crate::cluster::topology::{Secret, Topology};
-use crate::cluster::view::RegisterReply;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv;
 use crate::store::data_dir::DataDir;

@@ -2,9 +2,9 @@
 
 use super::NodeInfo;
 use crate::access::Role;
-use crate::cluster::view::{
-    ClusterView, DrainRequest, HeartbeatReply, HeartbeatRequest, PromoteRequest, RebalanceRequest,
-    RecoveryReport, RegisterReply, RegisterRequest,
+use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest};
+use crate::cluster::messages::{
+    HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
 };
 use crate::codec::Blob;
 use crate::kv::TargetState;

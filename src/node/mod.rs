@@ -36,16 +36,16 @@ mod worker;
 
 pub use endpoints::{AdminRequest, AdminResponse};
 pub use failed_logins::FailedLogins;
-pub use lifecycle::{Listen, Listener, raise_open_file_limit, wait_until};
+pub use lifecycle::{Listen, Listener, wait_until};
 pub use master::recovery::recover_topology;
 pub use metrics::Metrics;
 pub use options::{MasterOptions, NodeOptions, WorkerOptions, shell_quote};
 pub use tls::NodeTls;
-pub use tokens::{TokenFile, Tokens, looks_like_token_file};
+pub use tokens::{TokenFile, Tokens};
 
 use crate::access::Caller;
+use crate::api::ClusterView;
 use crate::cluster::topology::Topology;
-use crate::cluster::view::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
 use crate::kv::{self, Keyspace};
@@ -434,11 +434,6 @@ impl Node {
     /// Returns the group of a registered worker.
     pub fn group(&self) -> Option<u32> {
         self.as_worker()?.group()
-    }
-
-    /// Returns a worker's maximum value size, in bytes.
-    pub fn max_value(&self) -> Option<u64> {
-        self.as_worker().map(|worker| worker.max_value)
     }
 
     /// Returns the directory from which a worker may read local files, if there is one.

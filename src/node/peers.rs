@@ -6,7 +6,7 @@ use super::endpoints::{
 };
 use super::options::NodeOptions;
 use crate::cluster::membership::index_of;
-use crate::cluster::view::{
+use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
 };
 use crate::codec::Blob;

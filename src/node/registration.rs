@@ -2,7 +2,7 @@
 
 use super::endpoints::Identification;
 use super::{Node, NodeInfo};
-use crate::cluster::view::{RegisterReply, RegisterRequest};
+use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
 use crate::store::identity::{Identity, Role};

@@ -86,7 +86,7 @@ pub use raft::clock::GroupTime;
 pub use raft::core::RaftRole;
 pub use raft::history::HistoryLimits;
 pub use raft::space::DiskAdmission;
-pub use runtime::digest::Digest;
+pub use runtime::digest::{self, Digest};
 pub use runtime::handle::{Leader, Options, Replica};
 pub use runtime::shared::ReplicaStats;
 pub use runtime::transport::PeerTransport;

@@ -5,7 +5,7 @@
 
 use super::{Options, Router};
 use crate::access::Caller;
-use crate::cluster::view::{DeletedKeys, JsonBytes};
+use crate::api::{DeletedKeys, JsonBytes};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};

@@ -7,9 +7,8 @@ use super::dispatcher::REPLY_MARGIN;
 use super::merge::{Coverage, merge_pages};
 use super::{Options, Router};
 use crate::access::Caller;
-use crate::cluster::slot_migration::SlotSet;
-use crate::cluster::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
-use crate::cluster::view::{JsonBytes, ListPage, ListedKey};
+use crate::api::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
+use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page, Reply,

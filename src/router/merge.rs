@@ -1,7 +1,7 @@
 //! Merges the pages that several groups return for a list request.
 
-use crate::cluster::slot_migration::SlotSet;
-use crate::cluster::slots::SLOT_COUNT;
+use crate::api::SlotSet;
+use crate::api::slots::SLOT_COUNT;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{ListEntry, Page};
 use std::collections::BTreeSet;
@@ -62,7 +62,7 @@ pub(super) fn merge_pages(left: Page, right: Page, max_keys: usize, max_bytes: u
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slot_migration::SlotSpan;
+    use crate::api::SlotSpan;
     use crate::codec::Blob;
     use proptest::prelude::*;
 

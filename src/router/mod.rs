@@ -51,7 +51,7 @@ pub use upload::Put;
 pub use watch::{WatchOptions, Watcher};
 
 use crate::access::Caller;
-use crate::cluster::view::ClusterView;
+use crate::api::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Keyspace;
 use crate::kv::changes::CursorKey;

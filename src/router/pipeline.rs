@@ -8,7 +8,7 @@ use super::request_ids::RequestId;
 use super::routes::address_of;
 use super::{Options, Router, UNCHARGED_BYTES};
 use crate::access::{Caller, Role};
-use crate::cluster::view::ClusterView;
+use crate::api::ClusterView;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{Outcome, Request, Transaction};
 use crate::limits::{QuotaShare, Reservation};

@@ -5,7 +5,7 @@
 //! never affects correctness.
 
 use super::WorkerIdentity;
-use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use crate::api::{ClusterView, GroupView, MemberView};
 use crate::kv::Published;
 use crate::replica::Leader;
 use parking_lot::RwLock;

@@ -6,7 +6,7 @@
 
 use super::{Options, Router, UNCHARGED_BYTES};
 use crate::access::{Caller, Tenant};
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl, UploadCommand, UploadId,

@@ -112,6 +112,7 @@ impl Request {
     /// # Errors
     ///
     /// Returns any error from [`Request::decode`] or `handler`.
+    #[cfg(test)]
     pub async fn answer<E: Endpoint>(
         self,
         handler: impl AsyncFnOnce(E::Request) -> Result<E::Response>,
@@ -138,11 +139,6 @@ impl Reply {
             Ok(body) => Ok(body.into()),
             Err(error) => Err(failed(&error)),
         })
-    }
-
-    /// Returns the encoded size in bytes.
-    pub fn size(&self) -> usize {
-        self.0.as_ref().map_or(0, Bytes::len)
     }
 
     /// Keeps `guard`, such as a memory reservation, alive for as long as the encoded response.

@@ -13,8 +13,8 @@ use super::record::{self, Record};
 use super::state::{State, View, try_scan};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use super::{data_dir, fs_util, keys};
-use crate::cluster::slots::{SlotTable, slot};
-use crate::cluster::verification::VerificationStats;
+use crate::api::VerificationStats;
+use crate::api::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -46,6 +46,7 @@ pub struct InspectionReport {
 
 impl InspectionReport {
     /// Returns true if nothing is corrupt or missing.
+    #[cfg(test)]
     pub fn is_intact(&self) -> bool {
         self.corruption.is_none() && self.values.as_ref().is_some_and(VerificationStats::is_intact)
     }

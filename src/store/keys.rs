@@ -29,7 +29,7 @@
 //! Records sort by user key, so a key prefix maps to a contiguous range of rows. [`ROW_KINDS`] defines how
 //! each kind of row is treated. All ranges in this module are half-open: `from <= row < to`.
 
-use crate::cluster::slots::{self, DATABASE_COUNT, DATABASE_MARKER};
+use crate::api::slots::{self, DATABASE_COUNT, DATABASE_MARKER};
 
 /// The prefix of the state machine's metadata rows.
 const META: u8 = 1;

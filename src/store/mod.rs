@@ -106,13 +106,10 @@
 //! # Testing
 //!
 //! The simulator runs the real log on an in-memory disk that loses unsynced writes, and replaces LevelDB with
-//! an in-memory state (`tests/common/doubles`). One test suite covers both implementations.
+//! an in-memory state (`doubles`). One test suite covers both implementations.
 
 pub mod disk;
-// Shared with `tests/simulation`, which cannot see `#[cfg(test)]` items of this crate. `#[path]` lets both
-// use the doubles without compiling them into the library.
-#[cfg(test)]
-#[path = "../../tests/common/doubles/mod.rs"]
+#[cfg(feature = "internals")]
 pub mod doubles;
 mod fs_util;
 pub(crate) use fs_util::CORRUPTION_HINT;

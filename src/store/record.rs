@@ -23,7 +23,7 @@
 //!    which the checksum covers. The state is never moved to the value log.
 
 use super::keys;
-use super::value_log::{ValueLog, ValuePointer};
+use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
@@ -358,15 +358,6 @@ impl Record {
     pub fn decode_unverified(row: Vec<u8>) -> Result<Record> {
         let (meta, offset) = decode_meta(&row)?;
         Ok(Record { meta, row, offset })
-    }
-
-    /// Returns a copy of this record with its value read from the value log.
-    ///
-    /// # Errors
-    ///
-    /// See [`ValueLog::resolve`].
-    pub fn load_value(&self, key: &[u8], values: &ValueLog) -> Result<Record> {
-        Record::decode_unverified(values.resolve(&keys::record(key), &self.row)?.into_owned())
     }
 
     /// Verifies the checksum of an inline value or a collection's state; other formats always pass.

@@ -27,6 +27,7 @@ impl Batch {
     }
 
     /// Removes a row.
+    #[cfg(feature = "internals")]
     pub fn delete(&mut self, row: Vec<u8>) {
         self.changes.push((row, None));
     }
@@ -170,6 +171,7 @@ pub trait State: Send + Sync {
     /// # Errors
     ///
     /// Returns any error from [`State::get`] or [`ValueLog::resolve`].
+    #[cfg(feature = "internals")]
     fn record(&self, key: &[u8]) -> Result<Option<Record>> {
         self.record_at(&keys::record(key))
     }

@@ -1,7 +1,7 @@
 //! A cluster of masters and one replica group whose nodes can be killed, paused and partitioned.
 
 use super::http_client::{Reply, Session};
-use super::net::{LinkState, Net};
+use super::net::Net;
 use super::{Node, TestEnv, wait_until};
 use serde_json::Value;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Background load through the Rust client library.
 
-use catstore::client::Client;
+use catstore_client::Client;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;

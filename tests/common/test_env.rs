@@ -14,11 +14,19 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The path of the binary under test.
-pub const BINARY: &str = env!("CARGO_BIN_EXE_catstore");
+pub fn binary() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| profile_dir().join("catstore").display().to_string());
+    &PATH
+}
 
-/// The binary that a [`TestEnv`] runs: the absolute path in `CATSTORE_BIN`, or else [`BINARY`].
+/// Returns the directory, such as `target/debug`, whose `deps` holds the running test.
+pub fn profile_dir() -> PathBuf {
+    std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
+}
+
+/// The binary that a [`TestEnv`] runs: the absolute path in `CATSTORE_BIN`, or else [`binary`].
 static PROGRAM: LazyLock<String> =
-    LazyLock::new(|| std::env::var("CATSTORE_BIN").unwrap_or_else(|_| BINARY.into()));
+    LazyLock::new(|| std::env::var("CATSTORE_BIN").unwrap_or_else(|_| binary().into()));
 
 /// Makes the names of data directories unique.
 static NEXT_NODE_ID: AtomicU32 = AtomicU32::new(0);

@@ -10,7 +10,6 @@ use super::node_process::kv;
 use super::{Rng, wait_until};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::thread::JoinHandle;
@@ -153,7 +152,7 @@ impl Workload {
         let shared = self.shared;
         shared.history.read_all(ports);
         let name = format!("history-{}-{}.txt", std::process::id(), shared.history.len());
-        shared.history.check(&PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name));
+        shared.history.check(&super::test_env::profile_dir().with_file_name("tmp").join(name));
         let unique_keys = shared.unique_keys.lock().expect("lock the unique keys");
         for port in ports {
             let present = keys_with_prefix("once/", *port);

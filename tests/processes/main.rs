@@ -7,9 +7,6 @@
 // Helper functions may panic too.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod access;
 mod cli;
 mod cluster;

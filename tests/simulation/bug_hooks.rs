@@ -5,16 +5,16 @@ use crate::injected_bugs::Bug;
 use crate::keys;
 use crate::world::World;
 use bytes::Bytes;
-use catstore::cluster::slot_migration::{SlotSet, SlotSpan};
-use catstore::cluster::slots::{SLOT_COUNT, slot};
-use catstore::kv::migration::{Import, MigratedRow, Step};
-use catstore::kv::{
+use catstore::internals::kv::migration::{Import, MigratedRow, Step};
+use catstore::internals::kv::{
     self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction,
     TransferPosition as Position, Txn,
 };
-use catstore::store::keys::{RECORDS, chunk, decode_member, record_key};
-use catstore::store::log::{LogWrite, RaftLog};
-use catstore::store::record::decode_meta;
+use catstore::internals::store::keys::{RECORDS, chunk, decode_member, record_key};
+use catstore::internals::store::log::{LogWrite, RaftLog};
+use catstore::internals::store::record::decode_meta;
+use catstore_client::api::slots::{SLOT_COUNT, slot};
+use catstore_client::api::{SlotSet, SlotSpan};
 use raft::eraftpb::{ConfState, Message, MessageType};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -89,7 +89,7 @@ pub fn call_without_sets(
 ) -> Result<Reply, Failure> {
     match &arguments[0][..] {
         b"SET" => Ok(Reply::Ok),
-        _ => catstore::server::SCRIPT_HANDLER(txn, scope, arguments),
+        _ => catstore::internals::server::SCRIPT_HANDLER(txn, scope, arguments),
     }
 }
 

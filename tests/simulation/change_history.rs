@@ -4,13 +4,13 @@
 //! reads. Every write to a record in a slot that the group owns is a change.
 
 use crate::watch_feed::RetentionGuarantee;
-use catstore::cluster::slots::slot;
-use catstore::kv::changes::{ChangeKind, KeyChange};
-use catstore::kv::{Keyspace, Published};
-use catstore::replica::{Applied, Effect, Payload, Position, StateMachine};
-use catstore::store::keys::record_key;
-use catstore::store::record::{Meta, ValueType, checksum, decode_meta};
-use catstore::store::state::State;
+use catstore::internals::kv::changes::{ChangeKind, KeyChange};
+use catstore::internals::kv::{Keyspace, Published};
+use catstore::internals::replica::{Applied, Effect, Payload, Position, StateMachine};
+use catstore::internals::store::keys::record_key;
+use catstore::internals::store::record::{Meta, ValueType, checksum, decode_meta};
+use catstore::internals::store::state::State;
+use catstore_client::api::slots::slot;
 use std::collections::BTreeMap;
 
 /// What an entry did to a key.
@@ -69,7 +69,7 @@ impl ChangeHistory {
         state: &dyn State,
         at: Position,
         payload: &Payload,
-    ) -> catstore::error::Result<Applied> {
+    ) -> catstore_client::error::Result<Applied> {
         let before = (at.index > self.group(group).applied).then(|| keyspace.publish());
         let applied = keyspace.apply(state, at, payload)?;
         if let Some(before) = before {

@@ -1,8 +1,8 @@
 //! Compares the single-key linearizability checker of the end-to-end tests with the one in `todc-utils` on random
 //! histories.
 
-use crate::doubles::SeededRng;
-use crate::linearizability::{self, Effect, Op, Precondition, Verdict};
+use catstore::internals::store::doubles::SeededRng;
+use catstore_harness::linearizability::{self, Effect, Op, Precondition, Verdict};
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;

@@ -15,21 +15,21 @@ use crate::upload::Upload;
 use crate::worker::Incoming;
 use crate::workload::{Generator, LARGE_VALUE_SIZE};
 use crate::world::{Caller, Response, World};
-use catstore::access::{self, Role};
-use catstore::cluster::membership::{index_of, raft_id};
-use catstore::cluster::view::ClusterView;
-use catstore::codec::Blob;
-use catstore::error::{Error, ErrorCode};
-use catstore::kv::{
+use catstore::internals::access::{self, Role};
+use catstore::internals::cluster::membership::{index_of, raft_id};
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::{
     Atomicity, Command, Expected, InternalCommand, KeyCommand, KeyspaceCommand, Outcome, Precondition, Reply,
     Stop, StringCommand, Transaction,
 };
-use catstore::replica::raft::envelope::MASTERS;
-use catstore::replica::{Leader, RaftRole};
-use catstore::router::{
+use catstore::internals::replica::raft::envelope::MASTERS;
+use catstore::internals::replica::{Leader, RaftRole};
+use catstore::internals::router::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,
     PeerHints, PortionLimits, Routes, WorkerIdentity,
 };
+use catstore_client::api::ClusterView;
+use catstore_client::error::{Error, ErrorCode};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -509,7 +509,7 @@ impl Client {
             }
             Purpose::Watch(transaction) => {
                 if let Some(Reply::Array(watched)) = first_outcome.cloned().map(Outcome::into_reply) {
-                    let precondition = |(key, reply): (&catstore::kv::Key, &Reply)| {
+                    let precondition = |(key, reply): (&catstore::internals::kv::Key, &Reply)| {
                         Some(Precondition { key: key.clone(), expected: Expected::from_watch_reply(reply)? })
                     };
                     let preconditions =
@@ -600,7 +600,7 @@ impl Client {
 
 /// Fails the run if a client should never see `error`.
 fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
-    use catstore::kv::UploadCommand::{Abort, Finish};
+    use catstore::internals::kv::UploadCommand::{Abort, Finish};
     match (error.code(), &transaction.commands[0]) {
         (ErrorCode::UnknownOutcome, _) => sys.count("outcome unknown"),
         (ErrorCode::CrossSlot, _) => sys.count("transaction spans groups"),

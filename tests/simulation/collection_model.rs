@@ -5,11 +5,11 @@
 
 use crate::keys::{self, COLLECTION_COUNT};
 use crate::model::{Check, earliest_expiry, ensure};
-use catstore::codec::Blob;
-use catstore::kv::types::list::End;
-use catstore::kv::types::sorted_set::Interval;
-use catstore::kv::types::stream::{Threshold, Trim};
-use catstore::kv::{
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::types::list::End;
+use catstore::internals::kv::types::sorted_set::Interval;
+use catstore::internals::kv::types::stream::{Threshold, Trim};
+use catstore::internals::kv::{
     Command, HashCommand, Key, KeyCommand, ListCommand, Outcome, Reply, SetCommand, SortedSetCommand,
     StreamCommand, StringCommand, Transaction, ValueData,
 };

@@ -1,12 +1,12 @@
 //! Inspects the rows of collections to check invariants that replies do not reveal, and to track coverage.
 
-use catstore::cluster::slots::slot;
-use catstore::kv::{Command, Key, Keyspace, ListCommand, Request, SortedSetCommand};
-use catstore::replica::StateMachine;
-use catstore::store::inspect::check_parts;
-use catstore::store::keys::{self, decode_garbage, decode_member, record_key};
-use catstore::store::record::{ValueType, decode_meta};
-use catstore::store::state::{Batch, State, View};
+use catstore::internals::kv::{Command, Key, Keyspace, ListCommand, Request, SortedSetCommand};
+use catstore::internals::replica::StateMachine;
+use catstore::internals::store::inspect::check_parts;
+use catstore::internals::store::keys::{self, decode_garbage, decode_member, record_key};
+use catstore::internals::store::record::{ValueType, decode_meta};
+use catstore::internals::store::state::{Batch, State, View};
+use catstore_client::api::slots::slot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 

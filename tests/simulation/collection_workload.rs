@@ -4,14 +4,14 @@ use crate::keys::{self, COLLECTION_SLOTS, Kind, collection};
 use crate::scripts::Program;
 use crate::workload::Generator;
 use bytes::Bytes;
-use catstore::codec::Blob;
-use catstore::kv::types::list::End;
-use catstore::kv::types::sorted_set::Extreme;
-use catstore::kv::{
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::types::list::End;
+use catstore::internals::kv::types::sorted_set::Extreme;
+use catstore::internals::kv::{
     Command, ExpireFlags, Key, KeyCommand, ListCommand, ScriptCall, SortedSetCommand, StreamCommand,
     Transaction,
 };
-use catstore::server::resp::parse_script_call;
+use catstore::internals::server::resp::parse_script_call;
 
 /// The number of distinct member names in most commands. It is small, so that lookups often succeed.
 const MEMBERS: u64 = 12;

@@ -6,12 +6,12 @@ use crate::operator::Task;
 use crate::profiles::Fault::{self, *};
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::world::World;
-use catstore::cluster::membership::index_of;
-use catstore::cluster::slot_migration::{MigrationPhase, SlotSet, SlotSpan};
-use catstore::cluster::slots::SLOT_COUNT;
-use catstore::cluster::topology::{RebalanceOptions, TopologyCommand};
-use catstore::node::topology::TopologyMachine;
-use catstore::replica::raft::envelope::MASTERS;
+use catstore::internals::cluster::membership::index_of;
+use catstore::internals::cluster::topology::{RebalanceOptions, TopologyCommand};
+use catstore::internals::node::topology::TopologyMachine;
+use catstore::internals::replica::raft::envelope::MASTERS;
+use catstore_client::api::slots::SLOT_COUNT;
+use catstore_client::api::{MigrationPhase, SlotSet, SlotSpan};
 
 const DAY_MS: u64 = 24 * 3_600_000;
 

@@ -5,12 +5,14 @@ use crate::collection_rows;
 use crate::instrumented::Instrumented;
 use crate::node::{Nodes, Process, SimMachine};
 use crate::world::World;
-use catstore::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership};
-use catstore::cluster::slots::{SLOT_COUNT, slot};
-use catstore::kv::Published;
-use catstore::replica::StateMachine;
-use catstore::replica::raft::envelope::MASTERS;
-use catstore::store::{keys, record};
+use catstore::internals::cluster::membership::{
+    DesiredMembership, desired_master_membership, desired_membership,
+};
+use catstore::internals::kv::Published;
+use catstore::internals::replica::StateMachine;
+use catstore::internals::replica::raft::envelope::MASTERS;
+use catstore::internals::store::{keys, record};
+use catstore_client::api::slots::{SLOT_COUNT, slot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 

@@ -9,8 +9,8 @@ use crate::instrumented::{Execution, Journal};
 use crate::model::{ExpiryTolerance, UNKNOWN_COUNT};
 use crate::serializability::{self, Operation};
 use crate::system::System;
-use catstore::error::{ErrorCode, Result};
-use catstore::kv::{Atomicity, Command, Gather, Key, Outcome, Reply, StringCommand, Transaction};
+use catstore::internals::kv::{Atomicity, Command, Gather, Key, Outcome, Reply, StringCommand, Transaction};
+use catstore_client::error::{ErrorCode, Result};
 use std::collections::BTreeMap;
 
 /// A pipeline as its client saw it.

@@ -4,17 +4,17 @@
 use crate::change_history::ChangeHistory;
 use crate::collection_rows;
 use crate::injected_bugs::Bug;
-use catstore::error::{Error, Result};
-use catstore::kv::{
+use catstore::internals::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
 };
-use catstore::replica::{
+use catstore::internals::replica::{
     Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Position, Proposal,
     RequestClass, StateMachine, Ticket,
 };
-use catstore::store::keys::MIGRATIONS_ROW;
-use catstore::store::state::{self, State, View, Visitor};
-use catstore::store::value_log::ValueLog;
+use catstore::internals::store::keys::MIGRATIONS_ROW;
+use catstore::internals::store::state::{self, State, View, Visitor};
+use catstore::internals::store::value_log::ValueLog;
+use catstore_client::error::{Error, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The key set. Hash tags place several keys in each slot, so that transactions can span keys in any cluster.
 
-use catstore::kv::Key;
+use catstore::internals::kv::Key;
 use std::sync::LazyLock;
 
 pub const KEY_COUNT: usize = 12;

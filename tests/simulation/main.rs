@@ -28,17 +28,12 @@ mod client;
 mod collection_model;
 mod collection_rows;
 mod collection_workload;
-#[path = "../common/doubles/mod.rs"]
-#[allow(dead_code)]
-mod doubles;
 mod faults;
 mod final_checks;
 mod history;
 mod injected_bugs;
 mod instrumented;
 mod keys;
-#[path = "../common/linearizability.rs"]
-mod linearizability;
 mod migrator;
 mod model;
 mod node;

@@ -7,11 +7,11 @@ use crate::instrumented::Instrumented;
 use crate::node::{Node, Process, at};
 use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World};
-use catstore::cluster::slot_migration::{MigrationProgress, MigrationTask};
-use catstore::kv::migration::{Action, Inputs, Migrator, Step, read_chunk};
-use catstore::kv::{InternalCommand, Reply, Request, TargetState};
-use catstore::replica::RaftRole;
-use catstore::replica::raft::core::TICK_MS;
+use catstore::internals::kv::migration::{Action, Inputs, Migrator, Step, read_chunk};
+use catstore::internals::kv::{InternalCommand, Reply, Request, TargetState};
+use catstore::internals::replica::RaftRole;
+use catstore::internals::replica::raft::core::TICK_MS;
+use catstore_client::api::{MigrationProgress, MigrationTask};
 use std::collections::BTreeMap;
 
 /// The migration assignments that a worker last received from the masters. They survive restarts.

@@ -7,13 +7,13 @@ use crate::collection_model::Collections;
 use crate::keys::{self, KEY_COUNT};
 use crate::scripts;
 use crate::system::MS;
-use catstore::cluster::view::Condition;
-use catstore::codec::Blob;
-use catstore::kv::{
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::{
     Command, Expected, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery, Outcome, Page, Reply,
     StringCommand, Transaction, Ttl, ValueData, parse_integer,
 };
-use catstore::store::record::checksum;
+use catstore::internals::store::record::checksum;
+use catstore_client::api::Condition;
 
 /// A placeholder for an unknown count, such as one group's share of a total. It matches any state.
 pub const UNKNOWN_COUNT: Reply = Reply::Integer(-1);

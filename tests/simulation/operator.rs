@@ -5,16 +5,18 @@ use crate::migrator::Assignments;
 use crate::node::{Node, Nodes, Process, SimMachine, StopKind, at};
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::world::{Caller, Response, World, respond};
-use catstore::cluster::membership::{desired_membership, index_of, raft_id};
-use catstore::cluster::planning;
-use catstore::cluster::slots::SlotTable;
-use catstore::cluster::topology::{GroupHealth, NodeEntry, Topology, TopologyCommand, TopologyReply};
-use catstore::cluster::view::{RegisterRequest, WorkerReport, is_still_needed};
-use catstore::error::Result;
-use catstore::kv;
-use catstore::node::topology::{self, TopologyMachine};
-use catstore::replica::raft::envelope::{MASTERS, Sender};
-use catstore::replica::{RaftRole, StateMachine};
+use catstore::internals::cluster::membership::{desired_membership, index_of, raft_id};
+use catstore::internals::cluster::messages::RegisterRequest;
+use catstore::internals::cluster::planning;
+use catstore::internals::cluster::reports::is_still_needed;
+use catstore::internals::cluster::topology::{GroupHealth, Topology, TopologyCommand, TopologyReply};
+use catstore::internals::kv;
+use catstore::internals::node::topology::{self, TopologyMachine};
+use catstore::internals::replica::raft::envelope::{MASTERS, Sender};
+use catstore::internals::replica::{RaftRole, StateMachine};
+use catstore_client::api::slots::SlotTable;
+use catstore_client::api::{NodeEntry, WorkerReport};
+use catstore_client::error::Result;
 use std::collections::BTreeMap;
 
 /// A node counts as alive if it was heard from within this time.

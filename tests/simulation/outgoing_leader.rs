@@ -5,7 +5,7 @@ use crate::node::StopKind;
 use crate::profiles::Fault;
 use crate::system::{Endpoint, MS, SECOND};
 use crate::world::World;
-use catstore::store::log::RaftLog as _;
+use catstore::internals::store::log::RaftLog as _;
 use raft::eraftpb::EntryType;
 
 /// Progress of the scenario.

@@ -1,8 +1,8 @@
 //! The Lua scripts that clients run, and their sequential specification.
 
 use crate::model::{Check, Model, ensure};
-use catstore::codec::Blob;
-use catstore::kv::{Command, Key, Reply, Script, ScriptCommand};
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::{Command, Key, Reply, Script, ScriptCommand};
 use std::sync::LazyLock;
 
 /// A test script. Each script returns its only argument as the first element of its reply, because the model

@@ -9,7 +9,7 @@
 
 use crate::collection_model::is_timeout;
 use crate::model::{ExpiryTolerance, Model};
-use catstore::kv::{Outcome, Transaction};
+use catstore::internals::kv::{Outcome, Transaction};
 use foldhash::HashSet;
 use std::hash::BuildHasher;
 
@@ -248,9 +248,13 @@ impl Search<'_> {
 mod tests {
     use super::*;
     use crate::keys::key;
-    use catstore::kv::{KeyCommand, Reply, StringCommand};
+    use catstore::internals::kv::{KeyCommand, Reply, StringCommand};
 
-    fn operation(command: impl Into<catstore::kv::Command>, reply: Reply, times: (u64, u64)) -> Operation {
+    fn operation(
+        command: impl Into<catstore::internals::kv::Command>,
+        reply: Reply,
+        times: (u64, u64),
+    ) -> Operation {
         let (transaction, outcome) = (Transaction::single(command), Outcome::Executed([reply].into()));
         Operation {
             transaction,

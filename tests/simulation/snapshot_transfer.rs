@@ -1,12 +1,12 @@
 //! Both sides of a chunked snapshot transfer.
 
-use crate::doubles::MemoryBuilder;
 use crate::injected_bugs::Bug;
 use crate::node::{Node, SimMachine, at};
 use crate::system::{MS, System};
-use catstore::replica::raft::snapshot::{self, Fetch};
-use catstore::store::keys;
-use catstore::store::state::GenerationBuilder;
+use catstore::internals::replica::raft::snapshot::{self, Fetch};
+use catstore::internals::store::doubles::MemoryBuilder;
+use catstore::internals::store::keys;
+use catstore::internals::store::state::GenerationBuilder;
 
 /// Maximum number of requests for one chunk.
 const MAX_ATTEMPTS: u64 = 25;

@@ -1,12 +1,12 @@
 //! The simulation kernel: virtual time, the event queue, randomness, the network, and agreement checks.
 
-use crate::doubles::SeededRng;
 use crate::injected_bugs::Bug;
 use crate::instrumented::Journal;
 use crate::model::ExpiryTolerance;
 use crate::world::World;
-use catstore::kv;
-use catstore::replica::HistoryLimits;
+use catstore::internals::kv;
+use catstore::internals::replica::HistoryLimits;
+use catstore::internals::store::doubles::SeededRng;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, Hash};

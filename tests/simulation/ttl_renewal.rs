@@ -8,12 +8,12 @@ use crate::keys;
 use crate::system::MS;
 use crate::upload::Upload;
 use crate::world::World;
-use catstore::cluster::slot_migration::SlotSet;
-use catstore::cluster::slots::slot;
-use catstore::kv::{ExpireFlags, Expiry, Key, KeyCommand, Set, Transaction, Ttl};
-use catstore::replica::StateMachine;
-use catstore::store::keys::{RECORDS, chunk, record_key};
-use catstore::store::record::decode_meta;
+use catstore::internals::kv::{ExpireFlags, Expiry, Key, KeyCommand, Set, Transaction, Ttl};
+use catstore::internals::replica::StateMachine;
+use catstore::internals::store::keys::{RECORDS, chunk, record_key};
+use catstore::internals::store::record::decode_meta;
+use catstore_client::api::SlotSet;
+use catstore_client::api::slots::slot;
 use std::ops::ControlFlow;
 
 const VALUE: &str = "renewed";

@@ -1,8 +1,8 @@
 //! The client side of a chunked upload: a pipeline of chunks, then a command that commits the value.
 
 use crate::system::System;
-use catstore::access::Tenant;
-use catstore::kv::{FinishUpload, Set, Transaction, UploadCommand, UploadId};
+use catstore::internals::access::Tenant;
+use catstore::internals::kv::{FinishUpload, Set, Transaction, UploadCommand, UploadId};
 
 /// The steps of an upload that has the same effect as a `SET`.
 pub struct Upload {

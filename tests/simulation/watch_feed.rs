@@ -1,23 +1,23 @@
 //! The member side of a watch, which reads the log and lists keys. Change feed bugs are injected here.
 
-use crate::doubles::SeededRng;
 use crate::injected_bugs::Bug;
 use crate::instrumented::Instrumented;
 use crate::node::Nodes;
 use crate::system::{Endpoint, MS, System};
-use catstore::access::Caller;
-use catstore::cluster::slot_migration::SlotSet;
-use catstore::cluster::slots::SLOT_COUNT;
-use catstore::codec::Blob;
-use catstore::error::Result;
-use catstore::kv::changes::{
+use catstore::internals::access::Caller;
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::changes::{
     self, Batch, ChangeKind, KeyChange, Listing, Position, Query, ReadOutcome, Record,
 };
-use catstore::kv::{self, KeyspaceCommand, Page, ReadBudget, Reply, Request, Transaction};
-use catstore::replica::HistoryLimits;
-use catstore::store::keys::{RECORDS, record_key};
-use catstore::store::log::{LogRead, RaftLog};
-use catstore::store::record::{Meta, ValueType, decode_meta};
+use catstore::internals::kv::{self, KeyspaceCommand, Page, ReadBudget, Reply, Request, Transaction};
+use catstore::internals::replica::HistoryLimits;
+use catstore::internals::store::doubles::SeededRng;
+use catstore::internals::store::keys::{RECORDS, record_key};
+use catstore::internals::store::log::{LogRead, RaftLog};
+use catstore::internals::store::record::{Meta, ValueType, decode_meta};
+use catstore_client::api::SlotSet;
+use catstore_client::api::slots::SLOT_COUNT;
+use catstore_client::error::Result;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -8,20 +8,20 @@
 //! Watchers only read, and have their own random number generator, so they do not affect the rest of a run.
 
 use crate::change_history::{Mirror, Offsets};
-use crate::doubles::SeededRng;
 use crate::injected_bugs::Bug;
 use crate::instrumented::Instrumented;
 use crate::node::Nodes;
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::watch_feed::{self, Feed};
 use crate::world::World;
-use catstore::cluster::topology::Secret;
-use catstore::error::ErrorCode;
-use catstore::kv::changes::{
+use catstore::internals::cluster::topology::Secret;
+use catstore::internals::kv::changes::{
     Batch, ChangeKind, Cursor, CursorKey, Cut, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge,
     Need, Query, ReadOutcome, ResetReason,
 };
-use catstore::kv::{Head, KeyspaceCommand, ListQuery, Page, Reply};
+use catstore::internals::kv::{Head, KeyspaceCommand, ListQuery, Page, Reply};
+use catstore::internals::store::doubles::SeededRng;
+use catstore_client::error::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 

@@ -9,15 +9,15 @@ use crate::node::{Node, Nodes, Process, SimMachine, at};
 use crate::system::{Endpoint, MS, System};
 use crate::workload::LARGE_VALUE_SIZE;
 use crate::world::{Caller, Response, World, respond};
-use catstore::error::{Error, ErrorCode, Result};
-use catstore::kv::chunks::read_chunk;
-use catstore::kv::{
+use catstore::internals::kv::chunks::read_chunk;
+use catstore::internals::kv::{
     self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
     StringCommand, Transaction, ValueData,
 };
-use catstore::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
-use catstore::server::SCRIPT_HANDLER;
-use catstore::store::record::checksum;
+use catstore::internals::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
+use catstore::internals::server::SCRIPT_HANDLER;
+use catstore::internals::store::record::checksum;
+use catstore_client::error::{Error, ErrorCode, Result};
 
 /// A client's request that a worker is handling.
 pub struct Incoming {

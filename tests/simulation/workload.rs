@@ -3,12 +3,12 @@
 use crate::history::History;
 use crate::keys::{self, KEY_COUNT, key};
 use crate::system::System;
-use catstore::cluster::view::Condition;
-use catstore::codec::Blob;
-use catstore::kv::{
+use catstore::internals::codec::Blob;
+use catstore::internals::kv::{
     Atomicity, Command, Expected, ExpireFlags, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery,
     Precondition, Set, StringCommand, Transaction, Ttl,
 };
+use catstore_client::api::Condition;
 
 /// The maximum size of a generated value. Two values of this size exceed the smallest budgets.
 pub const LARGE_VALUE_SIZE: u64 = 400;

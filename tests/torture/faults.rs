@@ -1,8 +1,8 @@
 //! Injects random faults and heals them after a random delay.
 
-use crate::common::net::LinkState;
-use crate::common::test_env::CmdOutput;
-use crate::common::{Fleet, Node, Rng, sleep_ms};
+use catstore_harness::net::LinkState;
+use catstore_harness::test_env::CmdOutput;
+use catstore_harness::{Fleet, Node, Rng, sleep_ms};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::thread::JoinHandle;

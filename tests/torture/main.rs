@@ -6,8 +6,6 @@
 //! write may be lost, watchers must receive every change once and in order, no node may exit unexpectedly,
 //! and the cluster must recover when the faults stop.
 
-#[path = "../common/mod.rs"]
-mod common;
 mod faults;
 mod many_groups;
 mod measure;
@@ -15,9 +13,9 @@ mod overwrite;
 mod redis;
 mod soak;
 
-use common::watch_workload::WatchWorkload;
-use common::workload::{Workload, WorkloadConfig};
-use common::{Fleet, Rng};
+use catstore_harness::watch_workload::WatchWorkload;
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, Rng};
 use faults::FaultInjector;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -72,7 +70,7 @@ fn recover(injector: &mut FaultInjector, fleet: &mut Fleet, clients: &Workload) 
 /// Tests the history checker with histories that each contain one anomaly.
 #[test]
 fn checker_detects_anomalies() {
-    use common::history::{Condition, Event, History, Request, Response};
+    use catstore_harness::history::{Condition, Event, History, Request, Response};
     let event = |client: usize, request: Request, response: Response, invoked: u64| Event {
         key: "cat".into(),
         client,

@@ -5,23 +5,25 @@
 //! as the source learns of them. The number of groups doubles whenever the slots are balanced, because a group
 //! takes part in only one migration at a time.
 
-use crate::common::http_client::connect_with_timeout;
-use crate::common::{
-    Node, TestEnv, WAIT_TIMEOUT, peak_rss_bytes, rss_bytes, sleep_ms, wait_until, wait_up_to,
-};
 use crate::measure::{MIB, StopOnDrop, cpu_seconds, describe_latencies, setting};
 use bytes::{Bytes, BytesMut};
-use catstore::cluster::slots::SLOT_COUNT;
-use catstore::cluster::view::{ClusterView, HeartbeatRequest, RegisterReply, RegisterRequest, WorkerReport};
-use catstore::codec::{self, Blob};
-use catstore::error::Error;
-use catstore::rpc::frame::{Frame, FrameDecoder, Kind};
-use catstore::rpc::{Channel, Json, Method, PROTOCOL_VERSION};
+use catstore::internals::cluster::messages::{HeartbeatRequest, RegisterReply, RegisterRequest};
+use catstore::internals::codec::{self, Blob};
+use catstore::internals::rpc::frame::{Frame, FrameDecoder, Kind};
+use catstore::internals::rpc::{Channel, Json, Method, PROTOCOL_VERSION};
+use catstore_client::api::slots::SLOT_COUNT;
+use catstore_client::api::{ClusterView, WorkerReport};
+use catstore_client::error::Error;
+use catstore_harness::http_client::connect_with_timeout;
+use catstore_harness::{
+    Node, TestEnv, WAIT_TIMEOUT, peak_rss_bytes, rss_bytes, sleep_ms, wait_until, wait_up_to,
+};
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 use tokio_util::codec::Decoder as _;
 

@@ -1,6 +1,6 @@
 //! Settings and measurements that the long-running tests share.
 
-use crate::common::list_files;
+use catstore_harness::list_files;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};

@@ -5,8 +5,8 @@
 // Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
 
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::{Rng, sleep_ms};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Rng, sleep_ms};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};

@@ -4,8 +4,8 @@ use super::{
     CurrentMembership, DesiredMembership, MembershipChange, PeerProgress, desired_master_membership,
     desired_membership, index_of, next_change, raft_id, round_down_to_odd,
 };
-use crate::cluster::topology::{NodeEntry, Topology};
-use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use crate::api::{ClusterView, GroupView, MemberView, NodeEntry};
+use crate::cluster::topology::Topology;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 

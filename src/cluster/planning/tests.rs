@@ -2,10 +2,10 @@
 
 mod balance;
 use super::*;
-use crate::cluster::slot_migration::SlotSpan;
-use crate::cluster::slots::SLOT_COUNT;
+use crate::api::SlotSpan;
+use crate::api::slots::SLOT_COUNT;
+use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::{GroupHealth, Settings, TopologyReply};
-use crate::cluster::view::RegisterRequest;
 use proptest::prelude::*;
 
 /// A topology and the report of each group's leader.

@@ -7,9 +7,9 @@
 //! incrementing the epoch. A delta therefore carries a checksum. If the checksum does not match after the delta is
 //! applied, the worker requests the whole topology.
 
-use super::{NodeEntry, Topology};
-use crate::cluster::slot_migration::MigrationTask;
-use crate::cluster::slots::{SlotRange, SlotTable};
+use super::Topology;
+use crate::api::slots::{SlotRange, SlotTable};
+use crate::api::{MigrationTask, NodeEntry};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -162,7 +162,7 @@ impl DeltaSource {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slot_migration::{SlotSet, SlotSpan};
+    use crate::api::{SlotSet, SlotSpan};
     use crate::cluster::topology::TopologyCommand;
 
     fn topology(epoch: u64, run_ids: &[u64]) -> Topology {

@@ -6,7 +6,7 @@
 use super::{
     CommandResult, REMOVAL_REASON_DRAINED, RebalanceOptions, Topology, TopologyReply, format_ids, reject,
 };
-use crate::cluster::slot_migration::{MigrationTask, SlotSet};
+use crate::api::{MigrationTask, SlotSet};
 use std::collections::BTreeSet;
 
 impl Topology {

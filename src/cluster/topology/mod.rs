@@ -29,9 +29,9 @@ pub use delta::{DeltaSource, TopologyDelta};
 pub use promote::GroupHealth;
 pub use recover::{RecoveredTopology, recover};
 
-use super::slot_migration::{MigrationTask, SlotSet};
-use super::slots::{SLOT_COUNT, SlotRange, SlotTable};
-use super::view::{ClusterView, GroupView, MemberView, RegisterRequest};
+use super::messages::RegisterRequest;
+use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
+use crate::api::{ClusterView, GroupView, MemberView, MigrationTask, NodeEntry, SlotSet};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -43,29 +43,6 @@ pub const REMOVAL_REASON_DRAINED: &str = "drained";
 /// Node roles, as they appear in messages.
 const WORKER: &str = "worker";
 const MASTER: &str = "master";
-
-/// A registered worker or master.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NodeEntry {
-    /// The UUID of the node's data directory.
-    pub uuid: String,
-    /// The group of a worker; 0 for a master.
-    pub group: u32,
-    /// The node's address (`host:port`).
-    pub address: String,
-    /// The path of the node's data directory.
-    pub data: String,
-    /// The start count from the node's last registration.
-    pub start_count: u64,
-    /// The run ID from the node's last registration.
-    pub run_id: u64,
-    /// The reason the node was permanently removed. In messages, it appears after a prefix such as
-    /// `worker 0 was removed: `.
-    pub removal_reason: Option<String>,
-    /// Whether the node has been down for too long to vote.
-    pub dead: bool,
-}
 
 /// A group's state, apart from its members. A group without an entry has the default state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,9 +16,10 @@
 
 use super::register::GroupAssignment;
 use super::{CommandResult, GroupEntry, Topology, TopologyReply, format_ids, reject};
+use crate::api::WorkerReport;
 use crate::cluster::membership::round_down_to_odd;
-use crate::cluster::messages::latest_config_report;
-use crate::cluster::view::{RegisterRequest, WorkerReport};
+use crate::cluster::messages::RegisterRequest;
+use crate::cluster::reports::latest_config_report;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

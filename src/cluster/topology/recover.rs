@@ -23,8 +23,9 @@
 //!   `--recover`.
 
 use super::Topology;
+use crate::api::WorkerReport;
+use crate::cluster::messages::RecoveryReport;
 use crate::cluster::planning::{GroupReports, collect_reports, migration_update};
-use crate::cluster::view::{RecoveryReport, WorkerReport};
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 

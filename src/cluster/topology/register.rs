@@ -4,11 +4,11 @@
 //! index so that no vote is forgotten. This loses nothing: a quorum of the remaining masters must commit the
 //! replacement, and a worker's group must have a quorum without it.
 
-use super::{
-    CommandResult, GroupHealth, MASTER, NodeEntry, Topology, TopologyReply, WORKER, format_ids, reject,
-};
-use crate::cluster::slots::SlotTable;
-use crate::cluster::view::RegisterRequest;
+use super::promote::GroupHealth;
+use super::{CommandResult, MASTER, Topology, TopologyReply, WORKER, format_ids, reject};
+use crate::api::NodeEntry;
+use crate::api::slots::SlotTable;
+use crate::cluster::messages::RegisterRequest;
 use std::collections::BTreeMap;
 
 /// The group that a new worker is assigned to.

@@ -2,9 +2,8 @@
 
 mod migrations;
 use super::*;
-use crate::cluster::slot_migration::SlotSpan;
-use crate::cluster::slots::SLOT_COUNT;
-use crate::cluster::view::{SnapshotProgress, WorkerReport};
+use crate::api::slots::SLOT_COUNT;
+use crate::api::{SlotSpan, SnapshotProgress, WorkerReport};
 use proptest::prelude::*;
 
 fn topology() -> Topology {

@@ -1,8 +1,8 @@
 //! Administrative commands: `clear` deletes all keys of a group, `close` and `open` control a node's store
 //! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
+use crate::api::{ClusterView, Problem, PromoteReply};
 use crate::client::{Client, parse_address};
-use crate::cluster::view::{ClusterView, Problem, PromoteReply};
 use crate::cmd::options::{AuthArgs, ClientArgs, connect};
 use crate::cmd::terminal::{output, progress, text};
 use crate::error::{Error, ErrorCode, Result};
@@ -214,7 +214,7 @@ fn data_loss_warning(plan: &PromoteReply) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slot_migration::{MigrationTask, SlotSet};
+    use crate::api::{MigrationTask, SlotSet};
     use crate::cmd::{Cli, CliCommand};
     use clap::Parser;
 

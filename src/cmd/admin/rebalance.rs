@@ -1,7 +1,7 @@
 //! `catstore rebalance` distributes slots evenly across groups. `catstore drain` permanently removes a worker
 //! from its group, or moves a group's slots away and removes the group.
 
-use crate::cluster::view::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
+use crate::api::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress, text};
 use crate::error::{Error, ErrorCode, Result};
@@ -161,7 +161,7 @@ fn describe(plan: &Plan) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slot_migration::{SlotSet, SlotSpan};
+    use crate::api::{SlotSet, SlotSpan};
 
     #[test]
     fn plan_lists_migrations_and_blocked_groups() {

@@ -1,9 +1,8 @@
 //! `catstore status`: shows nodes, groups and their fault tolerance. Workers send heartbeats to every master,
 //! so any master can provide the status.
 
+use crate::api::{GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus};
 use crate::client::Client;
-use crate::cluster::topology::NodeEntry;
-use crate::cluster::view::{GroupStatus, MasterStatus, MasterStatusEntry, WorkerReport, WorkerStatus};
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::text::{self, or_dash};
 use crate::cmd::terminal::{output, progress};
@@ -321,7 +320,7 @@ fn group_row(status: &GroupStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::view::SnapshotProgress;
+    use crate::api::SnapshotProgress;
 
     fn worker(index: u32, role: &str, alive: bool) -> WorkerStatus {
         let report = WorkerReport {

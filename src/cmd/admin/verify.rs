@@ -1,13 +1,13 @@
 //! `catstore verify [IDX]`: makes workers check all of their data and repair corrupt or missing values from
 //! other replicas. With `--data DIR`, checks the directory of a stopped or closed node without modifying it.
 
+use crate::api::{Verification, VerificationState, VerificationStats};
 use crate::client::Client;
-use crate::cluster::verification::{Verification, VerificationState, VerificationStats};
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress, text};
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::parallel::parallel_map;
 use crate::store::inspect::{InspectionReport, inspect};
-use crate::system::parallel_map;
 use indicatif::MultiProgress;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};

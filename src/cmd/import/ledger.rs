@@ -4,7 +4,7 @@
 //! `INFO` would be cheaper, but they cover every database and key, and many servers hide or lack them.
 
 use super::source::Expiry;
-use crate::cluster::view::{Item, KeyType};
+use crate::api::{Item, KeyType};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 

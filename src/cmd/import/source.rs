@@ -1,7 +1,7 @@
 //! Reads keys from a Redis server, without trusting it: a read takes bounded memory, and must make progress.
 
+use crate::api::{Item, JsonBytes, KeyType};
 use crate::clock::wall_clock_ms;
-use crate::cluster::view::{Item, JsonBytes, KeyType};
 use crate::cmd::redis_connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
 use crate::cmd::terminal::text;
 use crate::error::{Error, ErrorCode, Result};

@@ -1,7 +1,8 @@
 //! `catstore get KEY`: prints a value or the elements of a collection, or writes them to a file.
 
-use crate::client::{Client, CollectionPage, Download, Item, MAX_BUFFERED_BYTES, ResumePoint, ValueMetadata};
-use crate::cluster::slots::split_database;
+use crate::api::slots::split_database;
+use crate::api::{CollectionPage, Item};
+use crate::client::{Client, Download, MAX_BUFFERED_BYTES, ResumePoint, ValueMetadata};
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::{output, progress, signals, text};
 use crate::error::{Error, ErrorCode, Result};

@@ -1,6 +1,6 @@
 //! `catstore list [PREFIX]`: lists keys in byte order.
 
-use crate::cluster::view::{KeyType, ListedKey};
+use crate::api::{KeyType, ListedKey};
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
 use crate::cmd::terminal::{output, text};
 use crate::error::Result;
@@ -117,7 +117,7 @@ fn write_json(keys: &mut impl Iterator<Item = Result<ListedKey>>, limit: usize) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::view::JsonBytes;
+    use crate::api::JsonBytes;
 
     fn listed(key: &[u8]) -> ListedKey {
         let key = JsonBytes(key.to_vec());

@@ -2,7 +2,8 @@
 
 use super::delete_prefix;
 use super::get::key_not_found;
-use crate::client::{Client, Condition, PutOptions, ReadSeek};
+use crate::api::Condition;
+use crate::client::{Client, PutOptions, ReadSeek};
 use crate::cmd::options::{
     ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration,
 };

@@ -1,7 +1,7 @@
 //! `catstore stat KEY`: shows the metadata of a key.
 
 use super::get::key_not_found;
-use crate::cluster::view::JsonBytes;
+use crate::api::JsonBytes;
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::{output, text};
 use crate::error::Result;

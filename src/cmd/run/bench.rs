@@ -6,7 +6,7 @@ use crate::client::MAX_BUFFERED_BYTES;
 use crate::cmd::options::{self, ClientArgs};
 use crate::cmd::terminal::{output, signals, text};
 use crate::error::{Error, ErrorCode, Result};
-use crate::system::parallel_map;
+use crate::parallel::parallel_map;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -3,7 +3,7 @@
 //! A closed standard output (`catstore list | head`) is not a failure. The command stops without a message.
 
 use super::text;
-use crate::cluster::view::Problem;
+use crate::api::Problem;
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Progress bars and polling for long-running operations.
 
 use super::{output, text};
-use crate::cluster::slot_migration::{MigrationPhase, MigrationStatus, MigrationTask};
+use crate::api::{MigrationPhase, MigrationStatus, MigrationTask};
 use crate::error::{Result, RetryAdvice};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::{Duration, Instant};
@@ -93,7 +93,7 @@ pub fn poll_until_done(mut poll: impl FnMut() -> Result<Option<Vec<String>>>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slot_migration::{MigrationProgress, SlotSet, SlotSpan};
+    use crate::api::{MigrationProgress, SlotSet, SlotSpan};
     use crate::error::{Error, ErrorCode};
 
     fn status(phase: MigrationPhase) -> MigrationStatus {

@@ -6,8 +6,8 @@
 //! version counter to match the source's.
 
 use super::{ChangeKind, Filter, KeyChange};
-use crate::cluster::slot_migration::SlotSet;
-use crate::cluster::slots::{SLOT_COUNT, slot};
+use crate::api::SlotSet;
+use crate::api::slots::{SLOT_COUNT, slot};
 use crate::codec::Blob;
 use crate::kv::model::{Head, Page};
 use crate::kv::types::keyspace::ListQuery;

@@ -30,7 +30,7 @@ pub use listing::{Cut, Listing};
 pub use log::{Batch, Query, ReadOutcome, Record, read};
 pub use merge::{Merge, Need};
 
-use crate::cluster::slots::{DATABASE_MARKER, split_database};
+use crate::api::slots::{DATABASE_MARKER, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::record::{CHUNK_SIZE, ValueType};

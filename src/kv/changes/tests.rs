@@ -1,7 +1,7 @@
 use super::*;
 use crate::access::Caller;
-use crate::cluster::slot_migration::SlotSet;
-use crate::cluster::slots::SlotTable;
+use crate::api::SlotSet;
+use crate::api::slots::SlotTable;
 use crate::cluster::topology::Secret;
 use crate::kv::eval::{Keyspace, Request, Snapshot, Transaction, initial_rows};
 use crate::kv::migration::{Adopt, Import, Step, read_chunk};

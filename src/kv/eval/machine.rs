@@ -5,7 +5,7 @@ use super::execute;
 use super::request::{Request, Transaction};
 use super::response::Response;
 use super::waiters::Waiters;
-use crate::cluster::slots::SlotTable;
+use crate::api::slots::SlotTable;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Instruction, Item, Mutation};

@@ -150,6 +150,7 @@ impl Transaction {
     }
 
     /// Creates an atomic transaction without preconditions.
+    #[cfg(feature = "internals")]
     pub fn atomic(commands: impl IntoIterator<Item = Command>) -> Transaction {
         Transaction { commands: commands.into_iter().collect(), ..Transaction::default() }
     }

@@ -5,7 +5,7 @@
 
 use super::request::Transaction;
 use crate::access::Tenant;
-use crate::cluster::slots::SLOT_COUNT;
+use crate::api::slots::SLOT_COUNT;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};

@@ -8,8 +8,8 @@
 
 use super::steps::{Adopt, Import, Step};
 use super::transfer::TransferChunk;
-use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask};
-use crate::cluster::slots::SlotTable;
+use crate::api::slots::SlotTable;
+use crate::api::{MigrationPhase, MigrationProgress, MigrationTask};
 use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 
 /// The slots are frozen only if at most this many changes are left to send.

@@ -1,7 +1,7 @@
 //! Importing and purging the rows of migrating slots. Derived rows and counts are not migrated. Instead, they are
 //! updated as each row is imported or purged.
 
-use crate::cluster::slots::slot;
+use crate::api::slots::slot;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::model::Failure;

@@ -5,8 +5,8 @@
 use super::outbox::record_changes;
 use super::rows;
 use super::transfer::{MigratedRow, resume_after};
-use crate::cluster::slot_migration::{MigrationTask, SlotSet};
-use crate::cluster::slots::SlotTable;
+use crate::api::slots::SlotTable;
+use crate::api::{MigrationTask, SlotSet};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
@@ -103,14 +103,6 @@ impl Step {
     /// Returns `true` for the steps that another group may request.
     pub fn is_for_target(&self) -> bool {
         matches!(self, Step::Import(_) | Step::Abort(_))
-    }
-
-    /// Returns the approximate size of the rows that the step carries, in bytes.
-    pub fn size(&self) -> usize {
-        match self {
-            Step::Import(import) => import.rows.iter().map(MigratedRow::size).sum(),
-            _ => 0,
-        }
     }
 }
 

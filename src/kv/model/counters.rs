@@ -1,6 +1,6 @@
 //! Counters that are updated in the same log entry as the rows they track.
 
-use crate::cluster::slots::{DATABASE_COUNT, SlotTable};
+use crate::api::slots::{DATABASE_COUNT, SlotTable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::GroupTime;
 use crate::store::keys;

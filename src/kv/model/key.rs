@@ -1,7 +1,7 @@
 //! Keys in their stored form.
 
 use crate::access::printable;
-use crate::cluster::slots::{database_prefix, slot, split_database};
+use crate::api::slots::{database_prefix, slot, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! A group's replicated migration state.
 
-use crate::cluster::slot_migration::SlotSet;
+use crate::api::SlotSet;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
@@ -289,7 +289,7 @@ pub struct OwnershipPeriod {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::slot_migration::SlotSpan;
+    use crate::api::SlotSpan;
     use proptest::prelude::*;
 
     fn migrations() -> Migrations {

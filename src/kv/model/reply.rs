@@ -2,7 +2,7 @@
 
 use super::migrations::TargetState;
 use super::summary::{GroupCounts, Page};
-use crate::cluster::slot_migration::SlotSet;
+use crate::api::SlotSet;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::record::{ChunkLayout, Meta};

@@ -2,7 +2,7 @@
 
 use super::counters::DatabaseCounts;
 use super::migrations::OwnershipPeriod;
-use crate::cluster::slot_migration::SlotSet;
+use crate::api::SlotSet;
 use crate::codec::Blob;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};

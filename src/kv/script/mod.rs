@@ -27,7 +27,7 @@ pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 
 use super::model::{CommandError, Failure, Key, Keys, Reply};
 use super::txn::Txn;
-use crate::cluster::slots::database_slot;
+use crate::api::slots::database_slot;
 use crate::codec::Blob;
 use crate::error::Error;
 use compiler::CompileError;

@@ -1,7 +1,7 @@
 //! Tests for requests whose cost is not apparent from the size of the request or the reply.
 
 use super::*;
-use crate::cluster::view::{CollectionPage, Item};
+use crate::api::{CollectionPage, Item};
 use crate::kv::txn::collection::MAX_CHEAP_TOMBSTONES;
 use crate::kv::types::export::PageQuery;
 use crate::server::resp::parse_script_call;

@@ -3,7 +3,7 @@
 //! `tests/processes/storage/format_compatibility.rs` tests the other direction: that stored data can still be read.
 
 use super::*;
-use crate::cluster::slot_migration::MigrationTask;
+use crate::api::{Condition, MigrationTask};
 use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
 use crate::kv::migration::Step;
 use crate::kv::model::entry::{self, Change, Instruction, Item};
@@ -12,7 +12,7 @@ use crate::server::resp::parse_script_call;
 use crate::store::disk::SystemDisk;
 use crate::store::identity::FORMAT_VERSION;
 use crate::store::log::{LogWrite, RaftLog as _, SEGMENT_SIZE};
-use crate::store::record;
+use crate::store::record::{self, Meta, ValueType};
 use crate::store::value_log::ValuePointer;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};

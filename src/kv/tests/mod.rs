@@ -6,10 +6,11 @@ mod scripts;
 use super::txn::{Budget, Environment, GroupState, Overlay};
 use super::*;
 use crate::access::{Caller, Role, Tenant};
-use crate::cluster::slot_migration::{SlotSet, SlotSpan};
-use crate::cluster::slots::SlotTable;
+use crate::api::slots::SlotTable;
+use crate::api::{Condition, SlotSet, SlotSpan};
 use crate::codec::Blob;
 use crate::error::{ErrorCode, Result};
+use crate::kv::model::entry;
 use crate::replica::{
     BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, Position,
     StateMachine as _,
@@ -18,6 +19,7 @@ use crate::store::data_dir::FreeSpace;
 use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::keys;
 use crate::store::log::SegmentLog;
+use crate::store::record::checksum;
 use crate::store::state::{Generations as _, View, Visitor};
 use crate::store::value_log::ValueLog;
 use proptest::prelude::*;

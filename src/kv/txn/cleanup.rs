@@ -8,7 +8,7 @@
 
 use super::chunks::{Garbage, Upload, UploadId, discard_upload};
 use super::{Txn, sessions};
-use crate::cluster::slots::slot;
+use crate::api::slots::slot;
 use crate::kv::model::entry::{Change, Instruction};
 use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS};
 use crate::store::keys::{self, RowRange};

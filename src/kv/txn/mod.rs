@@ -25,7 +25,7 @@ use super::model::entry::{Change, Instruction};
 use super::model::migrations::Migrations;
 use super::model::{Counters, DatabaseCounts, Failure, Key, Message, add_owned, migrating};
 use crate::access::Caller;
-use crate::cluster::slots::SlotTable;
+use crate::api::slots::SlotTable;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::record::{self, Meta};

@@ -2,7 +2,7 @@
 
 use super::chunks::ChunkPins;
 use super::config::Config;
-use crate::cluster::slots::SlotTable;
+use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::migrations::{Migrations, migrated_to};
 use crate::kv::model::{Counters, DatabaseCounts, Head, migrating, not_owner};
@@ -53,6 +53,7 @@ impl Published {
     /// # Errors
     ///
     /// [`ErrorCode::Moved`] if it does not own the slot, [`ErrorCode::Migrating`] if the slot is frozen.
+    #[cfg(feature = "internals")]
     pub fn check_serves(&self, slot: u16) -> Result<()> {
         self.check_adopted()?;
         if self.slots.owner(slot).is_none() {

@@ -4,8 +4,8 @@
 use super::chunks::Garbage;
 use super::overlay::Contents;
 use super::{Txn, blocks};
-use crate::cluster::slots::split_database;
-use crate::cluster::view::Condition;
+use crate::api::Condition;
+use crate::api::slots::split_database;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;

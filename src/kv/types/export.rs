@@ -5,7 +5,7 @@ use super::list::ListCommand;
 use super::set::SetCommand;
 use super::sorted_set;
 use super::stream::{self, StreamId};
-use crate::cluster::view::{CollectionPage, Item, JsonBytes, KeyType};
+use crate::api::{CollectionPage, Item, JsonBytes, KeyType};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{Failure, Key, Reply};
 use crate::kv::txn::Txn;

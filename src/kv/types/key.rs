@@ -4,7 +4,7 @@ use super::command::{Command, Gather};
 use super::export::PageQuery;
 use super::set::SetReader;
 use super::ttl::Expiry;
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Reply, ValueData};

@@ -3,8 +3,8 @@
 //! The router sends them to every group. Slots may migrate between those requests, so each reply lists the slots
 //! that it covers.
 
-use crate::cluster::slot_migration::SlotSet;
-use crate::cluster::slots::{DATABASE_MARKER, slot};
+use crate::api::SlotSet;
+use crate::api::slots::{DATABASE_MARKER, slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::migrations::migrated_to;

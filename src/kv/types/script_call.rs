@@ -2,7 +2,7 @@
 
 use super::command::Command;
 use super::keyspace::{KeyspaceCommand, ListQuery};
-use crate::cluster::slots::{SLOT_COUNT, database_prefix, database_slot};
+use crate::api::slots::{SLOT_COUNT, database_prefix, database_slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;

@@ -2,7 +2,7 @@
 
 use super::command::{Command, Gather};
 use super::ttl::Ttl;
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::codec::Blob;
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};

@@ -5,7 +5,7 @@
 //! into the value of a key.
 
 use super::ttl::Ttl;
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{Failure, Key, Keys, Reply};

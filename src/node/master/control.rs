@@ -6,18 +6,19 @@
 
 use super::recovery::check_with_workers;
 use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
+use crate::api::NodeEntry;
+use crate::cluster::messages::RegisterRequest;
 use crate::cluster::planning;
-use crate::cluster::topology::{NodeEntry, Settings, TopologyCommand, TopologyReply};
-use crate::cluster::view::RegisterRequest;
+use crate::cluster::topology::{Settings, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::endpoints::Identification;
 use crate::node::options::MasterOptions;
 use crate::node::registration::is_rejection;
 use crate::node::topology::TopologyMachine;
+use crate::parallel::parallel_map;
 use crate::replica::{Leader, Replica};
 use crate::store::identity::Role;
-use crate::system::parallel_map;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -5,11 +5,11 @@
 //! cluster ID, so of two candidates that can reach each other, at least one sees the other. The one with the higher
 //! instance ID then withdraws, and joins the cluster of the other.
 
-use crate::cluster::view::ClusterView;
+use crate::api::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::endpoints::{Identification, Standing};
 use crate::node::{Node, address};
-use crate::system::parallel_map;
+use crate::parallel::parallel_map;
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 

@@ -15,16 +15,15 @@ use super::options::shell_quote;
 use super::store::{Lifecycle, Store, has_current_state};
 use super::topology::TopologyMachine;
 use super::{Node, SOFTWARE_VERSION, address};
+use crate::api::{
+    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus,
+};
 use crate::cluster::membership::raft_id;
-use crate::cluster::overview::describe_promotion_loss;
+use crate::cluster::messages::RegisterRequest;
+use crate::cluster::overview::{describe_promotion_loss, group_status};
 use crate::cluster::planning::{self, GroupReports};
-use crate::cluster::topology::{
-    DeltaSource, GroupHealth, NodeEntry, REMOVAL_REASON_DRAINED, Topology, TopologyReply,
-};
-use crate::cluster::view::{
-    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, RegisterRequest, WorkerReport, WorkerStatus,
-    is_still_needed,
-};
+use crate::cluster::reports::{apply_reports, is_still_needed};
+use crate::cluster::topology::{DeltaSource, GroupHealth, REMOVAL_REASON_DRAINED, Topology, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Replica, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
@@ -266,7 +265,7 @@ impl Master {
         let (mut view, silent) = (self.topology().view(), self.liveness_of_silent_workers());
         let heartbeats = self.heartbeats();
         let alive = reports_of(&heartbeats).filter(|(_, alive)| *alive);
-        view.apply_reports(&alive.map(|(report, _)| report).collect::<Vec<_>>());
+        apply_reports(&mut view, &alive.map(|(report, _)| report).collect::<Vec<_>>());
         for member in view.groups.iter_mut().flat_map(|group| &mut group.members) {
             let is_alive = heartbeats.get(&member.index).is_some_and(LastHeartbeat::is_alive);
             member.alive = if is_alive { Some(true) } else { silent };
@@ -459,7 +458,7 @@ fn group_statuses(
     let status = non_empty.map(|group| GroupStatus {
         waiting_reason: waiting.get(&group.group).cloned(),
         migration: topology.migration_of(group.group).map(|task| task.id),
-        ..GroupStatus::new(group, slots.get(&group.group).copied().unwrap_or_default(), workers)
+        ..group_status(group, slots.get(&group.group).copied().unwrap_or_default(), workers)
     });
     status.collect()
 }
@@ -502,7 +501,7 @@ mod tests {
     #[test]
     fn group_status_follows_the_topology() {
         let mut topology =
-            Topology { slots: crate::cluster::slots::SlotTable::with_single_owner(0), ..Topology::default() };
+            Topology { slots: crate::api::slots::SlotTable::with_single_owner(0), ..Topology::default() };
         topology.workers.insert(0, entry("a:1", "/a"));
         topology.workers.insert(1, NodeEntry { group: 1, ..entry("b:1", "/b") });
         let workers: Vec<WorkerStatus> = topology

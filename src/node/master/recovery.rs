@@ -5,15 +5,16 @@
 //! [`check_with_workers`] finds workers with a newer topology.
 
 use super::Master;
+use crate::api::ClusterView;
+use crate::cluster::messages::RecoveryReport;
 use crate::cluster::topology::{RecoveredTopology, Topology, recover};
-use crate::cluster::view::{ClusterView, RecoveryReport};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::bootstrap::has_stores;
 use crate::node::options::MasterOptions;
 use crate::node::peers::Peers;
 use crate::node::registration::check_not_a_copy;
-use crate::system::parallel_map;
+use crate::parallel::parallel_map;
 use crate::system::random_u64;
 use std::collections::BTreeSet;
 use std::sync::Arc;

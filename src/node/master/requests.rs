@@ -5,13 +5,13 @@
 //! return a plan immediately, and the groups carry it out in the background.
 
 use super::{Master, rejection_error};
-use crate::cluster::planning::{self, Plan};
-use crate::cluster::topology::{
-    GroupHealth, NodeEntry, RebalanceOptions, Settings, Topology, TopologyCommand, TopologyReply,
+use crate::api::{
+    DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, WorkerReport,
 };
-use crate::cluster::view::{
-    DrainReply, DrainRequest, HeartbeatReply, HeartbeatRequest, PromoteReply, PromoteRequest,
-    RebalanceRequest, RegisterReply, RegisterRequest, WorkerReport,
+use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
+use crate::cluster::planning;
+use crate::cluster::topology::{
+    GroupHealth, RebalanceOptions, Settings, Topology, TopologyCommand, TopologyReply,
 };
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;

@@ -1,7 +1,7 @@
 //! Online verification: checks that every value of one replica is complete and matches its checksum.
 
-use crate::cluster::slots::slot;
-use crate::cluster::verification::VerificationStats;
+use crate::api::VerificationStats;
+use crate::api::slots::slot;
 use crate::error::Result;
 use crate::kv::Keyspace;
 use crate::replica::Replica;

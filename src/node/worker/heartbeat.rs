@@ -2,16 +2,17 @@
 //! again when a master requests it or the store was reopened.
 
 use super::{Wakeup, Worker};
+use crate::api::ClusterView;
+use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
-use crate::cluster::view::{ClusterView, HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::bootstrap::{read_topology, save_topology};
 use crate::node::registration::{excluded_master_error, is_rejection, register, union};
 use crate::node::{Node, spawn_thread};
+use crate::parallel::parallel_map;
 use crate::rpc::Json;
 use crate::stderr;
 use crate::store::identity::Role;
-use crate::system::parallel_map;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,8 +4,7 @@
 //! of the target group executes the steps that it receives in [`serve_step`].
 
 use super::{Assignment, Wakeup, Worker};
-use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress};
-use crate::cluster::view::ClusterView;
+use crate::api::{ClusterView, MigrationPhase, MigrationProgress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration::{Action, CHUNK_BYTES, Inputs, Migrator, Step, read_chunk};
 use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};

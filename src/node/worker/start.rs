@@ -6,8 +6,8 @@
 use super::Assignment;
 use super::verify::await_first_snapshot;
 use crate::cluster::membership::raft_id;
+use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::Topology;
-use crate::cluster::view::RegisterRequest;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::address::check_same_scope;

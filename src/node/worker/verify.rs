@@ -5,10 +5,9 @@
 //! [outvoted](outvoted_by), because the damage could as well be on the other side.
 
 use super::Worker;
+use crate::api::{Comparison, Verification, VerificationState, VerificationStats};
 use crate::cluster::membership::raft_id;
-use crate::cluster::verification::{
-    Comparison, Verification, VerificationState, VerificationStats, outvoted_by,
-};
+use crate::cluster::reports::outvoted_by;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, InternalCommand, Keyspace};
 use crate::node::endpoints::{self, DigestRequest};

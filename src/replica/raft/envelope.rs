@@ -16,8 +16,6 @@ use std::collections::HashMap;
 const VERSION: u8 = 4;
 /// The group id of the masters. The id of a worker group is the index of its first member.
 pub const MASTERS: u32 = u32::MAX;
-/// An upper bound on the size of an envelope, in bytes.
-pub const MAX_SIZE: usize = 24 << 20;
 
 /// The identity of a sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -72,6 +72,7 @@ impl PendingReads {
         ready.map(|read| (read.ticket, if is_leader { Ok(()) } else { Err(not_leader()) })).collect()
     }
 
+    #[cfg(feature = "internals")]
     pub fn is_empty(&self) -> bool {
         self.reads.is_empty()
     }

@@ -2,7 +2,7 @@
 //! failure for as long as the leader holds the snapshot.
 
 use super::transport::PeerTransport;
-use crate::cluster::view::SnapshotProgress;
+use crate::api::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::raft::snapshot::{self, Chunk, Fetch, SnapshotName};
 use crate::store::state::GenerationBuilder;

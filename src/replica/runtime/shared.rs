@@ -4,8 +4,8 @@
 use super::digest::Digest;
 use super::inbox::Submissions;
 use super::watchdog::Watchdog;
+use crate::api::SnapshotProgress;
 use crate::clock::now_ms;
-use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
 use crate::replica::raft::core::{RaftRole, Status};

@@ -1,7 +1,6 @@
 use super::*;
-use crate::cluster::slot_migration::{SlotSet, SlotSpan};
-use crate::cluster::slots::SlotTable;
-use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use crate::api::slots::SlotTable;
+use crate::api::{ClusterView, GroupView, MemberView, SlotSet, SlotSpan};
 use crate::kv::{Command, Key, KeyCommand, Reply, StringCommand};
 use crate::replica::Leader;
 use crate::router::{LocalMember, PeerHints, WorkerIdentity};

@@ -16,7 +16,7 @@ pub use mailbox::{Delivery, Mailbox};
 use self::hub::{Hub, Listing};
 use super::{Router, UNCHARGED_BYTES};
 use crate::access::Caller;
-use crate::cluster::view::ClusterView;
+use crate::api::ClusterView;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, check_channel};

@@ -4,7 +4,7 @@ use super::call::Call;
 use super::params::{bad_request, check_content_type, parse_ttl};
 use super::{body, respond};
 use crate::access::printable;
-use crate::cluster::view::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
+use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,

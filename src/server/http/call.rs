@@ -2,7 +2,7 @@
 
 use super::params::{Query, bad_request, number, write_condition};
 use crate::access::Caller;
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
 use crate::limits::MemoryBudget;

@@ -3,7 +3,7 @@
 //! Every error is a problem document (RFC 9457) with a stable error code. A 4xx, 503 or 507 status means that
 //! nothing was written; only 504 means that the outcome is unknown.
 
-use crate::cluster::view::Problem;
+use crate::api::Problem;
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;

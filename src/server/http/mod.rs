@@ -27,10 +27,7 @@ mod shorthand;
 mod values;
 mod watch;
 
-pub use crate::node::percent::{decode as percent_decode, encode as percent_encode};
 pub use batch::{Batch, parse as parse_batch};
 pub(super) use error::raw_response;
 pub(super) use handler::{Handler, on_connect};
-pub use params::{
-    DEFAULT_CONTENT_TYPE, MAX_TTL_MS, TEXT_CONTENT_TYPE, check_content_type, content_type_of_path, parse_ttl,
-};
+pub use params::{DEFAULT_CONTENT_TYPE, MAX_TTL_MS, TEXT_CONTENT_TYPE, content_type_of_path, parse_ttl};

@@ -1,6 +1,6 @@
 //! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
 
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::percent;
 use mime_guess::mime;

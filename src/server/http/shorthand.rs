@@ -8,7 +8,7 @@ use super::call::Call;
 use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, bad_request};
 use super::{local_file, respond, values};
 use crate::access::printable;
-use crate::cluster::view::GroupView;
+use crate::api::GroupView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, Reply};
 use crate::limits::blocking;

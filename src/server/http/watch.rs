@@ -10,7 +10,7 @@
 use super::call::Call;
 use super::params::bad_request;
 use crate::access::Caller;
-use crate::cluster::view::{ChangedKey, JsonBytes, WatchReset};
+use crate::api::{ChangedKey, JsonBytes, WatchReset};
 use crate::error::Result;
 use crate::kv::Key;
 use crate::kv::changes::{ChangeKind, CursorKey, Event, EventKind, Filter, KeyChange};

@@ -11,8 +11,8 @@ use super::parser::Arguments;
 use super::session::{ReplyMode, Session};
 use super::transaction::{COMMAND_TIMEOUT, TransactionState};
 use super::transport::{Transport, UNCHARGED_BYTES};
+use crate::api::Condition;
 use crate::clock::wall_clock_ms;
-use crate::cluster::view::Condition;
 use crate::error::Result;
 use crate::kv::{
     Command, CommandError, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome, Reply, Set,

@@ -38,6 +38,7 @@ pub struct Parser {
 
 impl Parser {
     /// Creates a parser with some initial input.
+    #[cfg(test)]
     pub fn new(buffer: BytesMut) -> Parser {
         Parser { buffer, ..Parser::default() }
     }

@@ -11,8 +11,8 @@
 //! `__real_SYMBOL` to the original. This module is part of the binary because linker options do not apply to users
 //! of the library. The library is correct without it, and can read the same files.
 
-use catstore::store::leveldb::FOOTER_SIZE;
-use catstore::store::page_cache;
+use catstore::internals::store::leveldb::FOOTER_SIZE;
+use catstore::internals::store::page_cache;
 use leveldb_sys as sys;
 use std::cell::Cell;
 use std::ffi::{c_char, c_int, c_void};
@@ -130,7 +130,7 @@ unsafe extern "C" fn record_read_sample(version: *mut c_void, key: Slice) -> boo
 
 #[cfg(test)]
 mod tests {
-    use catstore::store::page_cache::{is_supported, probe};
+    use catstore::internals::store::page_cache::{is_supported, probe};
     use leveldb::compaction::Compaction;
     use leveldb::database::Database;
     use leveldb::iterator::Iterable;
@@ -139,7 +139,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     fn open(dir: &std::path::Path) -> Database<i32> {
-        catstore::store::leveldb::disable_mmap();
+        catstore::internals::store::leveldb::disable_mmap();
         Database::open(dir, Options { create_if_missing: true, ..Options::new() }).unwrap()
     }
 

@@ -1,7 +1,7 @@
 //! Access control: token checks, cross-origin and prefetch requests, `put_file` confinement, and listening on
 //! public addresses.
 
-use crate::common::{BINARY, Cluster, TestEnv, free_port, listed_keys, percent_encode, run_command};
+use catstore_harness::{Cluster, TestEnv, binary, free_port, listed_keys, percent_encode, run_command};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -53,7 +53,7 @@ fn requests_without_a_valid_token_are_rejected() {
     }
     // The CLI takes the token file from an option or the environment, and fails without one.
     env.run_at(&master, &["get", "A", "--token-file", &file]).assert_exit(0);
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.args(["get", "A", "--master", &port]).env("CATSTORE_TOKEN_FILE", &file);
     assert_eq!(run_command(command, &[]).assert_exit(0).text(), "happy");
     let output = env.run_at(&master, &["get", "A"]).assert_exit(4);

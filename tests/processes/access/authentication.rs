@@ -1,7 +1,7 @@
 //! Malformed lines in the token file never grant access, and failed logins are visible to the operator.
 
-use crate::common::redis_client::Redis;
-use crate::common::{TestEnv, free_port};
+use catstore_harness::redis_client::Redis;
+use catstore_harness::{TestEnv, free_port};
 use std::fs;
 
 const ADMIN: &str = "0123456789abcdef0123456789abcdef";

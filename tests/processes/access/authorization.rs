@@ -3,8 +3,8 @@
 //! The endpoints and commands come from the node's own tables, but the expected permissions are listed here
 //! independently. A new endpoint or command therefore fails these tests until it is classified.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Node, Reply, TestEnv, listed_keys, wait_until};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, Node, Reply, TestEnv, listed_keys, wait_until};
 
 /// Each token, the rank of its role (read, write, admin), and whether it covers all keys.
 const TOKENS: [(&str, usize, bool); 5] =

@@ -1,6 +1,6 @@
 //! A node does not switch to a new CA file if its own certificate would fail verification against that file.
 
-use crate::common::{TestEnv, wait_until};
+use catstore_harness::{TestEnv, wait_until};
 use std::fs;
 
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];

@@ -1,12 +1,12 @@
 //! A node does not use a certificate that clients or peers would reject, and reports why it is invalid.
 
-use crate::common::{BINARY, CmdOutput, TestEnv, free_port, run_command, wait_until};
+use catstore_harness::{CmdOutput, TestEnv, binary, free_port, run_command, wait_until};
 
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
 
 fn shell(env: &TestEnv, script: &str) -> CmdOutput {
     let mut command = env.command("sh");
-    command.args(["-ec", script]).env("CATSTORE_BIN", BINARY);
+    command.args(["-ec", script]).env("CATSTORE_BIN", binary());
     run_command(command, &[])
 }
 

@@ -1,7 +1,7 @@
 //! Cross-site request forgery: requests that another site can make a browser send must have no effect.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, TestEnv, sleep_ms};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, TestEnv, sleep_ms};
 use std::fs;
 use std::io::Read as _;
 

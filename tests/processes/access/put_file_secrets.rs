@@ -1,6 +1,6 @@
 //! `/put_file` does not expose secrets that happen to be below `--files`.
 
-use crate::common::{TestEnv, free_port};
+use catstore_harness::{TestEnv, free_port};
 use std::fs;
 use std::os::unix::fs::symlink;
 

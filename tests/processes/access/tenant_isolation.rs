@@ -1,11 +1,11 @@
 //! A restricted token cannot exhaust or interfere with the uploads, request IDs and list capacity of other
 //! tenants.
 
-use crate::common::http_client::{connect, encode_request};
-use crate::common::tenants::{
+use catstore_harness::http_client::{connect, encode_request};
+use catstore_harness::tenants::{
     ADMIN, BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster, Token, WRITER, worker_status,
 };
-use crate::common::{Node, Reply, Session, wait_until};
+use catstore_harness::{Node, Reply, Session, wait_until};
 use std::io::Write as _;
 use std::net::TcpStream;
 

@@ -1,9 +1,9 @@
 //! TLS for HTTP, Redis and node-to-node traffic. Invalid certificates are rejected with an error that states
 //! the reason, and tokens, certificates and the CA can be rotated while the cluster serves requests.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{BINARY, CmdOutput, Node, Rng, TestEnv, free_port, run_command, wait_until};
-use catstore::client::Client;
+use catstore_client::Client;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{CmdOutput, Node, Rng, TestEnv, binary, free_port, run_command, wait_until};
 use std::fs;
 use std::sync::Mutex;
 
@@ -30,7 +30,7 @@ fn start_cluster(env: &TestEnv, workers: usize) -> Vec<Node> {
 
 fn shell(env: &TestEnv, node: &Node, line: &str) -> CmdOutput {
     let mut command = env.command("sh");
-    command.args(["-ec", line]).env("BIN", BINARY).env("PORT", node.port.to_string());
+    command.args(["-ec", line]).env("BIN", binary()).env("PORT", node.port.to_string());
     command.env("CATSTORE_MASTER", node.address()).env("CATSTORE_TOKEN_FILE", "catstore-token");
     run_command(command, &[])
 }

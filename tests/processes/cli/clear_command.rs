@@ -1,7 +1,7 @@
 //! Clearing a group is fast regardless of its size, survives a crash, and frees the disk space. Versions keep
 //! increasing afterwards, so an old ETag never matches a new value.
 
-use crate::common::{Cluster, Rng, fill, list_files, listed_keys, wait_until};
+use catstore_harness::{Cluster, Rng, fill, list_files, listed_keys, wait_until};
 use std::time::{Duration, Instant};
 
 #[test]

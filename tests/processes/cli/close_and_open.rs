@@ -1,8 +1,8 @@
 //! Closing and reopening nodes. A closed worker replies with `closed`, loses no data when reopened under
 //! load, and has a data directory that is safe to copy. A closed master still forwards requests.
 
-use crate::common::writers::{Load, Writer};
-use crate::common::{Cluster, Rng, copy_dir, wait_until};
+use catstore_harness::writers::{Load, Writer};
+use catstore_harness::{Cluster, Rng, copy_dir, wait_until};
 
 #[test]
 fn closed_worker_rejects_requests_and_can_be_copied() {

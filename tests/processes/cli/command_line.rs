@@ -1,8 +1,8 @@
 //! The output and exit codes of the CLI subcommands, which scripts rely on.
 
-use crate::common::test_env::CapturedPipe;
-use crate::common::{
-    BINARY, ChildGuard, Cluster, CmdOutput, TestEnv, free_port, listed_keys, run_command, wait_until,
+use catstore_harness::test_env::CapturedPipe;
+use catstore_harness::{
+    ChildGuard, Cluster, CmdOutput, TestEnv, binary, free_port, listed_keys, run_command, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
@@ -95,7 +95,7 @@ fn check_file_commands(cluster: &Cluster) {
     fs::remove_file(source).and_then(|()| fs::remove_file(copy)).unwrap();
     // A closed output pipe is not an error.
     let mut command = cluster.env.command("sh");
-    let line = format!("{BINARY} get film | head -c 10 | wc -c");
+    let line = format!("{} get film | head -c 10 | wc -c", binary());
     command.args(["-c", &line]).env("CATSTORE_MASTER", cluster.master.port.to_string());
     let output = run_command(command, &[]);
     assert_eq!((output.text().trim(), output.stderr.as_str()), ("10", ""));
@@ -126,7 +126,7 @@ fn check_list_and_clear(cluster: &Cluster) {
 fn check_terminal_output(cluster: &Cluster) {
     let run_in_pty = |line: &str| {
         let mut command = cluster.env.command("script");
-        command.args(["-qec", &format!("{BINARY} {line}"), "/dev/null"]);
+        command.args(["-qec", &format!("{} {line}", binary()), "/dev/null"]);
         command.env("CATSTORE_MASTER", cluster.master.port.to_string());
         run_command(command, &[])
     };
@@ -185,7 +185,7 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
 fn demo_prints_working_commands_and_cleans_up() {
     let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.args(["demo", "--workers", "3"]).stdout(Stdio::piped());
     let mut demo = ChildGuard(command.spawn().unwrap());
     let printed = CapturedPipe::from(demo.0.stdout.take().unwrap());
@@ -222,7 +222,7 @@ fn bench_reports_latencies_and_removes_its_keys() {
     // Ctrl-C stops the benchmark early.
     let version = || cluster.worker.get("/worker").json()["version"].as_u64();
     let before = version();
-    let mut command = cluster.env.command(BINARY);
+    let mut command = cluster.env.command(binary());
     command.args([
         "bench",
         "--seconds",
@@ -243,8 +243,8 @@ fn bench_reports_latencies_and_removes_its_keys() {
 #[test]
 fn put_from_a_pipe_tolerates_long_pauses() {
     let cluster = Cluster::start();
-    let dump = crate::common::Rng::new(7).bytes(3_000_000);
-    let mut command = cluster.env.command(BINARY);
+    let dump = catstore_harness::Rng::new(7).bytes(3_000_000);
+    let mut command = cluster.env.command(binary());
     command.args(["put", "dump", "-"]).env("CATSTORE_MASTER", cluster.master.port.to_string());
     let mut put = ChildGuard(command.stdin(Stdio::piped()).spawn().unwrap());
     let mut pipe = put.0.stdin.take().unwrap();

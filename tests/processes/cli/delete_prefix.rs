@@ -1,10 +1,10 @@
 //! Deleting keys by prefix through the HTTP API, the CLI and the client library.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{ADMIN, PREFIX_WRITER, TenantCluster};
-use crate::common::{Cluster, Node, Reply, Session, TestEnv, fill, listed_keys, slot_counts, wait_until};
-use catstore::client::Client;
-use catstore::error::ErrorCode;
+use catstore_client::Client;
+use catstore_client::error::ErrorCode;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::tenants::{ADMIN, PREFIX_WRITER, TenantCluster};
+use catstore_harness::{Cluster, Node, Reply, Session, TestEnv, fill, listed_keys, slot_counts, wait_until};
 use serde_json::json;
 
 fn delete(node: &Node, query: &str) -> Reply {

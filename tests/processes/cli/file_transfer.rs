@@ -1,9 +1,9 @@
 //! Files round-trip intact through curl and the CLI, via a leader, a follower, a worker of another group and
 //! the master. Covers sizes around the chunk boundaries, range requests and resumed transfers.
 
-use crate::common::group::stored_bytes;
-use crate::common::test_env::TestEnv;
-use crate::common::{BINARY, CmdOutput, Group, Rng, counter, run_command, wait_until};
+use catstore_harness::group::stored_bytes;
+use catstore_harness::test_env::TestEnv;
+use catstore_harness::{CmdOutput, Group, Rng, binary, counter, run_command, wait_until};
 use std::path::PathBuf;
 use std::process::Stdio;
 
@@ -83,7 +83,7 @@ fn interrupted_put_file_resumes() {
     let sent_path = sent.display().to_string();
     // An upload resumes at the first missing chunk. Chunks arrive out of order within a window of 16, so once 26 are
     // stored, the first 10 are among them.
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.master.port.to_string());
     let mut upload = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_until("26 chunks are stored", || (stored_bytes(node) >= 26 * CHUNK_SIZE).then_some(()));

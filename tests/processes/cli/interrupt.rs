@@ -1,14 +1,14 @@
 //! An interrupted command is terminated by the signal instead of exiting with status 0, so that a script does not
 //! continue as if the operation had finished.
 
-use crate::common::{BINARY, ChildGuard, Node, TestEnv};
+use catstore_harness::{ChildGuard, Node, TestEnv, binary};
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
 /// Starts a long-running command, sends it `signal`, and asserts that the signal terminates it.
 fn assert_terminated_by_signal(env: &TestEnv, master: &Node, args: &[&str], signal: Signal) {
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.args(args).env("CATSTORE_MASTER", master.port.to_string());
     let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let mut child = ChildGuard(child);

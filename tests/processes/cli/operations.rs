@@ -1,7 +1,7 @@
 //! Operational features of the command line: JSON logs, configuration through the environment, `stat`,
 //! `status --check`, offline verification, token files, and the hints that commands print.
 
-use crate::common::{BINARY, Cluster, Group, TestEnv, free_port, run_command, wait_until};
+use catstore_harness::{Cluster, Group, TestEnv, binary, free_port, run_command, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -146,7 +146,7 @@ fn clearing_a_replica_suggests_the_command_for_its_group() {
 fn demo_prints_commands_that_work_in_any_directory() {
     let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
-    symlink(BINARY, env.path("cwd/catstore")).unwrap();
+    symlink(binary(), env.path("cwd/catstore")).unwrap();
     let mut command = env.command("./catstore");
     command.args(["demo", "--exit"]);
     let text = run_command(command, &[]).assert_exit(0).text();
@@ -157,7 +157,7 @@ fn demo_prints_commands_that_work_in_any_directory() {
 #[test]
 fn help_fits_in_80_columns() {
     let env = TestEnv::new();
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.arg("help").env("COLUMNS", "80");
     let help = run_command(command, &[]).assert_exit(0).text();
     assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
@@ -193,7 +193,7 @@ fn closed_worker_can_be_verified_but_not_taken_over() {
 fn client_token_files_are_private() {
     let env = TestEnv::new();
     let mut command = env.command("sh");
-    command.args(["-c", "umask 022 && \"$0\" token --role read > redirected.token", BINARY]);
+    command.args(["-c", "umask 022 && \"$0\" token --role read > redirected.token", binary()]);
     run_command(command, &[]).assert_exit(0);
     let write_token = || env.run(&["token", "--role", "write", "-o", "written.token"]);
     assert_eq!(write_token().assert_exit(0).text(), "");

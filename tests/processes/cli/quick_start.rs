@@ -1,7 +1,6 @@
 //! The quick-start commands and the legacy command lines work exactly as documented.
 
-use crate::common;
-use crate::common::{Node, NodeSpec, TestEnv, free_port};
+use catstore_harness::{Node, NodeSpec, TestEnv, free_port};
 use std::path::Path;
 use std::process::Command;
 
@@ -75,11 +74,12 @@ fn data_directory_is_determined_by_environment_variables() {
 /// Runs a shell command in `cwd` with the binary on `PATH`. Returns whether it succeeded, and its combined
 /// output.
 fn shell(env: &TestEnv, cwd: &Path, line: &str) -> (bool, String) {
-    let binary_dir = Path::new(common::BINARY).parent().expect("the binary has a parent directory");
+    let binary_dir =
+        Path::new(catstore_harness::binary()).parent().expect("the binary has a parent directory");
     let path = format!("{}:{}", binary_dir.display(), std::env::var("PATH").unwrap_or_default());
     let mut command: Command = env.command("sh");
     command.args(["-c", line]).current_dir(cwd).env("PATH", path);
-    let output = common::run_command(command, &[]);
+    let output = catstore_harness::run_command(command, &[]);
     (output.code == 0, format!("{}{}", output.text(), output.stderr))
 }
 

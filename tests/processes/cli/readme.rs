@@ -4,7 +4,7 @@
 //! temporary. `make` and `docker` commands are not run; the test only checks that their targets and services exist.
 //! Every other command needs an arm in [`Shell::check`], or the test fails.
 
-use crate::common::{BINARY, Node, TestEnv, free_port, run_command, slot_counts, wait_until};
+use catstore_harness::{Node, TestEnv, binary, free_port, run_command, slot_counts, wait_until};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
@@ -65,7 +65,7 @@ impl Shell {
 
     /// Returns environment variables that add the binary under test to `PATH` and override the CLI's default port.
     fn variables(&self) -> [(&'static str, String); 2] {
-        let binary_dir = Path::new(BINARY).parent().unwrap();
+        let binary_dir = Path::new(binary()).parent().unwrap();
         [
             ("PATH", format!("{}:{}", binary_dir.display(), std::env::var("PATH").unwrap_or_default())),
             ("CATSTORE_MASTER", self.ports[&MASTER_PORT].to_string()),

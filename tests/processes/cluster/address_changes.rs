@@ -1,7 +1,7 @@
 //! Nodes that restart on different addresses keep their identity. Masters find each other through `--join`,
 //! and workers find them through `--master`.
 
-use crate::common::{Fleet, Node, free_port, wait_until};
+use catstore_harness::{Fleet, Node, free_port, wait_until};
 use std::path::PathBuf;
 
 /// Kills all nodes, restarts them on `ports` (masters first), and checks that the cluster recovers.

@@ -1,10 +1,10 @@
 //! Workers join a busy group as a chain of clones. Each clone verifies its data against its source, and still
 //! has every key after the original workers are killed.
 
-use crate::common::Fleet;
-use crate::common::node_process::kv;
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Session, wait_until};
+use catstore_harness::Fleet;
+use catstore_harness::node_process::kv;
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Session, wait_until};
 
 const VALUE_COUNT: usize = 200;
 

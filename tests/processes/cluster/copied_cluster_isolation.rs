@@ -1,7 +1,7 @@
 //! Starting copies of a cluster's data directories, for example to test a backup, must not affect the
 //! original cluster.
 
-use crate::common::{Node, NodeSpec, TestEnv, copy_dir, free_port, sleep_ms, wait_until};
+use catstore_harness::{Node, NodeSpec, TestEnv, copy_dir, free_port, sleep_ms, wait_until};
 use serde_json::Value;
 
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];

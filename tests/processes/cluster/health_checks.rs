@@ -1,8 +1,8 @@
 //! `/health`, `/readyz`, `PING`, `ROLE`, the metrics and `catstore status` report whether a node can serve.
 
-use crate::common::net::LinkState;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Fleet, Node, TestEnv, counter, free_port, wait_until};
+use catstore_harness::net::LinkState;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, Fleet, Node, TestEnv, counter, free_port, wait_until};
 use rustix::process::Signal;
 use std::path::PathBuf;
 use std::process::Command;

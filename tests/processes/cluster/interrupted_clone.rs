@@ -1,10 +1,10 @@
 //! A clone completes even if first the clone and then its only source are killed during the snapshot
 //! transfer.
 
-use crate::common::fleet::try_get;
-use crate::common::net::LinkState;
-use crate::common::node_process::pid_for_port;
-use crate::common::{CmdOutput, Fleet, Node, NodeSpec, Rng, free_port, sleep_ms, wait_until};
+use catstore_harness::fleet::try_get;
+use catstore_harness::net::LinkState;
+use catstore_harness::node_process::pid_for_port;
+use catstore_harness::{CmdOutput, Fleet, Node, NodeSpec, Rng, free_port, sleep_ms, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::thread::JoinHandle;
 

@@ -1,10 +1,10 @@
 //! A worker that has lost its cached routing table does not know about other groups. A put that arrives
 //! before the table does must be forwarded with its body intact, or rejected.
 
-use crate::common::node_process::kv;
-use crate::common::{Session, TestEnv, list_files, sleep_ms, wait_until};
-use catstore::cluster::slots::slot;
-use catstore::cluster::view::ClusterView;
+use catstore_client::api::ClusterView;
+use catstore_client::api::slots::slot;
+use catstore_harness::node_process::kv;
+use catstore_harness::{Session, TestEnv, list_files, sleep_ms, wait_until};
 
 #[test]
 fn put_received_before_the_routing_table_keeps_its_body() {

@@ -1,8 +1,7 @@
 //! Replacing nodes that lost their data directory. Such a node must never vote under its old identity: its
 //! successor gets a new index, and the old directory cannot rejoin.
 
-use crate::common;
-use crate::common::{Cluster, Node, NodeSpec, TestEnv, copy_dir, free_port, wait_until};
+use catstore_harness::{Cluster, Node, NodeSpec, TestEnv, copy_dir, free_port, wait_until};
 use serde_json::json;
 
 /// Starts a cluster whose group has three voters.
@@ -24,7 +23,7 @@ fn wait_for_voters(cluster: &Cluster, expected: serde_json::Value) {
 
 /// Starts `spec` repeatedly until its error contains `expected`, and returns that error. The message depends
 /// on whether the masters have noticed yet that the previous node is down.
-fn wait_for_rejection(spec: &common::NodeSpec, expected: &str) -> String {
+fn wait_for_rejection(spec: &catstore_harness::NodeSpec, expected: &str) -> String {
     wait_until("the error message shows that the old node is down", || {
         let stderr = spec.expect_failure().assert_exit(4).stderr;
         stderr.contains(expected).then_some(stderr)
@@ -37,7 +36,7 @@ fn worker_with_an_empty_disk_at_another_path_is_rejected_until_replaced() {
     // A live member cannot be replaced.
     let port = cluster.master.port.to_string();
     let args = ["--master", port.as_str(), "--replace", "1"];
-    let elsewhere = cluster.env.node_spec("worker", common::free_port(), &args);
+    let elsewhere = cluster.env.node_spec("worker", catstore_harness::free_port(), &args);
     let stderr = elsewhere.expect_failure().assert_exit(4).stderr;
     assert!(stderr.contains("worker 1 is alive"), "{stderr}");
 
@@ -63,7 +62,7 @@ fn worker_with_an_empty_disk_at_another_path_is_rejected_until_replaced() {
     replacement.restart();
     assert!(replacement.ready_line.starts_with("ready worker 3 at "), "{}", replacement.ready_line);
     // The old data directory is rejected at both a new address and its original one.
-    for spec in [second.spec.clone().data(&old_data).port(common::free_port()), {
+    for spec in [second.spec.clone().data(&old_data).port(catstore_harness::free_port()), {
         replacement.stop();
         second.spec.clone().data(&old_data)
     }] {
@@ -97,7 +96,8 @@ fn lost_master_can_be_replaced() {
         masters.iter().filter_map(|master| master["index"].as_u64()).collect()
     };
     // The leader counts as alive, although it receives no replies from itself.
-    let spec = cluster.env.node_spec("master", common::free_port(), &["--join", &first, "--replace", "0"]);
+    let spec =
+        cluster.env.node_spec("master", catstore_harness::free_port(), &["--join", &first, "--replace", "0"]);
     wait_for_rejection(&spec, "master 0 is alive");
     third.kill();
     std::fs::remove_dir_all(&third.data).unwrap();
@@ -113,14 +113,20 @@ fn lost_master_can_be_replaced() {
     // The replacement counts toward the quorum of two out of three.
     drop(second);
     wait_until("a worker can register", || {
-        let spec =
-            cluster.env.node_spec("worker", common::free_port(), &["--master", &first, "--clone", "0"]);
+        let spec = cluster.env.node_spec(
+            "worker",
+            catstore_harness::free_port(),
+            &["--master", &first, "--clone", "0"],
+        );
         spec.try_spawn().ok()
     });
     // `--replace` also works from a different address.
     let other = wait_until("a new master replaces the lost one", || {
-        let spec =
-            cluster.env.node_spec("master", common::free_port(), &["--join", &first, "--replace", "1"]);
+        let spec = cluster.env.node_spec(
+            "master",
+            catstore_harness::free_port(),
+            &["--join", &first, "--replace", "1"],
+        );
         spec.try_spawn().ok()
     });
     let status = cluster.env.run_at(&other, &["status", "--json"]).assert_exit(0).json();

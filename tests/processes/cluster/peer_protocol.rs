@@ -1,15 +1,15 @@
 //! A connection that violates the node-to-node protocol is closed without affecting anything else.
 
-use crate::common::http_client::connect;
-use crate::common::tenants::{ADMIN, TenantCluster, WRITER};
-use crate::common::{Node, Rng};
 use bytes::{Bytes, BytesMut};
-use catstore::access::Caller;
-use catstore::codec;
-use catstore::error::{Error, ErrorCode};
-use catstore::kv::{Key, Request, Set, StringCommand, Transaction};
-use catstore::rpc::frame::{Frame, FrameDecoder, HEADER_BYTES, Kind};
-use catstore::rpc::{Channel, Method, PROTOCOL_VERSION};
+use catstore::internals::access::Caller;
+use catstore::internals::codec;
+use catstore::internals::kv::{Key, Request, Set, StringCommand, Transaction};
+use catstore::internals::rpc::frame::{Frame, FrameDecoder, HEADER_BYTES, Kind};
+use catstore::internals::rpc::{Channel, Method, PROTOCOL_VERSION};
+use catstore_client::error::{Error, ErrorCode};
+use catstore_harness::http_client::connect;
+use catstore_harness::tenants::{ADMIN, TenantCluster, WRITER};
+use catstore_harness::{Node, Rng};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use tokio_util::codec::Decoder as _;

@@ -1,7 +1,7 @@
 //! The CLI works through a mapped port, as with containers. The node's advertised address differs from the
 //! one the client uses and the other nodes are unreachable, so every command must go through the given node.
 
-use crate::common::{BINARY, CmdOutput, Node, TestEnv, run_command, wait_until};
+use catstore_harness::{CmdOutput, Node, TestEnv, binary, run_command, wait_until};
 use std::io;
 use std::mem::zeroed;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -69,7 +69,7 @@ fn cli_works_through_a_mapped_port() {
 
     for port in ports {
         let run = |args: &[&str]| -> CmdOutput {
-            let mut command = env.command(BINARY);
+            let mut command = env.command(binary());
             command.args(args).env("CATSTORE_MASTER", port.to_string());
             run_command(command, &[])
         };
@@ -91,10 +91,10 @@ fn cli_works_through_a_mapped_port() {
         run(&["open", "0"]).assert_exit(0);
         run(&["rebalance", "--dry-run"]).assert_exit(0);
     }
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.args(["close", "--master", &ports[0].to_string()]);
     run_command(command, &[]).assert_exit(0);
-    let mut command = env.command(BINARY);
+    let mut command = env.command(binary());
     command.args(["open", "--master", &ports[0].to_string()]);
     run_command(command, &[]).assert_exit(0);
 }

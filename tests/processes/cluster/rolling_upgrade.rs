@@ -4,9 +4,9 @@
 //! `make test-upgrade` sets `CATSTORE_PREVIOUS_BIN` to the previous release. Without it, this tests a rolling
 //! restart.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{BINARY, Node, NodeSpec, Rng, TestEnv, free_port, wait_until};
-use catstore::client::Client;
+use catstore_client::Client;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Node, NodeSpec, Rng, TestEnv, binary, free_port, wait_until};
 
 /// Adds element number `count` to a key of each type through `node`, and checks that all earlier elements are still
 /// present.
@@ -42,7 +42,7 @@ fn extend_collections(node: &Node, count: i64) {
 fn cluster_keeps_serving_during_a_rolling_upgrade() {
     let (env, port) = (TestEnv::new(), free_port());
     let (previous_bin, seed) =
-        (std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(BINARY.into()), port.to_string());
+        (std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(binary().into()), port.to_string());
     let start = |role, port, args: &[&str]| {
         NodeSpec { program: previous_bin.clone(), ..env.node_spec(role, port, args) }.spawn()
     };
@@ -59,7 +59,7 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
             for index in 0..nodes.len() {
                 let node = &mut nodes[index];
                 node.stop();
-                node.spec.program = BINARY.into();
+                node.spec.program = binary().into();
                 node.restart();
                 wait_until("the upgraded node is healthy", || {
                     (node.get("/health").status == 200).then_some(())

@@ -2,8 +2,8 @@
 //! rejoin. It is rejected whether or not the current member is running, and whether or not a master is
 //! reachable.
 
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Fleet, WAIT_TIMEOUT, copy_dir, free_port};
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, WAIT_TIMEOUT, copy_dir, free_port};
 use serde_json::Value;
 
 #[test]

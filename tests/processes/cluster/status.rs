@@ -1,9 +1,9 @@
 //! `catstore status` reports the same cluster state through every node, and shows how to restart nodes that
 //! are down.
 
-use crate::common::fleet::try_get;
-use crate::common::redis_client::{self, Redis};
-use crate::common::{ChildGuard, Cluster, Fleet, TestEnv, free_port, slot_counts, wait_until};
+use catstore_harness::fleet::try_get;
+use catstore_harness::redis_client::{self, Redis};
+use catstore_harness::{ChildGuard, Cluster, Fleet, TestEnv, free_port, slot_counts, wait_until};
 use serde_json::{Value, json};
 use std::process::Stdio;
 

@@ -1,7 +1,7 @@
 //! A node rejects a data directory or port that is not its own, explains why and what to do, and leaves the
 //! directory unchanged.
 
-use crate::common::{Cluster, NodeSpec, free_port, list_files};
+use catstore_harness::{Cluster, NodeSpec, free_port, list_files};
 use std::path::{Path, PathBuf};
 
 /// Returns the path and contents of every file under `dir`, except the lock file, which records the last

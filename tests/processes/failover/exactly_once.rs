@@ -2,9 +2,8 @@
 //! Each write is conditional on the version returned by the previous one, so a write that was executed a second
 //! time would fail its version check.
 
-use crate::common;
-use crate::common::{Cluster, Rng, wait_until};
-use catstore::client::Client;
+use catstore_client::Client;
+use catstore_harness::{Cluster, Rng, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -53,7 +52,7 @@ fn every_write_is_executed_once_while_the_worker_is_killed() {
                 assert!(!writers.iter().any(|writer| writer.is_finished()), "a writer failed");
                 (shared.acked.load(Ordering::Relaxed) >= target).then_some(())
             });
-            common::sleep_ms(rng.below(20));
+            catstore_harness::sleep_ms(rng.below(20));
             cluster.worker.kill();
             cluster.worker.restart();
         }

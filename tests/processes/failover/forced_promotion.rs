@@ -1,7 +1,7 @@
 //! `catstore promote` in a two-member group whose only voter is permanently lost: the safety checks, fencing
 //! of the old voter, and promotion of a learner that missed a slot migration.
 
-use crate::common::{Cluster, Node, TestEnv, copy_dir, wait_until};
+use catstore_harness::{Cluster, Node, TestEnv, copy_dir, wait_until};
 
 /// Starts a cluster and adds a learner to its group.
 fn cluster_with_learner() -> (Cluster, Node) {

@@ -1,9 +1,9 @@
 //! SIGTERM and SIGINT under load: every accepted request gets a reply, the process exits promptly with code
 //! 0, and every acknowledged write survives the restart.
 
-use crate::common::http_client::{connect, encode_request, read_reply};
-use crate::common::writers::{Load, WriteOutcome, Writer};
-use crate::common::{Cluster, Rng, wait_until};
+use catstore_harness::http_client::{connect, encode_request, read_reply};
+use catstore_harness::writers::{Load, WriteOutcome, Writer};
+use catstore_harness::{Cluster, Rng, wait_until};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 use std::net::TcpStream;

@@ -2,8 +2,8 @@
 //! reads, writes, failover and worker restarts keep working, and the cluster recovers fully when the masters
 //! return.
 
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Fleet, Node, wait_until};
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, Node, wait_until};
 
 #[test]
 fn group_keeps_serving_without_masters() {

@@ -1,8 +1,8 @@
 //! `catstore master --recover` rebuilds the topology from the workers after all master data directories are
 //! lost. Every key stays readable, workers keep their indexes, and the old masters cannot rejoin.
 
-use crate::common::watcher::EventStream;
-use crate::common::{Node, TestEnv, copy_dir, wait_until};
+use catstore_harness::watcher::EventStream;
+use catstore_harness::{Node, TestEnv, copy_dir, wait_until};
 use serde_json::{Value, json};
 
 #[test]

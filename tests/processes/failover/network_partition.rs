@@ -2,10 +2,10 @@
 //! Only the majority side serves requests, no write is lost and no read is stale. The group converges after the
 //! partition heals, even though delayed messages are then delivered.
 
-use crate::common::fleet::try_get;
-use crate::common::net::LinkState;
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Fleet, wait_until};
+use catstore_harness::fleet::try_get;
+use catstore_harness::net::LinkState;
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, wait_until};
 use std::time::Duration;
 
 /// The state of the leader's (outbound, inbound) links in each scenario.

@@ -1,8 +1,8 @@
 //! A group without a quorum rejects writes (or reports an unknown outcome) and serves only reads that
 //! explicitly allow stale data. No write is lost, and service resumes automatically when the quorum returns.
 
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Fleet, Node, wait_until};
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, Node, wait_until};
 
 /// Asserts that writes and linearizable reads through `node` fail, and that the error has a hint.
 fn assert_unavailable(node: &Node) {

@@ -1,10 +1,10 @@
 //! Followers, leaders and the entire cluster are killed with SIGKILL or paused under load. The remaining
 //! members keep serving, no acknowledged write is lost, and no read is stale.
 
-use crate::common::fleet::{Fleet, FleetConfig};
-use crate::common::http_client::{connect, encode_request, read_reply};
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Node, sleep_ms};
+use catstore_harness::fleet::{Fleet, FleetConfig};
+use catstore_harness::http_client::{connect, encode_request, read_reply};
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Node, sleep_ms};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 

@@ -2,10 +2,10 @@
 //! checked both with clients that use the remaining nodes and never retry, and with the client library, which fails
 //! over automatically.
 
-use crate::common::fleet::voter_count;
-use crate::common::library_load::LibraryLoad;
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Fleet, Node};
+use catstore_harness::fleet::voter_count;
+use catstore_harness::library_load::LibraryLoad;
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, Node};
 use rustix::process::Signal;
 
 type Action = fn(&mut Node, usize);

@@ -2,8 +2,8 @@
 //! serving other clients with bounded memory usage, and every pending request fails with an accurate error. CLI
 //! commands also fail with an accurate error, as does a worker whose master is unreachable.
 
-use crate::common::http_client::{connect, encode_request, read_reply};
-use crate::common::{Cluster, Session, free_port, rss_bytes, wait_until};
+use catstore_harness::http_client::{connect, encode_request, read_reply};
+use catstore_harness::{Cluster, Session, free_port, rss_bytes, wait_until};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 use std::net::TcpStream;

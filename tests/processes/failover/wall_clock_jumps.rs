@@ -1,9 +1,9 @@
 //! TTLs measure elapsed time: a jump of the wall clock neither expires keys early nor keeps them alive.
 
-use crate::common::fake_clock::FakeClock;
-use crate::common::free_port;
-use crate::common::node_process::kv;
-use crate::common::{Node, TestEnv, wait_until};
+use catstore_harness::fake_clock::FakeClock;
+use catstore_harness::free_port;
+use catstore_harness::node_process::kv;
+use catstore_harness::{Node, TestEnv, wait_until};
 
 fn put(node: &Node, key: &str, ttl: &str) {
     node.request("PUT", &format!("{}?ttl={ttl}", kv(key)), &[], Some(b"x")).assert_status(201);

@@ -1,9 +1,9 @@
 //! Every endpoint of the HTTP API behaves the same through each kind of node: the worker that owns the keys,
 //! and three nodes that forward (its clone, a worker without slots, and the master).
 
-use crate::common::mixed_cluster::{MixedCluster, edge_case_keys};
-use crate::common::node_process::kv;
-use crate::common::{Node, Reply, Session, listed_keys, percent_encode, wait_until};
+use catstore_harness::mixed_cluster::{MixedCluster, edge_case_keys};
+use catstore_harness::node_process::kv;
+use catstore_harness::{Node, Reply, Session, listed_keys, percent_encode, wait_until};
 use serde_json::{Value, json};
 
 #[test]

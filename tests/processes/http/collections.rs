@@ -1,10 +1,11 @@
 //! Collections over HTTP, in the client library and in the CLI.
 
-use crate::common::Cluster;
-use crate::common::collections::{LARGE_LEN, create_samples};
-use crate::common::redis_client::Redis;
-use catstore::client::{Client, KeyType};
-use catstore::error::ErrorCode;
+use catstore_client::Client;
+use catstore_client::api::KeyType;
+use catstore_client::error::ErrorCode;
+use catstore_harness::Cluster;
+use catstore_harness::collections::{LARGE_LEN, create_samples};
+use catstore_harness::redis_client::Redis;
 use serde_json::json;
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! HTTP request limits: memory use, `--max-value` enforcement and reporting of partial writes.
 
-use crate::common::group::worker_status;
-use crate::common::{Cluster, Group, Session, TestEnv, peak_rss_bytes, slot_counts, wait_until};
+use catstore_harness::group::worker_status;
+use catstore_harness::{Cluster, Group, Session, TestEnv, peak_rss_bytes, slot_counts, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;

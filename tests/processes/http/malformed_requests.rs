@@ -1,7 +1,7 @@
 //! Malformed and abusive HTTP requests get a clear error, change nothing, and do not affect other clients.
 
-use crate::common::http_client::{connect, encode_request, read_reply};
-use crate::common::{Cluster, Node, Session, listed_keys, rss_bytes, wait_until};
+use catstore_harness::http_client::{connect, encode_request, read_reply};
+use catstore_harness::{Cluster, Node, Session, listed_keys, rss_bytes, wait_until};
 use rustix::process::{Resource, getrlimit};
 use std::io::{BufReader, ErrorKind, Write};
 use std::net::Shutdown;

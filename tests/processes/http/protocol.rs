@@ -1,7 +1,7 @@
 //! HTTP/1.1 framing and connection handling, problem documents, and the `Catstore-Cluster` check.
 
-use crate::common::http_client::{connect, read_line, read_reply};
-use crate::common::{Cluster, Node, Reply, TestEnv, counter, wait_until};
+use catstore_harness::http_client::{connect, read_line, read_reply};
+use catstore_harness::{Cluster, Node, Reply, TestEnv, counter, wait_until};
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 

@@ -2,9 +2,9 @@
 //! complete old or new value. Acknowledged values survive the loss of one replica, and the space of
 //! unreferenced chunks is reclaimed.
 
-use crate::common::group::{Group, stored_bytes};
-use crate::common::node_process::kv;
-use crate::common::{Node, Rng, Session, sleep_ms, wait_until};
+use catstore_harness::group::{Group, stored_bytes};
+use catstore_harness::node_process::kv;
+use catstore_harness::{Node, Rng, Session, sleep_ms, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A node keeps serving and shuts down cleanly when its standard output and standard error are a full pipe,
 //! as happens when a log collector hangs.
 
-use crate::common::{ChildGuard, NodeSpec, Session, TestEnv, free_port, wait_until, wait_up_to};
+use catstore_harness::{ChildGuard, NodeSpec, Session, TestEnv, free_port, wait_until, wait_up_to};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{PipeReader, Write, pipe};

@@ -1,9 +1,9 @@
 //! A worker stays within its cgroup's memory limit while slow clients hold large requests and replies open.
 
-use crate::common::cgroup::Cgroup;
-use crate::common::http_client::{connect, encode_request};
-use crate::common::node_process::kv;
-use crate::common::{Session, TestEnv, free_port, wait_until};
+use catstore_harness::cgroup::Cgroup;
+use catstore_harness::http_client::{connect, encode_request};
+use catstore_harness::node_process::kv;
+use catstore_harness::{Session, TestEnv, free_port, wait_until};
 use std::io::Write;
 
 const SLOW_CLIENTS_PER_KIND: usize = 60;

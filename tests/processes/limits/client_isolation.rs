@@ -1,9 +1,9 @@
 //! Per-client resource limits: one client cannot exhaust a node's memory or connection slots.
 
-use crate::common::http_client::{connect, encode_request};
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
-use crate::common::{Cluster, Node, NodeSpec, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
+use catstore_harness::http_client::{connect, encode_request};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
+use catstore_harness::{Cluster, Node, NodeSpec, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
 

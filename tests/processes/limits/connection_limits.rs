@@ -1,8 +1,8 @@
 //! No client can exhaust a node's connections or memory, with or without a token.
 
-use crate::common::http_client::{connect, encode_request};
-use crate::common::redis_client::{self, Redis, Value};
-use crate::common::{Cluster, Node, Reply, TestEnv, counter, free_port, wait_until};
+use catstore_harness::http_client::{connect, encode_request};
+use catstore_harness::redis_client::{self, Redis, Value};
+use catstore_harness::{Cluster, Node, Reply, TestEnv, counter, free_port, wait_until};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;

@@ -3,9 +3,9 @@
 //!
 //! Run these tests with `make test-huge-collections`. `CATSTORE_TEST_MEMBERS` sets the number of members.
 
-use crate::common::group::worker_status;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Node, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
+use catstore_harness::group::worker_status;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, Node, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,10 @@
 //! Memory stays bounded under bursts of large values and with slow readers. Excess requests are rejected with
 //! `overloaded`, and no acknowledged write is lost.
 
-use crate::common::http_client::{connect, encode_request, read_reply};
-use crate::common::node_process::kv;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Node, Session, anon_rss_bytes, percent_encode, sleep_ms, wait_until};
+use catstore_harness::http_client::{connect, encode_request, read_reply};
+use catstore_harness::node_process::kv;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, Node, Session, anon_rss_bytes, percent_encode, sleep_ms, wait_until};
 use std::io::{BufReader, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

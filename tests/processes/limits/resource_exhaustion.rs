@@ -1,9 +1,9 @@
 //! A node that temporarily cannot create threads or open files rejects the affected requests and recovers
 //! without a restart.
 
-use crate::common::cgroup::Cgroup;
-use crate::common::node_process::kv;
-use crate::common::{Cluster, Node, Session, TestEnv, all_workers_alive, free_port, sleep_ms, wait_until};
+use catstore_harness::cgroup::Cgroup;
+use catstore_harness::node_process::kv;
+use catstore_harness::{Cluster, Node, Session, TestEnv, all_workers_alive, free_port, sleep_ms, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! A migration whose target is paused must not make any key expire early.
 
-use crate::common::group::worker_status;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{TestEnv, sleep_ms, slot_counts, wait_until};
+use catstore_harness::group::worker_status;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{TestEnv, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::time::Instant;
 

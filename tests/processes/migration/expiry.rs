@@ -1,10 +1,10 @@
 //! The target of a migration must not expire its copy of a key, because the TTL may have changed on the source
 //! since the key was copied.
 
-use crate::common::group::worker_status;
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::{Rng, TestEnv, slot_counts, wait_until};
-use catstore::cluster::slots::{SLOT_COUNT, slot};
+use catstore_client::api::slots::{SLOT_COUNT, slot};
+use catstore_harness::group::worker_status;
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Rng, TestEnv, slot_counts, wait_until};
 
 /// Whichever half of the slots moves, it includes the slot of exactly one of these tags.
 const TAGS: [&str; 2] = ["b", "a"];

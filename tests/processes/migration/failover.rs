@@ -1,9 +1,9 @@
 //! The leaders of the source group, the target group and the masters are killed in turn during a slot
 //! migration. No acknowledged write is lost, the history is linearizable, and the migration completes.
 
-use crate::common::sharded_cluster::ShardedCluster;
-use crate::common::workload::{Workload, WorkloadConfig, keys_with_prefix};
-use crate::common::{WAIT_TIMEOUT, fill, sleep_ms, wait_up_to};
+use catstore_harness::sharded_cluster::ShardedCluster;
+use catstore_harness::workload::{Workload, WorkloadConfig, keys_with_prefix};
+use catstore_harness::{WAIT_TIMEOUT, fill, sleep_ms, wait_up_to};
 use std::time::Duration;
 
 /// How long a killed node stays down.

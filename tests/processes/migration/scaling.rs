@@ -1,8 +1,8 @@
 //! Scaling out and in without losing keys: rebalancing onto a new group, draining a group, and draining a
 //! single member.
 
-use crate::common::net::LinkState;
-use crate::common::{Fleet, Rng, TestEnv, WAIT_TIMEOUT, fill, listed_keys, wait_until};
+use catstore_harness::net::LinkState;
+use catstore_harness::{Fleet, Rng, TestEnv, WAIT_TIMEOUT, fill, listed_keys, wait_until};
 
 #[test]
 fn rebalance_and_drain_move_slots_between_groups() {

@@ -1,9 +1,9 @@
 //! Slots migrate to a new group and back again under load. Concurrent reads, writes and lists see no errors,
 //! stale values or missing keys, and each value keeps its metadata.
 
-use crate::common::node_process::kv;
-use crate::common::workload::{Workload, WorkloadConfig, keys_with_prefix};
-use crate::common::{Node, TestEnv, WAIT_TIMEOUT, fill, slot_counts, wait_until};
+use catstore_harness::node_process::kv;
+use catstore_harness::workload::{Workload, WorkloadConfig, keys_with_prefix};
+use catstore_harness::{Node, TestEnv, WAIT_TIMEOUT, fill, slot_counts, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Number of preloaded keys, in addition to those of the workload.

@@ -1,7 +1,7 @@
 //! A string that is modified in place is stored as blocks, but clients still read it as an ordinary string.
 
-use crate::common::Cluster;
-use crate::common::redis_client::{Redis, Value};
+use catstore_harness::Cluster;
+use catstore_harness::redis_client::{Redis, Value};
 
 #[test]
 fn http_reads_ranges_and_the_checksum_of_a_modified_string() {

@@ -1,8 +1,8 @@
 //! Blocking commands through every kind of node, and across failovers.
 
-use crate::common::group::Group;
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::{Cluster, Node, TestEnv, sleep_ms, slot_counts, wait_until};
+use catstore_harness::group::Group;
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Cluster, Node, TestEnv, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,8 @@
 //! Disk usage of the values that `APPEND`, `SETRANGE` and `BITOP` compute.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::{Cluster, Rng, TestEnv, free_port, list_files, wait_until};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::tmpfs::{Tmpfs, free_bytes};
+use catstore_harness::{Cluster, Rng, TestEnv, free_port, list_files, wait_until};
 use std::path::Path;
 
 const MIB: usize = 1 << 20;

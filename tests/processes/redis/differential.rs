@@ -1,9 +1,9 @@
 //! Sends the same random commands, transactions and pipelines to catstore and to a real Redis, and compares
 //! the replies and the resulting data. `CATSTORE_DIFFERENTIAL_STEPS` sets the length of a run.
 
-use crate::common::redis_client::{Redis, encode_command};
-use crate::common::test_env::{ChildGuard, free_port};
-use crate::common::{Cluster, Rng, wait_until};
+use catstore_harness::redis_client::{Redis, encode_command};
+use catstore_harness::test_env::{ChildGuard, free_port};
+use catstore_harness::{Cluster, Rng, wait_until};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::io::{BufRead as _, Read as _};

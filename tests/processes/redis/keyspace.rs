@@ -1,9 +1,9 @@
 //! Redis commands on the entire keyspace: counts are exact, flushes are complete, scans terminate, and
 //! resource use is bounded.
 
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::tenants::{ADMIN, BYSTANDER, PREFIX_WRITER, TenantCluster};
-use crate::common::{Cluster, Node, TestEnv, slot_counts, wait_until};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_WRITER, TenantCluster};
+use catstore_harness::{Cluster, Node, TestEnv, slot_counts, wait_until};
 
 const RELEASE_LOCK: &str =
     "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";

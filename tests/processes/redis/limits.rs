@@ -1,8 +1,8 @@
 //! Redis requests that exceed a limit get an error that names the limit, change nothing, and leave the group
 //! available.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Group, TestEnv, slot_counts, wait_until};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, Group, TestEnv, slot_counts, wait_until};
 
 const MIB: usize = 1 << 20;
 

@@ -1,8 +1,8 @@
 //! `GET`, `INCR`, `SET NX`, `GETDEL` and `MULTI` stay linearizable while leaders are killed. An operation is
 //! indeterminate only if its reply says that the outcome is unknown or its connection broke.
 
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::{Fleet, Rng, sleep_ms, wait_until};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Fleet, Rng, sleep_ms, wait_until};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

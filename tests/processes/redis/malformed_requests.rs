@@ -1,9 +1,9 @@
 //! Malformed and abusive RESP input gets a clear error or a closed connection, uses bounded memory, and does
 //! not affect other clients.
 
-use crate::common::http_client::{encode_request as http_request, read_reply};
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::{Cluster, Node, anon_rss_bytes};
+use catstore_harness::http_client::{encode_request as http_request, read_reply};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Cluster, Node, anon_rss_bytes};
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,9 @@
 //! Pub/sub across nodes, in transactions, and with failing nodes and subscribers.
 
-use crate::common::group::Group;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster};
-use crate::common::{Cluster, Node, wait_until};
+use catstore_harness::group::Group;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster};
+use catstore_harness::{Cluster, Node, wait_until};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,11 @@
 //! Lua scripts on running nodes: routing, the script cache, limits, and `--no-scripts`. The unit tests of `kv`
 //! cover the sandbox itself.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER};
-use crate::common::{Cluster, Node, TestEnv, free_port, slot_counts, wait_until};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::tenants::{
+    BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER,
+};
+use catstore_harness::{Cluster, Node, TestEnv, free_port, slot_counts, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};

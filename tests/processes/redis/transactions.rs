@@ -1,8 +1,8 @@
 //! Isolation and atomicity of multi-key commands and `MULTI`, and error reporting when only some groups
 //! execute a command.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, Node, TestEnv, counter, slot_counts, wait_until};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, Node, TestEnv, counter, slot_counts, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 fn bulk(text: &str) -> Value {

@@ -1,7 +1,7 @@
 //! Requests whose data is not in memory wait for the disk in advance, and still see the right values.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, list_files};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, list_files};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! Crash durability. Nodes are killed at random moments under load and during startup, and lose data that was
 //! not fsynced. Every acknowledged write must survive, and no batch may be partially applied.
 
-use crate::common::writers::{Load, Writer};
-use crate::common::{Cluster, Node, NodeSpec, Rng, TestEnv, list_files, sleep_ms, wait_until};
+use catstore_harness::writers::{Load, Writer};
+use catstore_harness::{Cluster, Node, NodeSpec, Rng, TestEnv, list_files, sleep_ms, wait_until};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;

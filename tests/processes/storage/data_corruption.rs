@@ -1,8 +1,8 @@
 //! Flips bits and truncates files at random in a stopped worker's data directory. The worker must then either
 //! return correct values or fail with an error that names the corrupt file.
 
-use crate::common::node_process::kv;
-use crate::common::{
+use catstore_harness::node_process::kv;
+use catstore_harness::{
     Cluster, NodeSpec, Rng, Session, WAIT_TIMEOUT, copy_dir, free_port, list_files, listed_keys,
 };
 use std::collections::BTreeMap;

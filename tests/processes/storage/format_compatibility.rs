@@ -8,9 +8,9 @@
 //! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist. If `CATSTORE_PREVIOUS_BIN` is
 //! set, that binary is used to write the data. Never replace the archive of a format that has been released.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{BINARY, Node, NodeSpec, Reply, Rng, TestEnv, free_port, list_files, run_command};
-use catstore::store::identity::FORMAT_VERSION;
+use catstore::internals::store::identity::FORMAT_VERSION;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Node, NodeSpec, Reply, Rng, TestEnv, binary, free_port, list_files, run_command};
 use std::path::Path;
 
 const ADMIN_TOKEN: &str = "golden0admin0token0000000000000000";
@@ -169,7 +169,7 @@ fn check_keys(node: &Node, prefix: &str) {
 }
 
 fn create_archive(archive: &str) {
-    let (env, program) = (TestEnv::new(), std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(BINARY.into()));
+    let (env, program) = (TestEnv::new(), std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(binary().into()));
     let mut nodes = start(&env, &program);
     write_keys(&nodes[1], PREFIXES[0]);
     // A clean shutdown flushes the state.
@@ -186,20 +186,20 @@ fn check_archive(archive: &str) {
     let env = TestEnv::new();
     run(&env, None, "tar", &["-xzf", archive]);
     if archive.ends_with(&format!("format-{FORMAT_VERSION}.tar.gz")) {
-        let [master, worker] = start(&env, BINARY);
+        let [master, worker] = start(&env, binary());
         for prefix in PREFIXES {
             check_keys(&worker, prefix);
             create_once(&worker, prefix);
         }
-        run(&env, Some(&master), BINARY, &["verify"]);
+        run(&env, Some(&master), binary(), &["verify"]);
     } else {
         let output = env.node_spec("worker", free_port(), &[]).data(&env.path("worker")).expect_failure();
         assert!(output.assert_exit(5).stderr.contains("backup"));
     }
 
     let empty = TestEnv::new();
-    let [master, worker] = start(&empty, BINARY);
-    run(&empty, Some(&master), BINARY, &["restore", env.path("backup.tar").to_str().unwrap()]);
+    let [master, worker] = start(&empty, binary());
+    run(&empty, Some(&master), binary(), &["restore", env.path("backup.tar").to_str().unwrap()]);
     PREFIXES.iter().for_each(|prefix| check_keys(&worker, prefix));
 }
 

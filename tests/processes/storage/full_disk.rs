@@ -1,10 +1,9 @@
 //! A worker whose disk is nearly full rejects writes with `disk_full`. Acknowledged data stays readable,
 //! deletes still work, and writes resume once space is freed.
 
-use crate::common;
-use crate::common::node_process::kv;
-use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::{Node, NodeSpec, Session, TestEnv, wait_up_to};
+use catstore_harness::node_process::kv;
+use catstore_harness::tmpfs::{Tmpfs, free_bytes};
+use catstore_harness::{Node, NodeSpec, Session, TestEnv, wait_up_to};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 /// Returns the spec of a worker that keeps `reserve` of its disk free.
 fn worker_spec(env: &TestEnv, master: &Node, reserve: &str) -> NodeSpec {
     let args = ["--master", &master.port.to_string(), "--reserve", reserve];
-    env.node_spec("worker", common::free_port(), &args)
+    env.node_spec("worker", catstore_harness::free_port(), &args)
 }
 
 /// Grows a ballast file in steps until small writes are rejected, and returns the error body. Each step lasts
@@ -30,7 +29,7 @@ fn fill_until_rejected(ballast: &Path, worker: &Node) -> String {
                 return reply.assert_problem(507, "disk_full").text();
             }
             assert!(matches!(reply.status, 200 | 201), "{} {}", reply.status, reply.text());
-            common::sleep_ms(20);
+            catstore_harness::sleep_ms(20);
         }
     }
     panic!("writes are still accepted with only 20 MiB free");
@@ -136,7 +135,7 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
         worker.put(format!("key {number}"), value(number));
     }
     let sets: Vec<String> = (0..2000).map(|number| format!("SET small{number} x")).collect();
-    common::redis_client::Redis::connect(worker.port).unwrap().pipeline(&sets);
+    catstore_harness::redis_client::Redis::connect(worker.port).unwrap().pipeline(&sets);
     let mut deleted = 0;
     let path = disk.path.join("ballast");
     let mut ballast = File::create(&path).expect("create the ballast file");
@@ -152,7 +151,7 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
                 return true;
             }
             assert_eq!(reply.status, 204, "{}", reply.text());
-            common::sleep_ms(20);
+            catstore_harness::sleep_ms(20);
         }
         false
     });

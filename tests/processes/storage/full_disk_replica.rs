@@ -2,11 +2,10 @@
 //! leader, it rejects writes or steps down. No acknowledged write is lost, and the replica recovers once space is
 //! freed.
 
-use crate::common;
-use crate::common::node_process::kv;
-use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::workload::{Workload, WorkloadConfig};
-use crate::common::{Fleet, Node, free_port, wait_up_to};
+use catstore_harness::node_process::kv;
+use catstore_harness::tmpfs::{Tmpfs, free_bytes};
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Fleet, Node, free_port, wait_up_to};
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
@@ -43,7 +42,7 @@ fn make_leader(fleet: &Fleet, index: usize) {
         let leader = fleet.leader();
         let node = &fleet.workers[leader];
         node.signal(rustix::process::Signal::STOP);
-        common::wait_until("another member is the leader", || {
+        catstore_harness::wait_until("another member is the leader", || {
             fleet.try_leader().filter(|current| *current != leader)
         });
         node.signal(rustix::process::Signal::CONT);

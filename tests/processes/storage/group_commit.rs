@@ -1,7 +1,7 @@
 //! Every write waits for an fsync of the Raft log, and concurrent writes share fsyncs. The test counts fsyncs
 //! instead of measuring time.
 
-use crate::common::{Cluster, Session, counter};
+use catstore_harness::{Cluster, Session, counter};
 
 #[test]
 fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {

@@ -1,6 +1,6 @@
 //! Shortly after a mass deletion, listing no longer has to skip the tombstones.
 
-use crate::common::{Cluster, Session, wait_until};
+use catstore_harness::{Cluster, Session, wait_until};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

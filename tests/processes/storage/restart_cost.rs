@@ -1,6 +1,6 @@
 //! Restart cost does not depend on the stale contents of a recycled log segment.
 
-use crate::common::{Cluster, Node, Session, list_files};
+use catstore_harness::{Cluster, Node, Session, list_files};
 use std::path::PathBuf;
 
 /// Returns the newest log segment, and whether a spare file is waiting to be recycled.

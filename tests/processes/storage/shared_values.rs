@@ -1,8 +1,8 @@
 //! `COPY` shares a value between keys. Garbage collection must still reclaim space, and must not duplicate
 //! the shared value.
 
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{Cluster, list_files, wait_until};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, list_files, wait_until};
 
 const MIB: usize = 1 << 20;
 

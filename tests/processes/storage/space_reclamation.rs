@@ -1,11 +1,11 @@
 //! The disk space of expired and deleted data is reclaimed without further writes and without any scan.
 
-use crate::common::collections::create_samples;
-use crate::common::group::worker_status;
-use crate::common::node_process::kv;
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::{
+use catstore_harness::collections::create_samples;
+use catstore_harness::group::worker_status;
+use catstore_harness::node_process::kv;
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::tmpfs::{Tmpfs, free_bytes};
+use catstore_harness::{
     Cluster, Group, Node, Rng, TestEnv, WAIT_TIMEOUT, free_port, list_files, wait_until, wait_up_to,
 };
 

@@ -1,16 +1,16 @@
 //! `catstore verify` detects bit flips in values and tables, repairs values from another replica, and reports
 //! keys that have no intact replica. Of replicas that differ, it stops only those in the minority.
 
-use crate::common::collections::create_samples;
-use crate::common::group::{Group, worker_status};
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{
+use catstore::internals::store::data_dir::DataDir;
+use catstore::internals::store::identity::Role;
+use catstore::internals::store::keys;
+use catstore::internals::store::state::{Batch, Generations};
+use catstore_harness::collections::create_samples;
+use catstore_harness::group::{Group, worker_status};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{
     Cluster, Node, Rng, TestEnv, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until,
 };
-use catstore::store::data_dir::DataDir;
-use catstore::store::identity::Role;
-use catstore::store::keys;
-use catstore::store::state::{Batch, Generations};
 use std::fs;
 use std::os::unix::fs::FileExt;
 

@@ -1,12 +1,12 @@
 //! `catstore backup` and `catstore restore`: backups taken during writes, slot migrations and leader failures
 //! restore completely, and corrupt or truncated archives are rejected.
 
-use crate::common::collections::{assert_same_keys, create_samples};
-use crate::common::node_process::kv;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::workload::keys_with_prefix;
-use crate::common::{
-    BINARY, ChildGuard, Cluster, Group, Node, Rng, Session, TestEnv, fill, run_command, slot_counts,
+use catstore_harness::collections::{assert_same_keys, create_samples};
+use catstore_harness::node_process::kv;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::workload::keys_with_prefix;
+use catstore_harness::{
+    ChildGuard, Cluster, Group, Node, Rng, Session, TestEnv, binary, fill, run_command, slot_counts,
     wait_until,
 };
 use serde_json::json;
@@ -101,7 +101,7 @@ fn backup_to_a_file_or_a_stream_survives_a_leader_failure() {
     group.master.put("A", "happy");
     let (leader, streamed) = (group.wait_stable(), group.env.path("streamed.tar"));
     let mut backups = [archive.as_os_str(), "-".as_ref()].map(|target| {
-        let mut command = group.env.command(BINARY);
+        let mut command = group.env.command(binary());
         command.arg("backup").arg(target).env("CATSTORE_MASTER", group.master.port.to_string());
         ChildGuard(command.stdout(std::fs::File::create(&streamed).unwrap()).spawn().unwrap())
     });
@@ -283,7 +283,7 @@ fn restore_survives_the_failure_of_the_node_that_it_was_given() {
     (0..20_000).step_by(1000).for_each(|start| drop(redis.query(&push(start))));
     let archive = group.env.path("all.tar").display().to_string();
     group.env.run_at(&group.master, &["backup", &archive]).assert_exit(0);
-    let mut restore = group.env.command(BINARY);
+    let mut restore = group.env.command(binary());
     restore.args(["restore", &archive, "--into", "copy/", "--master", &group.workers[leader].address()]);
     std::thread::scope(|scope| {
         let restore = scope.spawn(|| run_command(restore, b""));

@@ -1,6 +1,6 @@
 //! `restore` treats the sizes and names in an archive as untrusted input.
 
-use crate::common::Cluster;
+use catstore_harness::Cluster;
 use std::fs;
 use tar::{Builder, EntryType, Header};
 

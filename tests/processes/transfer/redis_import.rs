@@ -1,10 +1,10 @@
 //! `catstore import` copies every type from a real Redis server, replaces existing keys, and reports the keys that
 //! it cannot copy.
 
-use crate::common::collections::{assert_same_keys, create_samples};
-use crate::common::redis_client::{Redis, Value};
-use crate::common::{
-    BINARY, ChildGuard, Cluster, Group, TestEnv, free_port, run_command, slot_counts, wait_until,
+use catstore_harness::collections::{assert_same_keys, create_samples};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{
+    ChildGuard, Cluster, Group, TestEnv, binary, free_port, run_command, slot_counts, wait_until,
 };
 use std::io::BufReader;
 use std::net::TcpListener;
@@ -84,7 +84,7 @@ fn reports_keys_that_cannot_be_imported() {
     let mut target = Redis::connect(cluster.worker.port).unwrap();
     target.pipeline(&["SELECT 2", "SET bad-list old", "SET bad-set old"]);
 
-    let mut import = cluster.env.command(BINARY);
+    let mut import = cluster.env.command(binary());
     import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.master.address()]);
     import.env("REDISCLI_AUTH", PASSWORD);
     let output = run_command(import, b"").assert_exit(4);
@@ -116,7 +116,7 @@ fn large_list_survives_a_leader_failure() {
     source.pipeline(&(0..40_000).step_by(1000).map(push).collect::<Vec<_>>());
     let leader = group.wait_stable();
     let mut target = Redis::connect(group.master.port).unwrap();
-    let mut import = group.env.command(BINARY);
+    let mut import = group.env.command(binary());
     import.args(["import", &url(&address), "--master", &group.master.address()]);
     std::thread::scope(|scope| {
         let import = scope.spawn(|| run_command(import, b""));

@@ -1,13 +1,13 @@
 //! `catstore watch`, `Client::watch`, and the examples that use it.
 
-use crate::common::net::LinkState;
-use crate::common::redis_client::Redis;
-use crate::common::tenants::{ADMIN, PREFIX_READER, TenantCluster};
-use crate::common::test_env::CapturedPipe;
-use crate::common::watcher::EventStream;
-use crate::common::{BINARY, ChildGuard, Cluster, Fleet, Node, TestEnv, WAIT_TIMEOUT, wait_until};
-use catstore::client::{Client, WatchEventKind, WatchOptions};
-use catstore::error::ErrorCode;
+use catstore_client::error::ErrorCode;
+use catstore_client::{Client, WatchEventKind, WatchOptions};
+use catstore_harness::net::LinkState;
+use catstore_harness::redis_client::Redis;
+use catstore_harness::tenants::{ADMIN, PREFIX_READER, TenantCluster};
+use catstore_harness::test_env::CapturedPipe;
+use catstore_harness::watcher::EventStream;
+use catstore_harness::{ChildGuard, Cluster, Fleet, Node, TestEnv, WAIT_TIMEOUT, binary, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::ops::ControlFlow;
@@ -32,7 +32,7 @@ struct WatchProcess {
 
 impl WatchProcess {
     fn start(env: &TestEnv, node: &Node, args: &[&str]) -> WatchProcess {
-        let mut command = env.command(BINARY);
+        let mut command = env.command(binary());
         command.args(["watch", "--master", &node.address()]).args(args).stdout(Stdio::piped());
         let mut child = ChildGuard(command.spawn().unwrap());
         WatchProcess { stdout: CapturedPipe::from(child.0.stdout.take().unwrap()), child, lines_read: 0 }

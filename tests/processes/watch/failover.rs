@@ -1,9 +1,9 @@
 //! Watchers receive every change once and in order, and end up with the store's contents, while nodes are
-//! killed and slots migrate. See `common::watch_workload` for the checks.
+//! killed and slots migrate. See `catstore_harness::watch_workload` for the checks.
 
-use crate::common::sharded_cluster::ShardedCluster;
-use crate::common::watch_workload::WatchWorkload;
-use crate::common::{Fleet, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until, wait_up_to};
+use catstore_harness::sharded_cluster::ShardedCluster;
+use catstore_harness::watch_workload::WatchWorkload;
+use catstore_harness::{Fleet, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until, wait_up_to};
 
 #[test]
 fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {

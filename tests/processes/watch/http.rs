@@ -1,11 +1,11 @@
 //! The protocol of `GET /watch`: events, cursors, permissions, and the lifetime of a stream.
 
-use crate::common::redis_client::Redis;
-use crate::common::tenants::{ADMIN, PREFIX_READER, READER, TenantCluster, Token};
-use crate::common::watcher::EventStream;
-use crate::common::{Cluster, Node, TestEnv, counter, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use catstore_harness::redis_client::Redis;
+use catstore_harness::tenants::{ADMIN, PREFIX_READER, READER, TenantCluster, Token};
+use catstore_harness::watcher::EventStream;
+use catstore_harness::{Cluster, Node, TestEnv, counter, wait_until};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 

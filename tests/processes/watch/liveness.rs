@@ -1,8 +1,8 @@
 //! Events are not held up by writes to other keys or by an unresponsive group.
 
-use crate::common::watcher::EventStream;
-use crate::common::{Cluster, Session, slot_counts, wait_until};
-use catstore::cluster::slots::slot;
+use catstore_client::api::slots::slot;
+use catstore_harness::watcher::EventStream;
+use catstore_harness::{Cluster, Session, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::thread;
 use std::time::{Duration, Instant};

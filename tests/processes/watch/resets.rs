@@ -1,8 +1,8 @@
 //! When the change feed has a gap, a connected watcher receives a `reset` event, and an attempt to resume from a
 //! cursor fails with 410.
 
-use crate::common::watcher::{Event, EventStream};
-use crate::common::{Cluster, Node, WAIT_TIMEOUT, slot_counts, wait_until};
+use catstore_harness::watcher::{Event, EventStream};
+use catstore_harness::{Cluster, Node, WAIT_TIMEOUT, slot_counts, wait_until};
 
 /// Opens a stream, writes a key, and returns the stream and the cursor of that change.
 fn watch_one_change(node: &Node) -> (EventStream, String) {

@@ -1,8 +1,8 @@
 //! Watchers that stop reading, and the history that is kept for them, use bounded memory and disk space.
 
-use crate::common::tmpfs::{Tmpfs, free_bytes};
-use crate::common::watcher::{Change, EventStream, Watcher};
-use crate::common::{Cluster, Node, Session, TestEnv, anon_rss_bytes, free_port, sleep_ms, wait_until};
+use catstore_harness::tmpfs::{Tmpfs, free_bytes};
+use catstore_harness::watcher::{Change, EventStream, Watcher};
+use catstore_harness::{Cluster, Node, Session, TestEnv, anon_rss_bytes, free_port, sleep_ms, wait_until};
 
 const MIB: u64 = 1 << 20;
 const QUERY: &str = "prefix=hot&values=true";

@@ -1,7 +1,7 @@
 //! A rate-limited Redis client that moves between nodes and records the latency of its requests.
 
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::{Rng, WAIT_TIMEOUT, sleep_ms};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Rng, WAIT_TIMEOUT, sleep_ms};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};

@@ -14,11 +14,11 @@ mod client;
 mod resources;
 mod workloads;
 
-use crate::common::fleet::{FleetConfig, try_get};
-use crate::common::watch_workload::list_versions;
-use crate::common::watcher::Watcher;
-use crate::common::{Fleet, Node, Rng, sleep_ms, wait_until};
 use crate::measure::{StopOnDrop, cpu_seconds, describe_latencies, setting};
+use catstore_harness::fleet::{FleetConfig, try_get};
+use catstore_harness::watch_workload::list_versions;
+use catstore_harness::watcher::Watcher;
+use catstore_harness::{Fleet, Node, Rng, sleep_ms, wait_until};
 use client::{Client, Load, Timing};
 use parking_lot::Mutex;
 use resources::{Monitor, Series};

@@ -1,7 +1,7 @@
 //! Samples the memory, file descriptors and disk use of nodes, and checks that they level off.
 
-use crate::common::node_process::pid_for_port;
 use crate::measure::{MIB, allocated_bytes};
+use catstore_harness::node_process::pid_for_port;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::ops::Range;

@@ -3,7 +3,7 @@
 //! A write with an unknown outcome may take effect at any later time, but at most once.
 
 use super::client::Client;
-use crate::common::redis_client::Value;
+use catstore_harness::redis_client::Value;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Tests of `balance_slots`: examples, invariants, and a comparison with the optimal assignment.
 
+use crate::api::slots::{SLOT_COUNT, SlotRange};
 use crate::cluster::planning::*;
-use crate::cluster::slots::{SLOT_COUNT, SlotRange};
 use proptest::prelude::*;
 use std::cmp::Reverse;
 

@@ -1,9 +1,9 @@
 //! Tests of topology recovery from worker reports.
 
 use super::*;
-use crate::cluster::slot_migration::{MigrationPhase, MigrationProgress, MigrationTask, SlotSet, SlotSpan};
-use crate::cluster::slots::{SLOT_COUNT, SlotTable};
-use crate::cluster::topology::{GroupEntry, NodeEntry};
+use crate::api::slots::{SLOT_COUNT, SlotTable};
+use crate::api::{MigrationPhase, MigrationProgress, MigrationTask, NodeEntry, SlotSet, SlotSpan};
+use crate::cluster::topology::GroupEntry;
 
 fn span(first: u16, last: u16) -> SlotSet {
     SlotSet::from_spans([SlotSpan { first, last }])

@@ -1,8 +1,8 @@
 //! Tests of the migration and drain commands.
 
 use super::*;
-use crate::cluster::slot_migration::SlotSpan;
-use crate::cluster::slots::SLOT_COUNT;
+use crate::api::SlotSpan;
+use crate::api::slots::SLOT_COUNT;
 
 fn set(first: u16, last: u16) -> SlotSet {
     SlotSet::from_spans([SlotSpan { first, last }])

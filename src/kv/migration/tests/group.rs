@@ -1,7 +1,7 @@
 //! A group with one member and no log.
 
 use crate::access::Caller;
-use crate::cluster::slots::{SlotTable, slot};
+use crate::api::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Keyspace, Request, Stop, Transaction, initial_rows};
 use crate::kv::migration::steps::Step;

@@ -1,6 +1,7 @@
 //! Tests for delayed steps, delayed requests, and clock skew between the groups.
 
 use super::*;
+use crate::kv::model::migrations::{TargetState, TransferPosition};
 
 /// A node stalls while it holds a request. The client retries through another node and moves on.
 #[test]

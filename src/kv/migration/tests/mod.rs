@@ -6,12 +6,12 @@ mod promoted;
 
 use super::migrator::{FREEZE_TIMEOUT_MS, MIN_BACKLOG_TO_THROTTLE_COPY};
 use super::*;
-use crate::cluster::slot_migration::{MigrationTask, SlotSet, SlotSpan};
-use crate::cluster::slots::{SlotTable, slot};
-use crate::cluster::view::Condition;
+use crate::api::slots::{SlotTable, slot};
+use crate::api::{Condition, MigrationTask, SlotSet, SlotSpan};
 use crate::error::ErrorCode;
 use crate::kv::eval::Transaction;
 use crate::kv::model::Reply;
+use crate::kv::model::migrations::{Incoming, Migrations, OutPhase, Outgoing, TargetState, TransferPosition};
 use crate::kv::txn::chunks::UploadId;
 use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::ttl::Ttl;

@@ -2,9 +2,10 @@
 //! slot must never be served by two groups, and must end up being served by its owner in the topology.
 
 use super::*;
+use crate::api::{NodeEntry, WorkerReport};
 use crate::cluster::planning::{GroupReports, next_commands};
-use crate::cluster::topology::{GroupEntry, NodeEntry, Topology, TopologyCommand, TopologyReply};
-use crate::cluster::view::WorkerReport;
+use crate::cluster::topology::{GroupEntry, Topology, TopologyCommand, TopologyReply};
+use crate::kv::model::migrations::{Migrations, OutPhase, TransferPosition};
 use std::sync::Arc;
 
 const GROUPS: u32 = 3;

@@ -2,7 +2,7 @@
 
 use super::position::{END, position};
 use super::table::{MEMBERS, Member, SortedSet};
-use crate::cluster::view::{Item, JsonBytes};
+use crate::api::{Item, JsonBytes};
 use crate::kv::model::{Failure, Key};
 use crate::kv::txn::Txn;
 use crate::kv::txn::collection::Order;

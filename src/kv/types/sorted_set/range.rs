@@ -74,11 +74,6 @@ impl RangeQuery {
     pub fn new(interval: Interval) -> RangeQuery {
         RangeQuery { interval, reverse: false, offset: 0, limit: u64::MAX }
     }
-
-    /// Selects the ranks from `start` to `stop`, in ascending order.
-    pub fn by_rank(start: i64, stop: i64) -> RangeQuery {
-        RangeQuery::new(Interval::Rank(start, stop))
-    }
 }
 
 /// An [`Interval`] that has been resolved against the score index of a particular set.

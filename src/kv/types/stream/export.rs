@@ -4,7 +4,7 @@ use super::entries::ENTRIES;
 use super::group::{Group, Pending};
 use super::id::StreamId;
 use super::{Stream, decode};
-use crate::cluster::view::{Item, JsonBytes};
+use crate::api::{Item, JsonBytes};
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Key};
 use crate::kv::txn::Txn;

@@ -406,6 +406,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Whether no request or read is pending.
+    #[cfg(feature = "internals")]
     pub fn is_idle(&self) -> bool {
         self.in_flight.is_none() && self.queue.len() == 0 && self.reads.is_empty()
     }

@@ -5,9 +5,9 @@ use super::driver::{self, Environment};
 use super::inbox::{Inbox, Job, LogReader};
 use super::shared::{ReplicaStats, Shared};
 use super::transport::PeerTransport;
+use crate::api::SnapshotProgress;
 use crate::clock::now_ms;
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
-use crate::cluster::view::SnapshotProgress;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
 use crate::replica::raft::core::Status;
@@ -520,11 +520,6 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the incarnation that was created by promoting this member, or 0 if there is none.
     pub fn promoted_incarnation(&self) -> u64 {
         self.promoted_incarnation
-    }
-
-    /// Returns the path of the data directory.
-    pub fn path(&self) -> PathBuf {
-        self.path.clone()
     }
 
     /// Returns the number of times the data directory has been opened, or 0 once the replica is closed.

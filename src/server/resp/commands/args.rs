@@ -1,7 +1,7 @@
 //! Typed access to the arguments of a request.
 
+use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_ms;
-use crate::cluster::slots::DATABASE_COUNT;
 use crate::codec::Blob;
 use crate::kv::{CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer};
 use crate::server::resp::errors::SYNTAX;

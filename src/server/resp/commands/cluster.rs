@@ -1,8 +1,8 @@
 //! The Redis Cluster commands. Every node serves all keys, so cluster clients see a single shard.
 
 use super::{Args, CommandResult, Spec, bulk, fields, session};
-use crate::cluster::slots::{SLOT_COUNT, slot};
-use crate::cluster::view::{ClusterView, GroupView, MemberView};
+use crate::api::slots::{SLOT_COUNT, slot};
+use crate::api::{ClusterView, GroupView, MemberView};
 use crate::kv::Reply;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;

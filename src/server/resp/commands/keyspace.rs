@@ -2,7 +2,7 @@
 
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
 use crate::access::Caller;
-use crate::cluster::slots::database_prefix;
+use crate::api::slots::database_prefix;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};

@@ -2,7 +2,7 @@
 
 use super::args::TimeUnit;
 use super::{ALL_KEYS, Args, ONE_KEY, ParseResult, Spec, data};
-use crate::cluster::view::Condition;
+use crate::api::Condition;
 use crate::codec::Blob;
 use crate::kv::{CommandError, Key, KeyCommand, Set, StringCommand, Ttl};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};

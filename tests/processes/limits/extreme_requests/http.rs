@@ -1,9 +1,9 @@
 //! Random HTTP requests with extreme sizes and counts.
 
 use super::{extreme, pick};
-use crate::common::http_client::{connect_with_timeout, encode_request, read_reply};
-use crate::common::tenants::Token;
-use crate::common::{Rng, Session, percent_encode};
+use catstore_harness::http_client::{connect_with_timeout, encode_request, read_reply};
+use catstore_harness::tenants::Token;
+use catstore_harness::{Rng, Session, percent_encode};
 use std::io::{BufReader, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;

@@ -7,10 +7,12 @@
 mod http;
 mod redis;
 
-use crate::common::cgroup::Cgroup;
-use crate::common::redis_client::{Redis, Value};
-use crate::common::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER};
-use crate::common::{NodeSpec, Rng, Session, listed_keys, peak_rss_bytes, sleep_ms};
+use catstore_harness::cgroup::Cgroup;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::tenants::{
+    BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER,
+};
+use catstore_harness::{NodeSpec, Rng, Session, listed_keys, peak_rss_bytes, sleep_ms};
 use std::collections::VecDeque;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

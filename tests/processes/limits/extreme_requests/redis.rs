@@ -1,10 +1,10 @@
 //! Random Redis commands with extreme sizes and counts.
 
 use super::{extreme, pick};
-use crate::common::Rng;
-use crate::common::http_client::connect_with_timeout;
-use crate::common::redis_client::{Redis, Value, encode_command};
-use crate::common::tenants::Token;
+use catstore_harness::Rng;
+use catstore_harness::http_client::connect_with_timeout;
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::tenants::Token;
 use std::io::BufReader;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

@@ -1,0 +1,84 @@
+//! Parsing of node addresses.
+
+use crate::error::{Error, ErrorCode, Result};
+use std::net::Ipv6Addr;
+
+/// Normalizes a node address to `host:port`, the form used in the cluster topology.
+///
+/// Accepts `3000`, `host:3000`, `[::1]:3000` and `http://host:3000`. A bare port refers to `127.0.0.1`. Host
+/// names are not resolved.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Usage`] if `text` has none of these forms.
+///
+/// # Examples
+///
+/// ```
+/// use catstore_client::parse_address;
+///
+/// assert_eq!(parse_address("3000")?, "127.0.0.1:3000");
+/// assert_eq!(parse_address("http://db1:3000/")?, "db1:3000");
+/// assert!(parse_address("db1").is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn parse_address(text: &str) -> Result<String> {
+    let rest = text.trim().trim_start_matches("http://").trim_end_matches('/');
+    let (host, digits) = rest.rsplit_once(':').unwrap_or(("127.0.0.1", rest));
+    let is_name = !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
+    let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_host = is_name || ipv6.is_some_and(|ipv6| ipv6.parse::<Ipv6Addr>().is_ok());
+    match digits.parse::<u16>() {
+        Ok(port) if is_host && port > 0 && !digits.starts_with('+') => Ok(format!("{host}:{port}")),
+        _ => Err(Error::new(ErrorCode::Usage, format!("invalid address {text:?}"))
+            .hint("use 3000, host:3000, [::1]:3000 or http://host:3000; for TLS, add --ca FILE")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_addresses_are_normalized() {
+        for (text, expected) in [
+            ("3000", "127.0.0.1:3000"),
+            (" 3000 ", "127.0.0.1:3000"),
+            ("box-1.lan:3000", "box-1.lan:3000"),
+            ("http://box:3000/", "box:3000"),
+            ("http://3000", "127.0.0.1:3000"),
+            ("10.0.0.7:1", "10.0.0.7:1"),
+            ("[::1]:3000", "[::1]:3000"),
+            ("http://[fe80::1]:65535/", "[fe80::1]:65535"),
+        ] {
+            assert_eq!(parse_address(text).ok().as_deref(), Some(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_addresses_are_rejected() {
+        for text in [
+            "",
+            ":",
+            "box",
+            "box:",
+            "box:0",
+            "box:65536",
+            "0",
+            "70000",
+            ":3000",
+            "::1:3000",
+            "[::1]",
+            "[x]:1",
+            "a b:1",
+            "https://box:1",
+            "box:+1",
+            "box:1/path",
+            "http://",
+            "user@box:1",
+            "é:1",
+        ] {
+            assert_eq!(parse_address(text).map_err(|error| error.code()), Err(ErrorCode::Usage), "{text}");
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Administrative operations: status, opening and closing nodes, verification, topology changes and backups.
+
+use crate::api::{
+    BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, Plan, PromoteReply, PromoteRequest,
+    RebalanceRequest, Verification, WorkerReport,
+};
+use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::http::{NodeRequest, NodeResponse};
+use crate::kv::percent_encode;
+use crate::parallel::parallel_map;
+use crate::retry::MAX_ATTEMPT_TIMEOUT;
+use crate::routes::{METADATA_TIMEOUT, Target};
+use crate::{Client, parse_address};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::time::{Duration, Instant};
+use ureq::http::Method;
+
+/// Delay before retrying a failed read of a backup.
+const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+impl Client {
+    /// Refreshes and returns the cluster topology, querying the masters first.
+    ///
+    /// If no node responds, this returns the [cached topology](Client::cached_view) instead of an error.
+    pub fn cluster(&self) -> Result<ClusterView> {
+        let _ = self.refresh_routes(Instant::now() + self.timeout / 3);
+        Ok((*self.cached_view()).clone())
+    }
+
+    /// Queries the masters at `addresses` concurrently and returns their status in the same order.
+    ///
+    /// # Errors
+    ///
+    /// An entry is [`ErrorCode::Closed`] if that master is closed, or [`ErrorCode::Unreachable`] if it does
+    /// not respond.
+    pub fn master_statuses(&self, addresses: &[String]) -> Vec<Result<MasterStatus>> {
+        parallel_map(addresses, |address| match self.query_node(address, Method::GET, "/health") {
+            // `GET /master` would reopen a closed master, so `/health` is checked first. A master without a
+            // leader can still report its status.
+            Err(error) if !error.code().is_unavailable() && error.code() != ErrorCode::Overloaded => {
+                Err(error)
+            }
+            _ => parse_json(self.query_node(address, Method::GET, "/master")?),
+        })
+    }
+
+    /// Returns the status that worker `index` reports for itself.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Closed`] if the worker is closed.
+    pub fn worker_report(&self, index: u32) -> Result<WorkerReport> {
+        let address = self.worker_address(index)?;
+        // `GET /worker` would reopen a closed worker, so `/health` is checked first.
+        match self.query_node(&address, Method::GET, "/health") {
+            // A worker at its connection limit still reports its status.
+            Err(error) if error.code() != ErrorCode::Overloaded => Err(error),
+            _ => parse_json(self.query_node(&address, Method::GET, "/worker")?),
+        }
+    }
+
+    /// Closes the store of worker `index`. The process keeps running.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::UnknownOutcome`] if the response was lost. The request is not retried.
+    pub fn close_worker(&self, index: u32) -> Result<()> {
+        self.send_control(&self.worker_address(index)?, &format!("/close/{index}"))
+    }
+
+    /// Reopens the store of worker `index`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::close_worker`].
+    pub fn open_worker(&self, index: u32) -> Result<()> {
+        self.send_control(&self.worker_address(index)?, &format!("/worker/{index}"))
+    }
+
+    /// Closes the master at `address`. Reads and writes are not affected, and topology changes continue if
+    /// the remaining masters have a quorum.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::Usage`] if `address` is invalid.
+    /// - [`ErrorCode::UnknownOutcome`] if the response was lost. The request is not retried.
+    pub fn close_master(&self, address: &str) -> Result<()> {
+        self.send_control(address, "/close")
+    }
+
+    /// Reopens the master at `address`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::close_master`].
+    pub fn open_master(&self, address: &str) -> Result<()> {
+        self.send_control(address, "/master")
+    }
+
+    /// Starts verifying all data on worker `index` and returns the progress.
+    ///
+    /// If a verification is already running, or has finished but its result has not been fetched yet, its status
+    /// is returned and no new verification is started. The request is sent once, with a short timeout, and is
+    /// safe to repeat.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Closed`] if the worker is closed.
+    pub fn start_verification(&self, index: u32) -> Result<Verification> {
+        parse_json(self.query_node(
+            &self.worker_address(index)?,
+            Method::POST,
+            &format!("/verify/{index}"),
+        )?)
+    }
+
+    /// Returns the progress or result of the latest verification on worker `index`. The request is sent once,
+    /// with a short timeout.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::start_verification`]. Also returns [`ErrorCode::NotFound`] if no verification has run
+    /// since the worker was opened.
+    pub fn verification_status(&self, index: u32) -> Result<Verification> {
+        parse_json(self.query_node(&self.worker_address(index)?, Method::GET, &format!("/verify/{index}"))?)
+    }
+
+    /// Deletes every key in `group` and returns the number of keys deleted.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::UnknownOutcome`] if the group may or may not have been cleared.
+    pub fn clear_group(&self, group: u32) -> Result<u64> {
+        let request = NodeRequest::write(Method::POST, format!("/clear/{group}"), &[]);
+        let cleared: serde_json::Value =
+            self.execute_write(Target::Group(group), request, NodeResponse::json)?;
+        Ok(cleared["cleared"].as_u64().unwrap_or_default())
+    }
+
+    /// Recovers a group that has permanently lost its quorum, using the replica on worker `index`.
+    ///
+    /// Unless `accept_data_loss` is set, this is a dry run that reports what could be lost, or why the
+    /// promotion would be rejected. The request is idempotent.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Conflict`] if the group can recover without data loss, or another replica is more up to
+    ///   date.
+    /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
+    pub fn promote(&self, index: u32, accept_data_loss: bool) -> Result<PromoteReply> {
+        let request = PromoteRequest { index, accept_data_loss };
+        self.change_topology("/admin/promote", &request, !accept_data_loss)
+    }
+
+    /// Starts migrating slots so that every group owns its share, and returns the plan. A dry run only
+    /// returns the plan. The request is idempotent.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::NoQuorum`] if the masters have no leader.
+    pub fn rebalance(&self, request: RebalanceRequest) -> Result<Plan> {
+        self.change_topology("/admin/rebalance", &request, request.dry_run)
+    }
+
+    /// Removes a worker from its group, or migrates all slots away from a group and then removes the group.
+    /// Repeating the request reports its progress.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the worker does not exist.
+    /// - [`ErrorCode::Conflict`] if the worker or group cannot be removed safely.
+    /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
+    pub fn drain(&self, request: DrainRequest) -> Result<DrainReply> {
+        self.change_topology("/admin/drain", &request, request.dry_run)
+    }
+
+    /// Sends a topology change to the leader of the masters. A dry run does not count as a write.
+    fn change_topology<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        change: &impl Serialize,
+        dry_run: bool,
+    ) -> Result<T> {
+        let json = encode_json(change)?;
+        let definitive_errors = &[ErrorCode::NotFound, ErrorCode::Conflict];
+        let request =
+            NodeRequest::write(Method::POST, path, definitive_errors).body("application/json", &json);
+        let request = NodeRequest { is_write: !dry_run, is_idempotent: true, ..request };
+        self.execute(Target::Masters, &request, NodeResponse::json).map_err(|error| match error.code() {
+            code if code.is_misdirected() || code.is_unavailable() || code == ErrorCode::Unreachable => {
+                Error::new(ErrorCode::NoQuorum, error.detail())
+                    .hint("a majority of the masters must be running; check `catstore status`")
+            }
+            _ => error,
+        })
+    }
+
+    /// Takes a snapshot of `group` on its leader. Read it with [`Client::read_backup`] and release it with
+    /// [`Client::end_backup`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::Migrating`] if a slot migration is still blocking the snapshot when the timeout
+    /// expires.
+    pub fn begin_backup(&self, group: u32) -> Result<BackupView> {
+        let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups?group={group}"));
+        self.execute(Target::Group(group), &request, NodeResponse::json)
+    }
+
+    /// Returns the next chunk of a backup, starting after the row key `after`. The chunk uses the format of
+    /// snapshot transfers between nodes.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorCode::NotFound`] if the node has released the snapshot.
+    /// - [`ErrorCode::ValueUnrecoverable`] if a value is corrupt and no replica has an intact copy.
+    pub fn read_backup(&self, backup: &BackupView, after: &[u8]) -> Result<Vec<u8>> {
+        let path = format!("/admin/backups/{}?after={}", backup.id, percent_encode(after));
+        self.fetch_backup(backup, &NodeRequest::idempotent(Method::GET, path))
+    }
+
+    /// Returns the next batch of collections in a backup. `range` and the result use the binary encoding of
+    /// messages between nodes.
+    ///
+    /// # Errors
+    ///
+    /// See [`Client::read_backup`].
+    pub fn export_backup(&self, backup: &BackupView, range: &[u8]) -> Result<Vec<u8>> {
+        // Send the range in the body, because it can be too long for a URL.
+        let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups/{}", backup.id));
+        self.fetch_backup(backup, &request.body("application/octet-stream", range))
+    }
+
+    fn fetch_backup(&self, backup: &BackupView, request: &NodeRequest<'_>) -> Result<Vec<u8>> {
+        let deadline = Instant::now() + self.timeout / 3;
+        loop {
+            let result = self.send_to_node(&backup.node, request, MAX_ATTEMPT_TIMEOUT);
+            match result.and_then(NodeResponse::bytes).map_err(|failure| failure.error) {
+                Err(error)
+                    if error.code().retry_advice() != RetryAdvice::Never && Instant::now() < deadline =>
+                {
+                    std::thread::sleep(BACKUP_RETRY_DELAY);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Releases the snapshot of a backup. Errors are ignored, because the node releases an unused snapshot
+    /// after a minute.
+    pub fn end_backup(&self, backup: &BackupView) {
+        let _ = self.query_node(&backup.node, Method::DELETE, &format!("/admin/backups/{}", backup.id));
+    }
+
+    /// Looks up the address of worker `index` in the cached topology.
+    fn worker_address(&self, index: u32) -> Result<String> {
+        let view = self.cached_view();
+        view.worker(index).map(|(_, member)| member.address.clone()).ok_or_else(|| {
+            let problem = if view.is_removed(index) { "was removed" } else { "does not exist" };
+            Error::new(ErrorCode::NotFound, format!("worker {index} {problem}"))
+                .hint("run `catstore status` to list the workers")
+        })
+    }
+
+    fn send_control(&self, address: &str, path: &str) -> Result<()> {
+        let request = NodeRequest::write(Method::POST, path, &[]);
+        let sent = self.send_to_node(&parse_address(address)?, &request, MAX_ATTEMPT_TIMEOUT);
+        sent.map(drop).map_err(|failure| failure.error)
+    }
+
+    /// Sends a request to one specific node with a short timeout and no retries.
+    fn query_node(&self, address: &str, method: Method, path: &str) -> Result<NodeResponse> {
+        self.send_to_node(address, &NodeRequest::idempotent(method, path), METADATA_TIMEOUT)
+            .map_err(|failure| failure.error)
+    }
+}
+
+fn parse_json<T: DeserializeOwned>(response: NodeResponse) -> Result<T> {
+    response.json().map_err(|failure| failure.error)
+}
+
+pub(crate) fn encode_json(document: &impl Serialize) -> Result<Vec<u8>> {
+    serde_json::to_vec(document)
+        .map_err(|error| Error::new(ErrorCode::BadRequest, "cannot encode the request as JSON").cause(error))
+}

@@ -1,0 +1,118 @@
+//! The requests and replies of the administrative endpoints.
+
+use super::slot_migration::{MigrationStatus, SlotSet};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A migration that has been planned but not started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedMigration {
+    /// The source group.
+    pub from: u32,
+    /// The target group.
+    pub to: u32,
+    /// The slots to migrate. Never empty.
+    pub slots: SlotSet,
+    /// The estimated number of keys, assuming that the source's keys are spread evenly over its slots.
+    pub keys: u64,
+    /// The size of keys and values in bytes, estimated in the same way.
+    pub bytes: u64,
+}
+
+/// The migrations needed to balance the slots.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// The planned migrations. Those that involve the same group run sequentially.
+    pub migrations: Vec<PlannedMigration>,
+    /// The migrations already in progress.
+    pub running: Vec<MigrationStatus>,
+    /// The groups that get less than an equal share because they have too few voters, each with an
+    /// explanation for the operator.
+    pub waiting_groups: BTreeMap<u32, String>,
+    /// The number of slots that each group will own once the plan has been executed.
+    pub target_slots: BTreeMap<u32, u16>,
+    /// The groups that cannot take part because they have no known leader.
+    pub leaderless_groups: Vec<u32>,
+}
+
+/// The body of `POST /admin/rebalance`. The reply is a [`Plan`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RebalanceRequest {
+    /// Returns the plan without executing it.
+    pub dry_run: bool,
+    /// Allows slots to move to groups with fewer voters.
+    pub accept_fewer_copies: bool,
+    /// Enables or disables automatic rebalancing. Disabling it also cancels migrations where possible.
+    pub auto: Option<bool>,
+}
+
+/// The body of `POST /admin/drain`, which dissolves a group after migrating its slots away, or removes one
+/// worker from its group. Exactly one of `group` and `index` must be set.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DrainRequest {
+    /// The worker to remove.
+    pub index: Option<u32>,
+    /// The group to drain.
+    pub group: Option<u32>,
+    /// Reports the effect without changing anything.
+    pub dry_run: bool,
+    /// Stops draining the group, which keeps its remaining slots.
+    pub undo: bool,
+}
+
+/// The reply to a [`DrainRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainReply {
+    /// The ID of the affected group.
+    pub group: u32,
+    /// The workers that leave, sorted by index.
+    pub leaving: Vec<u32>,
+    /// Whether the drain is complete.
+    pub done: bool,
+    /// Whether the group keeps its slots because this is a dry run and the group is not already being drained.
+    pub keeps_slots: bool,
+    /// The planned migrations, if a group is being drained.
+    pub plan: Plan,
+}
+
+/// The body of `POST /admin/promote`, which restarts a group from one worker's replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PromoteRequest {
+    /// The index of the worker to promote.
+    pub index: u32,
+    /// If false, the master only reports which writes may be lost.
+    pub accept_data_loss: bool,
+}
+
+/// The reply to a [`PromoteRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PromoteReply {
+    /// The ID of the worker's group.
+    pub group: u32,
+    /// The index of the promoted worker.
+    pub index: u32,
+    /// A description of the writes that may be lost. Empty if the worker was already promoted.
+    pub data_loss: String,
+    /// The group's new incarnation, or `None` if the promotion was not carried out.
+    pub incarnation: Option<u64>,
+    /// The members that the promotion removes permanently.
+    pub removed: Vec<u32>,
+}
+
+/// A point-in-time snapshot of a group, held by its leader for a backup. It is released after a minute
+/// without reads.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupView {
+    /// The address of the node that holds the snapshot.
+    pub node: String,
+    /// The snapshot's ID on that node.
+    pub id: u64,
+    /// The slots that the group owned when the snapshot was taken.
+    pub slots: SlotSet,
+    /// The group's clock in milliseconds. Keys that had expired by this time are excluded.
+    pub clock: u64,
+    /// The approximate size of all keys and values, in bytes.
+    pub bytes: u64,
+}

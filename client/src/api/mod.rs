@@ -1,0 +1,33 @@
+//! The types that the HTTP API exchanges as JSON, and the mapping of keys to [`slots`].
+//!
+//! Unknown fields are ignored during deserialization so that newer nodes can add fields.
+
+mod admin;
+mod changed_key;
+mod deletion;
+mod items;
+mod json;
+mod slot_migration;
+pub mod slots;
+mod status;
+mod verification;
+mod view;
+
+pub use admin::{
+    BackupView, DrainReply, DrainRequest, Plan, PlannedMigration, PromoteReply, PromoteRequest,
+    RebalanceRequest,
+};
+pub use changed_key::{ChangedKey, WatchReset};
+pub use deletion::DeletedKeys;
+pub use items::{CollectionPage, Item, KeyType};
+pub use json::{
+    BatchBody, BatchOp, BatchReply, Condition, JsonBytes, ListPage, ListedKey, MAX_BATCH_OPERATIONS, Problem,
+};
+pub use slot_migration::{
+    MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
+};
+pub use status::{
+    GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
+};
+pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
+pub use view::{ClusterView, GroupView, MemberView};

@@ -1,0 +1,257 @@
+//! The status of workers, groups and masters.
+
+use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
+use super::slots::SlotTable;
+use serde::{Deserialize, Serialize};
+
+/// A worker's status, as returned by `GET /worker` and sent in heartbeats.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerReport {
+    /// The cluster ID.
+    pub cluster: String,
+    /// The worker's index.
+    pub index: u32,
+    /// The ID of the worker's group.
+    pub group: u32,
+    /// The UUID of the data directory.
+    pub uuid: String,
+    /// The number of times the data directory has been opened.
+    pub start_count: u64,
+    /// The worker's address (`host:port`).
+    pub address: String,
+    /// The path of the data directory.
+    pub data: String,
+    /// `open`, `stalled`, `closed` or `failed`.
+    pub state: String,
+    /// `leader`, `follower`, `candidate` or `learner`. Empty if the worker is not open.
+    pub role: String,
+    /// The current Raft term.
+    pub term: u64,
+    /// The number of stored keys, including expired keys that have not been deleted yet. `None` unless the
+    /// worker is open and has a replica.
+    pub keys: Option<u64>,
+    /// The total size of keys and values in bytes, if `keys` is known.
+    pub bytes: Option<u64>,
+    /// The group's version counter.
+    pub version: u64,
+    /// The index of the last applied log entry.
+    pub applied: u64,
+    /// The catstore version.
+    pub software_version: String,
+    /// The index of the group's leader, if this worker knows it.
+    pub leader: Option<u32>,
+    /// The voters in the applied Raft configuration (the incoming voters, if it is joint). Empty if the
+    /// worker is not open or has no replica yet.
+    pub voters: Vec<u32>,
+    /// The outgoing voters of a joint configuration.
+    pub outgoing_voters: Vec<u32>,
+    /// The learners in the applied Raft configuration.
+    pub learners: Vec<u32>,
+    /// The index of the last log entry.
+    pub last_index: u64,
+    /// The term of the last log entry.
+    pub last_term: u64,
+    /// The group incarnation that the worker belongs to. 0 means unset and is treated as 1.
+    pub incarnation: u64,
+    /// Progress of the snapshot that the worker is receiving, or has received since it started.
+    pub snapshot: Option<SnapshotProgress>,
+    /// The slots that the group owns, according to the applied state.
+    pub slots: SlotSet,
+    /// Progress of the group's outgoing migration. Only the leader reports it.
+    pub migration: Option<MigrationProgress>,
+    /// The ID of the last outgoing migration that the group finished or declined.
+    pub last_outgoing_migration: u64,
+    /// The ID of the last incoming migration, if the group took ownership of its slots.
+    pub last_incoming_migration: Option<u64>,
+    /// Whether the group has started a new incarnation and is waiting for its slot assignment. If so, `slots`
+    /// describes only what the replica contains and is not authoritative.
+    pub awaiting_slots: bool,
+    /// Bytes held by incomplete values and by deleted values that await garbage collection.
+    pub unreferenced_bytes: u64,
+    /// The number of corrupt values repaired from other members since the worker was opened.
+    pub repaired_values: u64,
+    /// The number of corrupt values that no member could supply.
+    pub unrecoverable_values: u64,
+}
+
+impl WorkerReport {
+    /// Returns whether this report comes from the given incarnation of `group`.
+    pub fn belongs_to(&self, group: u32, incarnation: u64) -> bool {
+        self.group == group && self.incarnation.max(1) == incarnation
+    }
+
+    /// Returns whether the applied Raft configuration includes worker `index` in any role.
+    pub fn config_contains(&self, index: u32) -> bool {
+        [&self.voters, &self.outgoing_voters, &self.learners].iter().any(|members| members.contains(&index))
+    }
+
+    /// Returns whether the worker is open and holds a complete replica. A worker that is waiting for its
+    /// first snapshot reports no voters.
+    pub fn has_replica(&self) -> bool {
+        self.state == "open" && self.snapshot.is_none_or(|snapshot| snapshot.done) && !self.voters.is_empty()
+    }
+}
+
+/// Progress of a snapshot transfer to a member.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotProgress {
+    /// Bytes received so far.
+    pub bytes: u64,
+    /// The sender's estimate of the total size, in bytes.
+    pub total_bytes: u64,
+    /// Rows received so far.
+    pub rows: u64,
+    /// Whether the snapshot has been installed.
+    pub done: bool,
+}
+
+/// A worker's topology entry and latest heartbeat.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerStatus {
+    /// The worker's index.
+    pub index: u32,
+    /// The worker's entry in the topology.
+    #[serde(flatten)]
+    pub entry: NodeEntry,
+    /// Whether a heartbeat arrived within the last 3 seconds. `None` if none did, but the master has just started
+    /// or may be cut off.
+    pub alive: Option<bool>,
+    /// Milliseconds since the last heartbeat, or `None` if none has arrived since this master started.
+    pub heartbeat_age_ms: Option<u64>,
+    /// The report from the last heartbeat.
+    pub report: Option<WorkerReport>,
+    /// The command that restarts the worker, if it is down.
+    pub restart_command: Option<String>,
+}
+
+impl WorkerStatus {
+    /// Returns the report from the last heartbeat, if that is recent.
+    pub fn live_report(&self) -> Option<&WorkerReport> {
+        self.report.as_ref().filter(|_| self.alive == Some(true))
+    }
+}
+
+/// The status of a group, as seen by a master.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupStatus {
+    /// The group ID.
+    pub group: u32,
+    /// The indices of the members.
+    pub members: Vec<u32>,
+    /// The number of slots that the group owns.
+    pub slots: u16,
+    /// The number of keys, as reported by the leader or else by the most up-to-date member that is alive.
+    pub keys: Option<u64>,
+    /// The total size of keys and values in bytes, from the same report as `keys`.
+    pub bytes: Option<u64>,
+    /// The leader's index, if known.
+    pub leader: Option<u32>,
+    /// The voters in the latest reported configuration, sorted.
+    pub voters: Vec<u32>,
+    /// The learners in the latest reported configuration, sorted.
+    pub learners: Vec<u32>,
+    /// The group's incarnation.
+    pub incarnation: u64,
+    /// A description of the failures that the group can survive, such as
+    /// `tolerates 1 failure among 3 voters`.
+    pub fault_tolerance: String,
+    /// Whether the group is migrating its slots away in order to be dissolved.
+    pub draining: bool,
+    /// The reason the group owns fewer slots than its share, such as
+    /// `group 3 needs 2 more members before it receives slots`.
+    pub waiting_reason: Option<String>,
+    /// The ID of the group's active migration.
+    #[serde(default)]
+    pub migration: Option<u64>,
+}
+
+/// The response to `GET /master`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MasterStatus {
+    /// The cluster ID.
+    pub cluster: String,
+    /// The topology's epoch.
+    pub epoch: u64,
+    /// `open`, `stalled`, `closed` or `failed`.
+    pub state: String,
+    /// This master's address (`host:port`).
+    pub address: String,
+    /// The path of this master's data directory.
+    pub data: String,
+    /// This master's catstore version.
+    pub software_version: String,
+    /// The workers, sorted by index.
+    pub workers: Vec<WorkerStatus>,
+    /// The groups, sorted by ID.
+    pub groups: Vec<GroupStatus>,
+    /// Slot ranges and their owners.
+    pub slots: SlotTable,
+    /// The index of this master, once it is known.
+    pub index: Option<u32>,
+    /// This master's Raft role: `leader`, `follower`, `candidate` or `learner`. Empty if it is not open.
+    pub role: String,
+    /// The voting masters in this master's configuration (the incoming voters, if it is joint).
+    pub voters: Vec<u32>,
+    /// The outgoing voters of a joint configuration.
+    pub outgoing_voters: Vec<u32>,
+    /// The masters that have not been removed, sorted by index.
+    pub masters: Vec<MasterStatusEntry>,
+    /// The master leader's index, if known.
+    pub leader: Option<u32>,
+    /// Migrations in progress, sorted by ID.
+    pub migrations: Vec<MigrationStatus>,
+    /// Whether this master started so recently that a running worker may not have sent it a heartbeat yet.
+    #[serde(default)]
+    pub warming_up: bool,
+}
+
+/// The status of one master, as reported by any master.
+///
+/// `catstore status` fills in `state`, `role` and `software_version` by querying the master directly.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MasterStatusEntry {
+    /// The master's index.
+    pub index: u32,
+    /// The master's address (`host:port`).
+    pub address: String,
+    /// The path of the master's data directory.
+    pub data: String,
+    /// Whether the master is the leader.
+    pub leader: bool,
+    /// Whether the master has responded recently, or `None` if unknown. Only the leader is in contact with
+    /// all masters.
+    pub alive: Option<bool>,
+    /// Whether the master has been down for too long to vote.
+    pub dead: bool,
+    /// The command that restarts the master, if it is or may be down.
+    pub restart_command: Option<String>,
+    /// `open`, `starting`, `stalled`, `closed`, `failed` or `unreachable`.
+    pub state: Option<String>,
+    /// `leader`, `follower`, `candidate` or `learner`. `None` unless the master is open.
+    pub role: Option<String>,
+    /// The master's catstore version.
+    pub software_version: Option<String>,
+}
+
+/// A registered worker or master.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeEntry {
+    /// The UUID of the node's data directory.
+    pub uuid: String,
+    /// The group of a worker; 0 for a master.
+    pub group: u32,
+    /// The node's address (`host:port`).
+    pub address: String,
+    /// The path of the node's data directory.
+    pub data: String,
+    /// The start count from the node's last registration.
+    pub start_count: u64,
+    /// The run ID from the node's last registration.
+    pub run_id: u64,
+    /// The reason the node was permanently removed. In messages, it appears after a prefix such as
+    /// `worker 0 was removed: `.
+    pub removal_reason: Option<String>,
+    /// Whether the node has been down for too long to vote.
+    pub dead: bool,
+}
