@@ -1,7 +1,7 @@
 //! Node metrics in the Prometheus text format.
 //!
 //! The request path only updates the plain counters in [`Metrics`]. Each scrape copies them, together with
-//! the replica's statistics, into a `Snapshot`, which `prometheus-client` encodes in the Prometheus text
+//! the replica's statistics, into a `Scrape`, which `prometheus-client` encodes in the Prometheus text
 //! format. The crate's own histogram is not used because it records one observation per call, whereas a Redis
 //! pipeline records all of its commands at once.
 
@@ -71,12 +71,12 @@ impl Metrics {
 
 /// Returns the current metrics of `node`.
 pub(super) fn encode(node: &Node) -> Result<String> {
-    Snapshot::take(node).into_text()
+    Scrape::take(node).into_text()
 }
 
 /// The values of all metrics at the time of a scrape. A metric whose value is `None` is omitted.
 #[derive(Debug, Default)]
-struct Snapshot {
+struct Scrape {
     routes: BTreeMap<&'static str, RouteStats>,
     requests_in_flight: u64,
     open_connections: u64,
@@ -94,13 +94,13 @@ struct Snapshot {
     replica: Option<NodeStats>,
 }
 
-impl Snapshot {
-    fn take(node: &Node) -> Snapshot {
+impl Scrape {
+    fn take(node: &Node) -> Scrape {
         let replica = node.store().stats().map(|_| node.stats());
         let lag_ms = node.replica().ok().and_then(|replica| replica.stale_snapshot().ok()?.1);
         let router = node.router.stats();
         let routes = node.metrics.routes.lock().clone();
-        Snapshot {
+        Scrape {
             routes,
             requests_in_flight: node.metrics.http_in_flight.load(Relaxed),
             open_connections: node.metrics.connections.load(Relaxed),
@@ -149,7 +149,7 @@ impl Snapshot {
     }
 }
 
-impl Collector for Snapshot {
+impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let encoder = &mut encoder;
         self.encode_routes(encoder)?;
@@ -285,8 +285,7 @@ mod tests {
         metrics.record(1, "get", 200, Duration::from_micros(900));
         metrics.record(1, "get", 200, Duration::from_secs(60));
         metrics.record(3, "put", 418, Duration::from_micros(1));
-        let text =
-            Snapshot { routes: metrics.routes.into_inner(), ..Snapshot::default() }.into_text().unwrap();
+        let text = Scrape { routes: metrics.routes.into_inner(), ..Scrape::default() }.into_text().unwrap();
         assert_has_lines(
             &text,
             &[
@@ -303,10 +302,10 @@ mod tests {
     #[test]
     fn every_metric_has_help_and_uses_base_units() {
         let raft = ReplicaStats { role: "leader", voters: vec![0, 1], syncs: 7, ..ReplicaStats::default() };
-        let snapshot = Snapshot {
+        let snapshot = Scrape {
             replication_lag: Some(Duration::from_millis(250)),
             replica: Some(NodeStats { raft, has_replica: true, ..NodeStats::default() }),
-            ..Snapshot::default()
+            ..Scrape::default()
         };
         let text = snapshot.into_text().unwrap();
         assert_has_lines(

@@ -85,7 +85,7 @@ const MASTER_DISK_RESERVE: u64 = 192 << 20;
 pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
     options.node.check()?;
     let peers = Arc::new(Peers::new(&options.node)?);
-    let replica = replica::Options {
+    let replica = replica::ReplicaOptions {
         cache: options.node.cache,
         transport: peers.clone(),
         quorum_reads: false,
@@ -112,7 +112,7 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHan
     let WorkerOptions { quorum_reads, reserve, max_value, .. } = options;
     let millis = options.watch_history.as_millis() as u64;
     let history = replica::HistoryLimits { millis, ..Default::default() };
-    let replica = replica::Options {
+    let replica = replica::ReplicaOptions {
         cache: options.node.cache,
         transport: peers.clone(),
         quorum_reads,
@@ -322,7 +322,7 @@ impl Node {
             }
         });
         let request_memory = Arc::<MemoryBudget>::default();
-        let config = router::Config {
+        let config = router::RouterConfig {
             max_value: state.as_worker().map_or(u64::MAX, |worker| worker.max_value),
             max_pending_forwards: router::MAX_PENDING_FORWARDS,
             requests: Arc::clone(&request_memory),

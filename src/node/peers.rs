@@ -13,7 +13,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::PeerTransport;
 use crate::rpc::{self, Endpoint, Json, Observer};
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
@@ -112,15 +112,15 @@ impl Peers {
     /// Registers this node with the master at `address`. Blocks.
     pub fn register(
         &self,
-        role: Role,
+        role: NodeKind,
         address: &str,
         request: &RegisterRequest,
         timeout: Duration,
     ) -> Result<RegisterReply> {
         let (client, request) = (&self.discovery_client, &Json(request.clone()));
         let reply = match role {
-            Role::Worker => call::<Register>(client, address, request, timeout)?,
-            Role::Master => call::<RegisterMaster>(client, address, request, timeout)?,
+            NodeKind::Worker => call::<Register>(client, address, request, timeout)?,
+            NodeKind::Master => call::<RegisterMaster>(client, address, request, timeout)?,
         };
         Ok(reply.0)
     }

@@ -5,7 +5,7 @@ use super::{Node, NodeInfo};
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
-use crate::store::identity::{Identity, Role};
+use crate::store::identity::{Identity, NodeKind};
 use std::time::{Duration, Instant};
 
 /// How long a new node waits for a master.
@@ -35,7 +35,7 @@ pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> Regist
 /// Fails with `Conflict` if the node is rejected, or with an `Unreachable` error that includes `hint` on timeout.
 pub fn register_new(
     node: &Node,
-    role: Role,
+    role: NodeKind,
     configured: &[String],
     request: &RegisterRequest,
     hint: &str,
@@ -78,7 +78,7 @@ pub fn register_new(
 /// belong to another cluster by now, so a cluster mismatch from such an address is not treated as a rejection.
 pub fn register(
     node: &Node,
-    role: Role,
+    role: NodeKind,
     configured: &[String],
     cached: &[String],
     request: &RegisterRequest,

@@ -11,7 +11,7 @@ use crate::access::Role;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{GaugeGuard, blocking};
-use crate::rpc::{self, Channel, Json, Method, Peer, Reply, Request};
+use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest};
 use crate::store::identity;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl rpc::Service for Service<'_> {
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
-    async fn handle(&self, peer: &Peer, request: Request) -> Result<Reply> {
+    async fn handle(&self, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
         let node = self.0;
         match request.method {
             Method::Execute
@@ -85,11 +85,11 @@ impl rpc::Service for Service<'_> {
             | Method::Changes => node.router.serve(request).await,
             Method::RaftControl => {
                 receive_raft(node, peer, &request.decode::<RaftControl>()?)?;
-                Ok(Reply::new::<RaftControl>(&()))
+                Ok(RpcReply::new::<RaftControl>(&()))
             }
             Method::RaftAppend => {
                 receive_raft(node, peer, &request.decode::<RaftAppend>()?)?;
-                Ok(Reply::new::<RaftAppend>(&()))
+                Ok(RpcReply::new::<RaftAppend>(&()))
             }
             // Boxed to keep the future small for the frequent methods above.
             _ => {
@@ -124,48 +124,48 @@ fn receive_raft(node: &Node, peer: &Peer, envelope: &RaftEnvelope) -> Result<()>
     Ok(())
 }
 
-async fn handle_control(node: &Arc<Node>, request: Request) -> Result<Reply> {
+async fn handle_control(node: &Arc<Node>, request: RpcRequest) -> Result<RpcReply> {
     let deadline = request.deadline;
     Ok(match request.method {
         Method::SnapshotChunk => {
             let SnapshotChunkRequest { snapshot_id, member, after } = request.decode::<SnapshotChunk>()?;
             let node = Arc::clone(node);
             let chunk = blocking(move || node.store().snapshot_chunk(snapshot_id, member, after.as_deref()));
-            Reply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
+            RpcReply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
         }
         Method::Row => {
             let (envelope, replica) = (request.decode::<Row>()?, node.replica()?);
-            Reply::new::<Row>(&Blob::from(blocking(move || replica.serve_row(&envelope)).await?))
+            RpcReply::new::<Row>(&Blob::from(blocking(move || replica.serve_row(&envelope)).await?))
         }
-        Method::Migrate => {
-            Reply::new::<Migrate>(&migration::serve_step(node, request.decode::<Migrate>()?, deadline).await?)
-        }
+        Method::Migrate => RpcReply::new::<Migrate>(
+            &migration::serve_step(node, request.decode::<Migrate>()?, deadline).await?,
+        ),
         Method::Digest => {
-            Reply::new::<Digest>(&verify::serve_digest(node, request.decode::<Digest>()?, deadline).await?)
+            RpcReply::new::<Digest>(&verify::serve_digest(node, request.decode::<Digest>()?, deadline).await?)
         }
         Method::Admin => {
-            Reply::new::<Admin>(&admin::serve_relayed(node, request.decode::<Admin>()?.0, deadline).await?)
+            RpcReply::new::<Admin>(&admin::serve_relayed(node, request.decode::<Admin>()?.0, deadline).await?)
         }
         Method::Register => {
             let request = request.decode::<Register>()?.0;
-            let reply = requests::register(node, identity::Role::Worker, request, deadline).await?;
-            Reply::new::<Register>(&Json(reply))
+            let reply = requests::register(node, identity::NodeKind::Worker, request, deadline).await?;
+            RpcReply::new::<Register>(&Json(reply))
         }
         Method::RegisterMaster => {
             let request = request.decode::<RegisterMaster>()?.0;
-            let reply = requests::register(node, identity::Role::Master, request, deadline).await?;
-            Reply::new::<RegisterMaster>(&Json(reply))
+            let reply = requests::register(node, identity::NodeKind::Master, request, deadline).await?;
+            RpcReply::new::<RegisterMaster>(&Json(reply))
         }
         Method::Heartbeat => {
-            Reply::new::<Heartbeat>(&Json(requests::heartbeat(node, request.decode::<Heartbeat>()?.0)?))
+            RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(node, request.decode::<Heartbeat>()?.0)?))
         }
-        Method::Recovery => Reply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
+        Method::Recovery => RpcReply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
         Method::Identify => {
             let standing = node.peers.cluster().map_or_else(|| *node.standing.lock(), |_| Standing::Member);
             let (view, info) = (node.current_view(), node.info().cloned());
-            Reply::new::<Identify>(&Json(Identification { view, info, standing }))
+            RpcReply::new::<Identify>(&Json(Identification { view, info, standing }))
         }
-        Method::Ready => Reply::new::<Ready>(&health::check(node)?),
+        Method::Ready => RpcReply::new::<Ready>(&health::check(node)?),
         method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),
     })
 }

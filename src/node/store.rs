@@ -4,7 +4,7 @@
 //! data directory, so that no other node can start on it.
 
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::{Leader, Options, Replica, ReplicaStats, StateMachine};
+use crate::replica::{Leader, Replica, ReplicaOptions, ReplicaStats, StateMachine};
 use crate::store::data_dir::DataDir;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub fn has_current_state<M: StateMachine>(replica: &Replica<M>) -> bool {
 pub struct Store<M: StateMachine> {
     /// The role name used in error messages: `worker` or `master`.
     role: &'static str,
-    options: Options,
+    options: ReplicaOptions,
     config: ConfigFactory<M>,
     /// The replica, or the reason why there is none.
     replica: RwLock<Result<Handle<M>>>,
@@ -76,7 +76,7 @@ impl<M: StateMachine> Store<M> {
     /// Creates a store in the `starting` state. `config` is called each time the store is opened.
     pub fn new(
         role: &'static str,
-        options: Options,
+        options: ReplicaOptions,
         config: impl Fn(&DataDir) -> M::Config + Send + Sync + 'static,
     ) -> Store<M> {
         let starting = Error::new(ErrorCode::Starting, format!("this {role} is starting"));

@@ -38,7 +38,7 @@ impl Tokens {
         let (mut callers, mut own) = (HashMap::new(), None);
         let mut prefix_may_follow = false;
         for (number, line) in entries(text) {
-            let Entry { token, role, prefix } = parse_line(line, prefix_may_follow)
+            let TokenEntry { token, role, prefix } = parse_line(line, prefix_may_follow)
                 .map_err(|reason| syntax_error(format!("invalid token on line {number}: {reason}")))?;
             prefix_may_follow = role < Role::Admin && prefix.is_empty();
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
@@ -118,7 +118,7 @@ fn entries(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// One line of a token file.
-struct Entry<'a> {
+struct TokenEntry<'a> {
     token: &'a str,
     role: Role,
     prefix: Vec<u8>,
@@ -126,7 +126,7 @@ struct Entry<'a> {
 
 /// Parses one entry, rejecting anything that could be an editing mistake that turns a guessable word into a
 /// token. `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
-fn parse_line(line: &str, prefix_may_follow: bool) -> Result<Entry<'_>, &'static str> {
+fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'static str> {
     let (role, token, prefix) = match line.split_whitespace().collect::<Vec<_>>()[..] {
         ["read" | "write" | "admin"] => return Err("expected a token after the role"),
         [word]
@@ -151,7 +151,7 @@ fn parse_line(line: &str, prefix_may_follow: bool) -> Result<Entry<'_>, &'static
     }
     let prefix =
         percent::decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
-    Ok(Entry { token, role, prefix })
+    Ok(TokenEntry { token, role, prefix })
 }
 
 fn is_token(word: &str) -> bool {

@@ -11,7 +11,7 @@ use crate::replica::{
     RequestClass, StateMachine, begin_payload, parse_payload,
 };
 use crate::store::keys;
-use crate::store::state::{Batch, State, View};
+use crate::store::state::{State, View, WriteBatch};
 use std::sync::Arc;
 
 /// The format byte of log entries that hold a topology.
@@ -28,8 +28,8 @@ pub struct TopologyMachine {
 }
 
 /// Returns the initial rows for a new master with the given `topology`.
-pub fn initial_rows(topology: &Topology) -> Result<Batch> {
-    let mut rows = Batch::default();
+pub fn initial_rows(topology: &Topology) -> Result<WriteBatch> {
+    let mut rows = WriteBatch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), encode_counters(Position::default(), 0));
     rows.put(keys::TOPOLOGY_ROW.to_vec(), encode_topology(topology)?);
     Ok(rows)
@@ -120,7 +120,7 @@ impl StateMachine for TopologyMachine {
     }
 
     fn apply(&mut self, _state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         if !payload.bytes.is_empty() {
             let (clock, topology) = parse_payload(&payload.bytes, PAYLOAD_FORMAT)?;
             self.clock = self.clock.max(clock);

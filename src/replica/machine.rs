@@ -12,7 +12,7 @@ use super::raft::clock::GroupTime;
 use super::raft::space::DiskAdmission;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::state::{Batch, State, View};
+use crate::store::state::{State, View, WriteBatch};
 use crate::store::value_log::ValuePointer;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ impl From<Vec<u8>> for Payload {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Changes rows of the live generation.
-    Write(Batch),
+    Write(WriteBatch),
     /// Replaces the live generation with one that holds only these rows.
-    Replace(Batch),
+    Replace(WriteBatch),
 }
 
 /// The result of applying one entry.

@@ -87,6 +87,6 @@ pub use raft::core::RaftRole;
 pub use raft::history::HistoryLimits;
 pub use raft::space::DiskAdmission;
 pub use runtime::digest::{self, Digest};
-pub use runtime::handle::{Leader, Options, Replica};
+pub use runtime::handle::{Leader, Replica, ReplicaOptions};
 pub use runtime::shared::ReplicaStats;
 pub use runtime::transport::PeerTransport;

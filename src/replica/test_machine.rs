@@ -5,7 +5,7 @@ use super::raft::clock::GroupTime;
 use crate::error::Result;
 use crate::store::keys;
 use crate::store::record::{self, Meta, checksum};
-use crate::store::state::{Batch, State, View};
+use crate::store::state::{State, View, WriteBatch};
 use crate::store::value_log::ValuePointer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,14 +53,14 @@ pub(super) fn put(key: &str) -> Request {
     Request::Put(key.into(), b"v".to_vec())
 }
 
-pub(super) fn initial_rows() -> Batch {
-    let mut rows = Batch::default();
+pub(super) fn initial_rows() -> WriteBatch {
+    let mut rows = WriteBatch::default();
     TestMachine::default().save(&mut rows);
     rows
 }
 
 impl TestMachine {
-    fn save(&self, rows: &mut Batch) {
+    fn save(&self, rows: &mut WriteBatch) {
         let Position { index, term } = self.position;
         let fields = [index, term, self.clock, self.counters.keys, self.counters.version];
         rows.put(keys::COUNTERS_ROW.to_vec(), fields.into_iter().flat_map(u64::to_le_bytes).collect());
@@ -114,7 +114,7 @@ impl StateMachine for TestMachine {
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
-        let (mut rows, mut clear) = (Batch::default(), false);
+        let (mut rows, mut clear) = (WriteBatch::default(), false);
         if !payload.bytes.is_empty() {
             let (clock, body) = parse_payload(&payload.bytes, FORMAT)?;
             let effects: Effects = postcard::from_bytes(body).unwrap();

@@ -13,7 +13,7 @@
 //! cursors, not those of other clients.
 
 use super::Router;
-use super::endpoints::{Cursor, CursorRequest};
+use super::endpoints::{CursorRequest, LookUpCursor};
 use crate::access::Caller;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -54,7 +54,7 @@ pub(super) struct Cursors {
 /// The cursors of one token.
 #[derive(Debug, Default)]
 struct CursorTable {
-    entries: HashMap<u64, Entry>,
+    entries: HashMap<u64, StoredCursor>,
     /// The cursors of each holder, oldest first.
     by_holder: BTreeSet<(Connection, Duration, u64)>,
     /// The number of cursors of each holder.
@@ -65,7 +65,7 @@ struct CursorTable {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct StoredCursor {
     /// The key after which the scan resumes, without its database prefix.
     after: Vec<u8>,
     holder: Connection,
@@ -73,7 +73,7 @@ struct Entry {
 }
 
 impl CursorTable {
-    fn insert(&mut self, cursor: u64, entry: Entry) {
+    fn insert(&mut self, cursor: u64, entry: StoredCursor) {
         self.remove(cursor);
         self.bytes += CURSOR_OVERHEAD + entry.after.len();
         self.by_holder.insert((entry.holder, entry.issued, cursor));
@@ -81,7 +81,7 @@ impl CursorTable {
         self.entries.insert(cursor, entry);
     }
 
-    fn remove(&mut self, cursor: u64) -> Option<Entry> {
+    fn remove(&mut self, cursor: u64) -> Option<StoredCursor> {
         let entry = self.entries.remove(&cursor)?;
         self.bytes -= CURSOR_OVERHEAD + entry.after.len();
         self.by_holder.remove(&(entry.holder, entry.issued, cursor));
@@ -112,7 +112,7 @@ impl CursorTable {
 
 impl Cursors {
     /// Stores a cursor, unless the token's table is full. `resumed` is false for the first page of a scan.
-    fn insert(&mut self, token: TokenId, cursor: u64, entry: Entry, resumed: bool) -> bool {
+    fn insert(&mut self, token: TokenId, cursor: u64, entry: StoredCursor, resumed: bool) -> bool {
         self.free_expired(entry.issued);
         let table = self.tables.entry(token).or_default();
         let size = CURSOR_OVERHEAD + entry.after.len();
@@ -133,7 +133,7 @@ impl Cursors {
         let table = self.tables.get_mut(&token)?;
         let entry = table.remove(cursor).filter(|entry| now < entry.issued + CURSOR_TTL)?;
         let after = entry.after.clone();
-        table.insert(cursor, Entry { holder: USED, ..entry });
+        table.insert(cursor, StoredCursor { holder: USED, ..entry });
         Some(after)
     }
 
@@ -179,7 +179,7 @@ impl Router {
         // Setting the lowest bit avoids 0, which ends a scan.
         let cursor =
             (node_tag(self.host.address()) << RANDOM_BITS) | (random_u64()? >> (64 - RANDOM_BITS)) | 1;
-        let entry = Entry { after, holder: connection, issued: self.now() };
+        let entry = StoredCursor { after, holder: connection, issued: self.now() };
         if self.cursors.lock().insert(caller.token_id, cursor, entry, resumed) {
             return Ok(cursor);
         }
@@ -206,7 +206,7 @@ impl Router {
         // More than one node matches only if their tags collide.
         for address in others.filter(|address| node_tag(address) == cursor >> RANDOM_BITS) {
             let _pending = self.admit_forward(caller)?;
-            match self.client.call::<Cursor>(address, &request, Instant::now() + LOOKUP_TIMEOUT).await {
+            match self.client.call::<LookUpCursor>(address, &request, Instant::now() + LOOKUP_TIMEOUT).await {
                 Ok(after) => return Ok(after.to_vec()),
                 Err(CallError::Remote(error)) if error.code() == ErrorCode::NotFound => {}
                 Err(error) if error.error().code() == ErrorCode::Overloaded => failure = error.into_error(),
@@ -231,8 +231,8 @@ impl Router {
 mod tests {
     use super::*;
 
-    fn entry(holder: Connection, issued: Duration) -> Entry {
-        Entry { after: vec![b'k'; 4000], holder, issued }
+    fn entry(holder: Connection, issued: Duration) -> StoredCursor {
+        StoredCursor { after: vec![b'k'; 4000], holder, issued }
     }
 
     #[test]

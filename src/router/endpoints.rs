@@ -83,7 +83,7 @@ impl Endpoint for ReleaseChunks {
 }
 
 /// Fetches the key of a scan cursor from the node that issued it.
-pub(super) struct Cursor;
+pub(super) struct LookUpCursor;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CursorRequest {
@@ -91,7 +91,7 @@ pub(super) struct CursorRequest {
     pub cursor: u64,
 }
 
-impl Endpoint for Cursor {
+impl Endpoint for LookUpCursor {
     const METHOD: Method = Method::Cursor;
     const CHANNEL: Channel = Channel::Forward;
     type Request = CursorRequest;

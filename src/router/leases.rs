@@ -21,12 +21,12 @@ const MAX_LEASED_VALUES: usize = 100_000;
 #[derive(Default)]
 pub(super) struct Leases {
     /// IDs increase, so the first lease is the oldest.
-    by_id: BTreeMap<u64, Lease>,
+    by_id: BTreeMap<u64, PinLease>,
     next_id: u64,
     values: usize,
 }
 
-struct Lease {
+struct PinLease {
     /// Keeps the values pinned. If the request was relayed, this keeps the lease on the leader alive instead.
     values: Vec<ChunkedValue>,
     expires: Duration,
@@ -45,7 +45,7 @@ impl Leases {
         }
         self.next_id += 1;
         self.values += values.len();
-        self.by_id.insert(self.next_id, Lease { values, expires: now + LEASE_TTL });
+        self.by_id.insert(self.next_id, PinLease { values, expires: now + LEASE_TTL });
         self.next_id
     }
 

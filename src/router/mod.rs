@@ -68,7 +68,7 @@ use std::time::{Duration, Instant};
 
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
-/// The upper bound for [`Config::max_pending_forwards`].
+/// The upper bound for [`RouterConfig::max_pending_forwards`].
 pub const MAX_PENDING_FORWARDS: usize = 2048;
 
 /// Maximum number of concurrent listings, on a node with plenty of memory. Each needs several MiB.
@@ -82,7 +82,7 @@ const SCRIPT_THREADS: usize = 2;
 /// Maximum number of scripts that are compiled ahead of their execution at once, on a node with plenty of memory.
 /// Each needs a process.
 const MAX_COMPILERS: usize = 4;
-/// Maximum number of concurrent chunk reads for downloads that could not reserve memory from [`Config::replies`].
+/// Maximum number of concurrent chunk reads for downloads that could not reserve memory from [`RouterConfig::replies`].
 const MAX_UNBUFFERED_READS: usize = 8;
 /// Requests and replies of up to this many bytes are never rejected for lack of memory.
 const UNCHARGED_BYTES: usize = crate::kv::SMALL_REPLY_BYTES;
@@ -129,7 +129,7 @@ pub struct Peer {
 }
 
 /// The limits of a [`Router`].
-pub struct Config {
+pub struct RouterConfig {
     /// Maximum size of a value in bytes. The leader applies its own limit as well.
     pub max_value: u64,
     /// Maximum number of requests that wait for another node or for a leader.
@@ -180,7 +180,7 @@ pub struct Stats {
 pub struct Router {
     host: Arc<dyn Host>,
     client: rpc::Client,
-    config: Config,
+    config: RouterConfig,
     started: Instant,
     hints: PeerHints,
     pending_forwards: Arc<Quota>,
@@ -206,7 +206,7 @@ pub struct Router {
 
 impl Router {
     /// Creates the router of `host`, which reaches other nodes through `client`.
-    pub fn new(host: Arc<dyn Host>, client: rpc::Client, config: Config) -> Arc<Router> {
+    pub fn new(host: Arc<dyn Host>, client: rpc::Client, config: RouterConfig) -> Arc<Router> {
         // The standard library seeds its hasher from the operating system.
         let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
@@ -250,7 +250,7 @@ impl Router {
         }
     }
 
-    /// Returns [`Config::max_value`].
+    /// Returns [`RouterConfig::max_value`].
     pub fn max_value(&self) -> u64 {
         self.config.max_value
     }

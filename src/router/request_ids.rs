@@ -20,11 +20,11 @@ const MAX_BUSY_SESSIONS: u64 = 4096;
 pub(super) struct Sessions {
     /// Unique to this process.
     prefix: u64,
-    pool: Mutex<Pool>,
+    pool: Mutex<SessionPool>,
 }
 
 #[derive(Default)]
-struct Pool {
+struct SessionPool {
     created: u64,
     /// The idle sessions, each with the number of its last request.
     idle: Vec<(u64, u64)>,

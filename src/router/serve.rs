@@ -1,7 +1,7 @@
 //! Serves the requests of other nodes' routers.
 
 use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
-use super::endpoints::{Cursor, Execute, ExecuteRequest, ExecuteResponse, ReadChunk, ReleaseChunks};
+use super::endpoints::{Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReleaseChunks};
 use super::errors::moved;
 use super::routes::address_of;
 use super::{Router, UNCHARGED_BYTES, leadership};
@@ -13,34 +13,34 @@ use crate::rpc::{self, Method};
 use std::time::Instant;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReleaseChunks`, `Cursor`, `PubSub` or `Changes`.
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReleaseChunks`, `LookUpCursor`, `PubSub` or `Changes`.
     ///
     /// # Errors
     ///
     /// Returns `BadRequest` for a malformed request or any other method. Errors from handling the request are
     /// returned so that they can be sent to the requesting node.
-    pub async fn serve(&self, request: rpc::Request) -> Result<rpc::Reply> {
+    pub async fn serve(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
         let deadline = request.deadline.checked_sub(REPLY_MARGIN).unwrap_or(request.deadline);
         match request.method {
             Method::Execute => self.serve_execute(request, deadline).await,
             Method::ReadChunk => {
                 let (bytes, reservation) = Box::pin(self.serve_chunk(request.decode::<ReadChunk>()?)).await?;
-                Ok(rpc::Reply::new::<ReadChunk>(&bytes.into()).holding(reservation))
+                Ok(rpc::RpcReply::new::<ReadChunk>(&bytes.into()).holding(reservation))
             }
             Method::ReleaseChunks => {
                 self.leases.lock().release(request.decode::<ReleaseChunks>()?);
-                Ok(rpc::Reply::new::<ReleaseChunks>(&()))
+                Ok(rpc::RpcReply::new::<ReleaseChunks>(&()))
             }
-            Method::Cursor => {
-                Ok(rpc::Reply::new::<Cursor>(&self.look_up_cursor(&request.decode::<Cursor>()?)?))
-            }
+            Method::Cursor => Ok(rpc::RpcReply::new::<LookUpCursor>(
+                &self.look_up_cursor(&request.decode::<LookUpCursor>()?)?,
+            )),
             Method::Changes => Box::pin(self.serve_changes(request)).await,
             Method::PubSub => Box::pin(self.serve_pubsub(request, deadline)).await,
             method => Err(Error::new(ErrorCode::BadRequest, format!("the router does not serve {method:?}"))),
         }
     }
 
-    async fn serve_execute(&self, frame: rpc::Request, deadline: Instant) -> Result<rpc::Reply> {
+    async fn serve_execute(&self, frame: rpc::RpcRequest, deadline: Instant) -> Result<rpc::RpcReply> {
         let ExecuteRequest { group, relay, mut request } = frame.decode::<Execute>()?;
         check_forwarded(&mut request)?;
         let (token_id, is_read_only) = (request.caller.token_id, request.is_read_only());
@@ -72,7 +72,7 @@ impl Router {
         let (mut response, leader) = match result {
             AttemptResult::Executed { response, leader } => (response, leader),
             AttemptResult::NotLeader { leader } => {
-                return Ok(rpc::Reply::new::<Execute>(&ExecuteResponse::NotLeader { leader }));
+                return Ok(rpc::RpcReply::new::<Execute>(&ExecuteResponse::NotLeader { leader }));
             }
             AttemptResult::Failed(error) | AttemptResult::NotSent(error) | AttemptResult::NoReply(error) => {
                 return Err(error);
@@ -80,7 +80,7 @@ impl Router {
         };
         let reservation = self.charge_response(token_id, &mut response, is_read_only)?;
         let lease = self.grant_lease(&mut response);
-        let reply = rpc::Reply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
+        let reply = rpc::RpcReply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
         Ok(match reservation {
             Some(reservation) => reply.holding(reservation),
             None => reply,

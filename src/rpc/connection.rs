@@ -53,12 +53,12 @@ pub struct Connection {
     address: String,
     channel: Channel,
     retired: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<ConnectionState>,
     task: AtomicWaker,
 }
 
 #[derive(Default)]
-struct State {
+struct ConnectionState {
     queue: VecDeque<Frame>,
     queued_bytes: usize,
     calls: foldhash::HashMap<u64, Call>,
@@ -108,7 +108,7 @@ impl Drop for PendingCall {
     }
 }
 
-impl State {
+impl ConnectionState {
     fn enqueue(&mut self, frame: Frame, limit: usize) -> Result<()> {
         let size = size_of::<Frame>() + frame.body.len();
         if self.queued_bytes > 0 && self.queued_bytes + size > scale_to_memory(limit) {
@@ -314,7 +314,7 @@ impl Connection {
         .await
     }
 
-    fn expire(&self, state: &mut State, now: Instant) {
+    fn expire(&self, state: &mut ConnectionState, now: Instant) {
         let is_overdue = |(id, call): (&u64, &Call)| (call.deadline <= now).then_some(*id);
         for id in state.calls.iter().filter_map(is_overdue).collect::<Vec<_>>() {
             let Some(call) = state.cancel(id) else { continue };

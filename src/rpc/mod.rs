@@ -37,7 +37,7 @@ pub use client::Client;
 pub use connection::Observer;
 pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
 pub use handshake::{PROTOCOL_VERSION, is_rpc};
-pub use serve::{Peer, Reply, Request, Service, serve};
+pub use serve::{Peer, RpcReply, RpcRequest, Service, serve};
 
 #[cfg(test)]
 mod tests;

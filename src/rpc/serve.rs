@@ -77,12 +77,12 @@ pub trait Service {
 
     /// Handles a call or a notification. The returned futures are first polled in the order in which the requests
     /// arrived. A future is dropped if the client cancels the call or disconnects.
-    fn handle(&self, peer: &Peer, request: Request) -> impl Future<Output = Result<Reply>>;
+    fn handle(&self, peer: &Peer, request: RpcRequest) -> impl Future<Output = Result<RpcReply>>;
 }
 
 /// A request that has not been decoded yet.
 #[derive(Debug)]
-pub struct Request {
+pub struct RpcRequest {
     /// The endpoint that is called.
     pub method: Method,
     /// When the caller stops waiting. A reply must be sent earlier to arrive in time.
@@ -90,7 +90,7 @@ pub struct Request {
     body: Bytes,
 }
 
-impl Request {
+impl RpcRequest {
     /// Returns the encoded size in bytes.
     pub fn size(&self) -> usize {
         self.body.len()
@@ -111,30 +111,30 @@ impl Request {
     ///
     /// # Errors
     ///
-    /// Returns any error from [`Request::decode`] or `handler`.
+    /// Returns any error from [`RpcRequest::decode`] or `handler`.
     #[cfg(test)]
     pub async fn answer<E: Endpoint>(
         self,
         handler: impl AsyncFnOnce(E::Request) -> Result<E::Response>,
-    ) -> Result<Reply> {
-        Ok(Reply::new::<E>(&handler(self.decode::<E>()?).await?))
+    ) -> Result<RpcReply> {
+        Ok(RpcReply::new::<E>(&handler(self.decode::<E>()?).await?))
     }
 }
 
 /// An encoded response.
 #[derive(Debug)]
-pub struct Reply(
+pub struct RpcReply(
     /// An error if the request may have been executed, but there is no response to send.
     Result<Bytes>,
 );
 
-impl Reply {
+impl RpcReply {
     /// Encodes a response. If that fails, the caller gets [`CallError::NoReply`](super::CallError::NoReply).
-    pub fn new<E: Endpoint>(response: &E::Response) -> Reply {
+    pub fn new<E: Endpoint>(response: &E::Response) -> RpcReply {
         let failed = |reason: &dyn std::fmt::Display| {
             Error::new(ErrorCode::Internal, format!("cannot encode the {:?} reply: {reason}", E::METHOD))
         };
-        Reply(match codec::encode(response) {
+        RpcReply(match codec::encode(response) {
             Ok(body) if body.len() > E::CHANNEL.max_reply_bytes() => Err(failed(&"it is too large")),
             Ok(body) => Ok(body.into()),
             Err(error) => Err(failed(&error)),
@@ -142,7 +142,7 @@ impl Reply {
     }
 
     /// Keeps `guard`, such as a memory reservation, alive for as long as the encoded response.
-    pub fn holding(self, guard: impl Send + 'static) -> Reply {
+    pub fn holding(self, guard: impl Send + 'static) -> RpcReply {
         struct Guarded<G> {
             body: Bytes,
             _guard: G,
@@ -154,7 +154,7 @@ impl Reply {
             }
         }
 
-        Reply(self.0.map(|body| Bytes::from_owner(Guarded { body, _guard: guard })))
+        RpcReply(self.0.map(|body| Bytes::from_owner(Guarded { body, _guard: guard })))
     }
 }
 
@@ -187,7 +187,7 @@ pub async fn serve<S: Service>(
     wire.push(Frame::new(Kind::Welcome, 0, Bytes::new()));
     wire.set_max_body_bytes(peer.channel.max_request_bytes());
 
-    let mut session = Session::new(wire, service, &peer, token, |request| service.handle(&peer, request));
+    let mut session = PeerSession::new(wire, service, &peer, token, |request| service.handle(&peer, request));
     let mut stopping = pin!(service.stopping(peer.channel).fuse());
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -280,14 +280,14 @@ struct Handler<F> {
     future: Pin<Box<Option<F>>>,
 }
 
-impl<F: Future<Output = Result<Reply>>> Future for Handler<F> {
-    type Output = (u64, Result<Reply>);
+impl<F: Future<Output = Result<RpcReply>>> Future for Handler<F> {
+    type Output = (u64, Result<RpcReply>);
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(future) = self.future.as_mut().as_pin_mut() else { return Poll::Pending };
         // A panic must not fail the other requests on the connection.
         let result = ready!(catch_unwind(AssertUnwindSafe(|| future.poll(cx))).unwrap_or_else(|_| {
-            Poll::Ready(Ok(Reply(Err(Error::new(ErrorCode::Internal, "the request handler panicked")))))
+            Poll::Ready(Ok(RpcReply(Err(Error::new(ErrorCode::Internal, "the request handler panicked")))))
         }));
         self.future.set(None);
         Poll::Ready((self.key, result))
@@ -300,7 +300,7 @@ const FIRST_NOTIFICATION_KEY: u64 = u64::MAX;
 const MAX_CALL_ID: u64 = u64::MAX / 2;
 
 /// The state of an authenticated connection.
-struct Session<'a, T, S, H, F> {
+struct PeerSession<'a, T, S, H, F> {
     wire: Wire<T>,
     service: &'a S,
     peer: &'a Peer,
@@ -323,15 +323,15 @@ struct Session<'a, T, S, H, F> {
     flowing_at: (u64, u64),
 }
 
-impl<'a, T, S, H, F> Session<'a, T, S, H, F>
+impl<'a, T, S, H, F> PeerSession<'a, T, S, H, F>
 where
     T: AsyncRead + AsyncWrite + Unpin,
     S: Service,
-    H: Fn(Request) -> F,
-    F: Future<Output = Result<Reply>>,
+    H: Fn(RpcRequest) -> F,
+    F: Future<Output = Result<RpcReply>>,
 {
     fn new(wire: Wire<T>, service: &'a S, peer: &'a Peer, token: Option<String>, handle: H) -> Self {
-        Session {
+        PeerSession {
             wire,
             service,
             peer,
@@ -427,7 +427,7 @@ where
         };
         let size = frame.body.len();
         let mut future = self.spare.take().unwrap_or_else(|| Box::pin(None));
-        future.set(Some((self.handle)(Request { method, deadline: now + timeout, body: frame.body })));
+        future.set(Some((self.handle)(RpcRequest { method, deadline: now + timeout, body: frame.body })));
         let mut handler = Handler { key, future };
         // No waker is needed yet: `handlers` polls a new future again.
         if let Poll::Ready((_, result)) = handler.poll_unpin(&mut Context::from_waker(Waker::noop())) {
@@ -448,13 +448,13 @@ where
         Some(abort)
     }
 
-    fn reply(&mut self, key: u64, result: Result<Reply>) {
+    fn reply(&mut self, key: u64, result: Result<RpcReply>) {
         let is_notification = key > MAX_CALL_ID;
         self.wire.push(match result {
             Ok(_) if is_notification => return,
             Err(error) if is_notification => Frame::with_error(Kind::Failure, 0, &error),
-            Ok(Reply(Ok(body))) => Frame::new(Kind::Reply, key, body),
-            Ok(Reply(Err(error))) => Frame::with_error(Kind::Abandoned, key, &error),
+            Ok(RpcReply(Ok(body))) => Frame::new(Kind::Reply, key, body),
+            Ok(RpcReply(Err(error))) => Frame::with_error(Kind::Abandoned, key, &error),
             Err(error) => Frame::with_error(Kind::Failure, key, &error),
         });
     }

@@ -4,7 +4,7 @@ use super::frame::{Frame, Kind};
 use super::handshake::{Hello, PREAMBLE, PROTOCOL_VERSION};
 use super::wire::Wire;
 use super::{
-    CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, Reply, Request, Service, serve,
+    CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, RpcReply, RpcRequest, Service, serve,
 };
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
@@ -66,7 +66,7 @@ impl Service for Server {
         self.stopping.subscribe().wait_for(|stopping| *stopping).await.unwrap();
     }
 
-    async fn handle(&self, peer: &Peer, request: Request) -> Result<Reply> {
+    async fn handle(&self, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
         self.started.set(self.started.get() + 1);
         self.last_sender.replace(peer.address.clone());
         let _running = GaugeGuard::new(&self.running);

@@ -45,7 +45,7 @@ const TOKEN_SLOT_RATIO: usize = 7;
 
 /// The kinds of slots, which are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Pool {
+enum SlotKind {
     Clients,
     Peers,
 }
@@ -56,19 +56,19 @@ pub struct Admission {
     /// How long a connection may stay pending; `None` if the node requires no token.
     auth_timeout: Option<Duration>,
     next_id: AtomicU64,
-    table: Mutex<Table>,
+    table: Mutex<ConnectionTable>,
     /// Wakes [`Admission::enforce`].
     over_limit: Notify,
 }
 
 #[derive(Default)]
-struct Table {
+struct ConnectionTable {
     /// Every connection that is open and has not been evicted.
-    entries: HashMap<u64, (Arc<Connection>, State)>,
+    entries: HashMap<u64, (Arc<OpenConnection>, ConnectionPhase)>,
     /// Pending connections by source, oldest first. No set is empty.
     pending: HashMap<IpAddr, BTreeSet<(Instant, u64)>>,
     pending_bytes: usize,
-    /// Indexed by [`Pool`].
+    /// Indexed by [`SlotKind`].
     admitted: [usize; 2],
     admitted_by_token: HashMap<u64, usize>,
     /// When the last client slot was taken, if none has been freed since.
@@ -76,13 +76,13 @@ struct Table {
     warned: Option<Instant>,
 }
 
-enum State {
+enum ConnectionPhase {
     Pending { since: Instant, bytes: usize },
-    Admitted { pool: Pool, token: Option<u64> },
+    Admitted { pool: SlotKind, token: Option<u64> },
 }
 
 /// One accepted connection, shared by the task that serves it and the tasks that may close it.
-pub struct Connection {
+pub struct OpenConnection {
     /// Unique within this process.
     pub id: u64,
     /// The client's address.
@@ -101,7 +101,7 @@ pub struct Connection {
     used: AtomicBool,
     input_closed: AtomicBool,
     aborted: AtomicBool,
-    /// The task that serves the connection; registered by [`Connection::aborted`].
+    /// The task that serves the connection; registered by [`OpenConnection::aborted`].
     task: AtomicWaker,
 }
 
@@ -126,17 +126,17 @@ impl Admission {
         self.client_slots * 6 / 10
     }
 
-    fn free_slots(&self, table: &Table, pool: Pool) -> usize {
+    fn free_slots(&self, table: &ConnectionTable, pool: SlotKind) -> usize {
         let slots = match pool {
-            Pool::Clients => self.client_slots,
-            Pool::Peers => self.peer_slots(),
+            SlotKind::Clients => self.client_slots,
+            SlotKind::Peers => self.peer_slots(),
         };
         slots.saturating_sub(table.admitted[pool as usize])
     }
 
-    /// Registers a new connection as pending. The caller must call [`Connection::release`] when it ends.
-    pub fn register(self: &Arc<Admission>, address: SocketAddr) -> Arc<Connection> {
-        let connection = Arc::new(Connection {
+    /// Registers a new connection as pending. The caller must call [`OpenConnection::release`] when it ends.
+    pub fn register(self: &Arc<Admission>, address: SocketAddr) -> Arc<OpenConnection> {
+        let connection = Arc::new(OpenConnection {
             id: self.next_id.fetch_add(1, Relaxed),
             address,
             source: source_of(address.ip()),
@@ -178,7 +178,7 @@ impl Admission {
         let clients = table
             .entries
             .values()
-            .filter(|(_, state)| matches!(state, State::Admitted { pool: Pool::Clients, .. }));
+            .filter(|(_, state)| matches!(state, ConnectionPhase::Admitted { pool: SlotKind::Clients, .. }));
         let clients: Vec<_> = clients.map(|(connection, _)| Arc::clone(connection)).collect();
         drop(table);
         for connection in clients {
@@ -220,37 +220,37 @@ impl Admission {
         }
     }
 
-    fn is_over_limit(&self, table: &Table) -> bool {
+    fn is_over_limit(&self, table: &ConnectionTable) -> bool {
         table.entries.len() > self.capacity() || table.pending_bytes > scale_to_memory(PENDING_MEMORY)
     }
 
-    fn notify_if_over_limit(&self, table: &Table) {
+    fn notify_if_over_limit(&self, table: &ConnectionTable) {
         if self.is_over_limit(table) {
             self.over_limit.notify_one();
         }
     }
 }
 
-impl Table {
-    fn insert_pending(&mut self, connection: Arc<Connection>) {
+impl ConnectionTable {
+    fn insert_pending(&mut self, connection: Arc<OpenConnection>) {
         let since = Instant::now();
         self.pending.entry(connection.source).or_default().insert((since, connection.id));
-        self.entries.insert(connection.id, (connection, State::Pending { since, bytes: 0 }));
+        self.entries.insert(connection.id, (connection, ConnectionPhase::Pending { since, bytes: 0 }));
     }
 
-    fn insert_admitted(&mut self, connection: Arc<Connection>, pool: Pool, token: Option<u64>) {
+    fn insert_admitted(&mut self, connection: Arc<OpenConnection>, pool: SlotKind, token: Option<u64>) {
         self.admitted[pool as usize] += 1;
         if let Some(token) = token {
             *self.admitted_by_token.entry(token).or_default() += 1;
         }
         connection.admitted.store(true, Relaxed);
-        self.entries.insert(connection.id, (connection, State::Admitted { pool, token }));
+        self.entries.insert(connection.id, (connection, ConnectionPhase::Admitted { pool, token }));
     }
 
-    fn remove(&mut self, id: u64) -> Option<Arc<Connection>> {
+    fn remove(&mut self, id: u64) -> Option<Arc<OpenConnection>> {
         let (connection, state) = self.entries.remove(&id)?;
         match state {
-            State::Pending { since, bytes } => {
+            ConnectionPhase::Pending { since, bytes } => {
                 self.pending_bytes -= bytes;
                 let queue = self.pending.entry(connection.source).or_default();
                 queue.remove(&(since, id));
@@ -258,9 +258,9 @@ impl Table {
                     self.pending.remove(&connection.source);
                 }
             }
-            State::Admitted { pool, token } => {
+            ConnectionPhase::Admitted { pool, token } => {
                 self.admitted[pool as usize] -= 1;
-                self.full_since.take_if(|_| pool == Pool::Clients);
+                self.full_since.take_if(|_| pool == SlotKind::Clients);
                 if let Some(count) = token.and_then(|token| self.admitted_by_token.get_mut(&token)) {
                     *count -= 1;
                 }
@@ -284,7 +284,7 @@ impl Table {
     }
 }
 
-impl Connection {
+impl OpenConnection {
     /// Returns `true` if the connection owns a slot.
     pub fn is_admitted(&self) -> bool {
         self.admitted.load(Relaxed)
@@ -306,7 +306,7 @@ impl Connection {
     ///
     /// [`ErrorCode::Overloaded`] if no slot is left, or the token holds too many.
     pub fn admit_client(&self, token_id: Option<u64>) -> Result<()> {
-        if self.is_admitted() { Ok(()) } else { self.admit(Pool::Clients, token_id) }
+        if self.is_admitted() { Ok(()) } else { self.admit(SlotKind::Clients, token_id) }
     }
 
     /// Takes a slot for an authenticated RPC connection: a reserved slot if possible, otherwise a client slot.
@@ -315,19 +315,20 @@ impl Connection {
     ///
     /// [`ErrorCode::Overloaded`] if no slot of either kind is left.
     pub fn admit_peer(&self) -> Result<()> {
-        self.admit(Pool::Peers, None)
+        self.admit(SlotKind::Peers, None)
     }
 
-    fn admit(&self, preferred: Pool, token: Option<u64>) -> Result<()> {
+    fn admit(&self, preferred: SlotKind, token: Option<u64>) -> Result<()> {
         let mut table = self.admission.table.lock();
-        let pool = if self.admission.free_slots(&table, preferred) > 0 { preferred } else { Pool::Clients };
+        let pool =
+            if self.admission.free_slots(&table, preferred) > 0 { preferred } else { SlotKind::Clients };
         let free = self.admission.free_slots(&table, pool);
         let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
         if held < TOKEN_SLOT_RATIO * free
             && let Some(connection) = table.remove(self.id)
         {
             table.insert_admitted(connection, pool, token);
-            if pool == Pool::Clients && free == 1 {
+            if pool == SlotKind::Clients && free == 1 {
                 table.full_since = Some(Instant::now());
             }
             return Ok(());
@@ -376,7 +377,7 @@ impl Connection {
             return;
         }
         let mut table = self.admission.table.lock();
-        if let Some((_, State::Pending { bytes, .. })) = table.entries.get_mut(&self.id) {
+        if let Some((_, ConnectionPhase::Pending { bytes, .. })) = table.entries.get_mut(&self.id) {
             let more = more.min(MAX_PENDING_CHARGE - *bytes);
             *bytes += more;
             table.pending_bytes += more;
@@ -429,7 +430,7 @@ impl Connection {
         self.task.wake();
     }
 
-    /// Completes after [`Connection::abort`]. The task that serves the connection must poll this for as long as the
+    /// Completes after [`OpenConnection::abort`]. The task that serves the connection must poll this for as long as the
     /// connection is open.
     pub async fn aborted(&self) {
         poll_fn(|context| {

@@ -1,6 +1,6 @@
 //! Authentication for the client protocols.
 
-use super::admission::Connection;
+use super::admission::OpenConnection;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
@@ -10,7 +10,12 @@ use std::borrow::Cow;
 
 /// Authenticates `connection` with `token`, and logs a failed login for `protocol` if the token is invalid. Does
 /// not acquire a connection slot.
-pub fn login(node: &Node, connection: &Connection, protocol: &'static str, token: &[u8]) -> Option<Caller> {
+pub fn login(
+    node: &Node,
+    connection: &OpenConnection,
+    protocol: &'static str,
+    token: &[u8],
+) -> Option<Caller> {
     let caller = node.authenticate(token);
     match caller {
         Some(_) => connection.set_token(token),
@@ -24,7 +29,7 @@ pub fn login(node: &Node, connection: &Connection, protocol: &'static str, token
 /// # Errors
 ///
 /// [`ErrorCode::Unauthorized`] if the node requires a token and the header has no valid one.
-pub fn login_http(node: &Node, connection: &Connection, authorization: Option<&[u8]>) -> Result<Caller> {
+pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Option<&[u8]>) -> Result<Caller> {
     if node.tokens.is_none() {
         return Ok(Caller::admin());
     }

@@ -2,7 +2,7 @@
 //!
 //! actix provides the acceptor and the network threads. A connection stays on the thread it was assigned to.
 
-use super::admission::{Admission, Connection};
+use super::admission::{Admission, OpenConnection};
 use super::socket::{Duplex, Socket};
 use super::{http, resp};
 use crate::error::{Error, ErrorCode, Result};
@@ -197,7 +197,7 @@ impl node::Listener for Listener {
 
 /// A thread's HTTP connections, and those whose protocol is not known yet. One task checks all of them periodically
 /// and at shutdown, which is cheaper than actix's per-request timer.
-type IdleTracked = RefCell<HashMap<u64, Arc<Connection>>>;
+type IdleTracked = RefCell<HashMap<u64, Arc<OpenConnection>>>;
 
 /// The state of one network thread.
 struct NetworkThread<H> {
@@ -246,7 +246,7 @@ fn service(
 
 /// Unregisters a connection when its task ends, even if the task panics.
 struct Registration<'a> {
-    connection: &'a Connection,
+    connection: &'a OpenConnection,
     idle_tracked: &'a IdleTracked,
 }
 
@@ -279,7 +279,7 @@ where
         Ok(())
     }
 
-    async fn serve(&self, connection: &Arc<Connection>, tcp: TcpStream) -> Result<(), DispatchError> {
+    async fn serve(&self, connection: &Arc<OpenConnection>, tcp: TcpStream) -> Result<(), DispatchError> {
         let counted = GaugeGuard::new(&self.node.metrics.connections);
         if let Err(error) = configure(&tcp) {
             log::debug!("cannot set the TCP options of a connection: {error}");
@@ -325,7 +325,7 @@ fn configure(tcp: &TcpStream) -> io::Result<()> {
 /// requires TLS or does not offer it; a mismatch is reported to the client.
 async fn negotiate(
     node: &Node,
-    connection: &Connection,
+    connection: &OpenConnection,
     mut tcp: TcpStream,
 ) -> io::Result<(Pin<Box<dyn Duplex>>, Protocol)> {
     let mut first = [0; 32];

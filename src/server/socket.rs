@@ -1,6 +1,6 @@
 //! An accepted connection, with or without TLS, and the limit on how far HTTP may read ahead.
 
-use super::admission::Connection;
+use super::admission::OpenConnection;
 use futures_util::task::AtomicWaker;
 use std::cell::Cell;
 use std::io;
@@ -25,7 +25,7 @@ impl<T: AsyncRead + AsyncWrite> Duplex for T {}
 pub struct Socket {
     stream: Pin<Box<dyn Duplex>>,
     /// The connection's entry in the admission table.
-    pub connection: Arc<Connection>,
+    pub connection: Arc<OpenConnection>,
     /// Set for HTTP only. The other protocols limit their own buffers.
     pub read_ahead: Option<Rc<ReadAhead>>,
     write_blocked: bool,
@@ -33,7 +33,7 @@ pub struct Socket {
 
 impl Socket {
     /// Wraps a stream without limiting reads.
-    pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<Connection>) -> Socket {
+    pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<OpenConnection>) -> Socket {
         Socket { stream, connection, read_ahead: None, write_blocked: false }
     }
 

@@ -7,11 +7,11 @@ use super::disk::SystemDisk;
 pub use super::fs_util::FreeSpace;
 use super::fs_util::{self, corruption_error, io_error};
 use super::generation::LevelDbGenerations;
-use super::identity::{self, Identity, Role};
+use super::identity::{self, Identity, NodeKind};
 use super::keys;
 use super::leveldb::LevelDbContext;
 use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog, check_matches_state};
-use super::state::{Batch, Generations};
+use super::state::{Generations, WriteBatch};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use crate::clock::{now_ms, wall_clock_ms};
 use crate::error::{Error, ErrorCode, Result};
@@ -65,7 +65,7 @@ impl DataDir {
     ///   version, or is neither empty nor a data directory.
     /// - [`ErrorCode::Corrupt`] if the identity is corrupt, or is missing although the stores exist.
     /// - [`ErrorCode::Io`] if the directory cannot be created or written.
-    pub fn open(path: &Path, role: Role) -> Result<DataDir> {
+    pub fn open(path: &Path, role: NodeKind) -> Result<DataDir> {
         let path = ensure_dir(path)?;
         // Startup creates files, so release the inode reserve if the file system is short of inodes.
         fs_util::free_space_with_reserve(&path, fs_util::MIN_FREE_INODES)?;
@@ -222,7 +222,7 @@ impl DataDir {
     ///
     /// [`ErrorCode::Conflict`] if the directory is already bootstrapped, or any error from creating the
     /// stores.
-    pub fn bootstrap(&mut self, membership: ConfState, rows: &Batch, cache_size: usize) -> Result<()> {
+    pub fn bootstrap(&mut self, membership: ConfState, rows: &WriteBatch, cache_size: usize) -> Result<()> {
         if self.is_bootstrapped() {
             let detail = format!("{} is already bootstrapped", self.path.display());
             return Err(Error::new(ErrorCode::Conflict, detail));

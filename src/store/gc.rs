@@ -9,7 +9,7 @@
 //! flushed.
 
 use super::record;
-use super::state::{Batch, State, scan_kinds};
+use super::state::{State, WriteBatch, scan_kinds};
 use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -297,8 +297,8 @@ fn relocate_files(
 }
 
 /// Builds the batch that applies `relocations`, skipping rows that have changed in the meantime.
-pub fn relocation_batch(state: &dyn State, relocations: &[Relocation]) -> Result<Batch> {
-    let mut batch = Batch::default();
+pub fn relocation_batch(state: &dyn State, relocations: &[Relocation]) -> Result<WriteBatch> {
+    let mut batch = WriteBatch::default();
     for Relocation { row, from, to } in relocations {
         let Some(value) = state.get(row)? else { continue };
         if let Some((_, header_length, length)) =

@@ -7,7 +7,7 @@
 
 use super::fs_util;
 use super::leveldb::{LevelDbContext, LevelDbState};
-use super::state::{Batch, GenerationBuilder, Generations, State};
+use super::state::{GenerationBuilder, Generations, State, WriteBatch};
 use super::value_log::ValueLogWriter;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::spawn;
@@ -37,8 +37,8 @@ pub struct LevelDbBuilder {
 }
 
 impl GenerationBuilder for LevelDbBuilder {
-    fn write(&mut self, batch: &Batch) -> Result<()> {
-        let mut separated = Batch::default();
+    fn write(&mut self, batch: &WriteBatch) -> Result<()> {
+        let mut separated = WriteBatch::default();
         for (row, value) in batch.changes.iter().filter_map(|(row, value)| Some((row, value.as_ref()?))) {
             separated.put(row.clone(), self.values.separate(row, value)?.into_owned());
         }
@@ -71,7 +71,7 @@ impl LevelDbGenerations {
     /// # Errors
     ///
     /// [`ErrorCode::Io`] if the directory cannot be created, and the errors of [`State`].
-    pub fn create(dir: &Path, rows: &Batch, context: LevelDbContext) -> Result<LevelDbGenerations> {
+    pub fn create(dir: &Path, rows: &WriteBatch, context: LevelDbContext) -> Result<LevelDbGenerations> {
         fs::create_dir(dir).map_err(|cause| fs_util::io_error("create", dir, cause))?;
         let live = LevelDbState::open(&generation_path(dir, 1), true, &context)?;
         live.write(rows)?;

@@ -19,19 +19,19 @@ pub const FIRST_INCARNATION: u64 = 1;
 /// The role of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum NodeKind {
     /// A node that manages the cluster topology.
     Master,
     /// A node that stores keys.
     Worker,
 }
 
-impl Role {
+impl NodeKind {
     /// Returns `"master"` or `"worker"`.
     pub fn as_str(self) -> &'static str {
         match self {
-            Role::Master => "master",
-            Role::Worker => "worker",
+            NodeKind::Master => "master",
+            NodeKind::Worker => "worker",
         }
     }
 }
@@ -42,7 +42,7 @@ pub struct Identity {
     /// The [`FORMAT_VERSION`] that the directory was written with.
     pub format: u32,
     /// The role of the node that owns the directory.
-    pub role: Role,
+    pub role: NodeKind,
     /// 32 random hexadecimal digits, generated when the directory is created.
     pub uuid: String,
     /// Authenticates log frames, so that a client cannot store a value that recovery would mistake for a
@@ -84,7 +84,7 @@ impl Identity {
     /// # Errors
     ///
     /// [`ErrorCode::Io`] if the operating system's random source fails.
-    pub fn generate(role: Role) -> Result<Identity> {
+    pub fn generate(role: NodeKind) -> Result<Identity> {
         Ok(Identity {
             format: FORMAT_VERSION,
             role,

@@ -8,9 +8,9 @@
 
 mod long_rows;
 
-use self::long_rows::{Keys, is_short, root_key};
+use self::long_rows::{RawKeys, is_short, root_key};
 use super::bloom::BloomFilter;
-use super::state::{Batch, DiskUsage, InlineKey, State, View, Visitor, is_successor};
+use super::state::{DiskUsage, InlineKey, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys, page_cache};
 use crate::clock::now_ms;
@@ -103,11 +103,11 @@ pub fn disable_mmap() {
 }
 
 /// An owned key, as the bindings require.
-struct Row(Vec<u8>);
+struct RawKey(Vec<u8>);
 
-impl db_key::Key for Row {
-    fn from_u8(key: &[u8]) -> Row {
-        Row(key.to_vec())
+impl db_key::Key for RawKey {
+    fn from_u8(key: &[u8]) -> RawKey {
+        RawKey(key.to_vec())
     }
 
     fn as_slice<T, F: Fn(&[u8]) -> T>(&self, f: F) -> T {
@@ -155,7 +155,7 @@ pub struct LevelDbContext {
 
 /// One LevelDB database. It closes when the last reference to it, including any view, is dropped.
 pub struct LevelDbState {
-    database: Database<Row>,
+    database: Database<RawKey>,
     /// Recently read or written rows. A hit avoids reading and checksumming a block.
     cache: RowCache<InlineKey, Vec<u8>, RowWeighter, RandomState>,
     /// The [root keys](root_key) of the rows that may exist in the database.
@@ -240,7 +240,7 @@ impl LevelDbState {
     /// when there is nothing more to do.
     fn load_filter_batch(&self, next: &mut Vec<u8>) -> bool {
         let iterator = self.database.iter(read_options(None));
-        let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
+        let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         for _ in 0..FILTER_LOAD_BATCH {
             // If a read fails or the filter is full, the filter stays incomplete and is never used. A read error
@@ -313,11 +313,11 @@ impl LevelDbState {
     }
 
     /// Writes a batch without updating the row cache. Must only be used on a generation that has no readers yet.
-    pub(super) fn write_uncached(&self, batch: &Batch) -> Result<()> {
+    pub(super) fn write_uncached(&self, batch: &WriteBatch) -> Result<()> {
         self.put(batch, false)
     }
 
-    fn put(&self, batch: &Batch, sync: bool) -> Result<()> {
+    fn put(&self, batch: &WriteBatch, sync: bool) -> Result<()> {
         let long = long_rows::translate(&KeysAt { state: self, snapshot: None }, batch);
         let long = long.inspect_err(|error| self.latch(error.clone()))?;
         let short = batch.changes.iter().filter(|(row, _)| is_short(row));
@@ -326,20 +326,20 @@ impl LevelDbState {
             match value {
                 Some(value) => {
                     self.filter.insert(root_key(key));
-                    changes.put(Row(key.clone()), value);
+                    changes.put(RawKey(key.clone()), value);
                 }
-                None => changes.delete(Row(key.clone())),
+                None => changes.delete(RawKey(key.clone())),
             }
         }
         self.write_keys(&changes, sync)
     }
 
-    fn write_keys(&self, changes: &Writebatch<Row>, sync: bool) -> Result<()> {
+    fn write_keys(&self, changes: &Writebatch<RawKey>, sync: bool) -> Result<()> {
         self.check_latch()?;
         self.call_with_retry("write to", true, || self.database.write(WriteOptions { sync }, changes))
     }
 
-    fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, Row>>) -> Result<Option<Vec<u8>>> {
+    fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, RawKey>>) -> Result<Option<Vec<u8>>> {
         let keys = KeysAt { state: self, snapshot };
         match snapshot {
             _ if is_short(row) => keys.get(row),
@@ -386,12 +386,12 @@ impl LevelDbState {
         &self,
         next: &mut Vec<u8>,
         to: &[u8],
-        snapshot: Option<&Snapshot<'_, Row>>,
+        snapshot: Option<&Snapshot<'_, RawKey>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
         let iterator = self.database.iter(read_options(snapshot));
-        let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
+        let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         // An iterator silently skips a corrupt block, which exposes older versions of the block's rows or
         // ends the scan early. So check its status before trusting each row, and at the end.
@@ -424,12 +424,12 @@ impl LevelDbState {
         &self,
         from: &[u8],
         end: &mut Vec<u8>,
-        snapshot: Option<&Snapshot<'_, Row>>,
+        snapshot: Option<&Snapshot<'_, RawKey>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
         let iterator = self.database.iter(read_options(snapshot));
-        let mut cursor = Cursor { iterator: iterator.raw_iterator(), _owner: &iterator };
+        let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         // If the bound is the immediate successor of a row, seek directly to that row to avoid stepping over the
         // tombstones that follow it.
         cursor.seek(end.strip_suffix(&[0]).unwrap_or(end));
@@ -469,7 +469,7 @@ impl LevelDbState {
         // SAFETY: the snapshot borrows the database in `state`, which does not move. `LevelDbView` holds
         // `state` and drops it after the snapshot.
         let snapshot = unsafe {
-            std::mem::transmute::<Snapshot<'_, Row>, Snapshot<'static, Row>>(state.database.snapshot())
+            std::mem::transmute::<Snapshot<'_, RawKey>, Snapshot<'static, RawKey>>(state.database.snapshot())
         };
         let taken_at = Arc::new(self.changed_bytes.load(Ordering::Relaxed));
         let mut views = self.views.lock();
@@ -482,10 +482,10 @@ impl LevelDbState {
         // LevelDB rewrites the deepest level, and drops the dead keys there, only when an upper level overlaps it.
         // Force an overlap with a tombstone at each end of the range.
         let mut bounds = Writebatch::new();
-        [from, to].into_iter().for_each(|key| bounds.delete(Row(long_rows::unused_key_after(key))));
+        [from, to].into_iter().for_each(|key| bounds.delete(RawKey(long_rows::unused_key_after(key))));
         // An error is latched, and the next write reports it.
         let _ = self.write_keys(&bounds, false);
-        self.database.compact(&Row(from.to_vec()), &Row(to.to_vec()));
+        self.database.compact(&RawKey(from.to_vec()), &RawKey(to.to_vec()));
     }
 
     /// Compacts away the tombstones between two adjacent keys, in the background. LevelDB might otherwise
@@ -544,11 +544,11 @@ impl State for LevelDbState {
         long_rows::scan(&KeysAt { state: self, snapshot: Some(&snapshot) }, from, to, false, visit)
     }
 
-    fn write(&self, batch: &Batch) -> Result<()> {
+    fn write(&self, batch: &WriteBatch) -> Result<()> {
         self.write_owned(batch.clone())
     }
 
-    fn write_owned(&self, batch: Batch) -> Result<()> {
+    fn write_owned(&self, batch: WriteBatch) -> Result<()> {
         let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| {
             row.len() + value.as_ref().map_or(TYPICAL_ROW_SIZE, Vec::len)
         };
@@ -583,7 +583,7 @@ impl State for LevelDbState {
             // manifest, but does not report failure. LevelDB rejects all writes after such a failure, so a
             // successful synced write proves that there was none.
             self.database.compact(&past_last_row(), &past_last_row());
-            let mut marker = Batch::default();
+            let mut marker = WriteBatch::default();
             marker.put(keys::FLUSH_ROW.to_vec(), Vec::new());
             self.put(&marker, true)?;
             // The flush may also have been skipped: LevelDB requests it with an empty write, which is lost if
@@ -643,12 +643,12 @@ impl State for LevelDbState {
 #[derive(Clone, Copy)]
 struct KeysAt<'a> {
     state: &'a LevelDbState,
-    snapshot: Option<&'a Snapshot<'a, Row>>,
+    snapshot: Option<&'a Snapshot<'a, RawKey>>,
 }
 
-impl Keys for KeysAt<'_> {
+impl RawKeys for KeysAt<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let (KeysAt { state, snapshot }, key) = (*self, Row(key.to_vec()));
+        let (KeysAt { state, snapshot }, key) = (*self, RawKey(key.to_vec()));
         let value = state
             .call_with_retry("read", false, || state.database.get_bytes(read_options(snapshot), &key))?;
         Ok(value.map(Vec::from))
@@ -666,7 +666,7 @@ impl Keys for KeysAt<'_> {
 
 /// A LevelDB snapshot. `snapshot` borrows from `state`, so it must be declared, and thus dropped, first.
 struct LevelDbView {
-    snapshot: Snapshot<'static, Row>,
+    snapshot: Snapshot<'static, RawKey>,
     state: Arc<LevelDbState>,
     _pin: Option<ValueLogPin>,
     _taken_at: Arc<u64>,
@@ -781,7 +781,7 @@ fn call<T>(
     })
 }
 
-fn read_options<'a>(snapshot: Option<&'a Snapshot<'a, Row>>) -> ReadOptions<'a, Row> {
+fn read_options<'a>(snapshot: Option<&'a Snapshot<'a, RawKey>>) -> ReadOptions<'a, RawKey> {
     ReadOptions { verify_checksums: true, fill_cache: false, snapshot }
 }
 
@@ -823,17 +823,17 @@ fn max_open_tables() -> i32 {
 }
 
 /// Returns a key that sorts after all rows, used to form an empty range.
-fn past_last_row() -> Row {
-    Row(vec![0xff, 0xff])
+fn past_last_row() -> RawKey {
+    RawKey(vec![0xff, 0xff])
 }
 
 /// A LevelDB iterator that avoids the copies made by the bindings. It borrows the iterator's owner.
-struct Cursor<'a, T> {
+struct RawIterator<'a, T> {
     iterator: *mut sys::leveldb_iterator_t,
     _owner: &'a T,
 }
 
-impl<T> Cursor<'_, T> {
+impl<T> RawIterator<'_, T> {
     fn seek(&mut self, row: &[u8]) {
         // SAFETY: `_owner` keeps the iterator alive, and LevelDB reads `row.len()` bytes during the call only.
         unsafe { sys::leveldb_iter_seek(self.iterator, row.as_ptr().cast::<c_char>(), row.len()) }
@@ -937,10 +937,10 @@ mod tests {
             else {
                 panic!("the row is already cached")
             };
-            state.write(&Batch { changes: vec![(b"a".to_vec(), Some(vec![1; length]))] }).unwrap();
+            state.write(&WriteBatch { changes: vec![(b"a".to_vec(), Some(vec![1; length]))] }).unwrap();
             let _ = guard.insert(b"old".to_vec());
             assert_eq!(state.get(b"a").unwrap().unwrap().len(), length);
-            state.write(&Batch { changes: vec![(b"a".to_vec(), None)] }).unwrap();
+            state.write(&WriteBatch { changes: vec![(b"a".to_vec(), None)] }).unwrap();
         }
     }
 
@@ -950,7 +950,7 @@ mod tests {
         let state = LevelDbState::open(&dir.path().join("db"), true, &leveldb_context()).unwrap();
         let rows: Vec<_> = (0..9000).map(|zeros| [&b"b"[..], &vec![0; zeros]].concat()).step_by(16).collect();
         state
-            .write(&Batch { changes: rows.iter().map(|row| (row.clone(), Some(vec![1]))).collect() })
+            .write(&WriteBatch { changes: rows.iter().map(|row| (row.clone(), Some(vec![1]))).collect() })
             .unwrap();
         for bound in [&rows[0], &rows[20], &rows[500]] {
             state.compact(bound, keys::END);
@@ -965,7 +965,7 @@ mod tests {
         let (path, row) = (dir.path().join("db"), |number: usize| format!("{number}").into_bytes());
         let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
         let all = rows.clone().map(|number| (row(number), Some(vec![1]))).collect();
-        state.write(&Batch { changes: all }).unwrap();
+        state.write(&WriteBatch { changes: all }).unwrap();
         state.flush().unwrap();
         drop(state);
         let state = LevelDbState::open(&path, false, &leveldb_context()).unwrap();
@@ -982,7 +982,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("db");
         let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
-        state.write(&Batch { changes: vec![(b"a".to_vec(), Some(vec![1; 5000]))] }).unwrap();
+        state.write(&WriteBatch { changes: vec![(b"a".to_vec(), Some(vec![1; 5000]))] }).unwrap();
         state.flush().unwrap();
         drop(state);
         let table = files_with(&path, TABLE_EXTENSIONS).unwrap().remove(0);

@@ -39,7 +39,7 @@
 //! # Data flow
 //!
 //! - **Write**: the replica appends entries to the [`log::RaftLog`] in one synced write. Once they are
-//!   committed, it applies them as one unsynced [`state::Batch`] that contains the records, the counters, and
+//!   committed, it applies them as one unsynced [`state::WriteBatch`] that contains the records, the counters, and
 //!   the applied index and term.
 //! - **Read**: lookups and scans run on the caller's thread, usually on a point-in-time [`state::View`] that
 //!   merges the [`memtable`] with LevelDB. Large values take a second read, from the value log. Callers that must

@@ -15,12 +15,12 @@ pub const MAX_WRITE_BACKLOG: usize = 8;
 
 /// A set of row changes that is applied atomically. If a row appears twice, the later change wins.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Batch {
+pub struct WriteBatch {
     /// The changes in order: a row key with its new value, or with `None` to delete the row.
     pub changes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
-impl Batch {
+impl WriteBatch {
     /// Sets a row.
     pub fn put(&mut self, row: Vec<u8>, value: Vec<u8>) {
         self.changes.push((row, Some(value)));
@@ -123,10 +123,10 @@ pub trait State: Send + Sync {
     }
 
     /// Applies a batch atomically, without fsync. Only one thread may write at a time.
-    fn write(&self, batch: &Batch) -> Result<()>;
+    fn write(&self, batch: &WriteBatch) -> Result<()>;
 
     /// Like [`State::write`], but takes ownership of the batch to avoid a copy.
-    fn write_owned(&self, batch: Batch) -> Result<()> {
+    fn write_owned(&self, batch: WriteBatch) -> Result<()> {
         self.write(&batch)
     }
 
@@ -230,7 +230,7 @@ pub trait View: Send + Sync {
 /// same errors as the methods of [`State`].
 pub trait GenerationBuilder: Send {
     /// Adds rows without fsync. Deletions are not supported. Memory use is bounded by a few batches.
-    fn write(&mut self, batch: &Batch) -> Result<()>;
+    fn write(&mut self, batch: &WriteBatch) -> Result<()>;
 
     /// Makes all rows durable in tables and syncs the generation's directory. No writes may follow. This may
     /// take seconds, so never call it on the replica's thread.
@@ -262,7 +262,7 @@ pub trait Generations: Send {
     /// # Errors
     ///
     /// After an error, either generation may be live at the next startup. Nothing may be written until then.
-    fn replace(&mut self, rows: &Batch, log: &mut dyn RaftLog) -> Result<Arc<dyn State>> {
+    fn replace(&mut self, rows: &WriteBatch, log: &mut dyn RaftLog) -> Result<Arc<dyn State>> {
         let mut builder = self.begin()?;
         builder.write(rows)?;
         builder.finish()?;

@@ -12,7 +12,7 @@ use super::doubles::{MemoryGenerations, SimDisk, empty_value_log};
 use super::generation::LevelDbGenerations;
 use super::leveldb::LevelDbContext;
 use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog};
-use super::state::{Batch, GenerationBuilder, Generations, State};
+use super::state::{GenerationBuilder, Generations, State, WriteBatch};
 use crate::error::{ErrorCode, Result};
 use raft::eraftpb::{ConfState, Entry};
 use std::fs::{self, File};
@@ -51,9 +51,9 @@ pub(super) fn leveldb_context() -> LevelDbContext {
     LevelDbContext { cache_size: 1 << 20, value_log: empty_value_log().clone(), lock }
 }
 
-pub(super) fn rows(pairs: &[(&str, Option<&str>)]) -> Batch {
+pub(super) fn rows(pairs: &[(&str, Option<&str>)]) -> WriteBatch {
     let changes = pairs.iter().map(|(row, value)| (row.as_bytes().to_vec(), value.map(|value| value.into())));
-    Batch { changes: changes.collect() }
+    WriteBatch { changes: changes.collect() }
 }
 
 pub(super) fn scan(state: &dyn State, from: &[u8], to: &[u8]) -> Vec<(String, String)> {
@@ -76,7 +76,7 @@ pub(super) fn strings(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 /// Creates an empty log and a LevelDB state containing `rows` in `dir`.
-pub(super) fn create(dir: &Path, rows: &Batch) -> (SegmentLog, LevelDbGenerations) {
+pub(super) fn create(dir: &Path, rows: &WriteBatch) -> (SegmentLog, LevelDbGenerations) {
     fs::create_dir_all(dir.join("log")).unwrap();
     let disk = Arc::new(SystemDisk::new(&dir.join("log")));
     let log = SegmentLog::create(disk, 7, SEGMENT_SIZE, ConfState::default()).unwrap();

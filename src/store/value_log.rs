@@ -532,7 +532,7 @@ mod tests {
     use crate::store::keys;
     use crate::store::log::{LogWrite, RaftLog as _, SegmentLog, injected_bugs};
     use crate::store::record::{Meta, Record, checksum, encode, encode_indirect};
-    use crate::store::state::{Batch, GenerationBuilder as _, Generations as _, State, View, Visitor};
+    use crate::store::state::{GenerationBuilder as _, Generations as _, State, View, Visitor, WriteBatch};
     use raft::eraftpb::{ConfState, Entry};
     use std::collections::BTreeMap as Model;
 
@@ -568,7 +568,7 @@ mod tests {
         fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
             self.0.scan(from, to, visit)
         }
-        fn write(&self, batch: &Batch) -> Result<()> {
+        fn write(&self, batch: &WriteBatch) -> Result<()> {
             self.0.write(batch)
         }
         fn flush(&self) -> Result<()> {
@@ -587,7 +587,7 @@ mod tests {
 
     /// Applies an entry that consists of a one-byte key and a value. An empty value deletes the key.
     fn apply(state: &dyn State, entry: &Entry, pointer: ValuePointer) -> Result<()> {
-        let (mut rows, row) = (Batch::default(), keys::record(&entry.data[..1]));
+        let (mut rows, row) = (WriteBatch::default(), keys::record(&entry.data[..1]));
         match entry.data.len() {
             1 => rows.delete(row),
             length if state.value_log().should_separate(length - 1) => {
@@ -625,7 +625,7 @@ mod tests {
             };
             collect(&*old, options, &mut |_| Ok(()), &|| false)
         };
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         for row in old.scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX)? {
             let value = old.get(&row)?.unwrap();
             rows.put(row.clone(), old.value_log().resolve(&row, &value)?.into_owned());
@@ -643,7 +643,7 @@ mod tests {
     /// Returns the number of relocated values, or an error if a value is wrong or missing.
     fn simulate(seed: u64, bug: Bug) -> std::result::Result<u64, String> {
         let mut random = SeededRng::new(seed);
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         rows.put(keys::COUNTERS_ROW.to_vec(), vec![0; 16]);
         injected_bugs::SAME_SALT.set(bug == Bug::StaleFrames);
         let disk = SimDisk::new(seed, ConfState::default(), &rows);
@@ -768,7 +768,7 @@ mod tests {
 
     #[test]
     fn file_created_during_listing_is_not_a_gc_candidate() {
-        let (_, generations) = SimDisk::new(2, ConfState::default(), &Batch::default()).open();
+        let (_, generations) = SimDisk::new(2, ConfState::default(), &WriteBatch::default()).open();
         let disk = Arc::new(RacingDisk(generations.live().value_log().disk.clone(), Mutex::default()));
         let values = Arc::new(ValueLog::new(disk.clone(), 4096, 0).unwrap());
         *disk.1.lock() = Some(values.writer());
@@ -777,7 +777,7 @@ mod tests {
 
     #[test]
     fn pinned_file_is_retired_once_and_closed_when_it_is_deleted() {
-        let (_, generations) = SimDisk::new(2, ConfState::default(), &Batch::default()).open();
+        let (_, generations) = SimDisk::new(2, ConfState::default(), &WriteBatch::default()).open();
         let (values, row) = (generations.live().value_log().clone(), keys::record(b"A"));
         let mut writer = values.writer();
         let indirect = writer.separate(&row, &record(&[7; 3000])).unwrap().into_owned();
@@ -801,13 +801,13 @@ mod tests {
 
     #[test]
     fn builder_files_survive_gc_until_the_builder_is_dropped() {
-        let disk = SimDisk::new(2, ConfState::default(), &Batch::default());
+        let disk = SimDisk::new(2, ConfState::default(), &WriteBatch::default());
         let (log, mut generations) = disk.open();
         let state = generations.live();
         let count = || state.value_log().disk.list().unwrap().len();
         let mut builder = generations.begin().unwrap();
         let changes = vec![(keys::record(b"A"), Some(record(&[7; 3000])))];
-        builder.write(&Batch { changes }).unwrap();
+        builder.write(&WriteBatch { changes }).unwrap();
         let before = count();
         let options = GcOptions {
             first_segment: log.first_segment(),

@@ -276,7 +276,7 @@ impl Client {
             }
             145..=164 => return Task { group, ..Task::single(generator.list()) },
             165..=189 => {
-                let watch = Transaction::single(KeyCommand::Watch(generator.keys(1)));
+                let watch = Transaction::single(KeyCommand::Versions(generator.keys(1)));
                 return Task::new(watch, Purpose::Watch(generator.multi()));
             }
             190..=234 => {
@@ -510,7 +510,10 @@ impl Client {
             Purpose::Watch(transaction) => {
                 if let Some(Reply::Array(watched)) = first_outcome.cloned().map(Outcome::into_reply) {
                     let precondition = |(key, reply): (&catstore::internals::kv::Key, &Reply)| {
-                        Some(Precondition { key: key.clone(), expected: Expected::from_watch_reply(reply)? })
+                        Some(Precondition {
+                            key: key.clone(),
+                            expected: Expected::from_versions_reply(reply)?,
+                        })
                     };
                     let preconditions =
                         pipeline.transactions[0].keys().zip(&watched).filter_map(precondition).collect();

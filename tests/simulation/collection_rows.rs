@@ -5,7 +5,7 @@ use catstore::internals::replica::StateMachine;
 use catstore::internals::store::inspect::check_parts;
 use catstore::internals::store::keys::{self, decode_garbage, decode_member, record_key};
 use catstore::internals::store::record::{ValueType, decode_meta};
-use catstore::internals::store::state::{Batch, State, View};
+use catstore::internals::store::state::{State, View, WriteBatch};
 use catstore_client::api::slots::slot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -63,7 +63,7 @@ pub fn ready_key<'a>(view: &dyn View, request: &'a Request) -> Option<&'a Key> {
 pub fn events(
     state: &dyn State,
     keyspace: &Keyspace,
-    rows: &Batch,
+    rows: &WriteBatch,
     is_internal: bool,
 ) -> BTreeSet<&'static str> {
     let is_served =

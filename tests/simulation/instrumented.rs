@@ -375,7 +375,7 @@ impl State for WithoutMigrations<'_> {
         self.0.scan(from, to, visit)
     }
 
-    fn write(&self, _: &state::Batch) -> Result<()> {
+    fn write(&self, _: &state::WriteBatch) -> Result<()> {
         unreachable!("loading only reads")
     }
 

@@ -7,7 +7,7 @@ use crate::instrumented::Instrumented;
 use crate::node::{Node, Process, at};
 use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World};
-use catstore::internals::kv::migration::{Action, Inputs, Migrator, Step, read_chunk};
+use catstore::internals::kv::migration::{Inputs, Migrator, MigratorAction, Step, read_chunk};
 use catstore::internals::kv::{InternalCommand, Reply, Request, TargetState};
 use catstore::internals::replica::RaftRole;
 use catstore::internals::replica::raft::core::TICK_MS;
@@ -88,7 +88,7 @@ impl World {
         }
         let input = input(sys, node, process, &driver.assignments);
         let (to, step) = match driver.migrator.next(&input) {
-            Action::WaitUntil(until) => {
+            MigratorAction::WaitUntil(until) => {
                 let wait_ms = until.saturating_sub(input.now);
                 // Longer waits are covered by the next tick.
                 if wait_ms < TICK_MS {
@@ -96,9 +96,9 @@ impl World {
                 }
                 return;
             }
-            Action::Propose(step) => (None, step),
-            Action::CallTarget(to, step) => (Some(to), step),
-            Action::Send(out, at) => {
+            MigratorAction::Propose(step) => (None, step),
+            MigratorAction::CallTarget(to, step) => (Some(to), step),
+            MigratorAction::Send(out, at) => {
                 match read_chunk(&*process.live.view, &out, &at, sys.between(1, 1000) as usize) {
                     Ok(chunk) => (Some(out.to), driver.migrator.import(&input, out, at, chunk)),
                     // An injected disk fault is about to stop the process.

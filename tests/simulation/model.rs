@@ -148,7 +148,7 @@ impl KeyState {
     }
 
     fn observe_watch(&mut self, reply: &Reply) -> Check {
-        match Expected::from_watch_reply(reply)? {
+        match Expected::from_versions_reply(reply)? {
             Expected::Version(version) => self.observe_version(Some(version)),
             Expected::AbsentSince(version) => {
                 ensure(!self.exists() && self.version <= version)?;
@@ -338,7 +338,7 @@ impl Model {
             KeyCommand::Exists(keys) => {
                 check_count(reply, keys.iter().filter(|key| self.key(key).exists()).count())
             }
-            KeyCommand::Watch(keys) => self.check_each(keys, reply, KeyState::observe_watch),
+            KeyCommand::Versions(keys) => self.check_each(keys, reply, KeyState::observe_watch),
             KeyCommand::Stat(key) => self.key(key).observe(reply),
             KeyCommand::DeleteIf { key, condition } => {
                 let state = self.key(key);

@@ -13,7 +13,7 @@ use catstore::internals::replica::digest;
 use catstore::internals::replica::raft::core::{Status, TICK_MS};
 use catstore::internals::replica::raft::envelope::{self, Gate, Sender};
 use catstore::internals::replica::raft::member::Member;
-use catstore::internals::replica::raft::outputs::{FlushTask, Host, MemberConfig, Outputs};
+use catstore::internals::replica::raft::outputs::{FlushTask, MemberConfig, MemberHost, Outputs};
 use catstore::internals::replica::raft::queue::QueueLimits;
 use catstore::internals::replica::raft::snapshot::Offer;
 use catstore::internals::replica::{RaftRole, Snapshot, StateMachine, Ticket, parse_payload};
@@ -21,7 +21,7 @@ use catstore::internals::store::doubles::{MemoryBuilder, MemoryGenerations, SimD
 use catstore::internals::store::gc;
 use catstore::internals::store::keys::{COUNTERS_ROW, decode_applied, decode_member};
 use catstore::internals::store::log::{LogWrite, RaftLog, SegmentLog};
-use catstore::internals::store::state::Batch;
+use catstore::internals::store::state::WriteBatch;
 use catstore_client::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, EntryType, Message, MessageType};
@@ -167,7 +167,7 @@ impl RoundRecorder {
     }
 }
 
-impl Host for RoundRecorder {
+impl MemberHost for RoundRecorder {
     fn publish(&mut self, status: &Status) {
         self.published.push((self.elapsed(), *status));
     }
@@ -736,7 +736,7 @@ impl<M: SimMachine> Nodes<M> {
         sys: &mut System,
         (index, group): (u32, u32),
         uuid: String,
-        rows: &Batch,
+        rows: &WriteBatch,
         bootstrap: bool,
     ) {
         let id = raft_id(index);

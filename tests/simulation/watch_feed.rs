@@ -7,7 +7,7 @@ use crate::system::{Endpoint, MS, System};
 use catstore::internals::access::Caller;
 use catstore::internals::codec::Blob;
 use catstore::internals::kv::changes::{
-    self, Batch, ChangeKind, KeyChange, Listing, Position, Query, ReadOutcome, Record,
+    self, ChangeKind, FeedPosition, FeedRecord, InitialListing, KeyChange, Query, ReadOutcome, RecordPage,
 };
 use catstore::internals::kv::{self, KeyspaceCommand, Page, ReadBudget, Reply, Request, Transaction};
 use catstore::internals::replica::HistoryLimits;
@@ -123,9 +123,11 @@ impl Feed<'_> {
             (current.view.clone(), current.state.clone(), current.published.clone());
         let log = member.core().log();
         match bug {
-            Bug::WatchSkipsTruncated => query.from = query.from.max(Position::after_entry(log.truncated().0)),
+            Bug::WatchSkipsTruncated => {
+                query.from = query.from.max(FeedPosition::after_entry(log.truncated().0))
+            }
             Bug::WatchResumeSkips if query.from.offset > 0 => {
-                query.from = Position::after_entry(query.from.index)
+                query.from = FeedPosition::after_entry(query.from.index)
             }
             _ => {}
         }
@@ -166,7 +168,7 @@ impl Feed<'_> {
     }
 
     /// Returns the keys of `page` to deliver to the watcher.
-    pub fn filter_page(&self, listing: &mut Listing, page: Page) -> Vec<Arc<KeyChange>> {
+    pub fn filter_page(&self, listing: &mut InitialListing, page: Page) -> Vec<Arc<KeyChange>> {
         if self.sys.bug != Bug::WatchListsNewerKeys {
             return listing.on_page(page);
         }
@@ -186,27 +188,27 @@ fn put(key: Blob, version: u64, size: u64) -> Arc<KeyChange> {
     })
 }
 
-fn tamper_with_batch(sys: &System, group: u32, query: &Query, batch: &mut Batch) {
+fn tamper_with_batch(sys: &System, group: u32, query: &Query, batch: &mut RecordPage) {
     match sys.bug {
         Bug::WatchIgnoresBarrier => {
             for (_, record) in &mut batch.records {
-                if let Record::Acquired { source, .. } = record {
+                if let FeedRecord::Acquired { source, .. } = record {
                     source.index = 0;
                 }
             }
         }
         Bug::WatchMissesNewGroup => {
-            batch.records.retain(|(_, record)| !matches!(record, Record::Released { .. }))
+            batch.records.retain(|(_, record)| !matches!(record, FeedRecord::Released { .. }))
         }
         Bug::WatchImportedRows if query.filter.as_ref().is_none_or(|filter| filter.prefix.is_empty()) => {
             let history = &sys.journal.lock().changes;
             for (&(_, index), (key, meta)) in
                 history.imported.range((group, query.from.index)..(group, batch.next.index))
             {
-                let position = Position { index, offset: 0 };
+                let position = FeedPosition { index, offset: 0 };
                 if let Err(at) = batch.records.binary_search_by_key(&position, |(position, _)| *position) {
                     let change = put(key.clone().into(), meta.version, meta.size);
-                    batch.records.insert(at, (position, Record::Change(change)));
+                    batch.records.insert(at, (position, FeedRecord::Change(change)));
                 }
             }
         }

@@ -16,8 +16,8 @@ use crate::watch_feed::{self, Feed};
 use crate::world::World;
 use catstore::internals::cluster::topology::Secret;
 use catstore::internals::kv::changes::{
-    Batch, ChangeKind, Cursor, CursorKey, Cut, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge,
-    Need, Query, ReadOutcome, ResetReason,
+    ChangeKind, CursorKey, Cut, Event, EventKind, Filter, InitialListing, MAX_VALUE_BYTES, Merge, Need,
+    Query, ReadOutcome, RecordPage, ResetReason, WatchCursor,
 };
 use catstore::internals::kv::{Head, KeyspaceCommand, ListQuery, Page, Reply};
 use catstore::internals::store::doubles::SeededRng;
@@ -48,7 +48,7 @@ struct Gather {
 enum Phase {
     /// Collecting the groups' log heads until two consecutive cuts agree.
     Starting(Option<Cut>),
-    Listing(Merge, Listing),
+    Listing(Merge, InitialListing),
     /// Collecting the cut that marks the end of the initial listing.
     Syncing(Merge),
     Following(Merge),
@@ -69,7 +69,7 @@ pub struct Watcher {
     phase: Phase,
     gather: Option<Gather>,
     /// Batches by arrival time and group.
-    in_flight: BTreeMap<(u64, u32), Batch>,
+    in_flight: BTreeMap<(u64, u32), RecordPage>,
     /// The time until which each group's replies are delayed.
     stalled_until: BTreeMap<u32, u64>,
     /// The members that have already truncated a requested entry, by group and log index.
@@ -190,7 +190,7 @@ impl Watcher {
             self.start_over();
             return Ok(());
         };
-        let cursor = Cursor::decode(text, CLUSTER, &KEY)
+        let cursor = WatchCursor::decode(text, CLUSTER, &KEY)
             .map_err(|error| format!("cannot parse its cursor: {error}"))?;
         match (Merge::resume(CLUSTER, cursor), self.is_synced()) {
             (Ok(merge), true) => {
@@ -295,7 +295,10 @@ impl Watcher {
             return Ok(Phase::Starting(Some(cut)));
         }
         self.mirror = Mirror::new(&self.filter.prefix, offsets);
-        Ok(Phase::Listing(Merge::start(CLUSTER, &cut, true), Listing::new(cut, self.filter.clone(), true)))
+        Ok(Phase::Listing(
+            Merge::start(CLUSTER, &cut, true),
+            InitialListing::new(cut, self.filter.clone(), true),
+        ))
     }
 
     /// Lists a small page of keys, merged across all groups.

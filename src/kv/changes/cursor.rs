@@ -4,7 +4,7 @@
 //! that this cluster issued the cursor: a forged one could skip changes, for example by omitting a group. The
 //! checksum distinguishes a corrupt cursor from one issued by another cluster, since the MAC check fails for both.
 
-use super::{Position, ResetReason};
+use super::{FeedPosition, ResetReason};
 use crate::cluster::topology::Secret;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -22,7 +22,7 @@ const MAX_TEXT_LEN: usize = 16 << 10;
 
 /// The position from which a feed resumes. A cursor is valid on every node of the cluster that issued it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor {
+pub struct WatchCursor {
     /// A hash of the cluster ID.
     pub(super) cluster: u32,
     /// The reason why the feed cannot be resumed from this cursor, if any.
@@ -38,7 +38,7 @@ pub(super) struct GroupProgress {
     /// The group's incarnation, or 0 until the group's head has been received.
     pub incarnation: u64,
     /// The position of the next record.
-    pub position: Position,
+    pub position: FeedPosition,
     /// The first migration whose changes the watcher receives. Until the group's head has been received, this is the
     /// earliest migration that the watcher must receive.
     pub first_migration: u64,
@@ -80,7 +80,7 @@ impl CursorKey {
     }
 }
 
-impl Cursor {
+impl WatchCursor {
     /// Returns the text form, authenticated with `key`.
     pub fn encode(&self, key: &CursorKey) -> String {
         let mut bytes = Vec::with_capacity(64);
@@ -98,7 +98,7 @@ impl Cursor {
     ///
     /// Returns `BadRequest` if the cursor is corrupt or forged, and `CursorExpired` if it belongs to another
     /// cluster.
-    pub fn decode(text: &str, cluster: &str, key: &CursorKey) -> Result<Cursor> {
+    pub fn decode(text: &str, cluster: &str, key: &CursorKey) -> Result<WatchCursor> {
         let invalid = |detail| Error::new(ErrorCode::BadRequest, detail).hint("pass an unmodified event ID");
         match parse(text, key).ok_or_else(|| invalid("the cursor is not valid"))? {
             (cursor, _) if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
@@ -108,18 +108,19 @@ impl Cursor {
     }
 }
 
-/// Hashes a cluster ID to the value that is stored in [`Cursor::cluster`].
+/// Hashes a cluster ID to the value that is stored in [`WatchCursor::cluster`].
 pub(super) fn hash(cluster: &str) -> u32 {
     crc32fast::hash(cluster.as_bytes())
 }
 
 /// Returns the parsed cursor and whether its MAC is valid, or `None` if `text` is malformed.
-fn parse(text: &str, key: &CursorKey) -> Option<(Cursor, bool)> {
+fn parse(text: &str, key: &CursorKey) -> Option<(WatchCursor, bool)> {
     let bytes = URL_SAFE_NO_PAD.decode(Some(text).filter(|text| text.len() <= MAX_TEXT_LEN)?).ok()?;
     let (body, checksum) = bytes.split_last_chunk()?;
     let (message, mac) =
         body.split_last_chunk().filter(|_| crc32fast::hash(body).to_le_bytes() == *checksum)?;
-    let (cursor, rest): (Cursor, _) = postcard::take_from_bytes(message.strip_prefix(&[FORMAT])?).ok()?;
+    let (cursor, rest): (WatchCursor, _) =
+        postcard::take_from_bytes(message.strip_prefix(&[FORMAT])?).ok()?;
     let is_sorted = cursor.groups.is_sorted_by(|left, right| left.group < right.group);
     let is_well_formed =
         rest.is_empty() && is_sorted && cursor.groups.iter().any(|progress| !progress.is_removed);

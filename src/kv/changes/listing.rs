@@ -57,7 +57,7 @@ impl Cut {
 
 /// Lists the keys that have not changed since a cut.
 #[derive(Debug, Clone)]
-pub struct Listing {
+pub struct InitialListing {
     cut: Cut,
     filter: Filter,
     values: bool,
@@ -65,10 +65,10 @@ pub struct Listing {
     is_done: bool,
 }
 
-impl Listing {
+impl InitialListing {
     /// Creates a listing of the keys that match `filter`. Their values are included if `values` is true.
-    pub fn new(cut: Cut, filter: Filter, values: bool) -> Listing {
-        Listing { cut, filter, values, after: None, is_done: false }
+    pub fn new(cut: Cut, filter: Filter, values: bool) -> InitialListing {
+        InitialListing { cut, filter, values, after: None, is_done: false }
     }
 
     /// Returns the query for the next page. The query must be run as a linearizable read across all groups.
@@ -82,7 +82,7 @@ impl Listing {
         })
     }
 
-    /// Handles the reply to [`Listing::query`], and returns the keys to report.
+    /// Handles the reply to [`InitialListing::query`], and returns the keys to report.
     pub fn on_page(&mut self, page: Page) -> Vec<Arc<KeyChange>> {
         self.is_done = self.filter.exact || page.after.is_none();
         // Copy the key, because a slice would keep the whole page in memory.

@@ -1,12 +1,12 @@
 //! Decodes a member's committed log entries into records.
 
-use super::{ChangeKind, Filter, KeyChange, Position, ResetReason};
+use super::{ChangeKind, FeedPosition, Filter, KeyChange, ResetReason};
 use crate::access::Caller;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};
-use crate::kv::model::entry::{self, Change, Instruction, Item, Mutation};
+use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
 use crate::kv::model::migrations::Source;
 use crate::kv::model::{Outcome, Reply};
 use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
@@ -26,7 +26,7 @@ pub struct Query {
     /// The incarnation that `from` belongs to.
     pub incarnation: u64,
     /// The first position to read.
-    pub from: Position,
+    pub from: FeedPosition,
     /// Selects the keys to report changes for. `None` selects all keys in all databases.
     pub filter: Option<Filter>,
     /// The maximum size in bytes of a string value to include. If this is 0, no values are included.
@@ -37,7 +37,7 @@ pub struct Query {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadOutcome {
     /// The next records, up to the last entry that the member has applied.
-    Batch(Batch),
+    Batch(RecordPage),
     /// This member no longer has the entry. Another member may still have it.
     Truncated,
     /// The group has a later incarnation.
@@ -46,17 +46,17 @@ pub enum ReadOutcome {
 
 /// All records that match a query, from its position up to `next`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Batch {
+pub struct RecordPage {
     /// The records, in log order.
-    pub records: Vec<(Position, Record)>,
+    pub records: Vec<(FeedPosition, FeedRecord)>,
     /// Where the next batch starts.
-    pub next: Position,
+    pub next: FeedPosition,
 }
 
-impl Batch {
+impl RecordPage {
     /// Returns a batch without records.
-    pub fn empty(next: Position) -> Batch {
-        Batch { records: Vec::new(), next }
+    pub fn empty(next: FeedPosition) -> RecordPage {
+        RecordPage { records: Vec::new(), next }
     }
 
     /// Keeps only the first `length` records.
@@ -70,7 +70,7 @@ impl Batch {
 
 /// An item in a group's log that is relevant to watchers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Record {
+pub enum FeedRecord {
     /// A key has changed.
     Change(Arc<KeyChange>),
     /// The group has taken over slots.
@@ -93,12 +93,12 @@ pub enum Record {
     Reset(ResetReason),
 }
 
-impl Record {
+impl FeedRecord {
     /// Returns the approximate memory usage in bytes.
     pub fn weight(&self) -> usize {
         match self {
-            Record::Change(change) => change.weight(),
-            _ => size_of::<(Position, Record)>(),
+            FeedRecord::Change(change) => change.weight(),
+            _ => size_of::<(FeedPosition, FeedRecord)>(),
         }
     }
 }
@@ -115,7 +115,7 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     if incarnation > query.incarnation {
         return Ok(ReadOutcome::Promoted);
     }
-    let mut batch = Batch::empty(query.from);
+    let mut batch = RecordPage::empty(query.from);
     if incarnation < query.incarnation {
         return Ok(ReadOutcome::Batch(batch));
     }
@@ -125,13 +125,13 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
         if index == 0 || index < query.from.index {
             return Ok(ReadOutcome::Truncated);
         }
-        let records = vec![(Position { index, offset: 0 }, Record::Reset(ResetReason::Cleared))];
-        return Ok(ReadOutcome::Batch(Batch { records, next: Position::after_entry(index) }));
+        let records = vec![(FeedPosition { index, offset: 0 }, FeedRecord::Reset(ResetReason::Cleared))];
+        return Ok(ReadOutcome::Batch(RecordPage { records, next: FeedPosition::after_entry(index) }));
     };
     let mut weight = 0;
     for (index, payload) in entries {
         let body = if payload.is_empty() { &[][..] } else { parse_payload(payload, entry::FORMAT)?.1 };
-        let mut next = Position { index: *index, offset: 0 };
+        let mut next = FeedPosition { index: *index, offset: 0 };
         for item in entry::items(body) {
             let Some(found) = find_record(item?) else { continue };
             let position = next;
@@ -142,17 +142,21 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
                 Found::Write { key, .. } if query.filter.as_ref().is_some_and(|keys| !keys.matches(key)) => {
                     continue;
                 }
-                Found::Write { key, mutation, change } => {
-                    Record::Change(Arc::new(decode_change(snapshot, key, mutation, change, query.max_value)?))
-                }
+                Found::Write { key, mutation, change } => FeedRecord::Change(Arc::new(decode_change(
+                    snapshot,
+                    key,
+                    mutation,
+                    change,
+                    query.max_value,
+                )?)),
             };
             weight += record.weight();
             batch.records.push((position, record));
             if weight >= MAX_BATCH_BYTES {
-                return Ok(ReadOutcome::Batch(Batch { next, ..batch }));
+                return Ok(ReadOutcome::Batch(RecordPage { next, ..batch }));
             }
         }
-        batch.next = batch.next.max(Position::after_entry(*index));
+        batch.next = batch.next.max(FeedPosition::after_entry(*index));
     }
     Ok(ReadOutcome::Batch(batch))
 }
@@ -160,23 +164,23 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
 /// A log item that corresponds to a record. A write is decoded only if it matches the query.
 enum Found<'a> {
     Write { key: &'a [u8], mutation: Mutation<'a>, change: Change },
-    Other(Record),
+    Other(FeedRecord),
 }
 
-fn find_record(item: Item<'_>) -> Option<Found<'_>> {
+fn find_record(item: EntryItem<'_>) -> Option<Found<'_>> {
     Some(Found::Other(match item {
-        Item::Write { row, mutation, change } => {
+        EntryItem::Write { row, mutation, change } => {
             return Some(Found::Write { change: change?, key: keys::record_key(row)?, mutation });
         }
-        Item::Instruction(Instruction::Clear) => Record::Reset(ResetReason::Cleared),
-        Item::Instruction(Instruction::Adopted) => Record::Reset(ResetReason::Promoted),
-        Item::Instruction(Instruction::Acquired { migration, source }) => {
-            Record::Acquired { migration, source }
+        EntryItem::Instruction(Instruction::Clear) => FeedRecord::Reset(ResetReason::Cleared),
+        EntryItem::Instruction(Instruction::Adopted) => FeedRecord::Reset(ResetReason::Promoted),
+        EntryItem::Instruction(Instruction::Acquired { migration, source }) => {
+            FeedRecord::Acquired { migration, source }
         }
-        Item::Instruction(Instruction::Released { migration, to, is_empty }) => {
-            Record::Released { migration, to, is_empty }
+        EntryItem::Instruction(Instruction::Released { migration, to, is_empty }) => {
+            FeedRecord::Released { migration, to, is_empty }
         }
-        Item::Instruction(_) | Item::Transaction => return None,
+        EntryItem::Instruction(_) | EntryItem::Transaction => return None,
     }))
 }
 

@@ -1,9 +1,9 @@
 //! Merges the records of all groups into the feed of one watcher.
 
-use super::cursor::{Cursor, GroupProgress, hash};
+use super::cursor::{GroupProgress, WatchCursor, hash};
 use super::listing::Cut;
-use super::log::{Batch, Record};
-use super::{Event, EventKind, Position, ResetReason};
+use super::log::{FeedRecord, RecordPage};
+use super::{Event, EventKind, FeedPosition, ResetReason};
 use crate::error::Result;
 use crate::kv::model::Head;
 use crate::kv::model::migrations::Source;
@@ -19,7 +19,7 @@ pub enum Need {
         /// The incarnation that `from` belongs to.
         incarnation: u64,
         /// The next position.
-        from: Position,
+        from: FeedPosition,
     },
 }
 
@@ -28,8 +28,8 @@ pub enum Need {
 /// It buffers nothing. Records that cannot be delivered yet are dropped, and requested again later.
 #[derive(Debug, Clone)]
 pub struct Merge {
-    cursor: Cursor,
-    /// The groups that have stopped at [`Record::Acquired`], and the entry that each waits for.
+    cursor: WatchCursor,
+    /// The groups that have stopped at [`FeedRecord::Acquired`], and the entry that each waits for.
     waiting: BTreeMap<u32, Source>,
     /// The entries that must be passed before [`EventKind::Synced`] is emitted.
     sync_at: Option<Vec<Source>>,
@@ -42,11 +42,11 @@ impl Merge {
         let groups = cut.0.iter().map(|(group, head)| GroupProgress {
             group: *group,
             incarnation: head.incarnation,
-            position: Position::after_entry(head.index),
+            position: FeedPosition::after_entry(head.index),
             ..GroupProgress::default()
         });
         let (cluster, reset_reason) = (hash(cluster), initial.then_some(ResetReason::Unsynced));
-        Merge::at(Cursor { cluster, reset_reason, groups: groups.collect() })
+        Merge::at(WatchCursor { cluster, reset_reason, groups: groups.collect() })
     }
 
     /// Resumes a merge after the event that `cursor` belongs to.
@@ -54,7 +54,7 @@ impl Merge {
     /// # Errors
     ///
     /// `CursorExpired` if the cursor is from another cluster, from an initial listing, or from a reset.
-    pub fn resume(cluster: &str, cursor: Cursor) -> Result<Merge> {
+    pub fn resume(cluster: &str, cursor: WatchCursor) -> Result<Merge> {
         match cursor.reset_reason {
             _ if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
             Some(reason) => Err(reason.into_error()),
@@ -62,7 +62,7 @@ impl Merge {
         }
     }
 
-    fn at(cursor: Cursor) -> Merge {
+    fn at(cursor: WatchCursor) -> Merge {
         Merge { cursor, waiting: BTreeMap::new(), sync_at: None }
     }
 
@@ -115,7 +115,7 @@ impl Merge {
     }
 
     /// Handles the reply to a current or earlier [`Need::Changes`].
-    pub fn on_batch(&mut self, group: u32, batch: Batch, events: &mut Vec<Event>) {
+    pub fn on_batch(&mut self, group: u32, batch: RecordPage, events: &mut Vec<Event>) {
         let is_started = |progress: &&GroupProgress| progress.incarnation != 0 && self.ended().is_none();
         let Some(from) = self.progress(group).filter(is_started).map(|progress| progress.position) else {
             return;
@@ -148,7 +148,7 @@ impl Merge {
         let progress = self.progress_mut(group);
         (progress.incarnation, progress.first_migration) =
             (head.incarnation, head.ownership_period.migration);
-        progress.position = Position { index: head.ownership_period.index, offset: 0 };
+        progress.position = FeedPosition { index: head.ownership_period.index, offset: 0 };
     }
 
     /// Records that `group` has been dissolved, and that none of its former members responds.
@@ -184,11 +184,11 @@ impl Merge {
     }
 
     /// Returns the event for `record`, or `None` if it has to wait for another group.
-    fn process_record(&mut self, group: u32, record: Record) -> Result<Option<EventKind>, ResetReason> {
+    fn process_record(&mut self, group: u32, record: FeedRecord) -> Result<Option<EventKind>, ResetReason> {
         match record {
-            Record::Change(change) => return Ok(Some(EventKind::Change(change))),
-            Record::Reset(reason) => return Err(reason),
-            Record::Acquired { migration, source } => {
+            FeedRecord::Change(change) => return Ok(Some(EventKind::Change(change))),
+            FeedRecord::Reset(reason) => return Err(reason),
+            FeedRecord::Acquired { migration, source } => {
                 let from = *self.follow(source.group, migration)?;
                 if ![0, source.incarnation].contains(&from.incarnation) {
                     return Err(ResetReason::Promoted);
@@ -200,7 +200,7 @@ impl Merge {
                 let progress = self.progress_mut(group);
                 (progress.acquired, progress.is_empty) = (migration, false);
             }
-            Record::Released { migration, to, is_empty } => {
+            FeedRecord::Released { migration, to, is_empty } => {
                 let target = self.follow(to, migration)?;
                 target.promised = target.promised.max(migration);
                 if target.is_removed && !target.is_exhausted() {

@@ -1,7 +1,7 @@
 //! The change feed: the events that watchers receive, derived from the groups' logs.
 //!
-//! [`read`] turns the committed entries of one group into [`Record`]s. A [`Merge`] combines the records of all
-//! groups into [`Event`]s, and its entire state is a [`Cursor`]. A [`Listing`] reports the keys that existed at
+//! [`read`] turns the committed entries of one group into [`FeedRecord`]s. A [`Merge`] combines the records of all
+//! groups into [`Event`]s, and its entire state is a [`WatchCursor`]. A [`InitialListing`] reports the keys that existed at
 //! the [`Cut`] where the merge started. None of them does any I/O.
 //!
 //! # Migrations
@@ -11,9 +11,9 @@
 //!
 //! Two records connect the logs:
 //!
-//! - [`Record::Acquired`], in the target's log, identifies the last entry in the source's log that may have
+//! - [`FeedRecord::Acquired`], in the target's log, identifies the last entry in the source's log that may have
 //!   changed the slots. The merge waits at this record until it has passed that entry.
-//! - [`Record::Released`], in the source's log, names the target. This is how a merge learns of new groups, so it
+//! - [`FeedRecord::Released`], in the source's log, names the target. This is how a merge learns of new groups, so it
 //!   does not depend on the routing table being up to date.
 //!
 //! These dependencies cannot form a cycle, because each refers to an entry that was committed earlier.
@@ -25,9 +25,9 @@ mod merge;
 #[cfg(test)]
 mod tests;
 
-pub use cursor::{Cursor, CursorKey};
-pub use listing::{Cut, Listing};
-pub use log::{Batch, Query, ReadOutcome, Record, read};
+pub use cursor::{CursorKey, WatchCursor};
+pub use listing::{Cut, InitialListing};
+pub use log::{FeedRecord, Query, ReadOutcome, RecordPage, read};
 pub use merge::{Merge, Need};
 
 use crate::api::slots::{DATABASE_MARKER, split_database};
@@ -42,21 +42,21 @@ pub const MAX_VALUE_BYTES: usize = CHUNK_SIZE;
 
 /// The position of a record in a group's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Position {
+pub struct FeedPosition {
     /// The index of the entry.
     pub index: u64,
     /// The number of preceding records in the same entry, regardless of any filter.
     pub offset: u32,
 }
 
-impl Position {
+impl FeedPosition {
     /// Returns the first position after the entry at `index`.
-    pub fn after_entry(index: u64) -> Position {
-        Position { index: index.saturating_add(1), offset: 0 }
+    pub fn after_entry(index: u64) -> FeedPosition {
+        FeedPosition { index: index.saturating_add(1), offset: 0 }
     }
 
-    fn successor(self) -> Position {
-        Position { offset: self.offset.saturating_add(1), ..self }
+    fn successor(self) -> FeedPosition {
+        FeedPosition { offset: self.offset.saturating_add(1), ..self }
     }
 }
 
@@ -217,5 +217,5 @@ pub struct Event {
     /// What happened.
     pub kind: EventKind,
     /// The cursor for resuming the feed after this event.
-    pub cursor: Cursor,
+    pub cursor: WatchCursor,
 }

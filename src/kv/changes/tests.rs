@@ -87,7 +87,7 @@ impl Group {
         self.run(InternalCommand::Migration(Box::new(step)));
     }
 
-    fn answer(&self, incarnation: u64, from: Position) -> ReadOutcome {
+    fn answer(&self, incarnation: u64, from: FeedPosition) -> ReadOutcome {
         let query = Query { incarnation, from, filter: None, max_value: MAX_VALUE_BYTES };
         read(&self.snapshot(), self.entries.get(from.index as usize - 1..), &query).unwrap()
     }
@@ -188,7 +188,7 @@ fn keys_that_change_during_the_listing_are_reported_once() {
     let mut groups = [Group::new(0), Group::new(1)];
     groups[0].run_all(vec![set("a", "1"), set("b", "1")]);
     let mut merge = Merge::start("c", &cut(&groups), true);
-    let mut listing = Listing::new(cut(&groups), Filter::default(), true);
+    let mut listing = InitialListing::new(cut(&groups), Filter::default(), true);
     migrate(&mut groups, 1, 0, 1);
     groups[1].run(set("a", "2"));
     let Reply::Page(page) = groups[1].run(KeyspaceCommand::List(listing.query().unwrap())) else { panic!() };
@@ -211,17 +211,18 @@ fn clearing_and_promoting_end_the_feed() {
     assert!(Merge::resume("c", merge.event(EventKind::Progress).cursor).is_err());
 
     let truncated = |index| {
-        let query = Query { incarnation: 1, from: Position { index, offset: 0 }, filter: None, max_value: 0 };
+        let query =
+            Query { incarnation: 1, from: FeedPosition { index, offset: 0 }, filter: None, max_value: 0 };
         read(&groups[0].snapshot(), None, &query).unwrap()
     };
     assert!(
-        matches!(truncated(2), ReadOutcome::Batch(batch) if batch.records[0].1 == Record::Reset(ResetReason::Cleared))
+        matches!(truncated(2), ReadOutcome::Batch(batch) if batch.records[0].1 == FeedRecord::Reset(ResetReason::Cleared))
     );
     assert_eq!(truncated(3), ReadOutcome::Truncated);
 
     let slots = SlotTable::with_single_owner(0);
     groups[0].step(Step::Adopt(Adopt { group: 0, incarnation: 2, slots, task: None }));
-    assert_eq!(groups[0].answer(1, Position::after_entry(3)), ReadOutcome::Promoted);
+    assert_eq!(groups[0].answer(1, FeedPosition::after_entry(3)), ReadOutcome::Promoted);
 }
 
 #[test]
@@ -258,11 +259,11 @@ fn cursor_key(secret: &str) -> CursorKey {
 fn corrupt_forged_and_foreign_cursors_are_rejected() {
     let cursor = Merge::start("c", &cut(&[Group::new(0)]), false).event(EventKind::Progress).cursor;
     let (key, other_key) = (cursor_key("secret"), cursor_key("other"));
-    let decode = |text: &str| Cursor::decode(text, "c", &key).map_err(|error| error.code());
+    let decode = |text: &str| WatchCursor::decode(text, "c", &key).map_err(|error| error.code());
     let text = cursor.encode(&key);
     assert_eq!(decode(&text).as_ref(), Ok(&cursor));
     assert_eq!(decode(&cursor.encode(&other_key)), Err(ErrorCode::BadRequest));
-    assert_eq!(Cursor::decode(&text, "other", &other_key).unwrap_err().code(), ErrorCode::CursorExpired);
+    assert_eq!(WatchCursor::decode(&text, "other", &other_key).unwrap_err().code(), ErrorCode::CursorExpired);
     for at in 0..text.len() {
         let other = if &text[at..=at] == "A" { "B" } else { "A" };
         for damaged in [text[..at].to_owned(), format!("{}{other}{}", &text[..at], &text[at + 1..])] {
@@ -298,7 +299,7 @@ proptest! {
         for (group, limit) in reads {
             let key = cursor_key("secret");
             let text = events.last().unwrap().cursor.encode(&key);
-            merge = Merge::resume("c", Cursor::decode(&text, "c", &key).unwrap()).unwrap();
+            merge = Merge::resume("c", WatchCursor::decode(&text, "c", &key).unwrap()).unwrap();
             feed(&mut merge, &groups[group], limit, &mut events);
             feed(&mut merge, &groups[group], limit, &mut events);
         }

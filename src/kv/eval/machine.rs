@@ -8,7 +8,7 @@ use super::waiters::Waiters;
 use crate::api::slots::SlotTable;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::entry::{self, Instruction, Item, Mutation};
+use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
 use crate::kv::model::migrations::Migrations;
 use crate::kv::model::{Counters, KeyCounts, add_owned};
 use crate::kv::txn::sessions::ClearAllowance;
@@ -34,8 +34,8 @@ const CLEANUP_INTERVAL_MS: u64 = 1000;
 /// # Errors
 ///
 /// [`ErrorCode::Internal`] if the slot table cannot be encoded.
-pub fn initial_rows(slots: &SlotTable) -> Result<state::Batch> {
-    let mut rows = state::Batch::default();
+pub fn initial_rows(slots: &SlotTable) -> Result<state::WriteBatch> {
+    let mut rows = state::WriteBatch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), Counters::default().encode());
     rows.put(keys::SLOTS_ROW.to_vec(), encode_slots(slots)?);
     Ok(rows)
@@ -150,33 +150,35 @@ impl StateMachine for Keyspace {
         let body =
             if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
         let (before, was_frozen) = (self.applied.counters, self.applied.migrations.has_frozen_slots());
-        let mut rows = state::Batch::default();
+        let mut rows = state::WriteBatch::default();
         let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
         for item in entry::items(body) {
             match item? {
-                Item::Transaction
-                | Item::Instruction(
+                EntryItem::Transaction
+                | EntryItem::Instruction(
                     Instruction::Acquired { .. } | Instruction::Released { .. } | Instruction::Adopted,
                 ) => {}
-                Item::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
+                EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
                     self.applied.counters = Counters::decode(value)?;
                 }
-                Item::Write { row, mutation, .. } => {
+                EntryItem::Write { row, mutation, .. } => {
                     let value = materialize(state, payload, mutation)?;
                     slots_changed |= self.refresh(row, value.as_deref())?;
                     rows.changes.push((row.to_vec(), value));
                 }
-                Item::Instruction(Instruction::Clear) => {
+                EntryItem::Instruction(Instruction::Clear) => {
                     (rows, cleared) = (rows_kept_on_clear(state)?, true);
                     (self.key_counts, self.applied.databases) = Default::default();
                     self.hints.deletions.raise_floor(before.version);
                 }
-                Item::Instruction(Instruction::Digest { id, members }) => {
+                EntryItem::Instruction(Instruction::Digest { id, members }) => {
                     digest = Some(DigestInstruction { id, members })
                 }
-                Item::Instruction(Instruction::Compact) => needs_compaction = true,
-                Item::Instruction(Instruction::AdvanceExpiryCursor(cursor)) => self.expiry_cursor = cursor,
-                Item::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
+                EntryItem::Instruction(Instruction::Compact) => needs_compaction = true,
+                EntryItem::Instruction(Instruction::AdvanceExpiryCursor(cursor)) => {
+                    self.expiry_cursor = cursor
+                }
+                EntryItem::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
             }
         }
         if slots_changed {
@@ -277,8 +279,8 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
     }))
 }
 
-fn rows_kept_on_clear(state: &dyn State) -> Result<state::Batch> {
-    let (mut rows, mut allowance) = (state::Batch::default(), ClearAllowance::default());
+fn rows_kept_on_clear(state: &dyn State) -> Result<state::WriteBatch> {
+    let (mut rows, mut allowance) = (state::WriteBatch::default(), ClearAllowance::default());
     for (from, to) in keys::ranges(|kind| kind.kept_on_clear) {
         let visit = |row: &[u8], value: &[u8]| {
             let is_session = keys::decode_session(row).is_some();

@@ -130,9 +130,9 @@ pub enum Expected {
 }
 
 impl Expected {
-    /// Converts an element of the reply to [`crate::kv::types::key::KeyCommand::Watch`] into the condition that the key is
+    /// Converts an element of the reply to [`crate::kv::types::key::KeyCommand::Versions`] into the condition that the key is
     /// unchanged.
-    pub fn from_watch_reply(reply: &Reply) -> Option<Expected> {
+    pub fn from_versions_reply(reply: &Reply) -> Option<Expected> {
         match *reply {
             Reply::Integer(version @ 1..) => Some(Expected::Version(version.unsigned_abs())),
             Reply::Integer(version) => Some(Expected::AbsentSince(version.unsigned_abs())),

@@ -1,6 +1,6 @@
 //! Decides which migration step a group's leader takes next.
 //!
-//! The [`Migrator`] does no I/O: its driver carries out each [`Action`] and reports the result. It holds no durable
+//! The [`Migrator`] does no I/O: its driver carries out each [`MigratorAction`] and reports the result. It holds no durable
 //! state. A new leader starts with an empty one and learns the transfer position from the target.
 //!
 //! The migrator never cancels a migration before the target has reported an abort, and never finishes one before
@@ -67,13 +67,13 @@ pub struct Inputs<'a> {
 
 /// What the driver does next. It reports any failure with [`Migrator::on_failure`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum MigratorAction {
     /// Wait until this time, or until the inputs change.
     WaitUntil(u64),
     /// Submit the step to this group, then call [`Migrator::on_applied`].
     Propose(Step),
     /// Call [`read_chunk`](super::transfer::read_chunk), turn the chunk into a step with [`Migrator::import`], and continue
-    /// as for [`Action::CallTarget`].
+    /// as for [`MigratorAction::CallTarget`].
     Send(Outgoing, TransferPosition),
     /// Submit the step to the leader of the given group, then call [`Migrator::on_reply`].
     CallTarget(u32, Step),
@@ -139,37 +139,37 @@ impl RateMeter {
 
 impl Migrator {
     /// Returns the next action.
-    pub fn next(&mut self, inputs: &Inputs<'_>) -> Action {
+    pub fn next(&mut self, inputs: &Inputs<'_>) -> MigratorAction {
         let out = inputs.migrations.active_outgoing();
         if let Some(out) = out.filter(|out| out.id != self.id) {
             let rate = RateMeter { since: inputs.now, ..RateMeter::default() };
             *self = Migrator { id: out.id, rate, initial_bytes: inputs.bytes, ..Migrator::default() };
         }
         if inputs.now < self.wait_until {
-            return Action::WaitUntil(self.wait_until);
+            return MigratorAction::WaitUntil(self.wait_until);
         }
         let action = match out {
             _ if inputs.migrations.awaits_slots(inputs.promoted_incarnation) => adopt(inputs),
             Some(out) if out.phase == OutPhase::Frozen => self.switch(inputs, out),
-            _ if inputs.migrations.needs_purge() => Action::Propose(Step::Purge),
+            _ if inputs.migrations.needs_purge() => MigratorAction::Propose(Step::Purge),
             Some(out) => self.transfer(inputs, out),
             None => begin(inputs),
         };
         match &action {
             // A throttle is only proposed after a reply from the target, so this cannot cause a busy loop.
-            Action::Propose(Step::Throttle { duration_ms: 1.., .. }) => {}
+            MigratorAction::Propose(Step::Throttle { duration_ms: 1.., .. }) => {}
             // The last proposal changed nothing, so something else has to happen first.
-            Action::Propose(_) if self.proposed_on.as_ref() == Some(inputs.migrations) => {
+            MigratorAction::Propose(_) if self.proposed_on.as_ref() == Some(inputs.migrations) => {
                 self.proposed_on = None;
-                return Action::WaitUntil(inputs.now + IDLE_MS);
+                return MigratorAction::WaitUntil(inputs.now + IDLE_MS);
             }
-            Action::Propose(_) => self.proposed_on = Some(inputs.migrations.clone()),
+            MigratorAction::Propose(_) => self.proposed_on = Some(inputs.migrations.clone()),
             _ => self.sent_at = inputs.now,
         }
         action
     }
 
-    /// Returns the step that sends `chunk`, which was read for [`Action::Send`] at the applied index of `inputs`.
+    /// Returns the step that sends `chunk`, which was read for [`MigratorAction::Send`] at the applied index of `inputs`.
     pub fn import(
         &mut self,
         inputs: &Inputs<'_>,
@@ -258,9 +258,9 @@ impl Migrator {
     }
 
     /// Sends the copy and then the changes, while this group still serves the slots.
-    fn transfer(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
+    fn transfer(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> MigratorAction {
         let action = match self.target.clone() {
-            Some(TargetState::Aborted) => return Action::Propose(Step::Cancel(out.id)),
+            Some(TargetState::Aborted) => return MigratorAction::Propose(Step::Cancel(out.id)),
             _ if is_cancelled(inputs, out) => {
                 self.catch_up = CatchUp::Unknown;
                 abort(out)
@@ -269,13 +269,13 @@ impl Migrator {
                 self.send_changes(inputs, out, received)
             }
             Some(TargetState::Receiving(at)) => self.send_copy(inputs, out, at),
-            _ => Action::Send(out.clone(), TransferPosition::default()),
+            _ => MigratorAction::Send(out.clone(), TransferPosition::default()),
         };
         // Lift the throttle after a failure or a leader change.
         let is_obsolete =
             inputs.migrations.throttle.is_some() && !matches!(self.catch_up, CatchUp::Throttling { .. });
-        if is_obsolete && !matches!(action, Action::Propose(_)) {
-            return Action::Propose(Step::Throttle { id: out.id, limit: 0, duration_ms: 0 });
+        if is_obsolete && !matches!(action, MigratorAction::Propose(_)) {
+            return MigratorAction::Propose(Step::Throttle { id: out.id, limit: 0, duration_ms: 0 });
         }
         action
     }
@@ -285,7 +285,7 @@ impl Migrator {
     /// A long copy should not slow clients down, and its backlog only costs disk space. However, the copy never
     /// finishes if clients keep inserting rows ahead of its position, as they do at the tail of a busy queue. This
     /// is assumed to be the case once the copy has sent more than twice the group's initial size.
-    fn send_copy(&mut self, inputs: &Inputs<'_>, out: &Outgoing, at: TransferPosition) -> Action {
+    fn send_copy(&mut self, inputs: &Inputs<'_>, out: &Outgoing, at: TransferPosition) -> MigratorAction {
         let backlog = inputs.migrations.outbox_end.saturating_sub(out.first);
         if backlog >= MIN_BACKLOG_TO_THROTTLE_COPY
             && self.sent_bytes / 2 > self.initial_bytes
@@ -293,29 +293,31 @@ impl Migrator {
         {
             return self.throttle(out, limit);
         }
-        Action::Send(out.clone(), at)
+        MigratorAction::Send(out.clone(), at)
     }
 
     /// Proposes a throttle that stays in effect until the next reply is due.
-    fn throttle(&self, out: &Outgoing, limit: u64) -> Action {
+    fn throttle(&self, out: &Outgoing, limit: u64) -> MigratorAction {
         let duration_ms = self.latency.saturating_mul(3).saturating_add(self.pause);
         let duration_ms = duration_ms.clamp(MIN_THROTTLE_MS, MAX_THROTTLE_MS);
-        Action::Propose(Step::Throttle { id: out.id, limit, duration_ms })
+        MigratorAction::Propose(Step::Throttle { id: out.id, limit, duration_ms })
     }
 
     /// Sends changes until few enough are left to freeze the slots.
-    fn send_changes(&mut self, inputs: &Inputs<'_>, out: &Outgoing, received: u64) -> Action {
+    fn send_changes(&mut self, inputs: &Inputs<'_>, out: &Outgoing, received: u64) -> MigratorAction {
         let backlog = inputs.migrations.outbox_end.saturating_sub(received);
         if backlog == 0 || self.reached_end && backlog <= MAX_BACKLOG_TO_FREEZE {
             self.catch_up = CatchUp::Unknown;
             if self.latency <= MAX_LATENCY_TO_FREEZE_MS {
                 // The expired keys of an abandoned import are never cleaned up, and could prevent the freeze.
-                return Action::Propose(abandoned_import(inputs).map_or(Step::Freeze(out.id), Step::Abort));
+                return MigratorAction::Propose(
+                    abandoned_import(inputs).map_or(Step::Freeze(out.id), Step::Abort),
+                );
             }
         } else if let Some(limit) = self.next_throttle(inputs, received, backlog) {
             return self.throttle(out, limit);
         }
-        Action::Send(out.clone(), TransferPosition::Changes(received))
+        MigratorAction::Send(out.clone(), TransferPosition::Changes(received))
     }
 
     /// Returns a new limit for the outbox, if one should be proposed now.
@@ -336,18 +338,20 @@ impl Migrator {
     }
 
     /// While the slots are frozen, sends the last changes to the target or requests an abort.
-    fn switch(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> Action {
+    fn switch(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> MigratorAction {
         let frozen_for = inputs.now - *self.frozen_since.get_or_insert(inputs.now);
         match &self.target {
-            Some(TargetState::Owned) => Action::Propose(Step::Finish(out.id)),
-            Some(TargetState::Aborted) => Action::Propose(Step::Cancel(out.id)),
+            Some(TargetState::Owned) => MigratorAction::Propose(Step::Finish(out.id)),
+            Some(TargetState::Aborted) => MigratorAction::Propose(Step::Cancel(out.id)),
             _ if out.is_source_promoted || frozen_for > FREEZE_TIMEOUT_MS || is_cancelled(inputs, out) => {
                 abort(out)
             }
             // The target may have everything already. If not, it replies with its position.
-            None => Action::Send(out.clone(), TransferPosition::Changes(inputs.migrations.outbox_end)),
+            None => {
+                MigratorAction::Send(out.clone(), TransferPosition::Changes(inputs.migrations.outbox_end))
+            }
             Some(TargetState::Receiving(at @ TransferPosition::Changes(_))) => {
-                Action::Send(out.clone(), at.clone())
+                MigratorAction::Send(out.clone(), at.clone())
             }
             // The target was promoted from a replica that is missing rows the target had acknowledged.
             Some(_) => abort(out),
@@ -367,22 +371,22 @@ fn is_cancelled(inputs: &Inputs<'_>, out: &Outgoing) -> bool {
     inputs.outgoing_task.is_some_and(|task| task.id == out.id && task.cancelled)
 }
 
-fn abort(out: &Outgoing) -> Action {
-    Action::CallTarget(out.to, Step::Abort(out.id))
+fn abort(out: &Outgoing) -> MigratorAction {
+    MigratorAction::CallTarget(out.to, Step::Abort(out.id))
 }
 
 /// Returns the next action for a promoted group. The group adopts the masters' assignment once the masters know of
 /// every migration that the group has seen. It also waits for the source to end any incoming migration, because the
 /// source may have the only copy of those slots.
-fn adopt(inputs: &Inputs<'_>) -> Action {
+fn adopt(inputs: &Inputs<'_>) -> MigratorAction {
     let is_decided = |task: &MigrationTask| {
         matches!(inputs.migrations.target_state(task.id), TargetState::Owned | TargetState::Aborted)
     };
     let is_current =
         inputs.migrations.latest() < inputs.next_migration_id && inputs.incoming_task.is_none_or(is_decided);
     match inputs.slots.filter(|_| is_current) {
-        None => Action::WaitUntil(inputs.now + IDLE_MS),
-        Some(slots) => Action::Propose(Step::Adopt(Adopt {
+        None => MigratorAction::WaitUntil(inputs.now + IDLE_MS),
+        Some(slots) => MigratorAction::Propose(Step::Adopt(Adopt {
             group: inputs.group,
             incarnation: inputs.incarnation,
             slots: slots.clone(),
@@ -392,15 +396,15 @@ fn adopt(inputs: &Inputs<'_>) -> Action {
 }
 
 /// Returns the next action for a group that has no outgoing migration.
-fn begin(inputs: &Inputs<'_>) -> Action {
+fn begin(inputs: &Inputs<'_>) -> MigratorAction {
     let last_id = inputs.migrations.outgoing.as_ref().map_or(0, |out| out.id);
     match (inputs.outgoing_task.filter(|task| task.id > last_id), abandoned_import(inputs)) {
-        (Some(task), _) if task.cancelled => Action::Propose(Step::Cancel(task.id)),
+        (Some(task), _) if task.cancelled => MigratorAction::Propose(Step::Cancel(task.id)),
         (Some(task), _) => {
-            Action::Propose(Step::Begin { id: task.id, slots: task.slots.clone(), to: task.to })
+            MigratorAction::Propose(Step::Begin { id: task.id, slots: task.slots.clone(), to: task.to })
         }
-        (None, Some(id)) => Action::Propose(Step::Abort(id)),
-        (None, None) => Action::WaitUntil(inputs.now + IDLE_MS),
+        (None, Some(id)) => MigratorAction::Propose(Step::Abort(id)),
+        (None, None) => MigratorAction::WaitUntil(inputs.now + IDLE_MS),
     }
 }
 

@@ -51,7 +51,7 @@ mod steps;
 mod tests;
 mod transfer;
 
-pub use migrator::{Action, Inputs, Migrator};
+pub use migrator::{Inputs, Migrator, MigratorAction};
 pub use outbox::record_changes;
 pub use steps::{Adopt, Import, Step, execute};
 pub use transfer::{CHUNK_BYTES, MigratedRow, TransferChunk, read_chunk};

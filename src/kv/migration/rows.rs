@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::kv::model::Failure;
 use crate::kv::txn::Txn;
 use crate::kv::txn::chunks::{Garbage, Upload, UploadId};
-use crate::kv::txn::quotas::{Quota, adjust_quota};
+use crate::kv::txn::quotas::{Counted, adjust_quota};
 use crate::kv::txn::sessions::{self, Session};
 use crate::store::{keys, record};
 
@@ -69,7 +69,7 @@ impl Txn<'_> {
             counters.unreferenced_bytes += bytes;
         }
         let Some(id) = keys::upload_name(row) else { return self.put(row, value.to_vec()) };
-        adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), 1)?;
+        adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), 1)?;
         let mut upload = Upload::decode(value)?;
         upload.expires = to_local_time(upload.expires);
         self.put(row, upload.encode()?)
@@ -89,7 +89,7 @@ impl Txn<'_> {
             self.counters_mut().remove_unreferenced(1, bytes);
         }
         if let Some(id) = keys::upload_name(row) {
-            adjust_quota(self, Quota::Uploads, UploadId(*id).tenant(), -1)?;
+            adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), -1)?;
         }
         self.delete_row(row)
     }

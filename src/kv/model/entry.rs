@@ -1,7 +1,7 @@
 //! The format of log entries.
 //!
-//! After the payload header, an entry is a sequence of postcard-encoded [`Item`]s. Each transaction that
-//! wrote something starts with [`Item::Transaction`]. The counters and other rows that are derived from the
+//! After the payload header, an entry is a sequence of postcard-encoded [`EntryItem`]s. Each transaction that
+//! wrote something starts with [`EntryItem::Transaction`]. The counters and other rows that are derived from the
 //! whole batch come last.
 
 use super::migrations::Source;
@@ -61,7 +61,7 @@ pub enum Instruction {
 
 /// An element of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Item<'a> {
+pub enum EntryItem<'a> {
     /// Separates transactions.
     Transaction,
     /// Changes a row.
@@ -97,7 +97,7 @@ pub enum Mutation<'a> {
 }
 
 impl Mutation<'_> {
-    /// Returns an upper bound on the encoded size of an [`Item::Write`] that applies this mutation to `row`.
+    /// Returns an upper bound on the encoded size of an [`EntryItem::Write`] that applies this mutation to `row`.
     pub fn encoded_size(&self, row: &[u8]) -> u64 {
         const OVERHEAD: usize = 12;
         // `Change::Removed` also has a type and a version, which takes up to ten bytes.
@@ -113,14 +113,14 @@ impl Mutation<'_> {
     }
 }
 
-impl Item<'_> {
+impl EntryItem<'_> {
     pub fn append_to(&self, payload: &mut Vec<u8>) -> Result<()> {
         postcard::to_io(self, payload).map(drop).map_err(encoding_error)
     }
 }
 
 /// Decodes the body of an entry.
-pub fn items(mut body: &[u8]) -> impl Iterator<Item = Result<Item<'_>>> {
+pub fn items(mut body: &[u8]) -> impl Iterator<Item = Result<EntryItem<'_>>> {
     std::iter::from_fn(move || {
         let remaining = Some(std::mem::take(&mut body)).filter(|remaining| !remaining.is_empty())?;
         Some(match postcard::take_from_bytes(remaining) {

@@ -6,7 +6,7 @@ use super::*;
 use crate::api::{Condition, MigrationTask};
 use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
 use crate::kv::migration::Step;
-use crate::kv::model::entry::{self, Change, Instruction, Item};
+use crate::kv::model::entry::{self, Change, EntryItem, Instruction};
 use crate::kv::model::migrations::{InPhase, OutPhase, Source, TargetState, TransferPosition};
 use crate::server::resp::parse_script_call;
 use crate::store::disk::SystemDisk;
@@ -80,7 +80,7 @@ impl Transcript {
         self.lines.push(format!("\n## {title}"));
         self.lines.push(format!("entry          {}", show(&payload[..payload.len() - body.len()])));
         while !body.is_empty() {
-            let (_, rest) = postcard::take_from_bytes::<Item<'_>>(body).unwrap();
+            let (_, rest) = postcard::take_from_bytes::<EntryItem<'_>>(body).unwrap();
             self.lines.push(format!("  item         {}", show(&body[..body.len() - rest.len()])));
             body = rest;
         }
@@ -175,7 +175,7 @@ fn samples() -> Vec<String> {
         Instruction::Digest { id: 1, members: vec![2, 3] },
         Instruction::Acquired { migration: 1, source: Source { group: 2, incarnation: 3, index: 4 } },
     ] {
-        let bytes = crate::codec::encode(&Item::Instruction(instruction.clone())).unwrap();
+        let bytes = crate::codec::encode(&EntryItem::Instruction(instruction.clone())).unwrap();
         lines.push(format!("{} is {instruction:?}", show(&bytes)));
     }
     let header = record::encode(&Meta { version: 1, modified: 2, checksum: 3, ..Meta::default() }, &[]);

@@ -143,8 +143,8 @@ impl Group {
     }
 
     fn watch(&mut self, name: &str) -> Transaction {
-        let Reply::Array(replies) = self.run(KeyCommand::Watch(vec![key(name)])) else { panic!() };
-        let expected = Expected::from_watch_reply(&replies[0]).unwrap();
+        let Reply::Array(replies) = self.run(KeyCommand::Versions(vec![key(name)])) else { panic!() };
+        let expected = Expected::from_versions_reply(&replies[0]).unwrap();
         Transaction {
             preconditions: vec![Precondition { key: key(name), expected }],
             ..Transaction::default()
@@ -657,7 +657,7 @@ proptest! {
         let (group, row) = (Group::new(), |number: u8| keys::outbox(number.into()));
         let mut model: Rows = stored.into_iter().map(|number| (row(number), vec![0])).collect();
         let changes = model.iter().map(|(row, value)| (row.clone(), Some(value.clone()))).collect();
-        group.generations.live().write(&crate::store::state::Batch { changes }).unwrap();
+        group.generations.live().write(&crate::store::state::WriteBatch { changes }).unwrap();
         let snapshot = group.snapshot();
         let (environment, applied) = (environment(&snapshot), &snapshot.published);
         let (caller, budget, state) = (Caller::admin(), Budget::internal(), GroupState::of(applied));

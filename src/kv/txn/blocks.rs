@@ -11,8 +11,8 @@
 //! whole string.
 
 use super::Txn;
-use super::collection::{Collection, Order, State, malformed};
-use super::records::{Entry, store_plain};
+use super::collection::{Collection, HeaderState, Order, malformed};
+use super::records::{KeyEntry, store_plain};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{CommandError, Failure, Reply, ValueData, check_value_size};
@@ -39,19 +39,19 @@ pub struct Header {
     ones: u64,
 }
 
-impl State for Header {
+impl HeaderState for Header {
     const TYPE: ValueType = ValueType::BlockString;
     const KEEP_EMPTY: bool = true;
 }
 
 type Blocks<'k> = Collection<'k, Header>;
 
-pub(crate) fn is_block_string(entry: &Entry<'_>) -> bool {
+pub(crate) fn is_block_string(entry: &KeyEntry<'_>) -> bool {
     entry.meta().is_some_and(|meta| meta.value_type == ValueType::BlockString)
 }
 
 /// Returns the metadata that clients see, in which a block string is an ordinary string.
-pub(crate) fn visible_meta(entry: &Entry<'_>) -> Result<Option<Meta>, Failure> {
+pub(crate) fn visible_meta(entry: &KeyEntry<'_>) -> Result<Option<Meta>, Failure> {
     let mut meta = entry.meta().cloned();
     if let Some(meta) = meta.as_mut().filter(|_| is_block_string(entry)) {
         meta.checksum = Blocks::from_entry(entry.clone())?.state.checksum;
@@ -61,7 +61,7 @@ pub(crate) fn visible_meta(entry: &Entry<'_>) -> Result<Option<Meta>, Failure> {
 }
 
 /// Reads the bytes in `range` from a block string. The range must lie within the string.
-pub(crate) fn read(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
+pub(crate) fn read(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
     txn.check_work(range.end - range.start)?;
     let mut bytes = vec![0; (range.end - range.start) as usize];
     Reader::open(txn, entry)?.read(txn, range.start, &mut bytes)?;
@@ -69,7 +69,7 @@ pub(crate) fn read(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Resul
 }
 
 /// Replies with the metadata of a block string and the bytes in `range`.
-pub(crate) fn value_reply(txn: &Txn<'_>, entry: &Entry<'_>, range: Range<u64>) -> Result<Reply, Failure> {
+pub(crate) fn value_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Reply, Failure> {
     let meta = visible_meta(entry)?.ok_or_else(malformed)?;
     charge_reply(txn, range.end - range.start)?;
     let bytes = read(txn, entry, range)?;
@@ -135,13 +135,13 @@ fn advance_crc(register: u32, count: u64) -> u32 {
 /// Reads a string of any representation block by block.
 pub enum Reader<'k> {
     Whole(Blob),
-    Chunked(Entry<'k>),
+    Chunked(KeyEntry<'k>),
     Blocks(Blocks<'k>),
 }
 
 impl<'k> Reader<'k> {
     /// Opens a string for reading. A missing key is treated as an empty string.
-    pub fn open(txn: &Txn<'_>, entry: &Entry<'k>) -> Result<Reader<'k>, Failure> {
+    pub fn open(txn: &Txn<'_>, entry: &KeyEntry<'k>) -> Result<Reader<'k>, Failure> {
         if is_block_string(entry) {
             Blocks::from_entry(entry.clone()).map(Reader::Blocks)
         } else if entry.size() > CHUNK_SIZE as u64 {
@@ -234,27 +234,27 @@ fn scan_blocks(
 
 /// Modifies a string in place.
 pub struct Editor<'k> {
-    entry: Entry<'k>,
+    entry: KeyEntry<'k>,
     expires: Option<u64>,
-    contents: Contents<'k>,
+    contents: EditedString<'k>,
     changed: bool,
 }
 
-enum Contents<'k> {
+enum EditedString<'k> {
     Plain(Vec<u8>),
     Blocks(Box<Blocks<'k>>),
 }
 
 impl<'k> Editor<'k> {
     /// Opens a string, creates it if it is absent, and pads it with zeros to at least `min_len` bytes.
-    pub fn open(txn: &mut Txn<'_>, entry: Entry<'k>, min_len: u64) -> Result<Editor<'k>, Failure> {
+    pub fn open(txn: &mut Txn<'_>, entry: KeyEntry<'k>, min_len: u64) -> Result<Editor<'k>, Failure> {
         let (length, expires) = (min_len.max(entry.size()), entry.expires());
         if is_block_string(&entry) {
             check_length(txn, length)?;
             let mut blocks = Box::new(Blocks::from_entry(entry.clone())?);
             let changed = length > blocks.len;
             pad(&mut blocks, length);
-            return Ok(Editor { entry, expires, contents: Contents::Blocks(blocks), changed });
+            return Ok(Editor { entry, expires, contents: EditedString::Blocks(blocks), changed });
         }
         let mut editor = Editor { expires, ..Editor::replacing(txn, entry, length)? };
         let subject = "in-place modification of a value that was stored as a whole";
@@ -267,14 +267,14 @@ impl<'k> Editor<'k> {
 
     /// Creates a string of `length` zero bytes with no TTL. When saved, it replaces the key's current value,
     /// regardless of that value's type.
-    pub fn replacing(txn: &Txn<'_>, entry: Entry<'k>, length: u64) -> Result<Editor<'k>, Failure> {
+    pub fn replacing(txn: &Txn<'_>, entry: KeyEntry<'k>, length: u64) -> Result<Editor<'k>, Failure> {
         check_length(txn, length)?;
         let contents = if length <= MAX_PLAIN_LEN {
-            Contents::Plain(vec![0; length as usize])
+            EditedString::Plain(vec![0; length as usize])
         } else {
             let mut blocks = Box::new(Blocks::replacing(entry.clone()));
             pad(&mut blocks, length);
-            Contents::Blocks(blocks)
+            EditedString::Blocks(blocks)
         };
         Ok(Editor { entry, expires: None, contents, changed: true })
     }
@@ -282,8 +282,8 @@ impl<'k> Editor<'k> {
     /// Like [`Reader::read`].
     pub fn read(&self, txn: &Txn<'_>, offset: u64, buffer: &mut [u8]) -> Result<(), Failure> {
         match &self.contents {
-            Contents::Plain(value) => copy_overlap((0, value), (offset, buffer)),
-            Contents::Blocks(blocks) => {
+            EditedString::Plain(value) => copy_overlap((0, value), (offset, buffer)),
+            EditedString::Blocks(blocks) => {
                 scan_blocks(
                     txn,
                     blocks,
@@ -301,12 +301,12 @@ impl<'k> Editor<'k> {
     /// Writes `bytes` at `offset`. The written range must lie within the string.
     pub fn write(&mut self, txn: &mut Txn<'_>, offset: u64, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.contents {
-            Contents::Plain(value) => {
+            EditedString::Plain(value) => {
                 let target = &mut value[offset as usize..][..bytes.len()];
                 self.changed |= target != bytes;
                 target.copy_from_slice(bytes);
             }
-            Contents::Blocks(blocks) => self.changed |= write_blocks(txn, blocks, offset, bytes)?,
+            EditedString::Blocks(blocks) => self.changed |= write_blocks(txn, blocks, offset, bytes)?,
         }
         Ok(())
     }
@@ -314,8 +314,8 @@ impl<'k> Editor<'k> {
     /// Stores the string with a new version.
     pub fn save(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         match self.contents {
-            Contents::Plain(value) => store_plain(txn, &self.entry, value.into(), self.expires),
-            Contents::Blocks(mut blocks) => {
+            EditedString::Plain(value) => store_plain(txn, &self.entry, value.into(), self.expires),
+            EditedString::Blocks(mut blocks) => {
                 blocks.expires = self.expires;
                 blocks.save(txn)
             }

@@ -6,7 +6,7 @@
 
 use super::Txn;
 use super::collection::DroppedMembers;
-use super::quotas::{Quota, adjust_quota};
+use super::quotas::{Counted, adjust_quota};
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
@@ -240,7 +240,7 @@ pub(crate) fn discard_upload(
 }
 
 pub fn remove_upload(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
-    adjust_quota(txn, Quota::Uploads, id.tenant(), -1)?;
+    adjust_quota(txn, Counted::Uploads, id.tenant(), -1)?;
     txn.counters_mut().remove_unreferenced(1, upload.bytes());
     txn.delete_row(&keys::upload(slot, &id.0))
 }

@@ -1,7 +1,7 @@
 //! Keys that consist of many rows: hashes, lists, sets, sorted sets, streams, and strings stored as blocks.
 //!
 //! The key's record is the collection's *header*. Its [`CollectionMeta`] holds the ID and the counts, and its value
-//! is the [`State`] of the data type. Members are rows under `space | slot | ID | subkey`. The ID is a version
+//! is the [`HeaderState`] of the data type. Members are rows under `space | slot | ID | subkey`. The ID is a version
 //! number, so it is never reused within a slot, even after a migration.
 //!
 //! Because rows are addressed by ID, removing the header deletes a collection atomically. The rows of a small
@@ -15,7 +15,7 @@
 
 use super::Txn;
 use super::chunks::Garbage;
-use super::records::Entry;
+use super::records::KeyEntry;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::{Change, encoding_error};
@@ -62,7 +62,7 @@ pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 const UNBOUNDED: Bounds<'static> = (Bound::Unbounded, Bound::Unbounded);
 
 /// The part of a header that is specific to a data type. It is rewritten by every change, so it should be small.
-pub trait State: Default + Serialize + DeserializeOwned {
+pub trait HeaderState: Default + Serialize + DeserializeOwned {
     /// The type of the key.
     const TYPE: ValueType;
     /// Whether the key continues to exist when its length is zero.
@@ -269,12 +269,12 @@ pub struct Collection<'k, S> {
     pub state: S,
     /// The expiry time on the group clock.
     pub expires: Option<u64>,
-    entry: Entry<'k>,
+    entry: KeyEntry<'k>,
     exists: bool,
     rows: Rows,
 }
 
-impl<'k, S: State> Collection<'k, S> {
+impl<'k, S: HeaderState> Collection<'k, S> {
     /// Opens a key. Returns `None` if it does not exist, and fails if it has another type.
     pub(crate) fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Option<Self>, Failure> {
         Ok(Some(Self::open_or_new(txn, key)?).filter(Self::exists))
@@ -291,7 +291,7 @@ impl<'k, S: State> Collection<'k, S> {
     }
 
     /// Like [`Collection::open_or_new`], but for a key that has already been looked up.
-    pub(crate) fn from_entry(entry: Entry<'k>) -> Result<Self, Failure> {
+    pub(crate) fn from_entry(entry: KeyEntry<'k>) -> Result<Self, Failure> {
         let Some(meta) = entry.meta() else { return Ok(Self::replacing(entry)) };
         if meta.value_type != S::TYPE {
             return Err(CommandError::WRONG_TYPE.into());
@@ -302,7 +302,7 @@ impl<'k, S: State> Collection<'k, S> {
     }
 
     /// Like [`Collection::replace`], but for a key that has already been looked up.
-    pub(crate) fn replacing(entry: Entry<'k>) -> Self {
+    pub(crate) fn replacing(entry: KeyEntry<'k>) -> Self {
         let rows = Rows { slot: entry.slot(), meta: CollectionMeta::default() };
         Collection { len: 0, state: S::default(), expires: None, entry, exists: false, rows }
     }

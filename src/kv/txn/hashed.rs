@@ -6,7 +6,7 @@
 //! position.
 
 use super::Txn;
-use super::collection::{Collection, Order, Row, State};
+use super::collection::{Collection, HeaderState, Order, Row};
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Reply};
 use crate::store::keys::Space;
@@ -81,7 +81,7 @@ impl Hashed {
     }
 
     /// Visits at most `limit` rows, starting at `position`.
-    pub(crate) fn visit<S: State>(
+    pub(crate) fn visit<S: HeaderState>(
         &self,
         txn: &Txn<'_>,
         collection: &Collection<'_, S>,
@@ -108,7 +108,7 @@ impl Hashed {
         )
     }
 
-    fn collect<S: State>(
+    fn collect<S: HeaderState>(
         &self,
         txn: &Txn<'_>,
         collection: &Collection<'_, S>,
@@ -124,7 +124,7 @@ impl Hashed {
     }
 
     /// Returns the row of the member with this BLAKE3 hash.
-    pub(crate) fn find<S: State>(
+    pub(crate) fn find<S: HeaderState>(
         &self,
         txn: &Txn<'_>,
         collection: &Collection<'_, S>,
@@ -144,7 +144,7 @@ impl Hashed {
     }
 
     /// Returns every row.
-    pub(crate) fn all<S: State>(
+    pub(crate) fn all<S: HeaderState>(
         &self,
         txn: &Txn<'_>,
         collection: &Collection<'_, S>,
@@ -154,7 +154,7 @@ impl Hashed {
     }
 
     /// Returns the cursor of the next page (zero if this is the last page) and the matching rows of this page.
-    pub(crate) fn scan<S: State>(
+    pub(crate) fn scan<S: HeaderState>(
         &self,
         txn: &Txn<'_>,
         collection: &Collection<'_, S>,
@@ -178,7 +178,7 @@ impl Hashed {
     }
 
     /// Returns random rows, as described for [`pick`].
-    pub(crate) fn sample<S: State>(
+    pub(crate) fn sample<S: HeaderState>(
         &self,
         txn: &Txn<'_>,
         collection: &Collection<'_, S>,

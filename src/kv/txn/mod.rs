@@ -19,7 +19,7 @@ pub use config::{Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
 pub use deletions::DeletionHistory;
 pub use overlay::Overlay;
 pub use published::{Published, head};
-pub use records::{Entry, is_expired, store_plain};
+pub use records::{KeyEntry, is_expired, store_plain};
 
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::Migrations;

@@ -5,7 +5,7 @@
 
 use crate::codec::Blob;
 use crate::error::Result;
-use crate::kv::model::entry::{Change, Instruction, Item, Mutation};
+use crate::kv::model::entry::{Change, EntryItem, Instruction, Mutation};
 use crate::kv::model::{Bucket, KeyCount};
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -182,13 +182,13 @@ impl Overlay {
         if self.has_pending() {
             // Reserve extra capacity so that appending the rest of the entry does not reallocate a large payload.
             payload.reserve(self.pending_bytes as usize + 256);
-            Item::Transaction.append_to(payload)?;
+            EntryItem::Transaction.append_to(payload)?;
         }
         for instruction in &self.instructions[self.committed.instructions..] {
-            Item::Instruction(instruction.clone()).append_to(payload)?;
+            EntryItem::Instruction(instruction.clone()).append_to(payload)?;
         }
         for write in self.writes[self.committed.writes..].iter().filter(|write| !write.superseded) {
-            Item::Write { row: &write.row, mutation: write.contents.mutation(), change: write.change }
+            EntryItem::Write { row: &write.row, mutation: write.contents.mutation(), change: write.change }
                 .append_to(payload)?;
         }
         self.pending_bytes = 0;

@@ -9,16 +9,16 @@ use crate::store::keys;
 /// A resource that is counted per tenant. The counts do not migrate: the target counts rows as it imports
 /// them.
 #[derive(Debug, Clone, Copy)]
-pub enum Quota {
+pub enum Counted {
     Sessions,
     Uploads,
 }
 
 /// Adds `delta` to a tenant's count, and returns the result.
-pub fn adjust_quota(txn: &mut Txn<'_>, quota: Quota, tenant: Tenant, delta: i64) -> Result<u64, Failure> {
+pub fn adjust_quota(txn: &mut Txn<'_>, quota: Counted, tenant: Tenant, delta: i64) -> Result<u64, Failure> {
     let row = match quota {
-        Quota::Sessions => keys::session_count(tenant.0),
-        Quota::Uploads => keys::upload_count(tenant.0),
+        Counted::Sessions => keys::session_count(tenant.0),
+        Counted::Uploads => keys::upload_count(tenant.0),
     };
     let stored = txn.get(&row)?.map_or(Ok([0; 8]), <[u8; 8]>::try_from);
     let stored = stored.map_err(|_| Error::new(ErrorCode::Corrupt, "a tenant's count is corrupt"))?;

@@ -34,7 +34,7 @@ enum Body {
 
 /// A key and its record, as found by [`Txn::lookup`]. A write to the key invalidates it.
 #[derive(Debug, Clone)]
-pub struct Entry<'k> {
+pub struct KeyEntry<'k> {
     key: &'k Key,
     slot: u16,
     /// The record, even if it has expired.
@@ -42,7 +42,7 @@ pub struct Entry<'k> {
     expired: bool,
 }
 
-impl Entry<'_> {
+impl KeyEntry<'_> {
     /// The metadata, unless the key is absent or has expired.
     pub fn meta(&self) -> Option<&Meta> {
         self.live().map(|stored| &stored.meta)
@@ -119,7 +119,7 @@ pub fn is_expired(meta: &Meta, clock: u64) -> bool {
 
 impl Txn<'_> {
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
-    pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<Entry<'k>, Failure> {
+    pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
         let slot = self.check_access(key)?;
         let stored = self.load(keys::record(key))?;
         let is_expired_at = |clock| stored.as_ref().is_some_and(|stored| is_expired(&stored.meta, clock));
@@ -127,11 +127,11 @@ impl Txn<'_> {
         if expired && !is_expired_at(self.logged_clock()) {
             self.environment.saw_unlogged_expiry.set(true);
         }
-        Ok(Entry { key, slot, stored, expired })
+        Ok(KeyEntry { key, slot, stored, expired })
     }
 
     /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
-    pub fn lookup_string<'k>(&mut self, key: &'k Key) -> Result<Entry<'k>, Failure> {
+    pub fn lookup_string<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
         let entry = self.lookup(key)?;
         if entry.is_other_than_string() { Err(CommandError::WRONG_TYPE.into()) } else { Ok(entry) }
     }
@@ -188,7 +188,7 @@ impl Txn<'_> {
     }
 
     /// Reads a whole value into memory. The value of an absent key is empty.
-    pub fn read_value(&self, entry: &Entry<'_>) -> Result<Blob, Failure> {
+    pub fn read_value(&self, entry: &KeyEntry<'_>) -> Result<Blob, Failure> {
         match entry.live() {
             Some(Stored { meta, body }) if meta.chunks.is_none() && meta.collection.is_none() => {
                 self.read_body(meta, body.clone())
@@ -198,7 +198,7 @@ impl Txn<'_> {
     }
 
     /// Reads `range` of a value. The range must lie within the value.
-    pub fn read_range(&self, entry: &Entry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
+    pub fn read_range(&self, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
         let Some(Stored { meta, body }) = entry.live().filter(|_| !range.is_empty()) else {
             return Ok(Blob::default());
         };
@@ -224,7 +224,7 @@ impl Txn<'_> {
 
     /// Reads the value of a key that a listing has found, without an access check and even if it has expired.
     pub fn read_listed(&self, key: &Key) -> Result<Blob, Failure> {
-        self.read_value(&Entry {
+        self.read_value(&KeyEntry {
             key,
             slot: key.slot(),
             stored: self.load(keys::record(key))?,
@@ -233,12 +233,12 @@ impl Txn<'_> {
     }
 
     /// Whether the key exists and has the value `expected`.
-    pub fn value_equals(&self, entry: &Entry<'_>, expected: &[u8]) -> Result<bool, Failure> {
+    pub fn value_equals(&self, entry: &KeyEntry<'_>, expected: &[u8]) -> Result<bool, Failure> {
         Ok(entry.exists() && entry.size() == expected.len() as u64 && *self.read_value(entry)? == *expected)
     }
 
     /// Returns the value of a key as a reply, or nil. A chunked value is pinned instead of read.
-    pub fn value_reply(&mut self, entry: Entry<'_>) -> Result<Reply, Failure> {
+    pub fn value_reply(&mut self, entry: KeyEntry<'_>) -> Result<Reply, Failure> {
         /// Each chunk is charged at least one disk block, because it requires a separate read.
         const MIN_CHUNK_COST: u64 = 4096;
         if self.inlines_values && entry.meta().is_some_and(|meta| meta.chunks.is_some()) {
@@ -273,13 +273,13 @@ impl Txn<'_> {
     }
 
     /// Stores a value and returns its version. `meta` supplies the expiry time, checksum and content type.
-    pub fn store(&mut self, entry: &Entry<'_>, meta: Meta, value: Blob) -> Result<u64, Failure> {
+    pub fn store(&mut self, entry: &KeyEntry<'_>, meta: Meta, value: Blob) -> Result<u64, Failure> {
         self.store_as(entry, meta, value, Change::Set)
     }
 
     fn store_as(
         &mut self,
-        entry: &Entry<'_>,
+        entry: &KeyEntry<'_>,
         mut meta: Meta,
         value: Blob,
         change: Change,
@@ -304,7 +304,7 @@ impl Txn<'_> {
     }
 
     /// Stores a record for chunks that already exist, and returns its version.
-    pub fn store_chunked(&mut self, entry: &Entry<'_>, meta: Meta) -> Result<u64, Failure> {
+    pub fn store_chunked(&mut self, entry: &KeyEntry<'_>, meta: Meta) -> Result<u64, Failure> {
         self.replace(entry, meta, Body::Inline(Blob::default()), Change::Set)
     }
 
@@ -312,7 +312,7 @@ impl Txn<'_> {
     /// unchanged.
     pub fn store_header(
         &mut self,
-        entry: &Entry<'_>,
+        entry: &KeyEntry<'_>,
         meta: Meta,
         state: Blob,
         change: Change,
@@ -321,7 +321,7 @@ impl Txn<'_> {
     }
 
     /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
-    pub fn set_expiry(&mut self, entry: &Entry<'_>, expires: Option<u64>) -> Result<(), Failure> {
+    pub fn set_expiry(&mut self, entry: &KeyEntry<'_>, expires: Option<u64>) -> Result<(), Failure> {
         let Some(Stored { meta, body }) = entry.live().cloned() else { return Ok(()) };
         if expires.is_some_and(|time| time <= self.now()) {
             return self.delete(entry, Change::Delete).map(drop);
@@ -330,7 +330,7 @@ impl Txn<'_> {
     }
 
     /// Copies an existing key to a different one.
-    pub fn copy(&mut self, source: &Entry<'_>, destination: &Entry<'_>) -> Result<(), Failure> {
+    pub fn copy(&mut self, source: &KeyEntry<'_>, destination: &KeyEntry<'_>) -> Result<(), Failure> {
         // The copy may share the stored value, but a Raft snapshot or a migration sends it once per key.
         if source.meta().is_some_and(|meta| meta.collection.is_none()) {
             self.budget.charge_work(source.size())?;
@@ -340,7 +340,7 @@ impl Txn<'_> {
     }
 
     /// Moves an existing key to a different one.
-    pub fn rename(&mut self, source: &Entry<'_>, destination: &Entry<'_>) -> Result<(), Failure> {
+    pub fn rename(&mut self, source: &KeyEntry<'_>, destination: &KeyEntry<'_>) -> Result<(), Failure> {
         match source.live().cloned() {
             // Within a slot, chunks and members can change owner without being rewritten.
             Some(Stored { meta, body })
@@ -359,8 +359,8 @@ impl Txn<'_> {
 
     fn duplicate(
         &mut self,
-        source: &Entry<'_>,
-        destination: &Entry<'_>,
+        source: &KeyEntry<'_>,
+        destination: &KeyEntry<'_>,
         change: Change,
     ) -> Result<(), Failure> {
         let Some(Stored { meta, body }) = source.live().cloned() else { return Ok(()) };
@@ -379,7 +379,7 @@ impl Txn<'_> {
     }
 
     /// Deletes a key. Returns whether it existed.
-    pub fn delete(&mut self, entry: &Entry<'_>, change: Change) -> Result<bool, Failure> {
+    pub fn delete(&mut self, entry: &KeyEntry<'_>, change: Change) -> Result<bool, Failure> {
         if let Some(meta) = entry.stored_meta() {
             self.delete_record(
                 entry.key,
@@ -429,7 +429,7 @@ impl Txn<'_> {
     /// Writes the record of `entry` with a new version, and returns that version.
     fn replace(
         &mut self,
-        entry: &Entry<'_>,
+        entry: &KeyEntry<'_>,
         mut meta: Meta,
         body: Body,
         change: Change,
@@ -520,7 +520,7 @@ impl Txn<'_> {
 /// Stores a value without a content type. `expires` is a timestamp on the group clock.
 pub fn store_plain(
     txn: &mut Txn<'_>,
-    entry: &Entry<'_>,
+    entry: &KeyEntry<'_>,
     value: Blob,
     expires: Option<u64>,
 ) -> Result<(), Failure> {

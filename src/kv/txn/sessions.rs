@@ -5,7 +5,7 @@
 //! at most once per [`RETENTION_MS`]. See Ongaro, "Consensus: Bridging Theory and Practice", section 6.3.
 
 use super::Txn;
-use super::quotas::{Quota, adjust_quota};
+use super::quotas::{Counted, adjust_quota};
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
@@ -81,7 +81,7 @@ pub fn now(txn: &Txn<'_>) -> u64 {
 pub fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Failure> {
     txn.counters_mut().sessions += 1;
     txn.put(&keys::session_age(now(txn), id), Vec::new())?;
-    adjust_quota(txn, Quota::Sessions, tenant, 1)
+    adjust_quota(txn, Counted::Sessions, tenant, 1)
 }
 
 /// Merges a session row from another group. If the session already exists here, the row with the higher request
@@ -123,7 +123,7 @@ pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             Some(session) => {
                 txn.delete_row(&keys::session(&id))?;
                 txn.counters_mut().sessions = txn.counters().sessions.saturating_sub(1);
-                adjust_quota(txn, Quota::Sessions, session.tenant, -1)?;
+                adjust_quota(txn, Counted::Sessions, session.tenant, -1)?;
             }
             None => {}
         }

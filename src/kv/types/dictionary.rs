@@ -6,9 +6,9 @@
 
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Key, Reply};
-use crate::kv::txn::collection::{Collection, Row, State, check_element, check_member};
+use crate::kv::txn::collection::{Collection, HeaderState, Row, check_element, check_member};
 use crate::kv::txn::hashed::{Hashed, ScanOptions, pick};
-use crate::kv::txn::{Entry, Txn};
+use crate::kv::txn::{KeyEntry, Txn};
 use crate::store::keys::Space;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ const MAX_PACKED_FIELDS: usize = 128;
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Packed<const IS_SET: bool>(Vec<(Blob, Blob)>);
 
-impl<const IS_SET: bool> State for Packed<IS_SET> {
+impl<const IS_SET: bool> HeaderState for Packed<IS_SET> {
     const TYPE: ValueType = if IS_SET { ValueType::Set } else { ValueType::Hash };
 }
 
@@ -82,7 +82,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Collection::open_or_new(txn, key).map(Dictionary)
     }
 
-    pub(super) fn from_entry(entry: Entry<'k>) -> Result<Self, Failure> {
+    pub(super) fn from_entry(entry: KeyEntry<'k>) -> Result<Self, Failure> {
         Collection::from_entry(entry).map(Dictionary)
     }
 

@@ -38,7 +38,7 @@ pub struct PageQuery {
 
 /// Where a page starts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Cursor {
+pub enum PageCursor {
     /// A scan cursor of a hash or a set, or an index in a list.
     Number(u64),
     /// A prefix of a position in a sorted set, the number of members to skip from there, and the hash of
@@ -101,7 +101,7 @@ impl PageQuery {
         let key = &self.key;
         let Some(meta) = txn.lookup(key)?.meta().cloned() else { return Ok(Reply::Nil) };
         let (key_type, length) = (key_type(meta.value_type), meta.collection.map_or(0, |rows| rows.length));
-        let decode = |text| postcard::from_bytes::<Cursor>(&BASE64.decode(text).ok()?).ok();
+        let decode = |text| postcard::from_bytes::<PageCursor>(&BASE64.decode(text).ok()?).ok();
         let cursor = self.cursor.as_ref().map(|text| decode(text).ok_or_else(invalid_cursor)).transpose()?;
         let mut page = PageBuilder { items: Vec::new(), bytes: 0, limit: self.limit.max(1) };
         let next = match key_type {
@@ -118,10 +118,10 @@ impl PageQuery {
     }
 }
 
-fn number(cursor: Option<Cursor>) -> Result<u64, Failure> {
+fn number(cursor: Option<PageCursor>) -> Result<u64, Failure> {
     match cursor {
         None => Ok(0),
-        Some(Cursor::Number(number)) => Ok(number),
+        Some(PageCursor::Number(number)) => Ok(number),
         Some(_) => Err(invalid_cursor()),
     }
 }
@@ -141,7 +141,7 @@ fn scan(
     key_type: KeyType,
     cursor: u64,
     page: &mut PageBuilder,
-) -> Result<Option<Cursor>, Failure> {
+) -> Result<Option<PageCursor>, Failure> {
     let (key, options) = (key.clone(), ScanOptions { cursor, pattern: None, count: page.limit as u64 });
     let reply = match key_type {
         KeyType::Hash => HashCommand::Scan { key, options }.execute(txn)?,
@@ -156,7 +156,7 @@ fn scan(
         });
     }
     let next: u64 = String::from_utf8_lossy(&bytes(next)?.0).parse().map_err(|_| malformed())?;
-    Ok((next != 0).then_some(Cursor::Number(next)))
+    Ok((next != 0).then_some(PageCursor::Number(next)))
 }
 
 /// Reads one page from the start of `indexes`. `size` is the size of the list in bytes.
@@ -166,7 +166,7 @@ fn list(
     mut indexes: std::ops::Range<u64>,
     size: u64,
     page: &mut PageBuilder,
-) -> Result<Option<Cursor>, Failure> {
+) -> Result<Option<PageCursor>, Failure> {
     let step = if size <= SMALL_LIST_BYTES { page.limit as u64 } else { SAFE_LIST_STEP };
     while !indexes.is_empty() {
         let (start, stop) = (indexes.start as i64, indexes.end.min(indexes.start + step) as i64 - 1);
@@ -178,7 +178,7 @@ fn list(
             page.push(Item::Value(bytes(element)?));
             indexes.start += 1;
             if page.is_full() {
-                return Ok((!indexes.is_empty()).then_some(Cursor::Number(indexes.start)));
+                return Ok((!indexes.is_empty()).then_some(PageCursor::Number(indexes.start)));
             }
         }
     }

@@ -38,8 +38,8 @@ pub enum KeyCommand {
     Stat(Key),
     /// HTTP `GET` of a collection. Replies with a page in JSON, or nil if the key is absent or a string.
     Page(Box<PageQuery>),
-    /// `WATCH`. Replies with an array that is decoded by [`crate::kv::eval::Expected::from_watch_reply`].
-    Watch(Vec<Key>),
+    /// `WATCH`. Replies with an array that is decoded by [`crate::kv::eval::Expected::from_versions_reply`].
+    Versions(Vec<Key>),
     /// `TYPE`. Replies with a status.
     Type(Key),
     /// `MEMORY USAGE`. Replies with an integer or nil.
@@ -132,7 +132,7 @@ impl KeyCommand {
             | Self::Expire { key, .. }
             | Self::Persist(key) => smallvec![key],
             Self::Page(query) => smallvec![&query.key],
-            Self::Delete(keys) | Self::Exists(keys) | Self::Watch(keys) => keys.iter().collect(),
+            Self::Delete(keys) | Self::Exists(keys) | Self::Versions(keys) => keys.iter().collect(),
             Self::Rename { from, to, .. } | Self::Move { from, to } | Self::Copy { from, to, .. } => {
                 smallvec![from, to]
             }
@@ -144,7 +144,7 @@ impl KeyCommand {
             Self::Exists(_)
             | Self::Stat(_)
             | Self::Page(_)
-            | Self::Watch(_)
+            | Self::Versions(_)
             | Self::Type(_)
             | Self::MemoryUsage(_)
             | Self::Encoding(_)
@@ -164,7 +164,7 @@ impl KeyCommand {
     pub(crate) fn gather(&self) -> Option<Gather> {
         match self {
             Self::Delete(_) | Self::Exists(_) => Some(Gather::Sum),
-            Self::Watch(_) => Some(Gather::Concatenate),
+            Self::Versions(_) => Some(Gather::Concatenate),
             _ => None,
         }
     }
@@ -173,7 +173,7 @@ impl KeyCommand {
         let (keys, variant): (_, fn(Vec<Key>) -> Self) = match self {
             Self::Delete(keys) => (keys, Self::Delete),
             Self::Exists(keys) => (keys, Self::Exists),
-            Self::Watch(keys) => (keys, Self::Watch),
+            Self::Versions(keys) => (keys, Self::Versions),
             _ => return vec![self.clone().into()],
         };
         keys.iter().map(|key| variant(vec![key.clone()]).into()).collect()
@@ -187,7 +187,7 @@ impl KeyCommand {
             Self::Exists(keys) => count(keys, |key| Ok(txn.lookup(key)?.exists())),
             Self::Stat(key) => stat(txn, key),
             Self::Page(query) => query.execute(txn),
-            Self::Watch(keys) => {
+            Self::Versions(keys) => {
                 keys.iter().map(|key| watch(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
             }
             Self::Type(key) => value_type(txn, key),

@@ -8,7 +8,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, Order, Row, State, malformed};
+use crate::kv::txn::collection::{Collection, HeaderState, Order, Row, malformed};
 use crate::store::keys::Space;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -255,7 +255,7 @@ struct ListState {
     head: i64,
 }
 
-impl State for ListState {
+impl HeaderState for ListState {
     const TYPE: ValueType = ValueType::List;
 }
 

@@ -5,7 +5,7 @@ use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
-use crate::kv::txn::{Entry, Txn};
+use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeSet;
@@ -198,7 +198,7 @@ pub(crate) struct SetReader<'k>(Members<'k>);
 impl<'k> SetReader<'k> {
     /// Charges the set's memory usage to the transaction's budget, because a command can have thousands of sets
     /// open.
-    pub(crate) fn from_entry(txn: &Txn<'_>, entry: Entry<'k>) -> Result<SetReader<'k>, Failure> {
+    pub(crate) fn from_entry(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Result<SetReader<'k>, Failure> {
         let members = Members::from_entry(entry)?;
         txn.budget.charge_work(members.packed_memory())?;
         Ok(SetReader(members))

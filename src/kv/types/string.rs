@@ -8,7 +8,7 @@ use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::blocks::{self, Editor};
-use crate::kv::txn::{Entry, Txn, store_plain};
+use crate::kv::txn::{KeyEntry, Txn, store_plain};
 use crate::store::record::{Meta, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
@@ -327,7 +327,7 @@ pub(super) fn delete_if_equal(txn: &mut Txn<'_>, key: &Key, value: &[u8]) -> Res
 /// returns `error` without reading it.
 fn read_number(
     txn: &mut Txn<'_>,
-    entry: &Entry<'_>,
+    entry: &KeyEntry<'_>,
     max_len: usize,
     error: CommandError,
 ) -> Result<Blob, Failure> {
@@ -371,7 +371,7 @@ fn set_range(txn: &mut Txn<'_>, key: &Key, offset: u64, bytes: &[u8]) -> Result<
 }
 
 /// Overwrites part of a value and replies with its new length.
-fn write_at(txn: &mut Txn<'_>, entry: Entry<'_>, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
+fn write_at(txn: &mut Txn<'_>, entry: KeyEntry<'_>, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
     let length = offset.saturating_add(bytes.len() as u64).max(entry.size());
     let mut editor = Editor::open(txn, entry, length)?;
     editor.write(txn, offset, bytes)?;

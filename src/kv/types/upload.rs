@@ -13,7 +13,7 @@ use crate::kv::txn::Txn;
 use crate::kv::txn::chunks::{
     MAX_CHUNKS_AHEAD, ReceivedChunk, Upload, UploadId, discard_upload, remove_upload,
 };
-use crate::kv::txn::quotas::{Quota, adjust_quota};
+use crate::kv::txn::quotas::{Counted, adjust_quota};
 use crate::store::keys;
 use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, checksum};
 use serde::{Deserialize, Serialize};
@@ -166,7 +166,7 @@ fn put_chunk(
 }
 
 fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
-    if adjust_quota(txn, Quota::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
+    if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
         let detail = "this token has too many unfinished uploads in the group \
                       (the limit is 1024 for tokens restricted to a prefix, and 4096 otherwise)";
         let hint = "complete or delete some of them; an idle upload expires after an hour";

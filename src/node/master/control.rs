@@ -18,7 +18,7 @@ use crate::node::registration::is_rejection;
 use crate::node::topology::TopologyMachine;
 use crate::parallel::parallel_map;
 use crate::replica::{Leader, Replica};
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -108,7 +108,7 @@ impl ControlLoop {
         let discovered = Mutex::new(Vec::new());
         let attempt = |address: &str| {
             let peers = &self.node.peers;
-            let result = peers.register(Role::Master, address, &self.request, PEER_TIMEOUT);
+            let result = peers.register(NodeKind::Master, address, &self.request, PEER_TIMEOUT);
             let is_unreachable = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Unreachable);
             if !is_unreachable
                 && let Ok(Identification { view, info: Some(info), .. }) =

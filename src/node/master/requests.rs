@@ -20,7 +20,7 @@ use crate::node::store::Handle;
 use crate::node::topology::TopologyMachine;
 use crate::node::{Node, address};
 use crate::replica::Leader;
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -95,11 +95,11 @@ impl<'a> LeadingMaster<'a> {
 /// Registers a new or restarted node.
 pub async fn register(
     node: &Arc<Node>,
-    role: Role,
+    role: NodeKind,
     request: RegisterRequest,
     deadline: Instant,
 ) -> Result<RegisterReply> {
-    let (master, is_master) = (node.master()?, role == Role::Master);
+    let (master, is_master) = (node.master()?, role == NodeKind::Master);
     let leader = LeadingMaster::new(node, deadline)?;
     let topology = master.topology();
     if !is_master {

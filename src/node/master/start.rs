@@ -16,7 +16,7 @@ use crate::node::registration::{is_rejection, register_new, register_request};
 use crate::node::store::has_current_state;
 use crate::node::{Node, spawn_thread};
 use crate::store::data_dir::DataDir;
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +33,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     let master = node.master()?;
     let address = options.node.advertised_address(port, options.join.first().map(String::as_str));
     node.check_certificate(&address, 0)?;
-    let mut dir = DataDir::open(&options.node.data, Role::Master)?;
+    let mut dir = DataDir::open(&options.node.data, NodeKind::Master)?;
     let instance_id = random_u64()?;
     let if_empty = match options.recovered {
         Some(_) => Standing::Member,
@@ -95,7 +95,7 @@ fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_i
     *node.standing.lock() = Standing::Joining;
     let request =
         RegisterRequest { replace: options.replace, ..register_request(node, run_id, dir.identity()) };
-    let reply = register_new(node, Role::Master, &masters, &request, hint)?;
+    let reply = register_new(node, NodeKind::Master, &masters, &request, hint)?;
     dir.confirm_start()?;
     join_master(dir, &reply, options.node.cache)
 }

@@ -12,7 +12,7 @@ use crate::node::{Node, spawn_thread};
 use crate::parallel::parallel_map;
 use crate::rpc::Json;
 use crate::stderr;
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -151,7 +151,7 @@ impl Heartbeat {
             (worker.incarnation(), node.topology_version());
         let masters = master_addresses(node, worker);
         let register = |request: &RegisterRequest| -> Result<()> {
-            let reply = register(node, Role::Worker, &[], &masters, request, TIMEOUT)?;
+            let reply = register(node, NodeKind::Worker, &[], &masters, request, TIMEOUT)?;
             update_topology(node, worker, &reply.topology);
             Ok(())
         };

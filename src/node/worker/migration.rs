@@ -6,7 +6,7 @@
 use super::{Assignment, Wakeup, Worker};
 use crate::api::{ClusterView, MigrationPhase, MigrationProgress};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::migration::{Action, CHUNK_BYTES, Inputs, Migrator, Step, read_chunk};
+use crate::kv::migration::{CHUNK_BYTES, Inputs, Migrator, MigratorAction, Step, read_chunk};
 use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};
 use crate::node::endpoints::{Migrate, MigrateRequest};
 use crate::node::{Node, not_leader_error, spawn_thread, starting_error};
@@ -109,18 +109,18 @@ impl<'a> MigrationDriver<'a> {
         let action = migrator.next(&self.inputs());
         self.publish_progress(migrator);
         match action {
-            Action::WaitUntil(until) => {
+            MigratorAction::WaitUntil(until) => {
                 return Ok(Duration::from_millis(until.saturating_sub(self.now()).max(1)));
             }
-            Action::Propose(step) => {
+            MigratorAction::Propose(step) => {
                 self.propose(step)?;
                 migrator.on_applied();
             }
-            Action::CallTarget(to, step) => {
+            MigratorAction::CallTarget(to, step) => {
                 let state = self.call_target(to, step, unreachable)?;
                 migrator.on_reply(&self.inputs(), state);
             }
-            Action::Send(out, at) => {
+            MigratorAction::Send(out, at) => {
                 let chunk = read_chunk(&*self.snapshot.view, &out, &at, CHUNK_BYTES)?;
                 let to = out.to;
                 let step = migrator.import(&self.inputs(), out, at, chunk);

@@ -16,7 +16,7 @@ use crate::node::endpoints::Standing;
 use crate::node::options::WorkerOptions;
 use crate::node::registration::{check_not_a_copy, is_rejection, register, register_new, register_request};
 use crate::store::data_dir::DataDir;
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let address = options.node.advertised_address(port, options.masters.first().map(String::as_str));
     options.masters.iter().try_for_each(|master| check_same_scope(&address, master))?;
     node.check_certificate(&address, 0)?;
-    let mut dir = DataDir::open(&options.node.data, Role::Worker)?;
+    let mut dir = DataDir::open(&options.node.data, NodeKind::Worker)?;
     let instance_id = random_u64()?;
     node.set_info(&address, &dir, instance_id, Standing::Joining);
     let cached = read_topology(dir.path());
@@ -63,9 +63,9 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let reply = if identity.index.is_none() || !dir.is_bootstrapped() || identity.pending_promotion.is_some()
     {
         const HINT: &str = "start a master with `catstore master PORT`, or specify one with --master ADDR";
-        Some(register_new(node, Role::Worker, &options.masters, &request, HINT)?)
+        Some(register_new(node, NodeKind::Worker, &options.masters, &request, HINT)?)
     } else {
-        match register(node, Role::Worker, &options.masters, &view.masters, &request, RESTART_TIMEOUT) {
+        match register(node, NodeKind::Worker, &options.masters, &view.masters, &request, RESTART_TIMEOUT) {
             Err(error) if is_rejection(&error) => return Err(error),
             reply => reply.ok(),
         }

@@ -4,7 +4,7 @@
 //! The decision is local to each replica. Nothing here is persisted: after a restart the replica assumes that there
 //! is garbage, and scans for it once.
 
-use crate::store::state::Batch;
+use crate::store::state::WriteBatch;
 
 /// The assumed size of the value of a deleted row.
 const DELETED_VALUE_BYTES: u64 = 256;
@@ -32,7 +32,7 @@ pub struct Churn {
 
 impl Churn {
     /// Counts a log entry of `entry_bytes` that resulted in `batch`.
-    pub fn record(&mut self, entry_bytes: usize, batch: &Batch) {
+    pub fn record(&mut self, entry_bytes: usize, batch: &WriteBatch) {
         self.logged += entry_bytes as u64;
         for (row, value) in &batch.changes {
             match value {

@@ -89,12 +89,12 @@ mod tests {
     use super::*;
     use crate::store::doubles::SimDisk;
     use crate::store::log::LogWrite;
-    use crate::store::state::Batch;
+    use crate::store::state::WriteBatch;
     use raft::eraftpb::{ConfState, Entry};
 
     #[test]
     fn entries_expire_by_age_size_or_disk_pressure() {
-        let mut log = SimDisk::new(1, ConfState::default(), &Batch::default()).open().0;
+        let mut log = SimDisk::new(1, ConfState::default(), &WriteBatch::default()).open().0;
         let entry = |index| Entry { index, term: 1, data: vec![0; 100].into(), ..Entry::default() };
         log.write(LogWrite { entries: (1..=10).map(entry).collect(), ..LogWrite::default() }).unwrap();
 

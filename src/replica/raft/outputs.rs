@@ -72,7 +72,7 @@ impl MemberConfig {
 }
 
 /// The environment that a member calls during a round.
-pub trait Host {
+pub trait MemberHost {
     /// Publishes a new status. Readers must see it before any later message is sent.
     fn publish(&mut self, status: &Status);
 
@@ -89,7 +89,7 @@ pub trait Host {
         0
     }
 
-    /// The CPU time of the calling thread in microseconds, used like [`Host::now_us`].
+    /// The CPU time of the calling thread in microseconds, used like [`MemberHost::now_us`].
     fn cpu_time_us(&self) -> u64 {
         0
     }

@@ -7,7 +7,7 @@
 
 use super::envelope::{seal, unseal};
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::state::{Batch, State, View, try_scan};
+use crate::store::state::{State, View, WriteBatch, try_scan};
 use crate::store::{keys, record};
 use raft::eraftpb::Message;
 use serde_bytes::ByteBuf;
@@ -137,7 +137,7 @@ fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
     /// The rows in this chunk.
-    pub rows: Batch,
+    pub rows: WriteBatch,
     /// The last row, after which the next chunk starts.
     pub end: Option<Vec<u8>>,
     /// Whether this is the last chunk.
@@ -208,7 +208,7 @@ pub fn decode(chunk: &[u8]) -> Result<Chunk> {
         return Err(corrupt("is empty but is not the last chunk"));
     }
     let changes = rows.into_iter().map(|(row, value)| (row.into_vec(), Some(value.into_vec()))).collect();
-    Ok(Chunk { rows: Batch { changes }, end, last, bytes })
+    Ok(Chunk { rows: WriteBatch { changes }, end, last, bytes })
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
     use proptest::prelude::*;
     use raft::eraftpb::ConfState;
 
-    fn offer(rows: &Batch) -> Offer {
+    fn offer(rows: &WriteBatch) -> Offer {
         let (_, generations) = SimDisk::new(1, ConfState::default(), rows).open();
         let state = generations.live();
         let name = SnapshotName { id: 1, index: 2, term: 3 };
@@ -232,8 +232,8 @@ mod tests {
         (keys::record(key.as_bytes()), record::encode(&meta, value))
     }
 
-    fn collect(offer: &Offer) -> Batch {
-        let (mut all, mut after) = (Batch::default(), Vec::new());
+    fn collect(offer: &Offer) -> WriteBatch {
+        let (mut all, mut after) = (WriteBatch::default(), Vec::new());
         loop {
             let chunk = decode(&encode(offer, &after, CHUNK_BYTES).unwrap()).unwrap();
             assert_eq!(chunk.bytes, 9);
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn every_row_arrives_once_and_in_order() {
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         rows.put(keys::COUNTERS_ROW.to_vec(), vec![0; 64]);
         for number in 0..3000 {
             let value = vec![number as u8; 2000];
@@ -278,12 +278,12 @@ mod tests {
             rows.put(row, value);
         }
         assert_eq!(collect(&offer(&rows)), rows);
-        assert_eq!(collect(&offer(&Batch::default())), Batch::default());
+        assert_eq!(collect(&offer(&WriteBatch::default())), WriteBatch::default());
     }
 
     #[test]
     fn corrupt_value_is_not_sent() {
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         let (row, value) = record_row("cat", b"picture", 1);
         rows.put(row, value);
         assert_eq!(encode(&offer(&rows), &[], CHUNK_BYTES).unwrap_err().code(), ErrorCode::Corrupt);
@@ -291,15 +291,15 @@ mod tests {
 
     #[test]
     fn local_rows_are_not_sent() {
-        let mut rows = Batch::default();
+        let mut rows = WriteBatch::default();
         rows.put(keys::FLUSH_ROW.to_vec(), vec![1]);
-        assert_eq!(collect(&offer(&rows)), Batch::default());
+        assert_eq!(collect(&offer(&rows)), WriteBatch::default());
     }
 
     proptest! {
         #[test]
         fn flipped_bit_is_detected(position: prop::sample::Index, bit in 0u8..8) {
-            let mut rows = Batch::default();
+            let mut rows = WriteBatch::default();
             rows.put(vec![4, 1, 2], vec![3; 20]);
             let mut chunk = encode(&offer(&rows), &[], CHUNK_BYTES).unwrap();
             let position = position.index(chunk.len());

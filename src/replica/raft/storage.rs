@@ -116,13 +116,13 @@ mod tests {
     use super::*;
     use crate::store::doubles::SimDisk;
     use crate::store::log::LogWrite;
-    use crate::store::state::Batch;
+    use crate::store::state::WriteBatch;
     use raft::eraftpb::ConfState;
 
     #[test]
     fn membership_entry_counts_as_committed() {
         let membership = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-        let disk = SimDisk::new(1, membership.clone(), &Batch::default());
+        let disk = SimDisk::new(1, membership.clone(), &WriteBatch::default());
         let mut log = disk.open().0;
         let entry = |index| Entry { index, term: 2, ..Entry::default() };
         let entries = (1..=12).map(entry).collect();

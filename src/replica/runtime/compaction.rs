@@ -26,7 +26,7 @@ const MAX_PINNED_BYTES: u64 = 4 << 20;
 
 /// The result of [`run`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CompactionResult {
     /// The index is within the tolerance.
     Unneeded {
         /// The estimated size of its live rows.
@@ -49,38 +49,42 @@ pub enum Outcome {
 ///
 /// # Errors
 /// Returns any error from [`State::scan`] or [`State::flush`].
-pub fn run(state: &dyn State, tolerance: Tolerance, cancelled: &dyn Fn() -> bool) -> Result<Outcome> {
+pub fn run(
+    state: &dyn State,
+    tolerance: Tolerance,
+    cancelled: &dyn Fn() -> bool,
+) -> Result<CompactionResult> {
     let usable = || state.disk_usage().filter(|usage| usage.pinned <= MAX_PINNED_BYTES && !cancelled());
-    let Some(usage) = usable() else { return Ok(Outcome::Postponed) };
+    let Some(usage) = usable() else { return Ok(CompactionResult::Postponed) };
     if usage.bytes <= tolerance.limit(0) {
-        return Ok(Outcome::Unneeded { live_bytes: 0 });
+        return Ok(CompactionResult::Unneeded { live_bytes: 0 });
     }
     let (mut live_bytes, mut next) = (0, Some(Vec::new()));
     while let Some(from) = next {
         let slice = next_slice(state, &from, MAX_SLICE, cancelled)?;
         if cancelled() {
-            return Ok(Outcome::Postponed);
+            return Ok(CompactionResult::Postponed);
         }
         (live_bytes, next) = (live_bytes + slice.bytes, slice.end);
     }
     if usage.bytes <= tolerance.limit(live_bytes) {
-        return Ok(Outcome::Unneeded { live_bytes });
+        return Ok(CompactionResult::Unneeded { live_bytes });
     }
     let mut next = Some(Vec::new());
     while let Some(from) = next {
-        let Some(usage) = usable() else { return Ok(Outcome::Postponed) };
-        let Some(limit) = slice_limit(usage, live_bytes) else { return Ok(Outcome::NoSpace) };
+        let Some(usage) = usable() else { return Ok(CompactionResult::Postponed) };
+        let Some(limit) = slice_limit(usage, live_bytes) else { return Ok(CompactionResult::NoSpace) };
         if from.is_empty() {
             // LevelDB may write a memtable directly to a level that the same compaction then skips.
             state.flush()?;
         }
         next = next_slice(state, &from, limit, cancelled)?.end;
         if cancelled() {
-            return Ok(Outcome::Postponed);
+            return Ok(CompactionResult::Postponed);
         }
         state.compact(&from, next.as_deref().unwrap_or(keys::END));
     }
-    Ok(Outcome::Compacted { live_bytes })
+    Ok(CompactionResult::Compacted { live_bytes })
 }
 
 /// Returns the size of the largest slice that can be compacted in the free space, or `None` if none can. A

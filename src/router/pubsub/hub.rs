@@ -30,7 +30,7 @@ const SUBSCRIPTION_OVERHEAD: usize = 384;
 /// all patterns takes at most about this many steps per byte of the channel name.
 const MAX_PATTERN_WEIGHT: usize = 8192;
 const MAX_PATTERN_LEN: usize = 256;
-/// The limits of a [`Listing`].
+/// The limits of a [`TopicQuery`].
 const MAX_LISTING_BYTES: usize = 8 << 20;
 const MAX_LISTING_STEPS: u64 = 16 << 20;
 /// The number of names that a listing copies each time it takes the lock.
@@ -47,7 +47,7 @@ pub enum Topic {
 
 /// Selects channels or patterns that have subscribers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Listing {
+pub(super) struct TopicQuery {
     pub topic: Topic,
     pub prefix: Blob,
     pub filter: Option<Blob>,
@@ -153,7 +153,7 @@ impl Hub {
     }
 
     /// Returns the selected names. This is too slow for a network thread.
-    pub(super) fn list(&self, Listing { topic, prefix, filter, .. }: &Listing) -> Result<Vec<Blob>> {
+    pub(super) fn list(&self, TopicQuery { topic, prefix, filter, .. }: &TopicQuery) -> Result<Vec<Blob>> {
         let (mut matcher, mut names, mut bytes) = (glob::limited_to(MAX_LISTING_STEPS), Vec::new(), 0);
         let mut from = Bound::Included(prefix.clone());
         loop {

@@ -13,7 +13,7 @@ mod mailbox;
 pub use hub::{Subscriber, Topic};
 pub use mailbox::{Delivery, Mailbox};
 
-use self::hub::{Hub, Listing};
+use self::hub::{Hub, TopicQuery};
 use super::{Router, UNCHARGED_BYTES};
 use crate::access::Caller;
 use crate::api::ClusterView;
@@ -47,7 +47,7 @@ const MAX_FILTER_LEN: usize = 2 * MAX_CHANNEL_LEN;
 /// Maximum number of senders whose epoch is remembered.
 const MAX_SENDERS: usize = 4096;
 
-/// Runs an [`Operation`] on another node.
+/// Runs an [`PubSubOperation`] on another node.
 struct Broadcast;
 
 impl Endpoint for Broadcast {
@@ -64,7 +64,7 @@ struct BroadcastRequest {
     /// See [`Link::epoch`].
     epoch: u64,
     view_version: (u64, u64),
-    operation: Operation,
+    operation: PubSubOperation,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -75,13 +75,13 @@ struct BroadcastResponse {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-enum Operation {
+enum PubSubOperation {
     Publish(Vec<Message>),
     CountSubscribers(Vec<Blob>),
-    List(Listing),
+    List(TopicQuery),
 }
 
-/// The result of an [`Operation`] on one node.
+/// The result of an [`PubSubOperation`] on one node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Answer {
     /// The number of subscribers for each message or channel.
@@ -196,7 +196,7 @@ impl Router {
     pub async fn count_subscribers(&self, caller: &Caller, channels: Vec<Blob>) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
         self.check_routes()?;
-        Ok(self.broadcast_and_sum(channels.len(), Operation::CountSubscribers(channels)).await)
+        Ok(self.broadcast_and_sum(channels.len(), PubSubOperation::CountSubscribers(channels)).await)
     }
 
     /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
@@ -218,9 +218,9 @@ impl Router {
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
         }
         let listing =
-            Listing { topic, prefix: caller.prefix().to_vec().into(), filter, tenant: caller.tenant() };
+            TopicQuery { topic, prefix: caller.prefix().to_vec().into(), filter, tenant: caller.tenant() };
         let mut names = BTreeSet::new();
-        for answer in self.broadcast(Operation::List(listing)).await {
+        for answer in self.broadcast(PubSubOperation::List(listing)).await {
             names.extend(answer?.names);
         }
         Ok(names)
@@ -241,11 +241,15 @@ impl Router {
         }
     }
 
-    pub(super) async fn serve_pubsub(&self, request: rpc::Request, deadline: Instant) -> Result<rpc::Reply> {
+    pub(super) async fn serve_pubsub(
+        &self,
+        request: rpc::RpcRequest,
+        deadline: Instant,
+    ) -> Result<rpc::RpcReply> {
         let (request, view) = (request.decode::<Broadcast>()?, self.host.view());
         let turn = match request.operation {
-            Operation::Publish(_) => Some(Arc::clone(&self.pubsub.arrival_order).lock_owned().await),
-            Operation::CountSubscribers(_) | Operation::List(_) => None,
+            PubSubOperation::Publish(_) => Some(Arc::clone(&self.pubsub.arrival_order).lock_owned().await),
+            PubSubOperation::CountSubscribers(_) | PubSubOperation::List(_) => None,
         };
         let mut response = BroadcastResponse::default();
         // A node may send a request to itself, because it does not know all of its own addresses.
@@ -255,22 +259,22 @@ impl Router {
         if view.version() > request.view_version {
             response.nodes = nodes_of(&view).cloned().collect();
         }
-        Ok(rpc::Reply::new::<Broadcast>(&response))
+        Ok(rpc::RpcReply::new::<Broadcast>(&response))
     }
 
     /// Runs `operation` on this node. `deadline` applies to listings.
     async fn answer(
         &self,
-        operation: &Operation,
+        operation: &PubSubOperation,
         turn: Option<OwnedMutexGuard<()>>,
         deadline: Instant,
     ) -> Result<Answer> {
         let (counts, names) = match operation {
-            Operation::Publish(messages) => (self.pubsub.deliver(messages, turn).await?, Vec::new()),
-            Operation::CountSubscribers(channels) => {
+            PubSubOperation::Publish(messages) => (self.pubsub.deliver(messages, turn).await?, Vec::new()),
+            PubSubOperation::CountSubscribers(channels) => {
                 (self.pubsub.hub.count_subscribers(channels), Vec::new())
             }
-            Operation::List(listing) => {
+            PubSubOperation::List(listing) => {
                 (Vec::new(), Box::pin(self.list_local_topics(listing, deadline)).await?)
             }
         };
@@ -278,7 +282,7 @@ impl Router {
     }
 
     /// Fails rather than answer late, because the sender would then treat this node as suspect.
-    async fn list_local_topics(&self, listing: &Listing, deadline: Instant) -> Result<Vec<Blob>> {
+    async fn list_local_topics(&self, listing: &TopicQuery, deadline: Instant) -> Result<Vec<Blob>> {
         let list = async {
             let permit = self.pages.acquire_for(listing.tenant).await;
             let (hub, listing) = (Arc::clone(&self.pubsub.hub), listing.clone());
@@ -303,7 +307,7 @@ impl Router {
             };
             let rest = std::iter::from_fn(|| messages.next_if(&mut fits));
             let batch: Vec<Message> = std::iter::once(first).chain(rest).take(MAX_BATCH_MESSAGES).collect();
-            counts.extend(self.broadcast_and_sum(batch.len(), Operation::Publish(batch)).await);
+            counts.extend(self.broadcast_and_sum(batch.len(), PubSubOperation::Publish(batch)).await);
             if messages.peek().is_some() {
                 tokio::task::yield_now().await;
             }
@@ -312,7 +316,7 @@ impl Router {
     }
 
     /// Adds up the `length` counts that each node returns for `operation`.
-    async fn broadcast_and_sum(&self, length: usize, operation: Operation) -> Vec<u64> {
+    async fn broadcast_and_sum(&self, length: usize, operation: PubSubOperation) -> Vec<u64> {
         let mut totals = vec![0; length];
         for answer in self.broadcast(operation).await.into_iter().flatten() {
             totals.iter_mut().zip(answer.counts).for_each(|(total, count)| *total += count);
@@ -321,7 +325,7 @@ impl Router {
     }
 
     /// Runs `operation` on every node, and returns the answers of those that replied.
-    async fn broadcast(&self, operation: Operation) -> Vec<Result<Answer>> {
+    async fn broadcast(&self, operation: PubSubOperation) -> Vec<Result<Answer>> {
         let view = self.host.view();
         let mut answers = vec![self.answer(&operation, None, Instant::now() + PEER_TIMEOUT).await];
         let mut asked = BTreeSet::from([self.host.address().to_owned()]);
@@ -347,7 +351,7 @@ impl Router {
         &self,
         address: &str,
         view_version: (u64, u64),
-        operation: &Operation,
+        operation: &PubSubOperation,
     ) -> Option<Result<BroadcastResponse>> {
         let link = Arc::clone(self.pubsub.links.lock().entry(address.to_owned()).or_default());
         let request = || {
@@ -370,7 +374,7 @@ impl Router {
                 return None;
             }
         }
-        if matches!(operation, Operation::Publish(_)) {
+        if matches!(operation, PubSubOperation::Publish(_)) {
             let request = request();
             let observer: Observer = Arc::new(move |status| match status {
                 Ok(()) => link.lock().suspect_until = None,

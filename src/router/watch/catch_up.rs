@@ -19,13 +19,13 @@ use tokio::task::JoinHandle;
 const UNCHARGED_LIFETIME: Duration = Duration::from_millis(50);
 
 /// What to read from a group.
-pub(super) enum Request {
+pub(super) enum CatchUpRequest {
     Head(u32),
     Changes(ChangesRequest),
 }
 
 /// The result of a [`CatchUp`].
-pub(super) enum Outcome {
+pub(super) enum CatchUpResult {
     Head(Box<Head>),
     Fetched(Fetched),
     /// The request should be repeated later.
@@ -34,7 +34,7 @@ pub(super) enum Outcome {
 
 /// An outcome that the watcher has not taken yet.
 struct Completed {
-    outcome: Outcome,
+    outcome: CatchUpResult,
     _memory: Option<QuotaShare>,
 }
 
@@ -50,7 +50,7 @@ impl CatchUp {
         router: Arc<Router>,
         caller: Caller,
         feed: Arc<Feed>,
-        request: Request,
+        request: CatchUpRequest,
         wake: Arc<Notify>,
     ) -> CatchUp {
         let completed = Arc::new(Mutex::new(None));
@@ -60,7 +60,7 @@ impl CatchUp {
             // Boxed, so that requests that wait for a permit are small.
             let outcome = Box::pin(fetch(&router, &caller, request)).await;
             let weight: usize = match &outcome {
-                Outcome::Fetched(Fetched::Batch { batch, .. }) => {
+                CatchUpResult::Fetched(Fetched::Batch { batch, .. }) => {
                     batch.records.iter().map(|(_, record)| record.weight()).sum()
                 }
                 _ => 0,
@@ -72,14 +72,14 @@ impl CatchUp {
             if is_uncharged {
                 // The permit is held until the batch is discarded, which limits the number of uncharged batches.
                 tokio::time::sleep(UNCHARGED_LIFETIME).await;
-                *shared.lock() = Some(Completed { outcome: Outcome::Failed, _memory: None });
+                *shared.lock() = Some(Completed { outcome: CatchUpResult::Failed, _memory: None });
             }
         });
         CatchUp { completed, task }
     }
 
     /// Takes the outcome if there is one, and releases the memory that was reserved for it.
-    pub(super) fn take_outcome(&self) -> Option<Outcome> {
+    pub(super) fn take_outcome(&self) -> Option<CatchUpResult> {
         self.completed.lock().take().map(|completed| completed.outcome)
     }
 }
@@ -90,15 +90,15 @@ impl Drop for CatchUp {
     }
 }
 
-async fn fetch(router: &Router, caller: &Caller, request: Request) -> Outcome {
+async fn fetch(router: &Router, caller: &Caller, request: CatchUpRequest) -> CatchUpResult {
     match request {
-        Request::Head(group) => match router.fetch_head(caller, group, MEMBER_TIMEOUT).await {
-            Ok(head) => Outcome::Head(Box::new(head)),
-            Err(_) if router.is_dissolved(group) => Outcome::Fetched(Fetched::Removed),
-            Err(_) => Outcome::Failed,
+        CatchUpRequest::Head(group) => match router.fetch_head(caller, group, MEMBER_TIMEOUT).await {
+            Ok(head) => CatchUpResult::Head(Box::new(head)),
+            Err(_) if router.is_dissolved(group) => CatchUpResult::Fetched(Fetched::Removed),
+            Err(_) => CatchUpResult::Failed,
         },
-        Request::Changes(request) => {
-            router.fetch_changes(&request).await.map_or(Outcome::Failed, Outcome::Fetched)
+        CatchUpRequest::Changes(request) => {
+            router.fetch_changes(&request).await.map_or(CatchUpResult::Failed, CatchUpResult::Fetched)
         }
     }
 }

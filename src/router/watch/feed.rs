@@ -3,7 +3,7 @@
 use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use super::ring::{MAX_SHARED_VALUE, Ring};
 use crate::access::{Caller, Tenant};
-use crate::kv::changes::{Filter, Position, Query};
+use crate::kv::changes::{FeedPosition, Filter, Query};
 use crate::limits::FairSemaphore;
 use crate::router::Router;
 use crate::system::scale_to_memory;
@@ -121,7 +121,7 @@ impl Router {
             return None;
         };
         feed.record_contact();
-        let (incarnation, from) = (head.incarnation, Position::after_entry(head.index));
+        let (incarnation, from) = (head.incarnation, FeedPosition::after_entry(head.index));
         feed.ring.lock().restart(incarnation, from);
         let query = Query { incarnation, from, filter: None, max_value: MAX_SHARED_VALUE };
         Some(ChangesRequest { group, query, wait: true, is_bulk: false, tenant: Tenant::ADMIN })

@@ -2,7 +2,7 @@
 
 use crate::access::{Caller, Tenant};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::changes::{self, Batch, MAX_VALUE_BYTES, Query, ReadOutcome, ResetReason};
+use crate::kv::changes::{self, MAX_VALUE_BYTES, Query, ReadOutcome, RecordPage, ResetReason};
 use crate::kv::{Head, KeyspaceCommand, Reply, Transaction};
 use crate::limits::blocking;
 use crate::replica::Leader;
@@ -56,7 +56,7 @@ struct ChangesResponse {
 pub(super) enum Fetched {
     /// The next records, and the size of the log entries that they were read from. The batch is empty if the leader
     /// has none.
-    Batch { batch: Batch, log_bytes: usize },
+    Batch { batch: RecordPage, log_bytes: usize },
     /// The records are gone.
     Lost(ResetReason),
     /// The group has been dissolved, and no former member has further records.
@@ -116,9 +116,9 @@ impl Router {
         self.host.view().group(group).is_some_and(|group| group.members.is_empty())
     }
 
-    pub(in crate::router) async fn serve_changes(&self, request: rpc::Request) -> Result<rpc::Reply> {
+    pub(in crate::router) async fn serve_changes(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
         let request = request.decode::<ReadChanges>()?;
-        Ok(rpc::Reply::new::<ReadChanges>(&self.read_changes(request).await?))
+        Ok(rpc::RpcReply::new::<ReadChanges>(&self.read_changes(request).await?))
     }
 
     /// Returns the members to query, in order. `None` represents this node.

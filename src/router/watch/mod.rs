@@ -23,7 +23,7 @@ use super::dispatcher::REPLY_MARGIN;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
-use crate::kv::changes::{Cursor, Cut, Filter, Listing, Merge, Need, Query, Record};
+use crate::kv::changes::{Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, WatchCursor};
 use crate::limits::{FairSemaphore, Quota};
 use crate::system::scale_to_memory;
 use futures_util::future::try_join_all;
@@ -122,7 +122,7 @@ impl Router {
         let is_resumed = since.is_some();
         let start = match since {
             Some(text) => {
-                let merge = Merge::resume(&cluster, Cursor::decode(&text, &cluster, &key)?)?;
+                let merge = Merge::resume(&cluster, WatchCursor::decode(&text, &cluster, &key)?)?;
                 self.check_groups(&merge).await?;
                 let needs = merge.needs().into_iter();
                 let checks =
@@ -136,7 +136,7 @@ impl Router {
             None => {
                 let cut = self.take_cut(caller, timeout).await?;
                 let merge = Merge::start(&cluster, &cut, initial);
-                (merge, initial.then(|| Box::new(Listing::new(cut, filter.clone(), values))))
+                (merge, initial.then(|| Box::new(InitialListing::new(cut, filter.clone(), values))))
             }
         };
         Ok(Watcher::new(self, caller, (filter, values), start, key, is_resumed, admission))
@@ -227,7 +227,7 @@ impl Router {
         let reason = match self.fetch_changes(&request).await {
             Ok(Fetched::Lost(reason)) => Some(reason),
             Ok(Fetched::Batch { batch, .. }) => match batch.records.first() {
-                Some((_, Record::Reset(reason))) => Some(*reason),
+                Some((_, FeedRecord::Reset(reason))) => Some(*reason),
                 _ => None,
             },
             Ok(Fetched::Removed) => {

@@ -6,7 +6,7 @@
 //! reading.
 
 use crate::codec::Blob;
-use crate::kv::changes::{Batch, Filter, MAX_VALUE_BYTES, Position, Record};
+use crate::kv::changes::{FeedPosition, FeedRecord, Filter, MAX_VALUE_BYTES, RecordPage};
 use foldhash::{HashMap, HashSet};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -26,20 +26,20 @@ const CURSOR_RENEWAL_BYTES: usize = 16 << 20;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Read {
     /// The watcher can advance.
-    Batch(Batch),
+    Batch(RecordPage),
     /// The watcher is up to date, and will be woken.
     Idle,
     /// The ring does not have the next record.
     Missing,
 }
 
-struct Subscriber {
+struct RingReader {
     filter: Filter,
     wake: Arc<Notify>,
     /// No record between this position and `woken_at` (or the end of the ring, if that is `None`) matches the
     /// watcher's filter.
-    armed_at: Option<Position>,
-    woken_at: Option<Position>,
+    armed_at: Option<FeedPosition>,
+    woken_at: Option<FeedPosition>,
     is_cursor_aging: bool,
 }
 
@@ -80,13 +80,13 @@ pub(super) struct Ring {
     incarnation: u64,
     /// Whether further records will be appended.
     is_open: bool,
-    start: Position,
-    end: Position,
-    records: VecDeque<(Position, Record)>,
+    start: FeedPosition,
+    end: FeedPosition,
+    records: VecDeque<(FeedPosition, FeedRecord)>,
     weight: usize,
     /// How much the log has grown since the cursors were last renewed.
     log_bytes: usize,
-    subscribers: HashMap<u64, Subscriber>,
+    subscribers: HashMap<u64, RingReader>,
     armed: Index,
     /// Maps subscriber IDs to log indexes. A subscriber is woken when the ring advances past its index.
     awaited: HashMap<u64, u64>,
@@ -99,12 +99,12 @@ impl Ring {
 
     pub(super) fn subscribe(&mut self, id: u64, filter: Filter, wake: Arc<Notify>) {
         self.subscribers
-            .insert(id, Subscriber { filter, wake, armed_at: None, woken_at: None, is_cursor_aging: false });
+            .insert(id, RingReader { filter, wake, armed_at: None, woken_at: None, is_cursor_aging: false });
     }
 
     pub(super) fn unsubscribe(&mut self, id: u64) {
         self.awaited.remove(&id);
-        let Some(Subscriber { filter, .. }) = self.subscribers.remove(&id) else { return };
+        let Some(RingReader { filter, .. }) = self.subscribers.remove(&id) else { return };
         let index = self.armed.of(&filter);
         if index.get_mut(&filter.prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
             index.remove(&filter.prefix);
@@ -122,7 +122,7 @@ impl Ring {
     }
 
     /// Discards all records and continues at `position`.
-    pub(super) fn restart(&mut self, incarnation: u64, position: Position) {
+    pub(super) fn restart(&mut self, incarnation: u64, position: FeedPosition) {
         self.wake_all(self.end);
         self.subscribers.values_mut().for_each(|subscriber| subscriber.armed_at = None);
         (self.incarnation, self.start, self.end) = (incarnation, position, position);
@@ -143,7 +143,7 @@ impl Ring {
     }
 
     /// Appends the unfiltered batch that starts at the end of the ring, and covers `log_bytes` of the log.
-    pub(super) fn append(&mut self, batch: Batch, log_bytes: usize) {
+    pub(super) fn append(&mut self, batch: RecordPage, log_bytes: usize) {
         self.log_bytes = self.log_bytes.saturating_add(log_bytes);
         if self.log_bytes >= CURSOR_RENEWAL_BYTES {
             self.log_bytes = 0;
@@ -154,7 +154,7 @@ impl Ring {
         }
         for (position, record) in batch.records {
             match &record {
-                Record::Change(change) => self.armed.take(&change.key, |id| {
+                FeedRecord::Change(change) => self.armed.take(&change.key, |id| {
                     if let Some(subscriber) = self.subscribers.get_mut(&id) {
                         subscriber.woken_at = Some(position);
                         subscriber.wake.notify_one();
@@ -181,7 +181,7 @@ impl Ring {
         }
     }
 
-    fn wake_all(&mut self, position: Position) {
+    fn wake_all(&mut self, position: FeedPosition) {
         self.armed = Index::default();
         for subscriber in self.subscribers.values_mut() {
             subscriber.woken_at.get_or_insert(position);
@@ -190,10 +190,10 @@ impl Ring {
     }
 
     /// Returns the next records for subscriber `id`, which has read up to `from`.
-    pub(super) fn read(&mut self, id: u64, incarnation: u64, from: Position, values: bool) -> Read {
+    pub(super) fn read(&mut self, id: u64, incarnation: u64, from: FeedPosition, values: bool) -> Read {
         let subscriber = self.subscribers.get_mut(&id).filter(|_| incarnation == self.incarnation);
         let Some(subscriber) = subscriber else { return Read::Missing };
-        let mut batch = Batch::empty(from);
+        let mut batch = RecordPage::empty(from);
         if subscriber.armed_at.is_some_and(|armed_at| armed_at <= from) {
             batch.next = from.max(subscriber.woken_at.unwrap_or(self.end));
         }
@@ -202,7 +202,7 @@ impl Ring {
             batch.next = self.end;
             let mut weight = 0;
             for (scanned, (position, record)) in self.records.range(first..).enumerate() {
-                let change = if let Record::Change(change) = record { Some(change) } else { None };
+                let change = if let FeedRecord::Change(change) = record { Some(change) } else { None };
                 let matches = change.is_none_or(|change| subscriber.filter.matches(&change.key));
                 let lacks_value = change.is_some_and(|change| {
                     change.has_value_within(MAX_VALUE_BYTES) && !change.has_value_within(MAX_SHARED_VALUE)
@@ -216,7 +216,7 @@ impl Ring {
                 }
                 if matches {
                     let record = match change {
-                        Some(change) if !values => Record::Change(Arc::clone(change).without_value()),
+                        Some(change) if !values => FeedRecord::Change(Arc::clone(change).without_value()),
                         _ => record.clone(),
                     };
                     weight += record.weight();
@@ -246,26 +246,29 @@ mod tests {
     use futures_util::FutureExt as _;
     use proptest::prelude::*;
 
-    fn put(index: u64, key: &str) -> (Position, Record) {
+    fn put(index: u64, key: &str) -> (FeedPosition, FeedRecord) {
         let (key, value_type) = (key.as_bytes().to_vec().into(), ValueType::String);
         let change =
             KeyChange { kind: ChangeKind::Put, key, value_type, version: index, size: 0, value: None };
-        (Position { index, offset: 0 }, Record::Change(Arc::new(change)))
+        (FeedPosition { index, offset: 0 }, FeedRecord::Change(Arc::new(change)))
     }
 
     #[test]
     fn watcher_is_woken_after_the_awaited_entry_even_if_no_record_matches() {
         let (mut ring, wake) = (Ring::new(1 << 20), Arc::new(Notify::new()));
-        ring.restart(1, Position::default());
+        ring.restart(1, FeedPosition::default());
         ring.subscribe(0, Filter { prefix: b"a".to_vec().into(), exact: false }, wake.clone());
-        assert_eq!(ring.read(0, 1, Position::default(), false), Read::Idle);
+        assert_eq!(ring.read(0, 1, FeedPosition::default(), false), Read::Idle);
         ring.wake_after(0, 1);
         for index in 0..3 {
-            ring.append(Batch { records: vec![put(index, "b")], next: Position::after_entry(index) }, 0);
+            ring.append(
+                RecordPage { records: vec![put(index, "b")], next: FeedPosition::after_entry(index) },
+                0,
+            );
             assert_eq!(wake.notified().now_or_never().is_some(), index == 1);
         }
-        let passed = Batch::empty(Position::after_entry(2));
-        assert_eq!(ring.read(0, 1, Position::default(), false), Read::Batch(passed));
+        let passed = RecordPage::empty(FeedPosition::after_entry(2));
+        assert_eq!(ring.read(0, 1, FeedPosition::default(), false), Read::Batch(passed));
     }
 
     proptest! {
@@ -276,22 +279,22 @@ mod tests {
             steps in prop::collection::vec(("[ab]{1,3}", 0..12usize), 0..80),
         ) {
             let mut ring = Ring::new(4 * put(0, "aaa").1.weight());
-            ring.restart(1, Position::default());
+            ring.restart(1, FeedPosition::default());
             let mut watchers = Vec::new();
             for (id, (prefix, exact)) in (0..).zip(filters) {
                 let (filter, wake) = (Filter { prefix: prefix.into_bytes().into(), exact }, Arc::new(Notify::new()));
                 ring.subscribe(id, filter.clone(), wake.clone());
-                prop_assert_eq!(ring.read(id, 1, Position::default(), false), Read::Idle);
-                watchers.push((filter, wake, Position::default()));
+                prop_assert_eq!(ring.read(id, 1, FeedPosition::default(), false), Read::Idle);
+                watchers.push((filter, wake, FeedPosition::default()));
             }
             let mut log = Vec::new();
             for (key, id) in steps {
                 let index = log.len() as u64;
                 log.push(put(index, &key));
-                ring.append(Batch { records: vec![put(index, &key)], next: Position::after_entry(index) }, 0);
+                ring.append(RecordPage { records: vec![put(index, &key)], next: FeedPosition::after_entry(index) }, 0);
                 let Some((filter, wake, from)) = watchers.get_mut(id) else { continue };
-                let matches = |(_, record): &&(Position, Record)| {
-                    matches!(record, Record::Change(change) if filter.matches(&change.key))
+                let matches = |(_, record): &&(FeedPosition, FeedRecord)| {
+                    matches!(record, FeedRecord::Change(change) if filter.matches(&change.key))
                 };
                 let expected: Vec<_> = log[from.index as usize..].iter().filter(matches).cloned().collect();
                 prop_assert_eq!(wake.notified().now_or_never().is_some(), !expected.is_empty());
@@ -305,7 +308,7 @@ mod tests {
                         Read::Missing => {
                             prop_assert!(!expected.is_empty(), "an idle watcher fell behind");
                             received.extend(log.get(from.index as usize).filter(matches).cloned());
-                            *from = Position::after_entry(from.index);
+                            *from = FeedPosition::after_entry(from.index);
                         }
                         Read::Idle => break,
                     }

@@ -1,14 +1,14 @@
 //! A single client's watch. Delivers the initial listing, and then merges the changes of all groups.
 
-use super::catch_up::{CatchUp, Outcome, Request};
+use super::catch_up::{CatchUp, CatchUpRequest, CatchUpResult};
 use super::feed::Subscription;
 use super::fetch::{ChangesRequest, Fetched};
 use super::ring::Read;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::changes::{
-    Batch, CursorKey, Event, EventKind, Filter, Listing, MAX_VALUE_BYTES, Merge, Need, Position, Query,
-    Record, ResetReason,
+    CursorKey, Event, EventKind, FeedPosition, FeedRecord, Filter, InitialListing, MAX_VALUE_BYTES, Merge,
+    Need, Query, RecordPage, ResetReason,
 };
 use crate::kv::{ListEntry, Page};
 use crate::limits::QuotaShare;
@@ -74,7 +74,7 @@ pub struct Watcher {
     merge: Merge,
     cursor_key: CursorKey,
     /// The initial listing. `None` once it is complete, or if none was requested.
-    listing: Option<Box<Listing>>,
+    listing: Option<Box<InitialListing>>,
     /// When the listing began to fail, if its last step failed.
     listing_failed_at: Option<Instant>,
     watched: Vec<WatchedGroup>,
@@ -97,7 +97,7 @@ impl Watcher {
         router: &Arc<Router>,
         caller: &Caller,
         (filter, values): (Filter, bool),
-        (merge, listing): (Merge, Option<Box<Listing>>),
+        (merge, listing): (Merge, Option<Box<InitialListing>>),
         cursor_key: CursorKey,
         is_resumed: bool,
         admission: QuotaShare,
@@ -311,9 +311,9 @@ impl Watcher {
                 return Next::BackOff;
             }
             let request = match need {
-                Need::Head => Request::Head(group),
+                Need::Head => CatchUpRequest::Head(group),
                 Need::Changes { incarnation, from } => {
-                    Request::Changes(self.request(group, incarnation, from))
+                    CatchUpRequest::Changes(self.request(group, incarnation, from))
                 }
             };
             let (router, feed) = (Arc::clone(&self.router), Arc::clone(&watched.subscription.feed));
@@ -324,22 +324,22 @@ impl Watcher {
         let Some(outcome) = catch_up.take_outcome() else { return Next::Wait };
         self.watched[at].catch_up = None;
         let is_gone =
-            matches!(outcome, Outcome::Fetched(Fetched::Lost(ResetReason::TooOld) | Fetched::Removed));
+            matches!(outcome, CatchUpResult::Fetched(Fetched::Lost(ResetReason::TooOld) | Fetched::Removed));
         if is_gone && let Read::Batch(mut batch) = self.read_ring(at, need, false) {
             // Only the value of the next change is gone. The values of later changes may still be available.
             batch.truncate(1);
             return self.deliver_batch(group, batch, events);
         }
-        let advances = |batch: &Batch| matches!(need, Need::Changes { from, .. } if batch.next > from);
+        let advances = |batch: &RecordPage| matches!(need, Need::Changes { from, .. } if batch.next > from);
         let mut next = Next::Continue;
         match outcome {
-            Outcome::Head(head) => self.merge.on_head(group, &head, events),
-            Outcome::Fetched(Fetched::Batch { batch, .. }) if advances(&batch) => {
+            CatchUpResult::Head(head) => self.merge.on_head(group, &head, events),
+            CatchUpResult::Fetched(Fetched::Batch { batch, .. }) if advances(&batch) => {
                 next = self.deliver_batch(group, batch, events);
             }
-            Outcome::Fetched(Fetched::Lost(reason)) => self.merge.reset(reason, events),
-            Outcome::Fetched(Fetched::Removed) => self.merge.on_removed(group, events),
-            Outcome::Fetched(Fetched::Batch { .. }) | Outcome::Failed => next = Next::BackOff,
+            CatchUpResult::Fetched(Fetched::Lost(reason)) => self.merge.reset(reason, events),
+            CatchUpResult::Fetched(Fetched::Removed) => self.merge.on_removed(group, events),
+            CatchUpResult::Fetched(Fetched::Batch { .. }) | CatchUpResult::Failed => next = Next::BackOff,
         }
         if next == Next::BackOff {
             self.watched[at].backoff_until = Instant::now() + RETRY_BACKOFF;
@@ -347,18 +347,18 @@ impl Watcher {
         next
     }
 
-    fn request(&self, group: u32, incarnation: u64, from: Position) -> ChangesRequest {
+    fn request(&self, group: u32, incarnation: u64, from: FeedPosition) -> ChangesRequest {
         let (filter, max_value) = (Some(self.filter.clone()), if self.values { MAX_VALUE_BYTES } else { 0 });
         let query = Query { incarnation, from, filter, max_value };
         ChangesRequest { group, query, wait: false, is_bulk: false, tenant: self.caller.tenant() }
     }
 
-    fn deliver_batch(&mut self, group: u32, mut batch: Batch, events: &mut Vec<Event>) -> Next {
+    fn deliver_batch(&mut self, group: u32, mut batch: RecordPage, events: &mut Vec<Event>) -> Next {
         match self.admit(batch.records.iter().map(|(_, record)| record.weight())) {
             Admitted::First(length) => batch.truncate(length),
             Admitted::WithoutValue => {
                 batch.truncate(1);
-                if let Some((_, Record::Change(change))) = batch.records.first_mut() {
+                if let Some((_, FeedRecord::Change(change))) = batch.records.first_mut() {
                     *change = Arc::clone(change).without_value();
                 }
             }

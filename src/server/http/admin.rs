@@ -7,7 +7,7 @@ use super::params::{bad_request, number};
 use super::respond;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
-use crate::server::admission::Connection;
+use crate::server::admission::OpenConnection;
 use crate::system::random_u64;
 use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, CONTENT_SECURITY_POLICY, HeaderName};
@@ -89,7 +89,7 @@ pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
 }
 
 /// Handles `GET /health`. Reports whether the node can serve requests and accept new clients, and if not, why.
-pub async fn health(call: Call<'_>, connection: &Connection) -> Result<HttpResponse> {
+pub async fn health(call: Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
     let response = send(&call, AdminRequest::Health).await?;
     if target(&call).is_none() {
         connection.check_client_slots()?;
@@ -104,7 +104,7 @@ pub fn live() -> HttpResponse {
 }
 
 /// Handles `GET /readyz`. Like [`health`], but omits the reason for a failure because the caller may have no token.
-pub fn ready(call: &Call<'_>, connection: &Connection) -> Result<HttpResponse> {
+pub fn ready(call: &Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
     let checked = call.node.check_health().and_then(|()| connection.check_client_slots());
     checked.map(|()| live()).map_err(|_| Error::new(ErrorCode::NotReady, "not ready"))
 }

@@ -22,7 +22,7 @@ const OPERATION_BYTES: usize = 256;
 /// A parsed batch. Check operations become the transaction's preconditions, and all other operations become its
 /// commands.
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct ParsedBatch {
     transaction: Transaction,
     /// For each operation in the request, whether it is a check.
     is_check: Vec<bool>,
@@ -44,7 +44,7 @@ pub(super) async fn execute(mut call: Call<'_>, parsers: &FairSemaphore) -> Resu
         reservation.grow(batch.is_check.len() * OPERATION_BYTES)?;
         Ok((batch, reservation))
     });
-    let (Batch { transaction, is_check }, _reservation) = parsed.await?;
+    let (ParsedBatch { transaction, is_check }, _reservation) = parsed.await?;
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {
@@ -74,7 +74,7 @@ pub(super) async fn execute(mut call: Call<'_>, parsers: &FairSemaphore) -> Resu
 ///
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::ValueTooLarge`], [`ErrorCode::KeyEmpty`],
 /// [`ErrorCode::KeyTooLong`] or [`ErrorCode::CrossSlot`].
-pub fn parse(body: &[u8], max_value: u64) -> Result<Batch> {
+pub fn parse(body: &[u8], max_value: u64) -> Result<ParsedBatch> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
         // The message can quote the whole input.
         bad_request(format!("invalid batch: {}", printable(error.to_string().as_bytes())))
@@ -87,7 +87,7 @@ pub fn parse(body: &[u8], max_value: u64) -> Result<Batch> {
         let detail = format!("the batch has more than {MAX_BATCH_OPERATIONS} operations");
         return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into several batches"));
     }
-    let mut batch = Batch::default();
+    let mut batch = ParsedBatch::default();
     let slots = body.ops.into_iter().enumerate().map(|(position, operation)| {
         batch
             .push(operation, max_value)
@@ -102,7 +102,7 @@ pub fn parse(body: &[u8], max_value: u64) -> Result<Batch> {
     Ok(batch)
 }
 
-impl Batch {
+impl ParsedBatch {
     /// Adds an operation, and returns the slot of its key.
     fn push(&mut self, operation: BatchOp, max_value: u64) -> Result<u16> {
         let parse_key = |key: JsonBytes| Key::from_stored(key.0.into()).map(|key| (key.slot(), key));
@@ -155,7 +155,7 @@ mod tests {
             {"op":"put","key":"{a}2","value":{"base64":"/wA="},"ttl":"5s","content_type":"text/plain"},
             {"op":"check","key":"{a}1","version":7},
             {"op":"delete","key":"{a}3"}]}"#;
-        let Batch { transaction, is_check } = parse(body.as_bytes(), u64::MAX).unwrap();
+        let ParsedBatch { transaction, is_check } = parse(body.as_bytes(), u64::MAX).unwrap();
         assert_eq!(is_check, [true, false, true, false]);
         let expected: Vec<_> = transaction.preconditions.iter().map(|check| check.expected).collect();
         assert_eq!(expected, [Expected::Absent, Expected::Version(7)]);

@@ -8,7 +8,7 @@ use crate::access::{Caller, Role, printable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{FairSemaphore, GaugeGuard};
 use crate::node::{Node, starting_error};
-use crate::server::admission::Connection;
+use crate::server::admission::OpenConnection;
 use crate::server::auth;
 use crate::server::socket::{ReadAhead, Socket};
 use crate::system::scale_to_memory;
@@ -73,7 +73,7 @@ impl Handler {
         let (started, node) = (Instant::now(), &self.node);
         let (request, payload) = request.into_parts();
         let _in_flight = GaugeGuard::new(&node.metrics.http_in_flight);
-        let connection: &Arc<Connection> = request.conn_data().expect("set by on_connect");
+        let connection: &Arc<OpenConnection> = request.conn_data().expect("set by on_connect");
         let read_ahead: &Rc<ReadAhead> = request.conn_data().expect("set by on_connect");
         if !connection.is_admitted() && connection.count_request_without_slot() > MAX_REQUESTS_WITHOUT_SLOT {
             connection.abort();
@@ -118,7 +118,7 @@ impl Handler {
     }
 
     /// Authenticates a request, admits its connection, finds its endpoint and checks that it may be served.
-    fn authorize<'a>(&self, request: &'a HttpRequest, connection: &Connection) -> Result<Authorized<'a>> {
+    fn authorize<'a>(&self, request: &'a HttpRequest, connection: &OpenConnection) -> Result<Authorized<'a>> {
         let (method, uri, headers) = (request.method(), request.uri(), request.headers());
         if let Some(endpoint) = endpoint::find_public(method.as_str(), uri.path()) {
             // Public endpoints do not use the caller.
@@ -172,7 +172,7 @@ impl Handler {
         &self,
         request: &HttpRequest,
         payload: Payload,
-        connection: &Connection,
+        connection: &OpenConnection,
         Authorized { endpoint, rest, caller }: &Authorized<'_>,
     ) -> Result<HttpResponse> {
         if endpoint.access == Access::Read && may_be_foreign_read(request.headers(), host(request)) {

@@ -18,7 +18,7 @@ use crate::kv::types::export::key_type;
 use crate::limits::{Reservation, blocking};
 use crate::node::Node;
 use crate::router::{WatchOptions, Watcher};
-use crate::server::admission::Connection;
+use crate::server::admission::OpenConnection;
 use crate::server::socket::ReadAhead;
 use actix_web::HttpResponse;
 use actix_web::http::Version;
@@ -54,7 +54,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         values: call.query.choice("values", ["false", "true"])?,
     };
     let watcher = call.node.router.watch(call.caller, options, call.options()?.timeout).await?;
-    let connection: &Arc<Connection> = call.request.conn_data().expect("set by on_connect");
+    let connection: &Arc<OpenConnection> = call.request.conn_data().expect("set by on_connect");
     let read_ahead: &Rc<ReadAhead> = call.request.conn_data().expect("set by on_connect");
     let sender = Box::new(Sender {
         node: Arc::clone(call.node),
@@ -98,7 +98,7 @@ fn cursor(call: &mut Call<'_>) -> Result<Option<String>> {
 }
 
 /// Completes when the node stops, the client closes its side, or the connection's token is revoked.
-async fn interrupted(node: Arc<Node>, connection: Arc<Connection>, read_ahead: Rc<ReadAhead>) {
+async fn interrupted(node: Arc<Node>, connection: Arc<OpenConnection>, read_ahead: Rc<ReadAhead>) {
     // The handler has returned by now, but the connection must not be closed as idle.
     connection.set_busy(true);
     // No waker needs to be registered, because both conditions wake the connection's task, which polls the body.
@@ -113,7 +113,7 @@ async fn interrupted(node: Arc<Node>, connection: Arc<Connection>, read_ahead: R
 /// Turns the events of a watcher into pieces of a response body.
 struct Sender {
     node: Arc<Node>,
-    connection: Arc<Connection>,
+    connection: Arc<OpenConnection>,
     /// The permissions with which the watch was started.
     caller: Caller,
     watcher: Watcher,

@@ -12,10 +12,10 @@ use std::net::SocketAddr;
 const MAX_LISTED_CLIENTS: usize = 10_000;
 
 /// The connected clients, keyed by client ID.
-static CLIENTS: Mutex<BTreeMap<i64, Entry>> = Mutex::new(BTreeMap::new());
+static CLIENTS: Mutex<BTreeMap<i64, ClientInfo>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, PartialEq, Eq)]
-struct Entry {
+struct ClientInfo {
     token_id: Option<u64>,
     address: SocketAddr,
     name: Bytes,
@@ -23,9 +23,9 @@ struct Entry {
     resp3: bool,
 }
 
-impl Entry {
-    fn of(session: &Session) -> Entry {
-        Entry {
+impl ClientInfo {
+    fn of(session: &Session) -> ClientInfo {
+        ClientInfo {
             token_id: session.caller.as_ref().and_then(|caller| caller.token_id),
             address: session.connection.address,
             name: session.name.clone(),
@@ -35,29 +35,29 @@ impl Entry {
     }
 
     fn describe(&self, id: i64) -> String {
-        let Entry { address, database, .. } = self;
+        let ClientInfo { address, database, .. } = self;
         let (name, resp) = (String::from_utf8_lossy(&self.name), if self.resp3 { 3 } else { 2 });
         format!("id={id} addr={address} name={name} db={database} resp={resp}\n")
     }
 }
 
 /// A guard that keeps a client listed until the guard is dropped.
-pub(super) struct Listing {
+pub(super) struct ListedClient {
     id: i64,
     /// A copy of the listed entry, so that commands that change nothing do not take the lock.
-    entry: Entry,
+    entry: ClientInfo,
 }
 
-impl Listing {
-    pub(super) fn new(session: &Session) -> Listing {
-        let listing = Listing { id: session.id, entry: Entry::of(session) };
+impl ListedClient {
+    pub(super) fn new(session: &Session) -> ListedClient {
+        let listing = ListedClient { id: session.id, entry: ClientInfo::of(session) };
         CLIENTS.lock().insert(listing.id, listing.entry.clone());
         listing
     }
 
     /// Publishes the changes that a command made to `session`.
     pub(super) fn update(&mut self, session: &Session) {
-        let entry = Entry::of(session);
+        let entry = ClientInfo::of(session);
         if entry != self.entry {
             CLIENTS.lock().insert(self.id, entry.clone());
             self.entry = entry;
@@ -65,7 +65,7 @@ impl Listing {
     }
 }
 
-impl Drop for Listing {
+impl Drop for ListedClient {
     fn drop(&mut self) {
         CLIENTS.lock().remove(&self.id);
     }
@@ -73,13 +73,13 @@ impl Drop for Listing {
 
 /// Builds the reply to `CLIENT INFO`.
 pub(super) fn describe(session: &Session) -> String {
-    Entry::of(session).describe(session.id)
+    ClientInfo::of(session).describe(session.id)
 }
 
 /// Builds the reply to `CLIENT LIST`. Admins see all clients; other callers see only those that use the same token.
 pub(super) fn list(session: &Session) -> Result<String, CommandError> {
     let caller = session.caller()?;
-    let clients: Vec<(i64, Entry)> = CLIENTS
+    let clients: Vec<(i64, ClientInfo)> = CLIENTS
         .lock()
         .iter()
         .filter(|(_, entry)| caller.role == Role::Admin || entry.token_id == caller.token_id)

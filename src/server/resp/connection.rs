@@ -4,7 +4,7 @@ mod blocking;
 mod pubsub;
 
 use self::pubsub::{SubscriptionChange, message_of, next_delivery};
-use super::clients::Listing;
+use super::clients::ListedClient;
 use super::commands::{self, Args, Handler, Spec, excerpt};
 use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
 use super::parser::Arguments;
@@ -52,7 +52,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
     let id = node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) as i64 + 1;
     let session = Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id);
     let mut client = Client {
-        listing: Listing::new(&session),
+        listing: ListedClient::new(&session),
         session,
         transport: Transport::new(Arc::clone(&node), socket),
         transaction: TransactionState::default(),
@@ -68,7 +68,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
 
 struct Client {
     session: Session,
-    listing: Listing,
+    listing: ListedClient,
     transport: Transport,
     transaction: TransactionState,
     /// Consecutive commands on keys, which are submitted as one pipeline.

@@ -4,7 +4,7 @@ use super::errors::NO_AUTH;
 use crate::access::Caller;
 use crate::kv::CommandError;
 use crate::node::Node;
-use crate::server::admission::Connection;
+use crate::server::admission::OpenConnection;
 use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(super) enum ReplyMode {
 #[derive(Clone)]
 pub(super) struct Session {
     pub node: Arc<Node>,
-    pub connection: Arc<Connection>,
+    pub connection: Arc<OpenConnection>,
     /// The value of `CLIENT ID`. IDs start at 1.
     pub id: i64,
     pub name: Bytes,
@@ -38,7 +38,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(node: Arc<Node>, connection: Arc<Connection>, id: i64) -> Session {
+    pub(super) fn new(node: Arc<Node>, connection: Arc<OpenConnection>, id: i64) -> Session {
         Session {
             caller: node.authenticate(b""),
             node,

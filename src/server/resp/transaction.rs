@@ -198,13 +198,13 @@ impl TransactionState {
             return Err(from_error(&too_many_bytes()));
         }
         self.reserve_memory(session, bytes + keys.len() * OVERHEAD_BYTES)?;
-        let transaction = Transaction::single(KeyCommand::Watch(keys.clone()));
+        let transaction = Transaction::single(KeyCommand::Versions(keys.clone()));
         let outcome =
             session.node.router.execute(session.caller()?, transaction, Options::new(COMMAND_TIMEOUT));
         let reply = outcome.await.map_err(|error| from_error(&error))?.into_reply();
         let expected: Option<Vec<Expected>> = match &reply {
             Reply::Array(states) if states.len() == keys.len() => {
-                states.iter().map(Expected::from_watch_reply).collect()
+                states.iter().map(Expected::from_versions_reply).collect()
             }
             _ => None,
         };

@@ -17,7 +17,7 @@ mod state;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::disk;
 use crate::store::log::SegmentLog;
-use crate::store::state::Batch;
+use crate::store::state::WriteBatch;
 use crate::store::value_log::ValueLog;
 use files::{Files, MemoryFiles};
 use raft::eraftpb::ConfState;
@@ -37,7 +37,7 @@ pub struct SimDisk(Arc<Mutex<DiskState>>);
 /// Returns a shared, empty value log, for states that store all values inline.
 pub fn empty_value_log() -> &'static Arc<ValueLog> {
     static EMPTY: LazyLock<Arc<ValueLog>> = LazyLock::new(|| {
-        let files = SimDisk::new(0, ConfState::default(), &Batch::default()).files(0);
+        let files = SimDisk::new(0, ConfState::default(), &WriteBatch::default()).files(0);
         Arc::new(ValueLog::new(files, 0, usize::MAX).expect("a new disk should have a valid value log"))
     });
     &EMPTY
@@ -110,7 +110,7 @@ impl SimDisk {
     /// existing group) and a first generation that contains `rows`.
     ///
     /// `seed` determines the memtable capacity, the segment size and the inline value limit.
-    pub fn new(seed: u64, membership: ConfState, rows: &Batch) -> SimDisk {
+    pub fn new(seed: u64, membership: ConfState, rows: &WriteBatch) -> SimDisk {
         let mut rng = SeededRng::new(seed);
         let batches_per_log = 1 + rng.up_to(7);
         let disk = SimDisk(Arc::new(Mutex::new(DiskState {

@@ -5,7 +5,7 @@ use super::{DiskState, SimDisk};
 use crate::error::{Error, Result};
 use crate::store::keys::COUNTERS_ROW;
 use crate::store::record;
-use crate::store::state::{Batch, GenerationBuilder, Generations, State, View, Visitor};
+use crate::store::state::{GenerationBuilder, Generations, State, View, Visitor, WriteBatch};
 use crate::store::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    fn apply(&mut self, batch: &Batch) {
+    fn apply(&mut self, batch: &WriteBatch) {
         for (row, value) in &batch.changes {
             if let Some(value) = value {
                 self.digest = self.digest.wrapping_add(row_digest(row, value));
@@ -42,14 +42,14 @@ pub(super) struct GenerationImage {
     /// The rows that have been flushed to tables.
     tables: Rows,
     /// The batches that exist only in write-ahead logs, oldest log first.
-    pub(super) logs: Vec<Vec<Batch>>,
+    pub(super) logs: Vec<Vec<WriteBatch>>,
     /// The rows visible to readers.
     pub(super) rows: Rows,
 }
 
 impl GenerationImage {
     /// Creates a generation with all of `rows` already flushed.
-    pub(super) fn from_rows(rows: &Batch) -> GenerationImage {
+    pub(super) fn from_rows(rows: &WriteBatch) -> GenerationImage {
         let mut tables = Rows::default();
         tables.apply(rows);
         GenerationImage { rows: tables.clone(), tables, logs: Vec::new() }
@@ -118,8 +118,8 @@ pub struct MemoryBuilder {
 }
 
 impl GenerationBuilder for MemoryBuilder {
-    fn write(&mut self, batch: &Batch) -> Result<()> {
-        let mut separated = Batch::default();
+    fn write(&mut self, batch: &WriteBatch) -> Result<()> {
+        let mut separated = WriteBatch::default();
         for (row, value) in batch.changes.iter().filter_map(|(row, value)| Some((row, value.as_ref()?))) {
             separated.put(row.clone(), self.values.separate(row, value)?.into_owned());
         }
@@ -171,7 +171,7 @@ impl MemoryState {
         Ok(Arc::new(MemoryView { disk, epoch: self.epoch, rows, _pin: pin, values }))
     }
 
-    fn write_atomic(&self, batch: &Batch) -> Result<()> {
+    fn write_atomic(&self, batch: &WriteBatch) -> Result<()> {
         self.with(|disk, generation| {
             let step = disk.step(self.epoch)?;
             let full = generation.logs.last().is_none_or(|log| log.len() >= disk.batches_per_log);
@@ -204,13 +204,13 @@ impl State for MemoryState {
         self.view()?.scan(from, to, visit)
     }
 
-    fn write(&self, batch: &Batch) -> Result<()> {
+    fn write(&self, batch: &WriteBatch) -> Result<()> {
         if self.disk.lock().split_batches && batch.changes.len() > 1 {
             let is_counters = |(row, _): &(Vec<u8>, _)| row == &COUNTERS_ROW;
             let (counters, changes) = batch.changes.iter().cloned().partition(is_counters);
             return [changes, counters]
                 .into_iter()
-                .try_for_each(|changes| self.write_atomic(&Batch { changes }));
+                .try_for_each(|changes| self.write_atomic(&WriteBatch { changes }));
         }
         self.write_atomic(batch)
     }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 fn identity() -> Identity {
     Identity {
         format: FORMAT_VERSION,
-        role: Role::Worker,
+        role: NodeKind::Worker,
         uuid: "00112233445566778899aabbccddeeff".into(),
         log_secret: 9,
         cluster: Some("c1".into()),
@@ -90,7 +90,7 @@ fn older_format_is_rejected_with_a_hint() {
 #[test]
 fn generated_identities_are_unique() {
     let (first, second) =
-        (Identity::generate(Role::Master).unwrap(), Identity::generate(Role::Master).unwrap());
+        (Identity::generate(NodeKind::Master).unwrap(), Identity::generate(NodeKind::Master).unwrap());
     assert_ne!(first.uuid, second.uuid);
     assert_eq!(first.uuid.len(), 32);
 }

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::store::data_dir::{DataDir, Stores};
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use crate::store::log::{LogWrite, RaftLog as _};
 use crate::store::record::ChunkLayout;
 use crate::store::record::{Meta, checksum, encode};
-use crate::store::state::{Batch, Generations as _};
+use crate::store::state::{Generations as _, WriteBatch};
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -25,13 +25,13 @@ fn chunk_row(number: u32) -> Vec<u8> {
 /// Opens a new data directory with 100 small values and one value of two chunks, of which only the first
 /// `chunk_count` are stored.
 fn open_populated(path: &Path, chunk_count: u32) -> (DataDir, Stores) {
-    let mut dir = DataDir::open(path, Role::Worker).unwrap();
+    let mut dir = DataDir::open(path, NodeKind::Worker).unwrap();
     let counters = |index: u64| [index.to_le_bytes(), u64::from(index > 0).to_le_bytes()].concat();
-    let mut rows = Batch::default();
+    let mut rows = WriteBatch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), counters(0));
     dir.bootstrap(ConfState { voters: vec![1], ..ConfState::default() }, &rows, CACHE_SIZE).unwrap();
     let mut stores = dir.open_stores(CACHE_SIZE).unwrap();
-    let mut batch = Batch::default();
+    let mut batch = WriteBatch::default();
     batch.put(keys::COUNTERS_ROW.to_vec(), counters(1));
     let large =
         Meta { size: 500, chunks: Some(ChunkLayout { upload: 7, chunk_size: 300 }), ..Meta::default() };
@@ -171,7 +171,7 @@ fn corruption_is_detected_in_every_file_type() {
 fn corrupt_record_or_chunk_makes_its_key_unrecoverable() {
     let dir = tempfile::tempdir().unwrap();
     let (data_dir, stores) = open_populated(dir.path(), 2);
-    let mut batch = Batch::default();
+    let mut batch = WriteBatch::default();
     for row_key in [keys::record(b"key 7"), chunk_row(1)] {
         let mut corrupted = encode_row(b"happy");
         *corrupted.last_mut().unwrap() ^= 1;

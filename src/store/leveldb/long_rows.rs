@@ -13,7 +13,7 @@
 //! The keys of all lower levels start with the root's piece, so a range of rows is also a range of keys.
 
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::state::{Batch, Visitor, is_successor, try_scan};
+use crate::store::state::{Visitor, WriteBatch, is_successor, try_scan};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -31,7 +31,7 @@ const MAX_KEY_LEN: usize = ROOT_WIDTH + 1 + size_of::<LevelId>() + WIDTH;
 type LevelId = [u8; 16];
 
 /// LevelDB's keys and values as of one point in time.
-pub(super) trait Keys {
+pub(super) trait RawKeys {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
     /// Visits the keys with `from <= key < to`.
     fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: &mut Visitor<'_>) -> Result<()>;
@@ -119,7 +119,7 @@ pub(super) fn unused_key_after(key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the value of `row`.
-pub(super) fn get(keys: &dyn Keys, row: &[u8]) -> Result<Option<Vec<u8>>> {
+pub(super) fn get(keys: &dyn RawKeys, row: &[u8]) -> Result<Option<Vec<u8>>> {
     let mut level = Level::ROOT;
     loop {
         let (key, tail) = level.key(&row[level.depth..]);
@@ -136,7 +136,7 @@ pub(super) fn get(keys: &dyn Keys, row: &[u8]) -> Result<Option<Vec<u8>>> {
 
 /// Visits the rows with `from <= row < to`.
 pub(super) fn scan(
-    keys: &dyn Keys,
+    keys: &dyn RawKeys,
     from: &[u8],
     to: &[u8],
     reverse: bool,
@@ -202,7 +202,10 @@ pub(super) fn scan(
 
 /// Returns the changes of keys that apply the changes of the long rows in `batch`. No other thread may write long rows
 /// until they are written.
-pub(super) fn translate(keys: &dyn Keys, batch: &Batch) -> Result<BTreeMap<Vec<u8>, Option<Vec<u8>>>> {
+pub(super) fn translate(
+    keys: &dyn RawKeys,
+    batch: &WriteBatch,
+) -> Result<BTreeMap<Vec<u8>, Option<Vec<u8>>>> {
     let mut writer = Writer { keys, changes: BTreeMap::new() };
     for (row, value) in batch.changes.iter().filter(|(row, _)| !is_short(row)) {
         writer.write(row, value.as_deref())?;
@@ -211,7 +214,7 @@ pub(super) fn translate(keys: &dyn Keys, batch: &Batch) -> Result<BTreeMap<Vec<u
 }
 
 struct Writer<'a> {
-    keys: &'a dyn Keys,
+    keys: &'a dyn RawKeys,
     changes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
@@ -295,7 +298,7 @@ mod tests {
 
     type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-    impl Keys for Map {
+    impl RawKeys for Map {
         fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
             Ok(Map::get(self, key).cloned())
         }
@@ -318,7 +321,7 @@ mod tests {
     }
 
     fn write(keys: &mut Map, changes: Vec<(Vec<u8>, Option<Vec<u8>>)>) {
-        let batch = Batch { changes };
+        let batch = WriteBatch { changes };
         let long = translate(keys, &batch).unwrap();
         apply(keys, batch.changes.into_iter().filter(|(row, _)| is_short(row)).chain(long));
     }

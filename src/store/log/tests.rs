@@ -4,7 +4,7 @@ use super::{LogWrite, MAX_ENTRY_SIZE, RaftLog, SegmentLog};
 use crate::error::{ErrorCode, Result};
 use crate::store::disk::SystemDisk;
 use crate::store::doubles::{SeededRng, SimDisk};
-use crate::store::state::Batch;
+use crate::store::state::WriteBatch;
 use crate::store::tests::{all_entries, append, entries, entry};
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::fs;
@@ -34,7 +34,7 @@ fn on_both_disks(sessions: &[Session<'_>]) {
     for session in sessions {
         session(&mut open(dir.path(), 2048));
     }
-    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &WriteBatch::default());
     for session in sessions {
         session(&mut disk.open().0);
     }
@@ -373,7 +373,7 @@ fn step(log: &mut SegmentLog, model: &mut Model, rng: &mut SeededRng) -> Result<
 /// found all acknowledged operations, plus at most the interrupted one.
 fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
     let mut rng = SeededRng::new(seed);
-    let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
     disk.ignore_syncs(ignores_syncs);
     let (mut before, mut after) = (Model::default(), Model::default());
     for _ in 0..8 {
@@ -422,7 +422,7 @@ fn acknowledged_writes_survive_crashes_including_during_recovery() {
 /// Returns true if a bit flip in the newest segment makes the log lose synced entries without reporting an error.
 fn loses_entries_silently(seed: u64) -> bool {
     let (mut rng, mut model) = (SeededRng::new(seed), Model::default());
-    let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
     let (mut log, _) = disk.open();
     (0..20).for_each(|_| step(&mut log, &mut model, &mut rng).unwrap());
     log.close().unwrap();

@@ -12,7 +12,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use super::state::{Batch, DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, is_successor};
+use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
@@ -21,7 +21,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use table::{Change, Cursor, Direction, Sequence, Table};
+use table::{Change, Direction, Sequence, Table, TableCursor};
 
 /// How long a compaction waits for views that predate the last drain. Replicas renew their views
 /// every 100 ms.
@@ -148,7 +148,7 @@ impl State for Memtable {
         self.current_view()?.scan(from, to, visit)
     }
 
-    fn write(&self, batch: &Batch) -> Result<()> {
+    fn write(&self, batch: &WriteBatch) -> Result<()> {
         if let Some(error) = self.state.failure() {
             return Err(error);
         }
@@ -228,7 +228,8 @@ impl MemtableView {
         }
         let immutable = self.layers.immutable.as_deref().map(|table| (table, Sequence::MAX));
         let tables = std::iter::once((&*self.layers.active, self.sequence)).chain(immutable);
-        let cursors = tables.map(|(table, sequence)| Cursor::new(table, sequence, (from, to), direction));
+        let cursors =
+            tables.map(|(table, sequence)| TableCursor::new(table, sequence, (from, to), direction));
         let mut buffered = BufferedRows { cursors: cursors.collect(), direction, tombstones: 0 };
 
         // If the first possible row of the range is buffered and the scan stops there, the base need not be read.
@@ -298,7 +299,7 @@ impl View for MemtableView {
 /// The changes in a view's tables, in scan order. If a row is in both tables, the newer table wins.
 struct BufferedRows<'a> {
     /// One cursor per table, newest table first.
-    cursors: SmallVec<[Cursor<'a>; 2]>,
+    cursors: SmallVec<[TableCursor<'a>; 2]>,
     direction: Direction,
     /// The number of deleted rows that the scan has skipped.
     tombstones: usize,
@@ -307,12 +308,12 @@ struct BufferedRows<'a> {
 impl BufferedRows<'_> {
     fn current(&self) -> Option<Change<'_>> {
         // `min_by` returns the first of several equal elements.
-        self.cursors.iter().filter_map(Cursor::current).min_by(|a, b| self.direction.compare(a.0, b.0))
+        self.cursors.iter().filter_map(TableCursor::current).min_by(|a, b| self.direction.compare(a.0, b.0))
     }
 
     fn advance(&mut self) {
         let current = self.current().map(|(row, _)| row);
-        let is_current = |cursor: &Cursor<'_>| cursor.current().map(|(row, _)| row) == current;
+        let is_current = |cursor: &TableCursor<'_>| cursor.current().map(|(row, _)| row) == current;
         let at_current: SmallVec<[bool; 2]> = self.cursors.iter().map(is_current).collect();
         for (cursor, _) in self.cursors.iter_mut().zip(at_current).filter(|(_, at_current)| *at_current) {
             cursor.advance();

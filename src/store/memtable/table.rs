@@ -4,7 +4,7 @@
 //! by scans, incrementally, and only for the rows that share their first byte with the scanned range: a scan
 //! of the expiry rows does not sort the records.
 
-use crate::store::state::{Batch, InlineKey};
+use crate::store::state::{InlineKey, WriteBatch};
 use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 use std::collections::hash_map::Entry;
@@ -138,7 +138,7 @@ impl Table {
     }
 
     /// Applies `batch` atomically, and returns the table's size in bytes.
-    pub(super) fn write(&self, batch: &Batch) -> usize {
+    pub(super) fn write(&self, batch: &WriteBatch) -> usize {
         let mut rows = self.rows.write();
         rows.sequence += 1;
         for (row, value) in &batch.changes {
@@ -163,12 +163,14 @@ impl Table {
 
     /// Returns the latest version of every row, in key order. This blocks writers, so call it only on a table
     /// that is no longer being written.
-    pub(super) fn to_batch(&self) -> Batch {
+    pub(super) fn to_batch(&self) -> WriteBatch {
         let rows = self.rows.read();
         let mut sorted: Vec<_> = rows.latest.iter().map(|(row, version)| (&row[..], version.value)).collect();
         sorted.sort_unstable_by_key(|(row, _)| *row);
         let copy = |value: Span| value.of(&rows.buffer).to_vec();
-        Batch { changes: sorted.into_iter().map(|(row, value)| (row.to_vec(), value.map(copy))).collect() }
+        WriteBatch {
+            changes: sorted.into_iter().map(|(row, value)| (row.to_vec(), value.map(copy))).collect(),
+        }
     }
 
     /// Indexes the existing rows of all partitions that overlap `from..to`.
@@ -202,7 +204,7 @@ pub(super) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// Iterates over a range of a table at one sequence number. It copies a page of rows at a time, so it holds no
 /// lock between calls.
-pub(super) struct Cursor<'a> {
+pub(super) struct TableCursor<'a> {
     table: &'a Table,
     sequence: Sequence,
     from: &'a [u8],
@@ -217,16 +219,16 @@ pub(super) struct Cursor<'a> {
     buffer: Vec<u8>,
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> TableCursor<'a> {
     /// Positions a cursor at the first row of `from..to`, which must not be empty.
     pub(super) fn new(
         table: &'a Table,
         sequence: Sequence,
         (from, to): (&'a [u8], &'a [u8]),
         direction: Direction,
-    ) -> Cursor<'a> {
+    ) -> TableCursor<'a> {
         table.update_index(from, to);
-        let mut cursor = Cursor {
+        let mut cursor = TableCursor {
             table,
             sequence,
             from,

@@ -13,7 +13,7 @@ type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 const BACKGROUND: SpawnFn = |work| crate::system::spawn("index", work);
 
 fn disk() -> SimDisk {
-    SimDisk::new(1, ConfState::default(), &Batch::default())
+    SimDisk::new(1, ConfState::default(), &WriteBatch::default())
 }
 
 /// Returns one of a few hundred row keys in three partitions. Many of these keys are adjacent in byte order.
@@ -67,7 +67,7 @@ fn check_against_model(state: Arc<dyn State>, limit: usize, spawn: SpawnFn, seed
         });
         let (sender, mut random, mut model) = (sender, SeededRng::new(seed), Model::new());
         for step in 0..200u32 {
-            let mut batch = Batch::default();
+            let mut batch = WriteBatch::default();
             for _ in 0..random.up_to(12) {
                 let row = random_row(&mut random);
                 if random.up_to(2) == 0 {
@@ -101,7 +101,7 @@ proptest! {
     #[test]
     fn views_of_leveldb_match_a_model_during_drains(seed: u64, limit in 0..1000usize) {
         let dir = tempfile::tempdir().unwrap();
-        check_against_model(create(dir.path(), &Batch::default()).1.live(), limit, BACKGROUND, seed);
+        check_against_model(create(dir.path(), &WriteBatch::default()).1.live(), limit, BACKGROUND, seed);
     }
 }
 
@@ -127,9 +127,9 @@ fn only_open_views_pin_the_value_log() {
     writer.commit();
 
     let memtable = Memtable::new(state, 1 << 20, |work| work());
-    memtable.write(&Batch { changes: vec![(row.clone(), Some(indirect.clone()))] }).unwrap();
+    memtable.write(&WriteBatch { changes: vec![(row.clone(), Some(indirect.clone()))] }).unwrap();
     let view = memtable.view().unwrap();
-    memtable.write(&Batch { changes: vec![(row.clone(), None)] }).unwrap();
+    memtable.write(&WriteBatch { changes: vec![(row.clone(), None)] }).unwrap();
     let options = GcOptions {
         first_segment: 0,
         install_count: 0,

@@ -6,10 +6,10 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::store::data_dir::{DataDir, Stores, available_space};
 use crate::store::doubles::SeededRng;
 use crate::store::fs_util;
-use crate::store::identity::{self, Identity, Role};
+use crate::store::identity::{self, Identity, NodeKind};
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog};
-use crate::store::state::{Batch, Generations};
+use crate::store::state::{Generations, WriteBatch};
 use raft::eraftpb::{ConfState, HardState};
 use std::fs;
 use std::ops::ControlFlow;
@@ -32,16 +32,16 @@ fn value(index: u64) -> Vec<u8> {
 }
 
 /// Returns the batch that is written when the entry at `index` is applied.
-fn batch_for(index: u64) -> Batch {
-    let mut batch = Batch::default();
+fn batch_for(index: u64) -> WriteBatch {
+    let mut batch = WriteBatch::default();
     batch.put(keys::record(format!("key {:02}", index % 30).as_bytes()), value(index));
     batch.put(keys::COUNTERS_ROW.to_vec(), counters(index));
     batch
 }
 
 fn bootstrap(path: &Path) -> DataDir {
-    let mut data_dir = DataDir::open(path, Role::Worker).unwrap();
-    let mut rows = Batch::default();
+    let mut data_dir = DataDir::open(path, NodeKind::Worker).unwrap();
+    let mut rows = WriteBatch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), counters(0));
     let membership = ConfState { voters: vec![1], ..ConfState::default() };
     data_dir.bootstrap(membership, &rows, CACHE_SIZE).unwrap();
@@ -72,7 +72,7 @@ fn open_populated(path: &Path) -> (DataDir, Stores) {
 
 /// Opens a data directory, replays the log onto the state as a replica would, and checks every row.
 fn verify(path: &Path) -> Result<()> {
-    let mut data_dir = DataDir::open(path, Role::Worker)?;
+    let mut data_dir = DataDir::open(path, NodeKind::Worker)?;
     if !data_dir.is_bootstrapped() {
         return Err(Error::new(ErrorCode::Corrupt, format!("{} is no longer bootstrapped", path.display())));
     }
@@ -173,7 +173,7 @@ fn write_ahead_logs_are_ignored_after_a_close_or_a_crash() {
             assert!(!logs.is_empty());
             logs.iter().for_each(|log| fs::write(log, content).unwrap());
             fs::write(state.join("000001.log"), content).unwrap();
-            let mut data_dir = DataDir::open(&copied, Role::Worker).unwrap();
+            let mut data_dir = DataDir::open(&copied, NodeKind::Worker).unwrap();
             let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
             let counters = stores.state.live().get(&keys::COUNTERS_ROW).unwrap().unwrap();
             assert_eq!(
@@ -211,7 +211,7 @@ fn interrupted_bootstrap_can_be_retried() {
     let identity = data_dir.identity().clone();
     drop(data_dir);
     identity::write(dir.path(), &Identity { bootstrapped: false, ..identity }).unwrap();
-    let mut data_dir = DataDir::open(dir.path(), Role::Worker).unwrap();
+    let mut data_dir = DataDir::open(dir.path(), NodeKind::Worker).unwrap();
     assert!(!data_dir.is_bootstrapped());
     assert_eq!(data_dir.open_stores(CACHE_SIZE).err().unwrap().code(), ErrorCode::Conflict);
     drop(data_dir);
@@ -219,7 +219,7 @@ fn interrupted_bootstrap_can_be_retried() {
     let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
     assert_eq!((stores.log.truncated(), stores.log.last_index()), ((0, 0), 0));
     drop(stores);
-    let result = data_dir.bootstrap(ConfState::default(), &Batch::default(), CACHE_SIZE);
+    let result = data_dir.bootstrap(ConfState::default(), &WriteBatch::default(), CACHE_SIZE);
     assert_eq!(result.unwrap_err().code(), ErrorCode::Conflict);
 }
 
@@ -227,31 +227,31 @@ fn interrupted_bootstrap_can_be_retried() {
 fn unrelated_directory_is_rejected_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cat.jpg"), "meow").unwrap();
-    let error = DataDir::open(dir.path(), Role::Worker).err().unwrap();
+    let error = DataDir::open(dir.path(), NodeKind::Worker).err().unwrap();
     assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("choose another --data"), "{error}");
     assert_eq!(all_files(dir.path()).len(), 1);
     let file = dir.path().join("cat.jpg");
-    assert_eq!(DataDir::open(&file, Role::Worker).err().unwrap().code(), ErrorCode::Io);
+    assert_eq!(DataDir::open(&file, NodeKind::Worker).err().unwrap().code(), ErrorCode::Io);
 }
 
 #[test]
 fn locked_directory_or_wrong_role_is_rejected() {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("a/b");
-    let mut data_dir = DataDir::open(&path, Role::Master).unwrap();
+    let mut data_dir = DataDir::open(&path, NodeKind::Master).unwrap();
     data_dir.save_identity(Identity { index: Some(3), ..data_dir.identity().clone() }).unwrap();
-    let error = DataDir::open(&path, Role::Master).err().unwrap();
+    let error = DataDir::open(&path, NodeKind::Master).err().unwrap();
     assert_eq!(error.code(), ErrorCode::DataDirInUse);
     let holder = format!("is in use by process {}", std::process::id());
     assert!(error.to_string().contains(&holder), "{error}");
     assert!(available_space(data_dir.path()).unwrap().bytes > 0);
     let uuid = data_dir.identity().uuid.clone();
     drop(data_dir);
-    let error = DataDir::open(&path, Role::Worker).err().unwrap();
+    let error = DataDir::open(&path, NodeKind::Worker).err().unwrap();
     assert_eq!(error.code(), ErrorCode::IncompatibleDataDir);
     assert!(error.to_string().contains("belongs to a master"), "{error}");
-    assert_eq!(DataDir::open(&path, Role::Master).unwrap().identity().uuid, uuid);
+    assert_eq!(DataDir::open(&path, NodeKind::Master).unwrap().identity().uuid, uuid);
     use std::os::unix::fs::PermissionsExt;
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
 }
@@ -264,7 +264,7 @@ fn interrupted_first_start_is_retried_but_a_missing_identity_is_corruption() {
     drop(bootstrap(dir.path()));
     fs::remove_file(dir.path().join("identity.json")).unwrap();
     for _ in 0..2 {
-        let error = DataDir::open(dir.path(), Role::Worker).err().unwrap();
+        let error = DataDir::open(dir.path(), NodeKind::Worker).err().unwrap();
         assert_eq!(error.code(), ErrorCode::Corrupt);
         assert!(error.detail().contains("identity.json"), "{error}");
         let _ = fs::remove_file(dir.path().join("LOCK"));
@@ -293,13 +293,13 @@ fn creation_failure_reports_the_path_and_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, "").unwrap();
-    let error = DataDir::open(&file.join("data"), Role::Worker).err().unwrap();
+    let error = DataDir::open(&file.join("data"), NodeKind::Worker).err().unwrap();
     assert_eq!(error.code(), ErrorCode::Io);
     assert!(error.to_string().contains("file/data"), "{error}");
     assert!(error.to_string().contains("Not a directory"), "{error}");
     use std::os::unix::ffi::OsStrExt;
     let non_utf8 = dir.path().join(std::ffi::OsStr::from_bytes(b"caf\xe9"));
-    assert_eq!(DataDir::open(&non_utf8, Role::Worker).err().unwrap().code(), ErrorCode::Io);
+    assert_eq!(DataDir::open(&non_utf8, NodeKind::Worker).err().unwrap().code(), ErrorCode::Io);
 }
 
 /// Verifies a directory that was deliberately corrupted. Returns true if all data is still correct, and false

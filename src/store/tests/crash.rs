@@ -5,10 +5,10 @@ use crate::error::ErrorCode;
 use crate::store::data_dir::DataDir;
 use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
 use crate::store::generation::LevelDbGenerations;
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog, SegmentLog};
-use crate::store::state::{Batch, Generations, State};
+use crate::store::state::{Generations, State, WriteBatch};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ fn replaying_write_ahead_logs_after_a_power_loss_leaves_gaps() {
     let mut gaps = 0;
     for seed in 0..200 {
         for replay_wal in [false, true] {
-            let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
+            let disk = SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
             disk.replay_wal_on_open(replay_wal);
             let state = disk.open().1.live();
             let mut flushed = 0;
@@ -103,7 +103,7 @@ fn replaying_write_ahead_logs_after_a_power_loss_leaves_gaps() {
 
 #[test]
 fn kill_keeps_flushed_rows_and_invalidates_open_handles() {
-    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &WriteBatch::default());
     let generations = disk.open().1;
     generations.live().write(&rows(&[("a", Some("1"))])).unwrap();
     generations.live().flush().unwrap();
@@ -114,7 +114,7 @@ fn kill_keeps_flushed_rows_and_invalidates_open_handles() {
 
 #[test]
 fn injected_faults_trigger_at_their_step_and_are_sticky() {
-    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &WriteBatch::default());
     let (mut log, generations) = disk.open();
     let state = generations.live();
     disk.fail_at(3);
@@ -127,7 +127,7 @@ fn injected_faults_trigger_at_their_step_and_are_sticky() {
     assert_eq!(state.get(b"a").unwrap(), None, "reads must still work");
     let mut outcomes = BTreeMap::new();
     for seed in 0..50 {
-        let disk = SimDisk::new(seed, ConfState::default(), &Batch::default());
+        let disk = SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
         let (mut log, _) = disk.open();
         disk.crash_at(1);
         assert!(log.write(LogWrite { entries: entries(1..2, 1), ..LogWrite::default() }).is_err());
@@ -149,10 +149,10 @@ fn stores_can_be_used_across_threads() {
     assert_send::<SegmentLog>();
     assert_send::<LevelDbGenerations>();
     assert_send::<MemoryGenerations>();
-    let disk = SimDisk::new(1, ConfState::default(), &Batch::default());
+    let disk = SimDisk::new(1, ConfState::default(), &WriteBatch::default());
     let state: Arc<dyn State> = disk.open().1.live();
     assert_send_sync(&state);
-    let _ = (DataDir::open, Role::Worker);
+    let _ = (DataDir::open, NodeKind::Worker);
 }
 
 /// Repeatedly runs and crashes a single-member group on a simulated disk. Each entry is synced to the log and
@@ -161,7 +161,7 @@ fn stores_can_be_used_across_threads() {
 /// Returns true if every acknowledged entry survived every crash.
 fn survives_crashes(seed: u64, replay_wal: bool) -> bool {
     let mut rng = SeededRng::new(seed);
-    let mut initial_rows = Batch::default();
+    let mut initial_rows = WriteBatch::default();
     initial_rows.put(keys::COUNTERS_ROW.to_vec(), [0; 16].to_vec());
     let disk = SimDisk::new(seed, ConfState::default(), &initial_rows);
     disk.replay_wal_on_open(replay_wal);
@@ -171,7 +171,7 @@ fn survives_crashes(seed: u64, replay_wal: bool) -> bool {
         let state = generations.live();
         let row = |index: u64| keys::record(format!("{:02}", index % 20).as_bytes());
         let apply = |index: u64| {
-            let mut batch = Batch::default();
+            let mut batch = WriteBatch::default();
             batch.put(row(index), index.to_le_bytes().to_vec());
             batch.put(keys::COUNTERS_ROW.to_vec(), [index.to_le_bytes(), 1u64.to_le_bytes()].concat());
             state.write(&batch)

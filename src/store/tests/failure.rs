@@ -13,7 +13,7 @@ use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
 use crate::store::keys;
 use crate::store::leveldb::{LevelDbContext, LevelDbState};
 use crate::store::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog};
-use crate::store::state::{Batch, GenerationBuilder, Generations, State};
+use crate::store::state::{GenerationBuilder, Generations, State, WriteBatch};
 use raft::eraftpb::ConfState;
 use std::fs::{self, OpenOptions};
 use std::ops::ControlFlow;
@@ -43,8 +43,8 @@ fn redirect_open_files(dir: &Path, name: &str, device: &str) {
     assert!(redirected > 0, "no open file matches {name}");
 }
 
-fn rows(row: &str, value: &str) -> Batch {
-    let mut batch = Batch::default();
+fn rows(row: &str, value: &str) -> WriteBatch {
+    let mut batch = WriteBatch::default();
     batch.put(row.into(), value.into());
     batch
 }
@@ -94,7 +94,7 @@ fn state_on_a_full_disk_rejects_writes_but_serves_reads() {
 fn open_with_tables(path: &Path) -> Arc<LevelDbState> {
     let state =
         LevelDbState::open(path, true, &LevelDbContext { cache_size: 0, ..leveldb_context() }).unwrap();
-    let mut batch = Batch::default();
+    let mut batch = WriteBatch::default();
     for number in 0..100 {
         batch.put(format!("{number:02}").into(), vec![7; 1000]);
     }
@@ -185,7 +185,7 @@ fn failed_replace_keeps_the_old_generation() {
 /// Builds a complete generation whose last applied entry is index 7 of term 2.
 fn build_generation(generations: &mut LevelDbGenerations) -> LevelDbBuilder {
     let mut built = generations.begin().unwrap();
-    let mut counters = Batch::default();
+    let mut counters = WriteBatch::default();
     counters.put(keys::COUNTERS_ROW.to_vec(), [7u64.to_le_bytes(), 2u64.to_le_bytes()].concat());
     built.write(&counters).unwrap();
     built.write(&rows("b", "2")).unwrap();

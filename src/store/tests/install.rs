@@ -6,10 +6,10 @@ use super::{append, entries};
 use crate::error::{ErrorCode, Result};
 use crate::store::data_dir::{DataDir, Stores};
 use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog, SegmentLog};
-use crate::store::state::{Batch, GenerationBuilder, Generations, State};
+use crate::store::state::{GenerationBuilder, Generations, State, WriteBatch};
 use raft::eraftpb::{ConfState, HardState};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -20,8 +20,8 @@ const CACHE_SIZE: usize = 1 << 20;
 const OLD_LAST: u64 = 5;
 const OLD_APPLIED: u64 = 3;
 
-fn counters(index: u64, term: u64) -> Batch {
-    let mut batch = Batch::default();
+fn counters(index: u64, term: u64) -> WriteBatch {
+    let mut batch = WriteBatch::default();
     batch.put(keys::COUNTERS_ROW.to_vec(), [index.to_le_bytes(), term.to_le_bytes()].concat());
     batch
 }
@@ -37,7 +37,7 @@ fn hard_state() -> HardState {
 
 /// Creates a follower that joined with an empty directory and has since replicated a few entries.
 fn follower(path: &Path) -> (DataDir, Stores) {
-    let mut data_dir = DataDir::open(path, Role::Worker).unwrap();
+    let mut data_dir = DataDir::open(path, NodeKind::Worker).unwrap();
     data_dir.bootstrap(ConfState::default(), &counters(0, 0), CACHE_SIZE).unwrap();
     let mut stores = data_dir.open_stores(CACHE_SIZE).unwrap();
     assert_eq!(stores.log.membership(), (ConfState::default(), 0));
@@ -53,7 +53,7 @@ fn follower(path: &Path) -> (DataDir, Stores) {
 fn fill(builder: &mut impl GenerationBuilder) {
     builder.write(&counters(20, 2)).unwrap();
     for number in 0..50u8 {
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         batch.put(keys::record(&[number]), vec![number; 100]);
         builder.write(&batch).unwrap();
     }
@@ -72,7 +72,7 @@ fn install_snapshot(stores: &mut Stores) {
 /// before it otherwise.
 fn assert_recovers(path: &Path, installed: bool) {
     for _ in 0..2 {
-        let mut data_dir = DataDir::open(path, Role::Worker).unwrap();
+        let mut data_dir = DataDir::open(path, NodeKind::Worker).unwrap();
         let mut stores = data_dir.open_stores(CACHE_SIZE).unwrap();
         let log = &stores.log;
         let state = stores.state.live();
@@ -145,13 +145,13 @@ fn installed_snapshot_survives_a_clean_restart() {
 #[test]
 fn incarnation_is_durable_and_never_decreases() {
     let dir = tempfile::tempdir().unwrap();
-    let mut data_dir = DataDir::open(dir.path(), Role::Worker).unwrap();
+    let mut data_dir = DataDir::open(dir.path(), NodeKind::Worker).unwrap();
     assert_eq!(data_dir.identity().incarnation, 1);
     data_dir.set_incarnation(1).unwrap();
     data_dir.set_incarnation(4).unwrap();
     assert_eq!(data_dir.set_incarnation(3).unwrap_err().code(), ErrorCode::Conflict);
     drop(data_dir);
-    assert_eq!(DataDir::open(dir.path(), Role::Worker).unwrap().identity().incarnation, 4);
+    assert_eq!(DataDir::open(dir.path(), NodeKind::Worker).unwrap().identity().incarnation, 4);
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn promotion_works_after_a_close_a_kill_or_an_install() {
         // Unlike a real kill, dropping the stores does not end the thread that deletes the old generation.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
         let mut data_dir = loop {
-            match DataDir::open(dir.path(), Role::Worker) {
+            match DataDir::open(dir.path(), NodeKind::Worker) {
                 Err(_) if std::time::Instant::now() < deadline => std::thread::yield_now(),
                 opened => break opened.unwrap(),
             }
@@ -191,7 +191,7 @@ fn promotion_works_after_a_close_a_kill_or_an_install() {
         assert_eq!((stores.log.hard_state().term, stores.log.hard_state().vote), (3, 2));
     }
     let dir = tempfile::tempdir().unwrap();
-    let mut data_dir = DataDir::open(dir.path(), Role::Worker).unwrap();
+    let mut data_dir = DataDir::open(dir.path(), NodeKind::Worker).unwrap();
     assert_eq!(
         data_dir.force_single_voter(2).unwrap_err().code(),
         ErrorCode::Conflict,
@@ -205,12 +205,12 @@ fn directory_stays_locked_until_the_last_view_is_dropped() {
     let (data_dir, stores) = follower(dir.path());
     let view = stores.state.live().view().unwrap();
     drop((data_dir, stores));
-    let error = DataDir::open(dir.path(), Role::Worker).err().unwrap();
+    let error = DataDir::open(dir.path(), NodeKind::Worker).err().unwrap();
     assert_eq!(error.code(), ErrorCode::DataDirInUse);
     assert!(error.to_string().contains("is in use by process"), "{error}");
     drop(view);
     let deadline = Instant::now() + Duration::from_secs(10);
-    while DataDir::open(dir.path(), Role::Worker).is_err() {
+    while DataDir::open(dir.path(), NodeKind::Worker).is_err() {
         assert!(Instant::now() < deadline, "the lock was not released");
         std::thread::yield_now();
     }
@@ -302,7 +302,7 @@ fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64
     let mut builder = generations.begin()?;
     builder.write(&counters(index, term_at(index)))?;
     for (row, value) in rows_at(index) {
-        let mut batch = Batch::default();
+        let mut batch = WriteBatch::default();
         batch.put(row, value);
         builder.write(&batch)?;
     }

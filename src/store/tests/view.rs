@@ -5,7 +5,7 @@ use crate::error::{ErrorCode, Result};
 use crate::store::doubles::{SeededRng, SimDisk};
 use crate::store::keys;
 use crate::store::log::RaftLog;
-use crate::store::state::{Batch, GenerationBuilder, Generations, View};
+use crate::store::state::{GenerationBuilder, Generations, View, WriteBatch};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -29,8 +29,8 @@ fn scan_view(view: &dyn View, from: &[u8], to: &[u8]) -> Vec<(String, String)> {
 }
 
 /// Returns the counters row of a state machine that has applied entry `index` of term 2.
-fn counters(index: u64) -> Batch {
-    let mut batch = Batch::default();
+fn counters(index: u64) -> WriteBatch {
+    let mut batch = WriteBatch::default();
     batch.put(keys::COUNTERS_ROW.to_vec(), [index.to_le_bytes(), 2u64.to_le_bytes()].concat());
     batch
 }
@@ -163,7 +163,7 @@ fn generation_that_is_never_installed_is_removed() {
 fn scanning_a_corrupt_table_fails_instead_of_ending_early() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state/000001");
-    let mut batch = Batch::default();
+    let mut batch = WriteBatch::default();
     (0..2000).for_each(|number| batch.put(format!("{number:04}").into(), vec![b'x'; 50]));
     create(dir.path(), &batch).1.close(CLOSE_TIMEOUT).unwrap();
     let table = std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
@@ -241,7 +241,7 @@ fn install_is_atomic_under_faults() {
 
 #[test]
 fn digest_depends_only_on_the_rows() {
-    let disk = |seed| SimDisk::new(seed, ConfState::default(), &Batch::default());
+    let disk = |seed| SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
     let (first, second) = (disk(1), disk(2));
     assert_eq!(
         (first.digest(), first.open().0.membership() == (ConfState::default(), 0)),
@@ -254,7 +254,7 @@ fn digest_depends_only_on_the_rows() {
         let state = first.open().1.live();
         let row = vec![b'a' + rng.up_to(3) as u8];
         let value = (rng.up_to(2) > 0).then(|| vec![rng.up_to(2) as u8]);
-        let batch = Batch { changes: vec![(row.clone(), Some(vec![9])), (row.clone(), value.clone())] };
+        let batch = WriteBatch { changes: vec![(row.clone(), Some(vec![9])), (row.clone(), value.clone())] };
         state.write(&batch).unwrap();
         state.flush().unwrap();
         match value {
@@ -265,7 +265,7 @@ fn digest_depends_only_on_the_rows() {
         drop(first.open());
         let expected = *digests.entry(model.clone()).or_insert(first.digest());
         assert_eq!(expected, first.digest(), "step {step}");
-        let mut all_rows = Batch::default();
+        let mut all_rows = WriteBatch::default();
         model.iter().for_each(|(row, value)| all_rows.put(row.clone(), value.clone()));
         let (mut log, mut generations) = second.open();
         generations.replace(&all_rows, &mut log).unwrap();

@@ -2,9 +2,9 @@
 //! keys that have no intact replica. Of replicas that differ, it stops only those in the minority.
 
 use catstore::internals::store::data_dir::DataDir;
-use catstore::internals::store::identity::Role;
+use catstore::internals::store::identity::NodeKind;
 use catstore::internals::store::keys;
-use catstore::internals::store::state::{Batch, Generations};
+use catstore::internals::store::state::{Generations, WriteBatch};
 use catstore_harness::collections::create_samples;
 use catstore_harness::group::{Group, worker_status};
 use catstore_harness::redis_client::{Redis, Value};
@@ -151,12 +151,12 @@ fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
 /// Deletes one member of a sorted set from a worker's index, which no checksum reveals.
 fn lose_member(node: &mut Node) {
     node.stop();
-    let mut dir = DataDir::open(&node.data, Role::Worker).expect("open the data directory");
+    let mut dir = DataDir::open(&node.data, NodeKind::Worker).expect("open the data directory");
     let stores = dir.open_stores(1 << 20).expect("open the stores");
     let rows = stores.state.live().scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX).expect("list the rows");
     let row = rows.into_iter().find(|row| keys::decode_member(row).is_some() && row.ends_with(b"lost"));
     let changes = vec![(row.expect("a row of the member"), None)];
-    stores.state.live().write(&Batch { changes }).expect("delete the row");
+    stores.state.live().write(&WriteBatch { changes }).expect("delete the row");
     dir.close_stores(stores).expect("close the stores");
     drop(dir);
     node.restart();

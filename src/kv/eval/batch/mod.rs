@@ -9,7 +9,7 @@ use super::response::{Response, Stop};
 use super::{blocking, execute};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration;
-use crate::kv::model::entry::{self, Instruction, Item, Mutation, encoding_error};
+use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
 use crate::kv::model::{
     Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome, SMALL_REPLY_BYTES,
 };
@@ -134,7 +134,7 @@ impl<'a> Batch<'a> {
     fn append_derived_rows(&mut self) -> Result<()> {
         let mut append = |row: &[u8], value: Option<&[u8]>| {
             let mutation = value.map_or(Mutation::Delete, Mutation::Put);
-            Item::Write { row, mutation, change: None }.append_to(&mut self.payload)
+            EntryItem::Write { row, mutation, change: None }.append_to(&mut self.payload)
         };
         self.overlay.count_deltas.sort_unstable_by_key(|(bucket, _)| *bucket);
         for deltas in self.overlay.count_deltas.chunk_by(|left, right| left.0 == right.0) {

@@ -17,7 +17,7 @@ use crate::replica::{
 use crate::store::doubles::empty_value_log;
 use crate::store::keys;
 use crate::store::record::{self, ChunkLayout};
-use crate::store::state::{Batch, State, View, Visitor};
+use crate::store::state::{State, View, Visitor, WriteBatch};
 use crate::store::value_log::ValueLog;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ impl State for Rows {
         View::scan(self, from, to, visit)
     }
 
-    fn write(&self, batch: &Batch) -> Result<()> {
+    fn write(&self, batch: &WriteBatch) -> Result<()> {
         let mut rows = self.0.lock();
         for (row, value) in &batch.changes {
             match value {

@@ -167,11 +167,11 @@ impl Pair {
             rate: None,
         };
         let step = match self.migrator.next(&inputs) {
-            Action::WaitUntil(until) => {
+            MigratorAction::WaitUntil(until) => {
                 self.now = self.now.max(until);
                 return;
             }
-            Action::Propose(step) => {
+            MigratorAction::Propose(step) => {
                 if self.lost() {
                     self.migrator.on_failure(&inputs);
                 } else {
@@ -180,8 +180,8 @@ impl Pair {
                 }
                 return;
             }
-            Action::CallTarget(_, step) => step,
-            Action::Send(out, at) => {
+            MigratorAction::CallTarget(_, step) => step,
+            MigratorAction::Send(out, at) => {
                 let limit = 1 + (self.random.next_u64() % 500) as usize;
                 let chunk = read_chunk(&self.source.rows, &out, &at, limit);
                 let Some(chunk) = chunk.ok().filter(|_| !self.unreadable) else {
@@ -547,7 +547,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
             rate: None,
         };
         match migrator.next(&inputs) {
-            Action::Send(out, at) => {
+            MigratorAction::Send(out, at) => {
                 sent += 1;
                 let next = TransferPosition::Copy(vec![sent]);
                 let rows = vec![MigratedRow { row: Vec::new(), value: None }; 10];
@@ -559,7 +559,9 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
                 );
                 migrator.on_reply(&inputs, TargetState::Receiving(next));
             }
-            Action::Propose(Step::Throttle { limit, .. }) if sent > 20 => limits.push(limit - outbox_end),
+            MigratorAction::Propose(Step::Throttle { limit, .. }) if sent > 20 => {
+                limits.push(limit - outbox_end)
+            }
             action => panic!("{action:?} after {sent} chunks"),
         }
     }

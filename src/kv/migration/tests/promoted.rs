@@ -144,8 +144,8 @@ impl World {
         };
         let action = self.migrators[group].next(&inputs);
         let (to, step) = match action {
-            Action::WaitUntil(_) => return,
-            Action::Propose(step) => {
+            MigratorAction::WaitUntil(_) => return,
+            MigratorAction::Propose(step) => {
                 match self.lost() {
                     true => self.migrators[group].on_failure(&inputs),
                     false => {
@@ -155,8 +155,8 @@ impl World {
                 }
                 return;
             }
-            Action::CallTarget(to, step) => (to, step),
-            Action::Send(out, at) => {
+            MigratorAction::CallTarget(to, step) => (to, step),
+            MigratorAction::Send(out, at) => {
                 let chunk = read_chunk(&self.groups[group].rows, &out, &at, 400).unwrap();
                 (out.to, self.migrators[group].import(&inputs, out, at, chunk))
             }

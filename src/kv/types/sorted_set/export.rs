@@ -6,7 +6,7 @@ use crate::api::{Item, JsonBytes};
 use crate::kv::model::{Failure, Key};
 use crate::kv::txn::Txn;
 use crate::kv::txn::collection::Order;
-use crate::kv::types::export::{Cursor, PageBuilder, invalid_cursor};
+use crate::kv::types::export::{PageBuilder, PageCursor, invalid_cursor};
 use std::ops::ControlFlow;
 
 /// The maximum number of bytes of a member name that a cursor holds, because a cursor must fit into a URL. A member
@@ -18,12 +18,12 @@ const MAX_CURSOR_LEN: usize = 1024;
 pub(in crate::kv) fn export(
     txn: &mut Txn<'_>,
     key: &Key,
-    cursor: Option<Cursor>,
+    cursor: Option<PageCursor>,
     page: &mut PageBuilder,
-) -> Result<Option<Cursor>, Failure> {
+) -> Result<Option<PageCursor>, Failure> {
     let (mut prefix, mut count, hash) = match cursor {
         None => (Vec::new(), 0, None),
-        Some(Cursor::Position(start, skip, hash)) if start[..] < END[..] => (start, skip, hash),
+        Some(PageCursor::Position(start, skip, hash)) if start[..] < END[..] => (start, skip, hash),
         Some(_) => return Err(invalid_cursor()),
     };
     let set = SortedSet::open_or_new(txn, key)?;
@@ -40,7 +40,7 @@ pub(in crate::kv) fn export(
         }
         if page.is_full() {
             let hash = (member.name.len() > MAX_CURSOR_LEN).then(|| blake3::hash(&member.name).into());
-            next = Some(Cursor::Position(std::mem::take(&mut prefix), count, hash));
+            next = Some(PageCursor::Position(std::mem::take(&mut prefix), count, hash));
             return Ok(ControlFlow::Break(()));
         }
         count = count.saturating_add(1);

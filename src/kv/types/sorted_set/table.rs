@@ -6,7 +6,7 @@ use super::runs::{Run, Runs};
 use crate::codec::Blob;
 use crate::kv::model::Failure;
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, Order, Row, State, check_member, malformed};
+use crate::kv::txn::collection::{Collection, HeaderState, Order, Row, check_member, malformed};
 use crate::kv::txn::hashed::Hashed;
 use crate::store::keys::Space;
 use crate::store::record::ValueType;
@@ -21,7 +21,7 @@ const COUNT_STEPS: (u64, u64) = (64, 4096);
 
 pub(super) type SortedSet<'k> = Collection<'k, Runs>;
 
-impl State for Runs {
+impl HeaderState for Runs {
     const TYPE: ValueType = ValueType::SortedSet;
 }
 

@@ -1,6 +1,6 @@
 //! Adding, reading and removing entries.
 
-use super::id::{Extent, StreamId, Table};
+use super::id::{Extent, IdRows, StreamId};
 use super::{Deferred, Header, MAX_REMOVALS, NO_SUCH_KEY, Stream, check_removals, decode, encode, integer};
 use crate::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Reply};
@@ -10,7 +10,7 @@ use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 
-pub(super) const ENTRIES: Table = Table { space: Space::Values, prefix: Vec::new() };
+pub(super) const ENTRIES: IdRows = IdRows { space: Space::Values, prefix: Vec::new() };
 
 /// Maximum number of entries that approximate trimming removes. This is also the default in Redis.
 const MAX_APPROXIMATE_REMOVALS: u64 = 10_000;

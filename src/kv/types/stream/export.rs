@@ -9,26 +9,26 @@ use crate::codec::Blob;
 use crate::kv::model::{Failure, Key};
 use crate::kv::txn::Txn;
 use crate::kv::txn::collection::Order;
-use crate::kv::types::export::{Cursor, GroupItem, PageBuilder, invalid_cursor};
+use crate::kv::types::export::{GroupItem, PageBuilder, PageCursor, invalid_cursor};
 use std::ops::ControlFlow;
 
 /// Fills `page` and returns the cursor for the next page. See [`Item`] for the order of the items.
 pub(in crate::kv) fn export(
     txn: &mut Txn<'_>,
     key: &Key,
-    cursor: Option<Cursor>,
+    cursor: Option<PageCursor>,
     with_state: bool,
     page: &mut PageBuilder,
-) -> Result<Option<Cursor>, Failure> {
+) -> Result<Option<PageCursor>, Failure> {
     let stream = Stream::open_or_new(txn, key)?;
     let (txn, mut start) = (&*txn, StreamId::MIN);
     let mut next = match cursor {
         None if with_state => groups(txn, &stream, (0, Vec::new(), GroupItem::Header), page)?,
-        Some(Cursor::Group(rank, name, item)) if with_state => {
+        Some(PageCursor::Group(rank, name, item)) if with_state => {
             groups(txn, &stream, (rank, name, item), page)?
         }
         None => None,
-        Some(Cursor::Entry(id)) => {
+        Some(PageCursor::Entry(id)) => {
             start = id;
             None
         }
@@ -45,7 +45,7 @@ pub(in crate::kv) fn export(
         Order::Ascending,
         |id, row| {
             if page.is_full() {
-                next = Some(Cursor::Entry(id));
+                next = Some(PageCursor::Entry(id));
                 return Ok(ControlFlow::Break(()));
             }
             let strings: Vec<Blob> = decode(&row.value(txn)?)?;
@@ -64,18 +64,18 @@ pub(in crate::kv) fn export(
     Ok(next)
 }
 
-/// Adds consumer groups to `page`, starting at the position given by a [`Cursor::Group`]. Returns the cursor for
+/// Adds consumer groups to `page`, starting at the position given by a [`PageCursor::Group`]. Returns the cursor for
 /// the next page, or `None` once all groups have been added.
 fn groups(
     txn: &Txn<'_>,
     stream: &Stream<'_>,
     (first, mut name, mut item): (u64, Vec<u8>, GroupItem),
     page: &mut PageBuilder,
-) -> Result<Option<Cursor>, Failure> {
+) -> Result<Option<PageCursor>, Failure> {
     for rank in first..stream.state.groups {
         let group = Group::first_from(txn, stream, &name)?.ok_or_else(invalid_cursor)?;
         if let Some(next) = group_items(txn, stream, &group, item, page)? {
-            return Ok(Some(Cursor::Group(rank, group.name.to_vec(), next)));
+            return Ok(Some(PageCursor::Group(rank, group.name.to_vec(), next)));
         }
         (name, item) = ([&group.name[..], &[0]].concat(), GroupItem::Header);
     }

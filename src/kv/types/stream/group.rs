@@ -1,6 +1,6 @@
 //! Consumer groups, their consumers, and the rows that record deliveries.
 
-use super::id::{Extent, StreamId, Table};
+use super::id::{Extent, IdRows, StreamId};
 use super::{Deferred, Stream, check_removals, decode, encode, integer};
 use crate::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Reply};
@@ -45,7 +45,7 @@ pub enum GroupAction {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct GroupState {
+pub(super) struct ConsumerGroupState {
     number: u64,
     pub(super) last_delivered: StreamId,
     /// The total number of entries ever added with an ID up to and including `last_delivered`, if known.
@@ -86,7 +86,7 @@ impl Pending {
 /// An open consumer group. Changes to it and to its consumers are written by [`Group::save`].
 pub(super) struct Group {
     pub(super) name: Blob,
-    pub(super) state: GroupState,
+    pub(super) state: ConsumerGroupState,
     /// The size of the group's row, if it has one.
     stored_size: Option<u64>,
     /// The consumers that were changed, with the sizes of their rows.
@@ -128,8 +128,8 @@ fn write(
 }
 
 impl Consumer {
-    fn table(&self) -> Table {
-        Table { space: Space::Index, prefix: prefix(OWNED, self.number) }
+    fn table(&self) -> IdRows {
+        IdRows { space: Space::Index, prefix: prefix(OWNED, self.number) }
     }
 
     pub(super) fn idle(&self, now: u64) -> u64 {
@@ -173,8 +173,8 @@ impl Group {
         Ok(Group { name, state, stored_size: Some(row.size()), changed: BTreeMap::new() })
     }
 
-    pub(super) fn table(&self) -> Table {
-        Table { space: Space::Index, prefix: prefix(PENDING, self.state.number) }
+    pub(super) fn table(&self) -> IdRows {
+        IdRows { space: Space::Index, prefix: prefix(PENDING, self.state.number) }
     }
 
     fn consumer_subkey(&self, name: &[u8]) -> Vec<u8> {
@@ -285,7 +285,7 @@ impl Group {
 
     /// Returns the table that lists the pending entries of `consumer`, or of the whole group if `consumer` is
     /// `None`.
-    pub(super) fn index(&self, consumer: Option<&Consumer>) -> (Table, Extent) {
+    pub(super) fn index(&self, consumer: Option<&Consumer>) -> (IdRows, Extent) {
         consumer.map_or_else(
             || (self.table(), self.state.pending),
             |consumer| (consumer.table(), consumer.pending),
@@ -411,7 +411,8 @@ pub(super) fn execute(
             check_member(name)?;
             stream.state.groups += 1;
             let (number, entries_read) = (allocate_number(&mut stream), *entries_read);
-            let state = GroupState { number, last_delivered, entries_read, ..GroupState::default() };
+            let state =
+                ConsumerGroupState { number, last_delivered, entries_read, ..ConsumerGroupState::default() };
             (Group { name: name.clone(), state, stored_size: None, changed: BTreeMap::new() }, Reply::Ok)
         }
         (GroupAction::Destroy, None) => return Ok(integer(0)),

@@ -57,12 +57,12 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The number of rows in a [`Table`] and the bounds of their IDs. The bounds allow scans to avoid deleted rows.
+/// The number of rows in a [`IdRows`] and the bounds of their IDs. The bounds allow scans to avoid deleted rows.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Extent {
     pub(super) len: u64,
     /// The smallest ID, or `0-0` if there are no rows. After a removal it is only a lower bound until
-    /// [`Table::settle`] is called.
+    /// [`IdRows::settle`] is called.
     pub(super) first: StreamId,
     /// An upper bound on the IDs. It is not kept exact, because in a queue with one old entry, that would require
     /// skipping the same deleted rows every time the newest entry is removed.
@@ -73,12 +73,12 @@ pub(super) struct Extent {
 
 /// A set of rows whose subkeys consist of a common prefix followed by an ID. The caller is responsible for storing
 /// the table's [`Extent`].
-pub(super) struct Table {
+pub(super) struct IdRows {
     pub(super) space: Space,
     pub(super) prefix: Vec<u8>,
 }
 
-impl Table {
+impl IdRows {
     fn subkey(&self, id: StreamId) -> Vec<u8> {
         [&self.prefix[..], &id.to_number().to_be_bytes()].concat()
     }
@@ -207,7 +207,7 @@ impl Table {
 }
 
 impl Extent {
-    /// Sets the smallest ID when the caller already knows it, which avoids a seek in [`Table::settle`].
+    /// Sets the smallest ID when the caller already knows it, which avoids a seek in [`IdRows::settle`].
     pub(super) fn set_first(&mut self, id: StreamId) {
         (self.first, self.first_is_removed) = (id, false);
     }

@@ -28,7 +28,7 @@ use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, Order, State, malformed};
+use crate::kv::txn::collection::{Collection, HeaderState, Order, malformed};
 use crate::store::record::ValueType;
 use group::Group;
 use id::Extent;
@@ -135,7 +135,7 @@ struct Header {
     last_number: u64,
 }
 
-impl State for Header {
+impl HeaderState for Header {
     const TYPE: ValueType = ValueType::Stream;
     const KEEP_EMPTY: bool = true;
 }

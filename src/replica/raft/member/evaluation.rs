@@ -12,7 +12,7 @@ use crate::replica::machine::{
 };
 use crate::replica::raft::clock::GroupTime;
 use crate::replica::raft::core::TICK_MS;
-use crate::replica::raft::outputs::Host;
+use crate::replica::raft::outputs::MemberHost;
 use crate::replica::raft::queue::{Cutoff, Queued};
 use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
 use crate::store::state::Generations;
@@ -88,7 +88,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// # Errors
     ///
     /// A storage failure. The member must not be used again.
-    pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &dyn Host) -> Result<()> {
+    pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &dyn MemberHost) -> Result<()> {
         let time = self.time(now, wall_clock);
         let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
         let cutoff = Cutoff { now, margin, is_cancelled: &|ticket| host.is_cancelled(ticket) };

@@ -16,7 +16,7 @@ use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
 use super::history::History;
-pub use super::outputs::{DigestTask, FlushTask, Host, MemberConfig, Outputs};
+pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Outputs};
 use super::queue::FairQueue;
 pub use super::queue::QueueLimits;
 use super::read_index::PendingReads;
@@ -281,7 +281,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure, an entry that cannot be applied, or `Corrupt` if acknowledged entries are missing
     /// from the log. The member must not be used again.
-    pub fn run(&mut self, now: u64, host: &mut dyn Host) -> Result<Outputs<M::Response, G::Builder>> {
+    pub fn run(&mut self, now: u64, host: &mut dyn MemberHost) -> Result<Outputs<M::Response, G::Builder>> {
         if let Some(fault) = self.core.fault() {
             return Err(fault.clone());
         }
@@ -477,7 +477,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.backlogged_ticks <= MAX_THROTTLED_TICKS && self.state.write_backlog() >= limit
     }
 
-    fn publish(&mut self, host: &mut dyn Host) {
+    fn publish(&mut self, host: &mut dyn MemberHost) {
         let status = self.core.status();
         if status != self.published {
             self.published = status;
@@ -485,7 +485,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
-    fn handle(&mut self, now: u64, mut ready: Ready, host: &mut dyn Host) -> Result<()> {
+    fn handle(&mut self, now: u64, mut ready: Ready, host: &mut dyn MemberHost) -> Result<()> {
         for (number, index) in std::mem::take(&mut ready.confirmed) {
             self.reads.confirm(number, index);
         }
@@ -503,7 +503,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(())
     }
 
-    fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn Host) {
+    fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn MemberHost) {
         for message in &mut messages {
             if carries_clock(message) {
                 let clock = self.clock.estimate(now, self.machine.time());

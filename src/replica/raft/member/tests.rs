@@ -17,7 +17,7 @@ type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
 #[derive(Default)]
 struct Outbox(Vec<Message>);
 
-impl Host for Outbox {
+impl MemberHost for Outbox {
     fn publish(&mut self, _status: &Status) {}
     fn send(&mut self, mut messages: Vec<Message>) {
         self.0.append(&mut messages);

@@ -9,7 +9,7 @@ use crate::replica::raft::churn::{Monitor, Pressure, Sample, Tolerance};
 use crate::replica::raft::envelope;
 use crate::replica::raft::outputs::{DigestTask, FlushTask};
 use crate::replica::raft::snapshot::Fetch;
-use crate::replica::runtime::compaction::{self, Outcome};
+use crate::replica::runtime::compaction::{self, CompactionResult};
 use crate::replica::runtime::inbox::Job;
 use crate::replica::runtime::{digest, fetch};
 use crate::store::gc::{self, Relocation};
@@ -59,7 +59,7 @@ pub(super) struct Reclaimer {
     /// Deletion of the files that were still pinned when GC retired them.
     deletion: Task<()>,
     /// Index compaction.
-    index: Task<(Tolerance, Outcome)>,
+    index: Task<(Tolerance, CompactionResult)>,
     /// Whether the last compaction was abandoned for lack of disk space.
     lacks_space: bool,
     /// Whether the tables that a compaction replaced may still be on disk.
@@ -340,16 +340,18 @@ where
         let Reclaimer { monitor, index, lacks_space, may_have_obsolete_tables, .. } = &mut self.reclaimer;
         if let Some((tolerance, outcome)) = index.poll() {
             match outcome {
-                Outcome::Unneeded { live_bytes } | Outcome::Compacted { live_bytes } => {
+                CompactionResult::Unneeded { live_bytes } | CompactionResult::Compacted { live_bytes } => {
                     monitor.set_index_bytes(live_bytes)
                 }
-                Outcome::Postponed | Outcome::NoSpace => monitor.request_compaction(tolerance),
+                CompactionResult::Postponed | CompactionResult::NoSpace => {
+                    monitor.request_compaction(tolerance)
+                }
             }
-            if outcome == Outcome::NoSpace && !*lacks_space {
+            if outcome == CompactionResult::NoSpace && !*lacks_space {
                 log::warn!("the disk is too full to compact the index; free about 100 MiB on it");
             }
-            *lacks_space = outcome == Outcome::NoSpace;
-            *may_have_obsolete_tables |= matches!(outcome, Outcome::Compacted { .. });
+            *lacks_space = outcome == CompactionResult::NoSpace;
+            *may_have_obsolete_tables |= matches!(outcome, CompactionResult::Compacted { .. });
         }
         // After the disk has filled up and clients have backed off, the free space stays just above the reserve.
         // That case is urgent too.
@@ -375,7 +377,7 @@ where
                 if error.code() != ErrorCode::Overloaded {
                     shared.fail_if_live(&state, &error);
                 }
-                Outcome::Postponed
+                CompactionResult::Postponed
             });
             (tolerance, outcome)
         });

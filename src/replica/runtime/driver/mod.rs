@@ -17,7 +17,7 @@ use crate::replica::machine::{Snapshot, StateMachine, Ticket};
 use crate::replica::raft::core::{Status, TICK_MS};
 use crate::replica::raft::envelope;
 use crate::replica::raft::member::Member;
-use crate::replica::raft::outputs::{Host, Outputs};
+use crate::replica::raft::outputs::{MemberHost, Outputs};
 use crate::replica::raft::queue::overloaded;
 use crate::replica::raft::space::DiskAdmission;
 use crate::store::data_dir::FreeSpace;
@@ -46,7 +46,7 @@ const MAX_JOBS_PER_STEP: usize = 16384;
 const TICKS_PER_SPACE_CHECK: u64 = 10;
 
 /// The dependencies of the replica thread.
-pub struct Environment {
+pub struct Dependencies {
     pub transport: Arc<dyn PeerTransport>,
     /// This member's identity in outgoing envelopes.
     pub sender: envelope::Sender,
@@ -59,7 +59,7 @@ pub struct Environment {
 /// Starts the replica thread for `member`.
 pub fn start<M, L, G>(
     mut member: Member<M, L, G>,
-    environment: Environment,
+    environment: Dependencies,
 ) -> Result<Inbox<M, (L, G), G::Builder>>
 where
     M: StateMachine,
@@ -99,17 +99,17 @@ where
     Ok(inbox)
 }
 
-type Callers<R> = HashMap<Ticket, oneshot::Sender<Result<R>>>;
+type WaitingCallers<R> = HashMap<Ticket, oneshot::Sender<Result<R>>>;
 
 struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     member: Member<M, L, G>,
-    environment: Environment,
+    environment: Dependencies,
     inbox: Inbox<M, (L, G), G::Builder>,
     jobs: Receiver<Job<(L, G), G::Builder>>,
     /// An empty buffer that is swapped with the inbox's request buffer.
     submitted: Vec<Submitted<M>>,
-    callers: Callers<M::Response>,
-    readers: Callers<()>,
+    callers: WaitingCallers<M::Response>,
+    readers: WaitingCallers<()>,
     last_ticket: Ticket,
     /// The snapshot that was published last.
     published: Weak<Snapshot<M>>,
@@ -130,15 +130,15 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
 
 struct DriverHost<'a, M: StateMachine> {
     shared: &'a Shared<M>,
-    environment: &'a Environment,
-    callers: &'a Callers<M::Response>,
+    environment: &'a Dependencies,
+    callers: &'a WaitingCallers<M::Response>,
     started_at: Instant,
     /// The commit index for outgoing envelopes. It must cover every acknowledged write, or a stale follower would
     /// consider itself fresh.
     commit: u64,
 }
 
-impl<M: StateMachine> Host for DriverHost<'_, M> {
+impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
     fn publish(&mut self, status: &Status) {
         let previous = self.shared.status();
         self.shared.publish_status(status);
@@ -521,7 +521,7 @@ where
     }
 }
 
-fn respond<R>(callers: &mut Callers<R>, ticket: Ticket, response: Result<R>) {
+fn respond<R>(callers: &mut WaitingCallers<R>, ticket: Ticket, response: Result<R>) {
     if let Some(caller) = callers.remove(&ticket) {
         // The caller may have timed out.
         let _ = caller.send(response);

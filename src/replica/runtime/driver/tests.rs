@@ -39,9 +39,9 @@ fn sender(id: u64) -> Sender {
     Sender { cluster: "c".into(), group: 0, incarnation: 1, id, starts: 1, run: 1 }
 }
 
-fn environment(transport: Arc<dyn PeerTransport>, free: Arc<AtomicU64>) -> Environment {
+fn environment(transport: Arc<dyn PeerTransport>, free: Arc<AtomicU64>) -> Dependencies {
     let free = Box::new(move || Some(FreeSpace { bytes: free.load(Ordering::Relaxed), inodes: 1000 }));
-    Environment { transport, sender: sender(1), free_space: free, reserve: 64 << 20 }
+    Dependencies { transport, sender: sender(1), free_space: free, reserve: 64 << 20 }
 }
 
 fn config(seed: u64) -> MemberConfig {
@@ -69,7 +69,7 @@ impl PeerTransport for Disconnected {
 
 struct NoopHost;
 
-impl Host for NoopHost {
+impl MemberHost for NoopHost {
     fn publish(&mut self, _status: &Status) {}
     fn send(&mut self, messages: Vec<Message>) {
         assert!(messages.is_empty(), "a sole voter sends no messages");

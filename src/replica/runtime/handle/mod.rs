@@ -1,7 +1,7 @@
 //! The thread-safe handle to a running replica.
 
 use super::digest::Digest;
-use super::driver::{self, Environment};
+use super::driver::{self, Dependencies};
 use super::inbox::{Inbox, Job, LogReader};
 use super::shared::{ReplicaStats, Shared};
 use super::transport::PeerTransport;
@@ -19,7 +19,7 @@ use crate::replica::raft::queue::overloaded;
 use crate::replica::raft::snapshot::{self, Offer, SnapshotName};
 use crate::store::data_dir::{DataDir, Stores, available_space};
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
-use crate::store::identity::Role;
+use crate::store::identity::NodeKind;
 use crate::store::log::{LogRead, SegmentLog};
 use crate::store::record::Record;
 use crate::system::random_u64;
@@ -44,7 +44,7 @@ const BACKUP_PEER: u64 = 0;
 
 /// The settings for opening a replica.
 #[derive(Clone)]
-pub struct Options {
+pub struct ReplicaOptions {
     /// The size of the row cache, in bytes.
     pub cache: usize,
     /// The transport used to reach the other members.
@@ -93,7 +93,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns `Corrupt` if the log and the state do not match, and any error from opening the stores.
     pub fn open(
         mut data_dir: DataDir,
-        options: &Options,
+        options: &ReplicaOptions,
         config: M::Config,
         run_id: u64,
     ) -> Result<Arc<Replica<M>>> {
@@ -115,7 +115,7 @@ impl<M: StateMachine> Replica<M> {
         let member =
             Member::open(member_config, config, log, state).map_err(|error| with_path(error, &path))?;
         let disk = path.clone();
-        let environment = Environment {
+        let environment = Dependencies {
             transport: options.transport.clone(),
             sender: sender.clone(),
             free_space: Box::new(move || available_space(&disk).ok()),
@@ -589,8 +589,8 @@ fn sender_of(data_dir: &DataDir, run: u64) -> Result<Sender> {
     };
     let index = identity.index.ok_or_else(|| missing("index"))?;
     let group = match identity.role {
-        Role::Master => MASTERS,
-        Role::Worker => identity.group.ok_or_else(|| missing("group"))?,
+        NodeKind::Master => MASTERS,
+        NodeKind::Worker => identity.group.ok_or_else(|| missing("group"))?,
     };
     Ok(Sender {
         cluster: identity.cluster.clone().ok_or_else(|| missing("cluster"))?,

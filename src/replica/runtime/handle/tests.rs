@@ -27,8 +27,8 @@ impl PeerTransport for RowSource {
 /// Opens a replica as the sole voter of a group with the given learners.
 fn open(path: &std::path::Path, transport: Arc<RowSource>, learners: Vec<u64>) -> Arc<Replica<TestMachine>> {
     let options =
-        Options { cache: 0, transport, quorum_reads: false, reserve: 0, history: HistoryLimits::NONE };
-    let mut data_dir = DataDir::open(path, Role::Worker).unwrap();
+        ReplicaOptions { cache: 0, transport, quorum_reads: false, reserve: 0, history: HistoryLimits::NONE };
+    let mut data_dir = DataDir::open(path, NodeKind::Worker).unwrap();
     if data_dir.identity().index.is_none() {
         let (cluster, index, group) = (Some("c".into()), Some(0), Some(0));
         data_dir.save_identity(Identity { cluster, index, group, ..data_dir.identity().clone() }).unwrap();

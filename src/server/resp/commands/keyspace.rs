@@ -66,11 +66,11 @@ async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> Comm
 }
 
 async fn keys(session: &Session, args: &Args<'_>) -> CommandResult {
-    Listing::new(session)?.all_matching(args.get(1)).await.map_err(|error| from_error(&error))
+    KeyLister::new(session)?.all_matching(args.get(1)).await.map_err(|error| from_error(&error))
 }
 
 async fn random_key(session: &Session) -> CommandResult {
-    Listing::new(session)?.random_key().await.map_err(|error| from_error(&error))
+    KeyLister::new(session)?.random_key().await.map_err(|error| from_error(&error))
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
@@ -88,7 +88,7 @@ async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
         }
     }
     let limit = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?.min(MAX_PAGE_KEYS);
-    let listing = Listing { value_type, ..Listing::new(session)? };
+    let listing = KeyLister { value_type, ..KeyLister::new(session)? };
     let (router, resumed) = (&session.node.router, cursor != 0);
     let step = async {
         let after = if resumed { Some(router.resume_cursor(listing.caller, cursor).await?) } else { None };
@@ -102,14 +102,14 @@ async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
 }
 
 /// Keys in byte order, without their database prefix.
-struct Page {
+struct NamePage {
     keys: Vec<Vec<u8>>,
     /// The key after which the next page begins; `None` on the last page.
     after: Option<Vec<u8>>,
 }
 
 /// Lists the keys of the selected database that the client may read.
-struct Listing<'a> {
+struct KeyLister<'a> {
     node: &'a Node,
     caller: &'a Caller,
     database_prefix: Vec<u8>,
@@ -118,10 +118,10 @@ struct Listing<'a> {
     started: Instant,
 }
 
-impl<'a> Listing<'a> {
-    fn new(session: &'a Session) -> Result<Listing<'a>, CommandError> {
+impl<'a> KeyLister<'a> {
+    fn new(session: &'a Session) -> Result<KeyLister<'a>, CommandError> {
         let (caller, database_prefix) = (session.caller()?, database_prefix(session.database));
-        Ok(Listing {
+        Ok(KeyLister {
             node: &session.node,
             caller,
             database_prefix,
@@ -157,7 +157,7 @@ impl<'a> Listing<'a> {
         let mut after = None;
         // A page can be empty even though more pages follow, if all of its keys have expired.
         while keys.is_empty() {
-            Page { keys, after } = self.page(b"", after, 100).await?;
+            NamePage { keys, after } = self.page(b"", after, 100).await?;
             if after.is_none() {
                 break;
             }
@@ -179,14 +179,14 @@ impl<'a> Listing<'a> {
     }
 
     /// Fetches up to `limit` keys and keeps those that match `pattern`.
-    async fn matching_page(&self, pattern: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
+    async fn matching_page(&self, pattern: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<NamePage> {
         if pattern.len() > MAX_PATTERN_BYTES {
             let detail = format!("the pattern exceeds {MAX_PATTERN_BYTES} bytes");
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
         }
         let prefix = fixed_prefix(pattern);
         if self.database_prefix.len() + prefix.len() > MAX_KEY_LEN {
-            return Ok(Page { keys: Vec::new(), after: None });
+            return Ok(NamePage { keys: Vec::new(), after: None });
         }
         let page = self.page(prefix, after, limit).await?;
         if page.keys.is_empty() || &pattern[prefix.len()..] == b"*" {
@@ -203,13 +203,13 @@ impl<'a> Listing<'a> {
                     keys.push(key);
                 }
             }
-            Ok(Page { keys, after: page.after })
+            Ok(NamePage { keys, after: page.after })
         })
         .await
     }
 
     /// Fetches up to `limit` keys that start with `prefix`.
-    async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<Page> {
+    async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<NamePage> {
         let stored = |key: &[u8]| [&self.database_prefix[..], key].concat().into();
         let (prefix, after) = (stored(self.caller.narrow(prefix)?), after.as_deref().map(stored));
         let query = ListQuery { prefix, after, limit, values: false };
@@ -219,6 +219,6 @@ impl<'a> Listing<'a> {
             |actual: &str| self.value_type.is_none_or(|name| name.eq_ignore_ascii_case(actual.as_bytes()));
         let listed = page.keys.iter().filter(|listed| has_type(listed.key_type.as_str()));
         let keys = listed.map(|listed| name(&listed.key.0)).collect();
-        Ok(Page { keys, after: page.after.map(|after| name(&after.0)) })
+        Ok(NamePage { keys, after: page.after.map(|after| name(&after.0)) })
     }
 }
