@@ -97,7 +97,6 @@ pub struct CurrentMembership {
     pub voters: BTreeSet<u64>,
     /// The outgoing voters. Empty unless the configuration is joint.
     pub outgoing_voters: BTreeSet<u64>,
-    /// The learners.
     pub learners: BTreeSet<u64>,
     /// Outgoing voters that become learners when the group leaves the joint configuration.
     pub learners_next: BTreeSet<u64>,

@@ -40,7 +40,6 @@ const PAX_ENCODING: &str = "SCHILY.xattr.user.encoding";
 /// The metadata of one key in an archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchiveEntry {
-    /// The key.
     pub key: Vec<u8>,
     /// The content type, optionally followed by a newline and the content encoding. Empty if there is
     /// neither.

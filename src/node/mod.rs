@@ -268,7 +268,6 @@ pub struct Node {
     pub router: Arc<Router>,
     /// Request and connection counters.
     pub metrics: Metrics,
-    /// Memory for requests.
     pub request_memory: Arc<MemoryBudget>,
     /// Memory for open Redis transactions and watches. It is separate from `request_memory`, because transactions
     /// and watches can stay idle indefinitely.

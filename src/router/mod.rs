@@ -113,9 +113,7 @@ pub trait Host: Send + Sync + 'static {
 /// A worker's place in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WorkerIdentity {
-    /// The worker's index.
     pub index: u32,
-    /// The worker's group.
     pub group: u32,
 }
 

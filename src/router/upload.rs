@@ -30,7 +30,6 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
 /// The arguments of [`Router::upload`], apart from the value.
 #[derive(Debug, Clone)]
 pub struct Put {
-    /// The key.
     pub key: Key,
     /// The content type, as in [`Set`].
     pub content_type: String,

@@ -12,7 +12,6 @@ pub trait Endpoint {
     const METHOD: Method;
     /// The channel that carries calls to this procedure.
     const CHANNEL: Channel;
-    /// The request type.
     type Request: Serialize + DeserializeOwned;
     /// The response type, or `()` for a notification.
     type Response: Serialize + DeserializeOwned;

@@ -247,7 +247,6 @@ pub trait Generations: Send {
     /// A generation under construction.
     type Builder: GenerationBuilder + 'static;
 
-    /// The live generation.
     fn live(&self) -> Arc<dyn State>;
 
     /// Starts building an empty generation. Several builders may exist at the same time.

@@ -68,9 +68,7 @@ impl Location {
 
 /// The complete contents of a key.
 pub enum Contents {
-    /// A string.
     String(Vec<u8>),
-    /// A collection.
     Collection(KeyType, Vec<Item>),
 }
 
@@ -248,7 +246,6 @@ impl Source {
         Ok(remaining)
     }
 
-    /// Returns the type of a key.
     pub fn key_type(&mut self, name: &[u8]) -> Result<KeyType, ReadError> {
         match self.query::<String>(cmd("TYPE").arg(name))?.as_str() {
             "none" => Err(ReadError::Deleted),

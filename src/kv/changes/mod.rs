@@ -132,7 +132,6 @@ impl KeyChange {
         is_string && max_value > 0 && self.size <= max_value as u64
     }
 
-    /// Returns the change without its value.
     pub fn without_value(self: Arc<KeyChange>) -> Arc<KeyChange> {
         match self.value {
             Some(_) => Arc::new(KeyChange { key: self.key.clone(), value: None, ..*self }),

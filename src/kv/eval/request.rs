@@ -109,7 +109,6 @@ impl Atomicity {
 /// A condition on the state of a key before a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Precondition {
-    /// The key.
     pub key: Key,
     /// The state that the key must be in.
     pub expected: Expected,

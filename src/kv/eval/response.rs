@@ -43,7 +43,6 @@ pub enum Stop {
     Yield,
     /// The next transaction accesses a slot that the group does not own.
     NotOwner {
-        /// The slot.
         slot: u16,
         /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
         new_owner: Option<u32>,

@@ -41,7 +41,6 @@ const MAX_THROTTLE_MS: u64 = 5000;
 pub struct Inputs<'a> {
     /// A monotonic clock, in milliseconds.
     pub now: u64,
-    /// This group.
     pub group: u32,
     /// This group's incarnation.
     pub incarnation: u64,

@@ -76,7 +76,6 @@ pub struct Import {
     pub at: TransferPosition,
     /// Where the next chunk starts.
     pub next: TransferPosition,
-    /// The rows.
     pub rows: Vec<MigratedRow>,
     /// The source's clock when the rows were read.
     pub clock: u64,
@@ -91,7 +90,6 @@ pub struct Import {
 pub struct Adopt {
     /// The promoted group.
     pub group: u32,
-    /// Its new incarnation.
     pub incarnation: u64,
     /// The owner of each slot.
     pub slots: SlotTable,

@@ -38,7 +38,6 @@ impl MigratedRow {
 /// The rows of one [`Import`](super::steps::Import).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TransferChunk {
-    /// The rows.
     pub rows: Vec<MigratedRow>,
     /// Where the next chunk starts.
     pub next: TransferPosition,

@@ -50,7 +50,6 @@ impl Key {
         split_database(self).1
     }
 
-    /// The slot of the key.
     pub fn slot(&self) -> u16 {
         slot(self)
     }

@@ -269,7 +269,6 @@ pub(crate) fn migrated_to(migrations: &Migrations) -> Option<u32> {
 /// An entry in the log of a migration's source group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
-    /// The group.
     pub group: u32,
     /// The group's incarnation.
     pub incarnation: u64,

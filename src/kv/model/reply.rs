@@ -23,7 +23,6 @@ pub enum Reply {
     Nil,
     /// A missing array.
     NilArray,
-    /// An integer.
     Integer(i64),
     /// A floating-point number.
     Double(f64),

@@ -26,9 +26,7 @@ pub struct Page {
 pub struct ListEntry {
     /// The key in its stored form.
     pub key: Blob,
-    /// The type of its value.
     pub value_type: ValueType,
-    /// Its version.
     pub version: u64,
     /// The size of its value in bytes.
     pub size: u64,

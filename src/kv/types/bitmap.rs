@@ -22,7 +22,6 @@ pub enum BitmapCommand {
     Position(Key, bool, Result<BitRange, CommandError>),
     /// `BITOP`. Replies with the length of the result.
     Combine {
-        /// The operator.
         operator: BitOperator,
         /// The key to store the result in.
         destination: Key,

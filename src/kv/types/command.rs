@@ -18,17 +18,12 @@ use serde::{Deserialize, Serialize};
 /// A command with typed, validated arguments.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// A command on string values.
     String(StringCommand),
     /// A command on hashes.
     Hash(HashCommand),
-    /// A command on sets.
     Set(SetCommand),
-    /// A command on lists.
     List(ListCommand),
-    /// A command on sorted sets.
     SortedSet(SortedSetCommand),
-    /// A command on streams.
     Stream(StreamCommand),
     /// A command on the bits of a string.
     Bitmap(BitmapCommand),

@@ -26,7 +26,6 @@ const SMALL_LIST_BYTES: u64 = 4 << 20;
 /// Selects a page of a collection.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PageQuery {
-    /// The key.
     pub key: Key,
     /// The cursor returned with the previous page.
     pub cursor: Option<String>,
@@ -44,7 +43,6 @@ pub enum PageCursor {
     /// A prefix of a position in a sorted set, the number of members to skip from there, and the hash of
     /// the next member if its name was truncated.
     Position(Vec<u8>, u64, Option<[u8; blake3::OUT_LEN]>),
-    /// The ID of a stream entry.
     Entry(StreamId),
     /// A position in the state of a consumer group: the group's rank, a lower bound on its name, and the next item.
     /// Only backups use this cursor, so it does not need to fit into a URL.

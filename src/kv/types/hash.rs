@@ -19,7 +19,6 @@ const NOT_A_FLOAT: CommandError = CommandError::new("ERR hash value is not a flo
 pub enum HashCommand {
     /// `HSET`, which replies with the number of new fields, and `HMSET`, which replies `OK`.
     Set {
-        /// The key.
         key: Key,
         /// The fields and their values.
         pairs: Vec<(Blob, Blob)>,
@@ -27,67 +26,35 @@ pub enum HashCommand {
         reply_ok: bool,
     },
     /// `HSETNX`. Replies 1 or 0.
-    SetIfAbsent {
-        /// The key.
-        key: Key,
-        /// The field.
-        field: Blob,
-        /// Its value.
-        value: Blob,
-    },
+    SetIfAbsent { key: Key, field: Blob, value: Blob },
     /// `HDEL`. Replies with the number of fields that existed.
     Delete {
-        /// The key.
         key: Key,
         /// The fields to remove.
         fields: Vec<Blob>,
     },
     /// `HINCRBY`. Replies with the new value as an integer.
     Increment {
-        /// The key.
         key: Key,
-        /// The field.
         field: Blob,
         /// The amount to add.
         by: i64,
     },
     /// `HINCRBYFLOAT`. Replies with the new value as bytes.
     IncrementFloat {
-        /// The key.
         key: Key,
-        /// The field.
         field: Blob,
         /// The amount to add, as decimal text.
         by: Blob,
     },
     /// `HGET`. Replies with bytes or nil.
-    Get {
-        /// The key.
-        key: Key,
-        /// The field.
-        field: Blob,
-    },
+    Get { key: Key, field: Blob },
     /// `HMGET`. Replies with an array in which each element is a byte string or nil.
-    GetMany {
-        /// The key.
-        key: Key,
-        /// The fields.
-        fields: Vec<Blob>,
-    },
+    GetMany { key: Key, fields: Vec<Blob> },
     /// `HEXISTS`. Replies 1 or 0.
-    Exists {
-        /// The key.
-        key: Key,
-        /// The field.
-        field: Blob,
-    },
+    Exists { key: Key, field: Blob },
     /// `HSTRLEN`. Replies with an integer.
-    ValueLength {
-        /// The key.
-        key: Key,
-        /// The field.
-        field: Blob,
-    },
+    ValueLength { key: Key, field: Blob },
     /// `HLEN`. Replies with an integer.
     Length(Key),
     /// `HGETALL`. Replies with a map.
@@ -98,7 +65,6 @@ pub enum HashCommand {
     Values(Key),
     /// `HRANDFIELD`. Replies with an array if a count is given, and with a field or nil otherwise.
     Random {
-        /// The key.
         key: Key,
         /// The maximum number of fields. If it is negative, exactly `-count` fields are returned, and the same
         /// field may appear more than once.
@@ -108,7 +74,6 @@ pub enum HashCommand {
     },
     /// `HSCAN`. Replies with the next cursor and an array of alternating fields and values.
     Scan {
-        /// The key.
         key: Key,
         /// The page to return.
         options: ScanOptions,

@@ -24,7 +24,6 @@ pub enum KeyCommand {
     Delete(Vec<Key>),
     /// HTTP `DELETE`. Replies 1 if the key was deleted, 0 if it does not exist, or [`Reply::ConditionFailed`].
     DeleteIf {
-        /// The key.
         key: Key,
         /// The condition that the key must satisfy.
         condition: Condition,
@@ -51,7 +50,6 @@ pub enum KeyCommand {
     /// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`. Replies -1 if the key has no TTL, and -2 if it does not
     /// exist.
     Ttl {
-        /// The key.
         key: Key,
         /// Whether to reply with a Unix time rather than the remaining time.
         absolute: bool,
@@ -60,7 +58,6 @@ pub enum KeyCommand {
     },
     /// `EXPIRE` and its variants. A time in the past deletes the key. Replies 1 or 0.
     Expire {
-        /// The key.
         key: Key,
         /// The new expiry time.
         expiry: Expiry,

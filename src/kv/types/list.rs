@@ -34,7 +34,6 @@ pub enum End {
 pub enum ListCommand {
     /// `LPUSH`, `RPUSH`, `LPUSHX` and `RPUSHX`. Replies with the new length.
     Push {
-        /// The key.
         key: Key,
         /// Where to add the elements.
         end: End,
@@ -45,7 +44,6 @@ pub enum ListCommand {
     },
     /// `LPOP` and `RPOP`. Replies with an element, or with an array if there is a count.
     Pop {
-        /// The key.
         key: Key,
         /// Where to remove elements.
         end: End,
@@ -55,7 +53,6 @@ pub enum ListCommand {
     /// `BLPOP`, `BRPOP`, `LMPOP` and `BLMPOP`. Pops from the first key that exists, and replies with that key's
     /// name followed by what `Pop` would return. Replies with a nil array if none of the keys exist.
     PopFirst {
-        /// The keys.
         keys: Vec<Key>,
         /// Where to remove elements.
         end: End,
@@ -81,7 +78,6 @@ pub enum ListCommand {
     Length(Key),
     /// `LINDEX`. Replies with an element or nil.
     Get {
-        /// The key.
         key: Key,
         /// The index, or `None` if the argument is not an integer. An invalid index is an error only if the list
         /// exists.
@@ -89,16 +85,13 @@ pub enum ListCommand {
     },
     /// `LSET`. Replies `OK`.
     Set {
-        /// The key.
         key: Key,
         /// The index, as in `Get`.
         index: Option<i64>,
-        /// The new element.
         element: Blob,
     },
     /// `LRANGE`. Replies with an array.
     Range {
-        /// The key.
         key: Key,
         /// The first index.
         start: i64,
@@ -107,7 +100,6 @@ pub enum ListCommand {
     },
     /// `LTRIM`. Replies `OK`.
     Trim {
-        /// The key.
         key: Key,
         /// The first index to keep.
         start: i64,
@@ -116,25 +108,21 @@ pub enum ListCommand {
     },
     /// `LINSERT`. Replies with the new length, 0 if the key does not exist, or -1 if the pivot is not found.
     Insert {
-        /// The key.
         key: Key,
         /// The side of the pivot on which to insert the element.
         side: End,
         /// The element to search for, from the head.
         pivot: Blob,
-        /// The new element.
         element: Blob,
     },
     /// `LREM`. Replies with the number of removed elements.
     Remove {
-        /// The key.
         key: Key,
         /// The elements to remove.
         search: Search,
     },
     /// `LPOS`. Replies with an array of indexes, or with one index or nil.
     Position {
-        /// The key.
         key: Key,
         /// The elements to report.
         search: Search,
@@ -146,7 +134,6 @@ pub enum ListCommand {
 /// A search for the occurrences of an element.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Search {
-    /// The element.
     pub element: Blob,
     /// Where to start.
     pub from: End,

@@ -18,14 +18,12 @@ type Members<'k> = Dictionary<'k, true>;
 pub enum SetCommand {
     /// `SADD`. Replies with the number of new members.
     Add {
-        /// The key.
         key: Key,
         /// The members to add.
         members: Vec<Blob>,
     },
     /// `SREM`. Replies with the number of members that existed.
     Remove {
-        /// The key.
         key: Key,
         /// The members to remove.
         members: Vec<Blob>,
@@ -45,28 +43,24 @@ pub enum SetCommand {
     Members(Key),
     /// `SISMEMBER`. Replies 1 or 0.
     Contains {
-        /// The key.
         key: Key,
         /// The member to look for.
         member: Blob,
     },
     /// `SMISMEMBER`. Replies with an array of 1 or 0.
     ContainsMany {
-        /// The key.
         key: Key,
         /// The members to look for.
         members: Vec<Blob>,
     },
     /// `SPOP`. Replies with a set if a count is given, and with a member or nil otherwise.
     Pop {
-        /// The key.
         key: Key,
         /// The maximum number of members.
         count: Option<u64>,
     },
     /// `SRANDMEMBER`. Replies with an array if a count is given, and with a member or nil otherwise.
     Random {
-        /// The key.
         key: Key,
         /// The maximum number of members. If it is negative, exactly `-count` members are returned, and the same
         /// member may appear more than once.
@@ -74,7 +68,6 @@ pub enum SetCommand {
     },
     /// `SSCAN`. Replies with the next cursor and an array of members.
     Scan {
-        /// The key.
         key: Key,
         /// The page to return.
         options: ScanOptions,
@@ -84,14 +77,12 @@ pub enum SetCommand {
     Combine {
         /// How the sets are combined.
         operation: SetOperation,
-        /// The sets.
         keys: Vec<Key>,
         /// The key to store the result in. Any existing value is replaced.
         destination: Option<Key>,
     },
     /// `SINTERCARD`. Replies with an integer.
     IntersectionLength {
-        /// The sets.
         keys: Vec<Key>,
         /// The count at which to stop. 0 means no limit.
         limit: u64,

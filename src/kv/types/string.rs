@@ -25,14 +25,12 @@ pub enum StringCommand {
     GetDelete(Key),
     /// `GETEX`. Replies like `Get`.
     GetExpire {
-        /// The key.
         key: Key,
         /// The new TTL. As in Redis, an invalid one is reported only if the key holds a string.
         ttl: Result<Ttl, CommandError>,
     },
     /// `GETRANGE`. Replies with bytes. Negative offsets count from the end.
     GetRange {
-        /// The key.
         key: Key,
         /// The offset of the first byte.
         start: i64,
@@ -42,7 +40,6 @@ pub enum StringCommand {
     /// HTTP `GET` with a range. Replies like `Get`, except that only the requested bytes are returned if the string
     /// is stored as blocks.
     GetPart {
-        /// The key.
         key: Key,
         /// The offset of the first byte, as in `GetRange`.
         start: i64,
@@ -59,35 +56,30 @@ pub enum StringCommand {
     SetManyIfAbsent(Vec<(Key, Blob)>),
     /// `DELEX key IFEQ value`. Replies 1 or 0.
     DeleteIfEqual {
-        /// The key.
         key: Key,
         /// The value that the key must have.
         value: Blob,
     },
     /// `INCR`, `DECR`, `INCRBY` and `DECRBY`. Replies with the new value as an integer.
     Increment {
-        /// The key.
         key: Key,
         /// The amount to add.
         by: i64,
     },
     /// `INCRBYFLOAT`. Replies with the new value as bytes.
     IncrementFloat {
-        /// The key.
         key: Key,
         /// The amount to add, as decimal text.
         by: Blob,
     },
     /// `APPEND`. Replies with the new length.
     Append {
-        /// The key.
         key: Key,
         /// The bytes to append.
         value: Blob,
     },
     /// `SETRANGE`. Replies with the new length.
     SetRange {
-        /// The key.
         key: Key,
         /// Where to write. A gap is filled with zeros.
         offset: u64,
@@ -99,15 +91,12 @@ pub enum StringCommand {
 /// Stores a value. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`], unless `get` is set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Set {
-    /// The key.
     pub key: Key,
-    /// The value.
     pub value: Blob,
     /// The CRC-32 of the value, computed by the node that received it from the client.
     pub checksum: u32,
     /// The content type, or empty. An optional second line holds the content encoding.
     pub content_type: String,
-    /// The new TTL.
     pub ttl: Ttl,
     /// The required state of the key.
     pub condition: Condition,

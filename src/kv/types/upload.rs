@@ -28,9 +28,7 @@ pub const UPLOAD_TTL_MS: u64 = 60 * 60 * 1000;
 pub enum UploadCommand {
     /// Stores a chunk, and starts the upload if necessary. Replies `OK`.
     PutChunk {
-        /// The key.
         key: Key,
-        /// The upload.
         upload: UploadId,
         /// The number of the chunk, from 0.
         number: u32,
@@ -42,27 +40,15 @@ pub enum UploadCommand {
     /// Completes the upload, storing the chunks as the value of the key.
     Finish(FinishUpload),
     /// Discards the upload. Replies `OK`.
-    Abort {
-        /// The key.
-        key: Key,
-        /// The upload.
-        upload: UploadId,
-    },
+    Abort { key: Key, upload: UploadId },
     /// Replies with the number of the first missing chunk.
-    NextChunk {
-        /// The key.
-        key: Key,
-        /// The upload.
-        upload: UploadId,
-    },
+    NextChunk { key: Key, upload: UploadId },
 }
 
 /// Completes an upload. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FinishUpload {
-    /// The key.
     pub key: Key,
-    /// The upload.
     pub upload: UploadId,
     /// The size of the value in bytes.
     pub size: u64,
@@ -70,7 +56,6 @@ pub struct FinishUpload {
     pub checksum: Option<u32>,
     /// The content type, as in [`super::string::Set`].
     pub content_type: String,
-    /// The new TTL.
     pub ttl: Ttl,
     /// The required state of the key.
     pub condition: Condition,

@@ -510,7 +510,6 @@ impl<L: RaftLog> Core<L> {
         self.node.raft.id
     }
 
-    /// Returns the Raft term.
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
@@ -544,7 +543,6 @@ impl<L: RaftLog> Core<L> {
         &self.membership
     }
 
-    /// Returns the log.
     pub fn log(&self) -> &L {
         &self.node.store().log
     }

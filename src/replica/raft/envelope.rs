@@ -22,7 +22,6 @@ pub const MASTERS: u32 = u32::MAX;
 pub struct Sender {
     /// The id of the cluster.
     pub cluster: String,
-    /// The group.
     pub group: u32,
     /// The group's incarnation.
     pub incarnation: u64,
@@ -37,7 +36,6 @@ pub struct Sender {
 /// A decoded envelope.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Envelope {
-    /// The sender.
     pub sender: Sender,
     /// The recipient's Raft id.
     pub to: u64,

@@ -59,7 +59,6 @@ impl SnapshotName {
 /// A snapshot that the leader holds for transfer.
 #[derive(Clone)]
 pub struct Offer {
-    /// The name of the snapshot.
     pub name: SnapshotName,
     /// The rows in the snapshot.
     pub view: Arc<dyn View>,
@@ -75,7 +74,6 @@ pub struct Offer {
 pub struct Fetch<B> {
     /// The Raft id of the leader that has it.
     pub from: u64,
-    /// The snapshot to fetch.
     pub name: SnapshotName,
     /// The generation that receives the rows.
     pub builder: B,
@@ -136,7 +134,6 @@ fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
 /// A decoded chunk.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Chunk {
-    /// The rows in this chunk.
     pub rows: WriteBatch,
     /// The last row, after which the next chunk starts.
     pub end: Option<Vec<u8>>,

@@ -30,11 +30,9 @@ pub struct ReplicaStats {
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<u32>,
-    /// The voters.
     pub voters: Vec<u32>,
     /// The outgoing voters of a joint configuration.
     pub outgoing: Vec<u32>,
-    /// The learners.
     pub learners: Vec<u32>,
     /// On a leader, the peers from which it has recently received a message.
     pub active: Vec<u32>,

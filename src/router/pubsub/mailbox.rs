@@ -16,7 +16,6 @@ const IDLE_CAPACITY: usize = 16;
 pub struct Delivery {
     /// The pattern that matched, or `None` for a subscription to the channel.
     pub pattern: Option<Blob>,
-    /// The message.
     pub message: Message,
 }
 

@@ -57,7 +57,6 @@ fn zero_if_nan(score: f64) -> f64 {
 /// A set that is computed from other sets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Combination {
-    /// The operation.
     pub operation: Operation,
     /// The keys of the input sets or sorted sets, each with the weight that its scores are multiplied by.
     pub inputs: Vec<(Key, f64)>,

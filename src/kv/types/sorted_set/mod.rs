@@ -63,30 +63,21 @@ pub struct AddOptions {
 pub enum SortedSetCommand {
     /// `ZADD` and `ZINCRBY`. Replies with the number of new members, unless `CH` or `INCR` is set.
     Add {
-        /// The key.
         key: Key,
-        /// The options.
         options: AddOptions,
         /// The scores and members.
         members: Vec<(f64, Blob)>,
     },
     /// `ZREM`. Replies with the number of removed members.
-    Remove {
-        /// The key.
-        key: Key,
-        /// The members.
-        members: Vec<Blob>,
-    },
+    Remove { key: Key, members: Vec<Blob> },
     /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`. Replies like `Remove`.
     RemoveRange {
-        /// The key.
         key: Key,
         /// The members.
         interval: Interval,
     },
     /// `ZPOPMIN` and `ZPOPMAX`. Replies with pairs, or with a flat array if there is no count.
     Pop {
-        /// The key.
         key: Key,
         /// Where to remove members.
         end: Extreme,
@@ -97,7 +88,6 @@ pub enum SortedSetCommand {
     /// name followed by a member and its score or, if a count is given, by an array of such pairs. Replies with a
     /// nil array if none of the keys exist.
     PopFirst {
-        /// The keys.
         keys: Vec<Key>,
         /// Where to remove members.
         end: Extreme,
@@ -109,38 +99,24 @@ pub enum SortedSetCommand {
     /// `ZCARD`. Replies with an integer.
     Length(Key),
     /// `ZSCORE`. Replies with a double or nil.
-    Score {
-        /// The key.
-        key: Key,
-        /// The member.
-        member: Blob,
-    },
+    Score { key: Key, member: Blob },
     /// `ZMSCORE`. Replies with an array in which each element is a double or nil.
-    Scores {
-        /// The key.
-        key: Key,
-        /// The members.
-        members: Vec<Blob>,
-    },
+    Scores { key: Key, members: Vec<Blob> },
     /// `ZRANK` and `ZREVRANK`. Replies with an integer or nil.
     Rank {
-        /// The key.
         key: Key,
-        /// The member.
         member: Blob,
         /// The end that has rank 0.
         from: Extreme,
     },
     /// `ZCOUNT` and `ZLEXCOUNT`. Replies with an integer.
     Count {
-        /// The key.
         key: Key,
         /// The members.
         interval: Interval,
     },
     /// `ZRANGE` and its older forms. Replies with the members.
     Range {
-        /// The key.
         key: Key,
         /// The members.
         query: RangeQuery,
@@ -165,7 +141,6 @@ pub enum SortedSetCommand {
     },
     /// `ZRANDMEMBER`. Replies with the members, or with one member or nil if there is no count.
     Random {
-        /// The key.
         key: Key,
         /// The number of members, and whether to return their scores. A negative number allows the same member to
         /// be returned more than once.
@@ -173,7 +148,6 @@ pub enum SortedSetCommand {
     },
     /// `ZSCAN`. Replies with a cursor and a flat array of members and scores.
     Scan {
-        /// The key.
         key: Key,
         /// The cursor and the options.
         options: ScanOptions,

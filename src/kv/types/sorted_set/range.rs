@@ -13,7 +13,6 @@ use std::ops::{ControlFlow, Range};
 /// A bound of a range of scores.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct ScoreBound {
-    /// The score.
     pub score: f64,
     /// Whether the score itself is outside the range.
     pub exclusive: bool,
@@ -59,7 +58,6 @@ pub enum Interval {
 /// The members that a range command returns.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RangeQuery {
-    /// The range.
     pub interval: Interval,
     /// Whether to start with the highest member.
     pub reverse: bool,

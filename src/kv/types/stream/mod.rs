@@ -50,7 +50,6 @@ pub type Deferred<T> = Result<T, CommandError>;
 pub enum StreamCommand {
     /// `XADD`. Replies with the ID, or nil if there is no stream.
     Add {
-        /// The key.
         key: Key,
         /// The ID of the new entry.
         id: NewId,
@@ -69,7 +68,6 @@ pub enum StreamCommand {
     Length(Key),
     /// `XRANGE` and `XREVRANGE`. Replies with an array of entries.
     Range {
-        /// The key.
         key: Key,
         /// The IDs to return.
         ids: RangeInclusive<StreamId>,
@@ -80,7 +78,6 @@ pub enum StreamCommand {
     },
     /// `XSETID`. Replies `OK`.
     SetId {
-        /// The key.
         key: Key,
         /// The ID that later entries must exceed.
         last_id: StreamId,

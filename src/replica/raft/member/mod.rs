@@ -431,12 +431,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.core.status()
     }
 
-    /// The Raft core.
     pub fn core(&self) -> &Core<L> {
         &self.core
     }
 
-    /// The state machine.
     pub fn machine(&self) -> &M {
         &self.machine
     }

@@ -58,7 +58,6 @@ pub(super) struct Reclaimer {
     freed: bool,
     /// Deletion of the files that were still pinned when GC retired them.
     deletion: Task<()>,
-    /// Index compaction.
     index: Task<(Tolerance, CompactionResult)>,
     /// Whether the last compaction was abandoned for lack of disk space.
     lacks_space: bool,
