@@ -91,10 +91,18 @@ pub enum DigestRequest {
     Start { id: u64, members: Vec<u64> },
     /// Fetches the result.
     Fetch { id: u64 },
+    /// Asks whether the member's own checks have found it intact. It starts a verification, unless one is running or
+    /// has finished within this many milliseconds.
+    IsIntact { max_age_ms: u64 },
 }
 
-/// The digest, once the member has computed it.
-pub type DigestResponse = Option<replica::Digest>;
+#[derive(Serialize, Deserialize)]
+pub enum DigestResponse {
+    /// There is no result yet.
+    Pending,
+    Digest(replica::Digest),
+    IsIntact(bool),
+}
 
 /// A node's routes and identity.
 #[derive(Serialize, Deserialize)]

@@ -132,6 +132,7 @@ fn supervise(node: &Node, listener: &dyn Listener, events: &Receiver<Event>) -> 
         if let Some(failure) = node.store().poll_failure() {
             log::error!("the store stopped: {failure}");
             if failure.code() == ErrorCode::Corrupt {
+                node.as_worker().into_iter().for_each(super::worker::verify::linger);
                 return Err(failure);
             }
         }

@@ -20,6 +20,12 @@ pub struct VerificationStats {
     pub unrecoverable: u64,
     /// The first [`MAX_REPORTED_KEYS`] unrecoverable keys.
     pub unrecoverable_keys: Vec<JsonBytes>,
+    /// How many fewer keys the replica holds than it has counted. Negative if it holds more.
+    #[serde(default)]
+    pub missing_keys: i64,
+    /// The number of slots that migrated away during the verification, and whose keys may not have been checked.
+    #[serde(default)]
+    pub migrated_slots: u16,
     /// The reason for the most recent repair failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repair_error: Option<String>,
@@ -71,9 +77,9 @@ impl VerificationStats {
         }
     }
 
-    /// Returns whether every checked value was intact or has been repaired.
+    /// Returns whether no key is missing, and every checked value was intact or has been repaired.
     pub fn is_intact(&self) -> bool {
-        self.unrecoverable == 0
+        self.unrecoverable == 0 && self.missing_keys == 0
     }
 }
 

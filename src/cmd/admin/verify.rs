@@ -171,7 +171,7 @@ fn describe(stats: &VerificationStats) -> String {
         (*repaired > 0).then(|| format!("{} repaired", text::pluralize(*repaired, "corrupt value")));
     let unrecoverable =
         (*unrecoverable > 0).then(|| format!("{} unrecoverable", text::pluralize(*unrecoverable, "key")));
-    let problems: Vec<String> = repaired.into_iter().chain(unrecoverable).collect();
+    let problems: Vec<String> = repaired.into_iter().chain(unrecoverable).chain(miscount(stats)).collect();
     let mut outcome = if problems.is_empty() { "intact".to_owned() } else { problems.join("; ") };
     for (relation, workers) in [
         ("matches", &comparison.matches),
@@ -182,7 +182,18 @@ fn describe(stats: &VerificationStats) -> String {
             outcome += &format!("; {relation} {}", name_workers(workers));
         }
     }
+    if stats.migrated_slots > 0 {
+        let slots = text::pluralize(stats.migrated_slots.into(), "slot");
+        outcome += &format!("; {slots} migrated away meanwhile, so verify again to check their keys");
+    }
     format!("{}, {}: {outcome}", text::pluralize(*keys, "key"), text::format_bytes(*bytes))
+}
+
+/// Describes the difference between the keys that a replica holds and those that it has counted, if there is one.
+fn miscount(stats: &VerificationStats) -> Option<String> {
+    let keys = text::pluralize(stats.missing_keys.unsigned_abs(), "key");
+    (stats.missing_keys != 0)
+        .then(|| format!("{keys} {}", if stats.missing_keys > 0 { "missing" } else { "too many" }))
 }
 
 /// Returns, for example, `worker 1` or `workers 1, 2`.
@@ -201,12 +212,17 @@ fn check_agreement(Verification { worker, stats, .. }: &Verification) -> Result<
         format!("the data of worker {worker} differs from that of {others}, and no worker was stopped");
     Err(Error::new(ErrorCode::Corrupt, detail).hint(
         "start any members that are down and run `catstore verify` for all workers; if there is still no \
-         majority, see \"Verifying data\" in docs/operations.md",
+         intact majority, see \"Verifying data\" in docs/operations.md",
     ))
 }
 
 /// Returns an error that lists the first unrecoverable keys, if there are any.
 fn check_intact(stats: &VerificationStats, hint: &str) -> Result<()> {
+    if let Some(miscount) = miscount(stats).filter(|_| stats.unrecoverable == 0) {
+        return Err(Error::new(ErrorCode::Corrupt, format!("a replica has {miscount}")).hint(
+            "replace it if another member is intact, and otherwise restore a backup into a new cluster",
+        ));
+    }
     if stats.is_intact() {
         return Ok(());
     }

@@ -6,9 +6,11 @@ use crate::error::Result;
 use crate::kv::Keyspace;
 use crate::replica::Replica;
 use crate::store::record::Record;
+use crate::store::state::try_scan;
 use crate::store::{inspect, keys};
 use crate::system::lower_thread_priority;
 use parking_lot::Mutex;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 /// The number of keys listed per snapshot. Holding a snapshot for long would delay value-log GC and shutdown.
@@ -28,7 +30,9 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
     lower_thread_priority();
     replica.snapshot()?.state.value_log().clear_unrecoverable();
-    let (first, to) = keys::RECORDS;
+    check_key_count(replica, stats)?;
+    let owned = || replica.snapshot().map(|snapshot| snapshot.published.slots.assigned_slots());
+    let (initial_slots, (first, to)) = (owned()?, keys::RECORDS);
     let mut from = first.to_vec();
     let list = |from: &[u8], to: &[u8], limit| replica.snapshot()?.view.scan_keys(from, to, limit);
     loop {
@@ -45,9 +49,24 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
             let result = parts.and_then(|()| inspect::read_value(key, read, &list, stats));
             inspect::record_result(key, result, &*state, stats)?;
         }
-        let Some(last) = rows.last() else { return Ok(()) };
+        let Some(last) = rows.last() else { break };
         from = [&last[..], &[0]].concat();
     }
+    let final_slots = owned()?;
+    stats.lock().migrated_slots = initial_slots.union(&final_slots).count() - final_slots.count();
+    Ok(())
+}
+
+/// Compares the number of records with the counter that is updated together with them.
+fn check_key_count(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
+    let (snapshot, (from, to), mut found) = (replica.snapshot()?, keys::RECORDS, 0);
+    let count = |_: &[u8], _: &[u8]| {
+        found += 1;
+        replica.snapshot().map(|_| ControlFlow::Continue(()))
+    };
+    try_scan(|visit| snapshot.view.scan(from, to, visit), count)?;
+    stats.lock().missing_keys = snapshot.published.counters.keys as i64 - found;
+    Ok(())
 }
 
 /// Reads a row with its value, waiting for a repair if necessary.

@@ -2,7 +2,7 @@
 //!
 //! A new replica compares a digest of its rows with the leader's once it has caught up. `catstore verify` reads every
 //! value, repairs corrupt ones, and compares the digests of all members. A replica that differs stops only if it is
-//! [outvoted](outvoted_by), because the damage could as well be on the other side.
+//! [outvoted](outvoted_by) by intact members, because the damage could as well be on the other side.
 
 use super::Worker;
 use crate::api::{Comparison, Verification, VerificationState, VerificationStats};
@@ -10,7 +10,7 @@ use crate::cluster::membership::raft_id;
 use crate::cluster::reports::outvoted_by;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, InternalCommand, Keyspace};
-use crate::node::endpoints::{self, DigestRequest};
+use crate::node::endpoints::{self, DigestRequest, DigestResponse};
 use crate::node::{Node, spawn_thread};
 use crate::replica::{Digest, Leader, Replica};
 use crate::stderr;
@@ -122,14 +122,19 @@ fn collect_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> 
     Ok(None)
 }
 
+fn unreachable(detail: &str) -> Error {
+    Error::new(ErrorCode::Unreachable, detail)
+}
+
+fn call(node: &Node, worker: u32, request: &DigestRequest) -> Result<DigestResponse> {
+    let view = node.view();
+    let (_, member) = view.worker(worker).ok_or_else(|| unreachable("a member's address is unknown"))?;
+    node.peers.call::<endpoints::Digest>(&member.address, request, CALL_TIMEOUT)
+}
+
 /// Requests a digest from this replica and the workers `others`, and waits for the results.
 fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Digests> {
-    let unreachable = |detail: &str| Error::new(ErrorCode::Unreachable, detail);
-    let call = |worker: u32, request| {
-        let view = node.view();
-        let (_, member) = view.worker(worker).ok_or_else(|| unreachable("a member's address is unknown"))?;
-        node.peers.call::<endpoints::Digest>(&member.address, &request, CALL_TIMEOUT)
-    };
+    let call = |worker, request| call(node, worker, &request);
     let (id, snapshots, started) = (random_u64()?, replica.stats().snapshots, Instant::now());
     let members = others.iter().copied().chain(node.index()).map(raft_id).collect();
     match replica.leader() {
@@ -158,7 +163,8 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Re
         reachable.retain(|worker| {
             let reply = call(*worker, DigestRequest::Fetch { id });
             let is_reachable = reply.is_ok();
-            digests.others.insert(*worker, reply.ok().flatten());
+            let digest = if let Ok(DigestResponse::Digest(digest)) = reply { Some(digest) } else { None };
+            digests.others.insert(*worker, digest);
             is_reachable
         });
         let Comparison { matches, differs_from, .. } = Comparison::new(&digests.local, &digests.others);
@@ -177,22 +183,70 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Re
     }
 }
 
-/// Handles a request that another member sent from [`fetch_digests`].
-pub async fn serve_digest(node: &Node, request: DigestRequest, deadline: Instant) -> Result<Option<Digest>> {
+/// Waits until each of `workers` has checked its own data, and returns whether all of them are intact and still up.
+/// Damage spreads to every replica that is copied from a damaged one, so a majority alone proves nothing.
+fn are_intact(node: &Node, workers: &[u32], since: Instant) -> Result<bool> {
+    loop {
+        let request = DigestRequest::IsIntact { max_age_ms: since.elapsed().as_millis() as u64 };
+        let mut is_pending = false;
+        for worker in workers {
+            match call(node, *worker, &request) {
+                Ok(DigestResponse::IsIntact(true)) => {}
+                Ok(DigestResponse::Pending) => is_pending = true,
+                Ok(DigestResponse::IsIntact(false) | DigestResponse::Digest(_)) | Err(_) => return Ok(false),
+            }
+        }
+        if !is_pending {
+            return Ok(true);
+        }
+        open_replica(node)?;
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Handles a request that another member sent from [`fetch_digests`] or [`are_intact`].
+pub async fn serve_digest(
+    node: &Arc<Node>,
+    request: DigestRequest,
+    deadline: Instant,
+) -> Result<DigestResponse> {
     let replica = node.replica()?;
     match request {
         DigestRequest::Start { id, members } => {
             let request = kv::Request::internal(InternalCommand::Digest { id, members });
-            replica.submit(request, deadline).await?.into_reply().map(|_| None)
+            replica.submit(request, deadline).await?.into_reply().map(|_| DigestResponse::Pending)
         }
-        DigestRequest::Fetch { id } => Ok(replica.digest(id)),
+        DigestRequest::Fetch { id } => {
+            Ok(replica.digest(id).map_or(DigestResponse::Pending, DigestResponse::Digest))
+        }
+        DigestRequest::IsIntact { max_age_ms } => {
+            let (worker, max_age) = (node.worker()?, Duration::from_millis(max_age_ms));
+            let last = worker.verification.lock().clone();
+            match last.filter(|run| run.finished_at.get().is_none_or(|at| at.elapsed() <= max_age)) {
+                Some(run) => {
+                    Ok(run.is_intact.get().copied().map_or(DigestResponse::Pending, DigestResponse::IsIntact))
+                }
+                None => {
+                    start(node, worker, node.index().unwrap_or_default()).map(|_| DigestResponse::Pending)
+                }
+            }
+        }
     }
+}
+
+/// Delays the exit of a corrupt worker, so that the client of a verification can still fetch the result.
+pub fn linger(worker: &Worker) {
+    let last = worker.verification.lock().clone();
+    let age = last.map(|run| run.finished_at.get().map_or(Duration::ZERO, Instant::elapsed));
+    std::thread::sleep(FAILURE_GRACE_PERIOD.saturating_sub(age.unwrap_or(Duration::MAX)));
 }
 
 /// A running or finished verification.
 pub struct VerificationRun {
     started_at: Instant,
     finished_at: OnceLock<Instant>,
+    /// The result of the replica's own checks, which precede the comparison with other members.
+    is_intact: OnceLock<bool>,
     stats: Mutex<VerificationStats>,
     /// The status, apart from the statistics and times.
     document: Mutex<Verification>,
@@ -217,6 +271,7 @@ pub fn start(node: &Arc<Node>, worker: &Worker, index: u32) -> Result<Verificati
     let run = Arc::new(VerificationRun {
         started_at,
         finished_at: OnceLock::new(),
+        is_intact: OnceLock::new(),
         stats: Mutex::default(),
         document,
     });
@@ -238,8 +293,12 @@ pub fn status(worker: &Worker, index: u32) -> Result<Verification> {
 
 impl VerificationRun {
     fn run(&self, node: &Node, replica: &Replica<Keyspace>) {
-        let outcome =
-            super::check_values::run(replica, &self.stats).and_then(|()| self.compare(node, replica));
+        let checked = super::check_values::run(replica, &self.stats);
+        let _ = self.is_intact.set(checked.is_ok() && self.stats.lock().is_intact());
+        // Another thread may have found the corruption first, and stopped the replica.
+        let corruption = || replica.failure().filter(|failure| failure.code() == ErrorCode::Corrupt);
+        let outcome = checked.and_then(|()| self.compare(node, replica));
+        let outcome = corruption().map_or(outcome, Err);
         let VerificationStats { keys, repaired, unrecoverable, .. } = *self.stats.lock();
         match &outcome {
             Ok(()) if unrecoverable == 0 => log::info!("{keys} keys verified, {repaired} values repaired"),
@@ -262,7 +321,6 @@ impl VerificationRun {
         if let Err(error) = outcome
             && error.code() == ErrorCode::Corrupt
         {
-            std::thread::sleep(FAILURE_GRACE_PERIOD);
             replica.fail(error);
         }
     }
@@ -283,6 +341,9 @@ impl VerificationRun {
         };
         self.stats.lock().comparison = Comparison::new(&digests.local, &digests.others);
         let Some(majority) = digests.outvoted_by(replica) else { return Ok(()) };
+        if !are_intact(node, &majority, self.started_at)? {
+            return Ok(());
+        }
         let majority = majority.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
         let detail = format!(
             "at entry {}, its rows differed from those of workers {majority}, which agreed with each other",

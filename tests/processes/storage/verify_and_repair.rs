@@ -148,14 +148,14 @@ fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     group.workers.iter().for_each(|node| node.assert_value("large", &large));
 }
 
-/// Deletes one member of a sorted set from a worker's index, which no checksum reveals.
-fn lose_member(node: &mut Node) {
+/// Deletes the key or the member of a sorted set that is named `lost` from a worker's index, which no checksum reveals.
+fn lose_row(node: &mut Node) {
     node.stop();
     let mut dir = DataDir::open(&node.data, NodeKind::Worker).expect("open the data directory");
     let stores = dir.open_stores(1 << 20).expect("open the stores");
     let rows = stores.state.live().scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX).expect("list the rows");
-    let row = rows.into_iter().find(|row| keys::decode_member(row).is_some() && row.ends_with(b"lost"));
-    let changes = vec![(row.expect("a row of the member"), None)];
+    let row = rows.into_iter().find(|row| row.ends_with(b"lost"));
+    let changes = vec![(row.expect("the row"), None)];
     stores.state.live().write(&WriteBatch { changes }).expect("delete the row");
     dir.close_stores(stores).expect("close the stores");
     drop(dir);
@@ -168,7 +168,7 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     let mut redis = Redis::connect(group.master.port).unwrap();
     assert_eq!(redis.query("ZADD ranking 1 first 2 lost 3 last").unwrap(), Value::Integer(3));
     group.wait_stable();
-    lose_member(&mut group.workers[0]);
+    lose_row(&mut group.workers[0]);
     wait_until("the damaged worker is the leader", || {
         let leader = group.wait_stable();
         if leader != 0 {
@@ -201,12 +201,36 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     group.workers[0].spec.expect_failure().assert_exit(5);
 }
 
+/// A replica that is copied from a damaged one has the same damage.
+#[test]
+fn intact_replica_is_not_outvoted_by_damaged_ones() {
+    let mut group = Group::start(3, &[]);
+    Redis::connect(group.master.port).unwrap().query("ZADD ranking 1 first 2 lost").unwrap();
+    group.wait_stable();
+    for index in [0, 1] {
+        lose_row(&mut group.workers[index]);
+        group.wait_stable();
+    }
+    for arguments in [&["verify", "2"][..], &["verify"]] {
+        let output = group.env.run_at(&group.master, arguments).assert_exit(5);
+        assert!(output.text().contains("intact; differs from workers 0, 1"), "{output:?}");
+    }
+}
+
+#[test]
+fn key_that_has_disappeared_is_reported() {
+    let mut cluster = Cluster::start();
+    ["kept", "lost"].iter().for_each(|key| drop(cluster.worker.put(key, "value")));
+    lose_row(&mut cluster.worker);
+    assert!(cluster.run(&["verify"]).assert_exit(5).text().contains("1 key missing"));
+}
+
 /// A fault that every replica shares must not stop any of them.
 #[test]
 fn collection_that_does_not_match_its_header_is_reported() {
     let mut cluster = Cluster::start();
     Redis::connect(cluster.worker.port).unwrap().query("ZADD ranking 1 first 2 lost").unwrap();
-    lose_member(&mut cluster.worker);
+    lose_row(&mut cluster.worker);
     let output = cluster.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("could not be repaired: ranking;"), "{output}");
     cluster.worker.stop();
