@@ -135,6 +135,8 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
     for master in &mut status.masters {
         let reply = addresses.iter().zip(&replies).find(|(address, _)| **address == master.address);
         let state = match reply.map(|(_, reply)| reply) {
+            // Another master has taken over the address.
+            Some(Ok(reply)) if reply.index.is_some_and(|index| index != master.index) => "unreachable",
             Some(Ok(reply)) => {
                 master.role = Some(reply.role.clone()).filter(|role| !role.is_empty());
                 master.software_version = Some(reply.software_version.clone());
