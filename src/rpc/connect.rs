@@ -8,6 +8,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::tls::handshake_error;
 use rustix::net::{RecvFlags, recv};
 use std::io;
+use std::io::ErrorKind::{HostUnreachable, NotFound, TimedOut};
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpStream, lookup_host};
@@ -34,7 +35,8 @@ pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 ///
 /// # Errors
 ///
-/// Returns the node's error if it rejected the handshake, and otherwise [`ErrorCode::Unreachable`].
+/// Returns the node's error if it rejected the handshake, and otherwise [`ErrorCode::Unreachable`]. Its
+/// cause is of the kind [`TimedOut`] only if something has accepted the connection.
 pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -> Result<Wire<Stream>> {
     let failed = |error: io::Error| match error.downcast::<rustls::Error>() {
         Ok(error) => handshake_error(&error).context(address),
@@ -48,7 +50,7 @@ pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -
         };
         perform_handshake(address, stream, hello).await
     };
-    with_timeout(HANDSHAKE_TIMEOUT, "the handshake timed out", handshake).await.map_err(failed)?
+    with_timeout(HANDSHAKE_TIMEOUT, (TimedOut, "the handshake timed out"), handshake).await.map_err(failed)?
 }
 
 /// Returns `true` if the kernel has input, an end of stream or an error that the runtime has not reported yet.
@@ -62,17 +64,24 @@ pub fn has_unread_input(stream: &Stream) -> bool {
 
 async fn with_timeout<T>(
     limit: Duration,
-    message: &'static str,
+    (kind, message): (io::ErrorKind, &'static str),
     future: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    timeout(limit, future).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, message)))
+    timeout(limit, future).await.unwrap_or_else(|_| Err(io::Error::new(kind, message)))
 }
 
 async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    let resolved = with_timeout(RESOLVE_TIMEOUT, "name resolution timed out", lookup_host(address)).await?;
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no IP address");
+    let resolved =
+        with_timeout(RESOLVE_TIMEOUT, (NotFound, "name resolution timed out"), lookup_host(address)).await?;
+    let mut last_error = io::Error::new(NotFound, "the name has no IP address");
     for candidate in resolved.take(MAX_ADDRESSES) {
-        match with_timeout(TCP_TIMEOUT, "connecting timed out", TcpStream::connect(candidate)).await {
+        match with_timeout(
+            TCP_TIMEOUT,
+            (HostUnreachable, "connecting timed out"),
+            TcpStream::connect(candidate),
+        )
+        .await
+        {
             Ok(tcp) => return tcp.set_nodelay(true).map(|()| tcp),
             Err(error) => last_error = error,
         }

@@ -11,6 +11,7 @@ use crate::node::endpoints::{Identification, Standing};
 use crate::node::{Node, address};
 use crate::parallel::parallel_map;
 use std::error::Error as _;
+use std::io;
 use std::time::{Duration, Instant};
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,7 +26,7 @@ enum Decision {
     Create,
     /// Join through these masters.
     Join(Vec<String>),
-    /// Ask again, because the node at this address is still starting.
+    /// Ask again, because the node at this address is starting or does not respond.
     Wait(String),
     /// Leave the creation to the candidate at this address.
     Withdraw(String),
@@ -41,7 +42,12 @@ pub fn masters_to_join(node: &Node, addresses: &[String]) -> Result<Vec<String>>
         let awaited = match decide(node.address(), instance_id, &answers)? {
             Decision::Join(masters) => return Ok(masters),
             Decision::Create => match &creator {
-                None => return Ok(Vec::new()),
+                None => {
+                    for error in answers.iter().filter_map(|(_, answer)| answer.as_ref().err()) {
+                        log::warn!("creating a new cluster, although a node did not answer: {error}");
+                    }
+                    return Ok(Vec::new());
+                }
                 Some(creator) => String::clone(creator),
             },
             Decision::Wait(address) => address,
@@ -51,7 +57,8 @@ pub fn masters_to_join(node: &Node, addresses: &[String]) -> Result<Vec<String>>
             }
         };
         if Instant::now() > deadline || node.is_stopping() {
-            let detail = format!("cannot tell whether a cluster exists: {awaited} has not finished starting");
+            let detail =
+                format!("cannot tell whether a cluster exists: {awaited} is starting or does not respond");
             return Err(Error::new(ErrorCode::Unreachable, detail).hint("check that node, then retry"));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -69,10 +76,17 @@ fn decide(
     for (address, answer) in answers.iter().filter(|(address, _)| *address != own_address) {
         let Identification { view, info, standing } = match answer {
             Ok(identification) => identification,
-            // Only a failure of the connection itself means that nothing answers at the address.
-            Err(error) if error.source().is_some_and(|cause| cause.is::<std::io::Error>()) => continue,
             Err(error) => {
-                unidentified = Some((address, error));
+                match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind)
+                {
+                    // A process accepts connections there, but is paused or overloaded.
+                    Some(io::ErrorKind::TimedOut) if decision == Decision::Create => {
+                        decision = Decision::Wait((*address).to_owned());
+                    }
+                    // Only a failure of the connection itself means that nothing answers at the address.
+                    Some(_) => {}
+                    None => unidentified = Some((address, error)),
+                }
                 continue;
             }
         };
@@ -159,6 +173,9 @@ mod tests {
         let (b, itself) = (|| "b:1".to_owned(), || empty(Standing::Candidate, 5));
 
         assert_eq!(decide(vec![silent(), itself()]), Ok(Decision::Create));
+        let paused =
+            Error::new(ErrorCode::Unreachable, "slow").cause(io::Error::from(io::ErrorKind::TimedOut));
+        assert_eq!(decide(vec![Err(paused), silent()]), Ok(Decision::Wait(b())));
         assert_eq!(decide(vec![empty(Standing::Joining, 1)]), Ok(Decision::Create));
         assert_eq!(decide(vec![empty(Standing::Candidate, 1)]), Ok(Decision::Withdraw(b())));
         for standing in [Standing::Opening, Standing::Candidate, Standing::Member] {
