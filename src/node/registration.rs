@@ -4,6 +4,7 @@ use super::endpoints::Identification;
 use super::{Node, NodeInfo};
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
+use crate::parallel::parallel_map;
 use crate::stderr;
 use crate::store::identity::{Identity, NodeKind};
 use std::time::{Duration, Instant};
@@ -76,6 +77,7 @@ pub fn register_new(
 ///
 /// Fails with `Conflict` if the node is rejected, and otherwise with the last error. A cached address may
 /// belong to another cluster by now, so a cluster mismatch from such an address is not treated as a rejection.
+/// Neither is one from a configured address, if another node answers that belongs to this node's cluster.
 pub fn register(
     node: &Node,
     role: NodeKind,
@@ -86,6 +88,15 @@ pub fn register(
 ) -> Result<RegisterReply> {
     let mut masters = union(configured, cached);
     let mut last_error = Error::new(ErrorCode::Unreachable, "no master address is known");
+    let is_own_cluster_up = || {
+        let replies =
+            parallel_map(&union(configured, cached), |address| node.peers.identify(address, timeout));
+        let mut others = replies
+            .into_iter()
+            .flatten()
+            .filter(|reply| reply.info.as_ref().is_none_or(|info| info.uuid != request.uuid));
+        others.any(|reply| Some(reply.view.cluster) == request.cluster)
+    };
     let mut next = 0;
     while let Some(master) = masters.get(next).cloned() {
         next += 1;
@@ -95,7 +106,10 @@ pub fn register(
         last_error = match node.peers.register(role, &master, request, timeout) {
             Ok(reply) if reply.topology.version().0 < request.topology_version.0 => excluded_master_error(),
             Ok(reply) => return Ok(reply),
-            Err(error) if error.code().is_data_dir_rejected() && next > configured.len() => {
+            Err(error)
+                if error.code().is_data_dir_rejected()
+                    && (next > configured.len() || is_own_cluster_up()) =>
+            {
                 Error::new(ErrorCode::Unreachable, error.to_string())
             }
             Err(error) if is_rejection(&error) => {

@@ -12,9 +12,10 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::bootstrap::{bootstrap_master, join_master, recover_master};
 use crate::node::endpoints::{Identification, Standing};
 use crate::node::options::MasterOptions;
-use crate::node::registration::{is_rejection, register_new, register_request};
+use crate::node::registration::{is_rejection, register_new, register_request, union};
 use crate::node::store::has_current_state;
 use crate::node::{Node, spawn_thread};
+use crate::parallel::parallel_map;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
 use crate::system::random_u64;
@@ -44,7 +45,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     let run_id = dir.record_start(instance_id)?;
     master.store.run_id.store(run_id, Ordering::Relaxed);
     if dir.is_bootstrapped() {
-        check_cluster(node, &options.join, &dir)?;
+        check_cluster(node, options, &dir)?;
     }
     if let Some(recovered) = &options.recovered {
         check_empty(options, dir.is_bootstrapped())?;
@@ -127,19 +128,25 @@ fn initialize_recovered(
     Ok(())
 }
 
-/// Rejects `--join` addresses that belong to a different cluster than `dir`. Unreachable ones are ignored.
-fn check_cluster(node: &Node, join: &[String], dir: &DataDir) -> Result<()> {
+/// Rejects `--join` addresses that belong to a different cluster than `dir`. Unreachable ones are ignored. So are all of
+/// them if this master's own cluster answers, because then it is the other node that is misplaced.
+fn check_cluster(node: &Node, options: &MasterOptions, dir: &DataDir) -> Result<()> {
     let cluster = dir.identity().cluster.clone().unwrap_or_default();
-    for master in join {
-        let Ok(Identification { view, .. }) = node.peers.identify(master, LEADER_TIMEOUT) else { continue };
-        if !view.cluster.is_empty() && cluster != view.cluster {
+    let identify = |address: &String| node.peers.identify(address, LEADER_TIMEOUT);
+    let is_own_cluster_up = || {
+        let addresses = union(&options.join, &options.known_nodes);
+        parallel_map(&addresses, identify).into_iter().flatten().any(|other| other.view.cluster == cluster)
+    };
+    for master in &options.join {
+        let Ok(Identification { view, .. }) = identify(master) else { continue };
+        if !view.cluster.is_empty() && cluster != view.cluster && !is_own_cluster_up() {
             let detail = format!(
                 "{} belongs to cluster {cluster}, but {master} belongs to cluster {}",
                 node.data_dir(),
                 view.cluster
             );
             return Err(Error::new(ErrorCode::Conflict, detail)
-                .hint("use a different --data to add a master to that cluster, or omit --join"));
+                .hint("omit --join to rejoin the cluster of this directory, or use a different --data to add a master to the other one"));
         }
     }
     Ok(())
