@@ -14,6 +14,8 @@
 /// A wall clock is followed as long as it agrees with the monotonic clock to within this margin. The margin must exceed
 /// the usual delay of a heartbeat, or every failover would leave out that much time.
 const TOLERANCE: i64 = 500;
+/// How long a member may take to work off the heartbeats that queued up while it was paused.
+const BACKLOG: u64 = 2000;
 const DAY: i64 = 24 * 3600 * 1000;
 /// If the whole group appears to have been down for longer than this, the wall clock is assumed to be wrong.
 const MAX_DOWNTIME: i64 = 30 * DAY;
@@ -37,6 +39,8 @@ pub struct GroupClock {
     wall: i64,
     /// Whether this member has been a leader or a follower since it started.
     synchronized: bool,
+    /// Since when all heartbeats have been behind [`GroupClock::running`].
+    behind_since: Option<u64>,
     /// The term in which this member last read the clock as the leader, and that reading.
     last: (u64, GroupTime),
 }
@@ -45,7 +49,7 @@ impl GroupClock {
     /// Initializes the clock from the wall clock at startup.
     pub fn new(now: u64, wall_clock: u64) -> GroupClock {
         let wall = wall_clock as i64 - now as i64;
-        GroupClock { running: wall, wall, synchronized: false, last: Default::default() }
+        GroupClock { running: wall, wall, synchronized: false, behind_since: None, last: Default::default() }
     }
 
     /// Records a reading of the wall clock.
@@ -53,9 +57,13 @@ impl GroupClock {
         self.wall = wall_clock as i64 - now as i64;
     }
 
-    /// Adopts the clock in a heartbeat of the leader.
+    /// Adopts the clock in a heartbeat of the leader, unless the heartbeat appears to have been delayed.
     pub fn follow(&mut self, now: u64, clock: u64) {
-        (self.running, self.synchronized) = ((clock as i64).saturating_sub(now as i64), true);
+        let running = (clock as i64).saturating_sub(now as i64);
+        let is_behind = self.synchronized && self.running.saturating_sub(running) > TOLERANCE;
+        if !is_behind || now > *self.behind_since.get_or_insert(now) + BACKLOG {
+            (self.running, self.synchronized, self.behind_since) = (running, true, None);
+        }
     }
 
     /// Caps the clock of a newly started candidate at the clock of a member that voted for it. Otherwise a single
@@ -148,6 +156,16 @@ mod tests {
         assert_eq!(read(&mut clock, 35_000, EPOCH + 35_000).clock, EPOCH + 20_000);
         let restarted = GroupClock::new(7, EPOCH + 45_000).read(7, 2, first);
         assert_eq!(restarted.clock, EPOCH + 30_000);
+    }
+
+    #[test]
+    fn heartbeat_that_waited_for_a_paused_member_does_not_set_its_clock_back() {
+        let mut clock = GroupClock::new(0, EPOCH);
+        clock.follow(0, EPOCH);
+        clock.follow(15_000, EPOCH + 100);
+        assert_eq!(clock.estimate(15_000, LOGGED), EPOCH + 15_000);
+        clock.follow(18_000, EPOCH + 3100);
+        assert_eq!(clock.estimate(18_000, LOGGED), EPOCH + 3100, "the leader's clock really is behind");
     }
 
     #[test]
