@@ -226,6 +226,12 @@ fn objects_are_printed_without_their_addresses() {
         ("local a, b = {}, {} return {tostring(a) == tostring(a), tostring(a) ~= tostring(b)}", "[1 1]"),
         ("return tostring({})", "table: 0x0000000000000001"),
         ("return {tostring(nil), tostring(1.5), tostring(false), (pcall(tostring))}", "[nil 1.5 false Nil]"),
+        (
+            "local weak = setmetatable({}, {__mode = 'v'}) local x = setmetatable({}, weak) \
+             for i = 1, 30000 do weak.__tostring = function() return 'x' .. i end \
+             assert(not tostring(x):find('0x0*[1-9a-f]%x%x%x%x%x')) end return 1",
+            "1",
+        ),
         // No function puts an address into its result or its error message.
         (
             "for _, library in {_G, string, table, math, redis, cjson, cmsgpack, struct, bit} do \

@@ -169,9 +169,8 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         other => Ok(other),
     })?;
     // Unlike `getmetatable`, this cannot be misled by a `__metatable` field.
-    host.define("has_tostring", |_, _, table: Table| match table.metatable() {
-        Some(metatable) => Ok(!metatable.raw_get::<Value>("__tostring")?.is_nil()),
-        None => Ok(false),
+    host.define("tostring_metamethod", |_, _, table: Table| {
+        table.metatable().map_or(Ok(Value::Nil), |metatable| metatable.raw_get::<Value>("__tostring"))
     })?;
     host.define("current_line", |lua, _, ()| {
         let line_at = |level| {

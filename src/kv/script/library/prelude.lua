@@ -91,8 +91,17 @@ local names, name_count
 local function display(...)
     local value = ...
     local kind = type(value)
-    if PRIMITIVE[kind] or kind == "table" and host.has_tostring(value) then
+    if PRIMITIVE[kind] then
         return tostring(...)
+    end
+    -- The metamethod is called from here, because the collector could remove it from a weak metatable in the meantime.
+    local metamethod = kind == "table" and host.tostring_metamethod(value)
+    if metamethod then
+        local text = metamethod(value)
+        if type(text) ~= "string" and type(text) ~= "number" then
+            error("'__tostring' must return a string", 2)
+        end
+        return tostring(text)
     end
     names = names or setmetatable({}, WEAK_KEYS)
     local name = names[value]
