@@ -47,6 +47,8 @@ const WRITE_BUFFER_SIZE: usize = 16 << 20;
 /// Every cache miss reads and checksums one block, so small blocks make reads faster. The cost is a larger
 /// index, which is held in memory for each open table.
 pub(super) const BLOCK_SIZE: usize = 2 << 10;
+/// The block cache holds only the inner levels of [`long_rows`]. The row cache makes better use of memory for the rest.
+const BLOCK_CACHE_SIZE: usize = 32 << 20;
 /// The smallest and largest `max_open_files` that LevelDB supports.
 const MIN_OPEN_FILES: usize = 74;
 const MAX_OPEN_FILES: usize = 50_000;
@@ -191,8 +193,7 @@ impl LevelDbState {
             write_buffer_size: Some(scale_to_memory(WRITE_BUFFER_SIZE).max(MIN_WRITE_BUFFER_SIZE)),
             block_size: Some(BLOCK_SIZE),
             max_open_files: Some(max_open_tables()),
-            // Disable the block cache: the row cache makes better use of the memory.
-            cache: Some(Cache::new(0)),
+            cache: Some(Cache::new(scale_to_memory(BLOCK_CACHE_SIZE))),
             ..Options::new()
         };
         let database = call(|| Database::open(dir, options)).map_err(|message| {
@@ -239,7 +240,7 @@ impl LevelDbState {
     /// Loads one batch of existing rows into the filter, starting at `next` and advancing it. Returns `true`
     /// when there is nothing more to do.
     fn load_filter_batch(&self, next: &mut Vec<u8>) -> bool {
-        let iterator = self.database.iter(read_options(None));
+        let iterator = self.database.iter(read_options(&[], None));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         for _ in 0..FILTER_LOAD_BATCH {
@@ -390,7 +391,7 @@ impl LevelDbState {
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
-        let iterator = self.database.iter(read_options(snapshot));
+        let iterator = self.database.iter(read_options(next, snapshot));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         // An iterator silently skips a corrupt block, which exposes older versions of the block's rows or
@@ -428,7 +429,7 @@ impl LevelDbState {
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
-        let iterator = self.database.iter(read_options(snapshot));
+        let iterator = self.database.iter(read_options(from, snapshot));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         // If the bound is the immediate successor of a row, seek directly to that row to avoid stepping over the
         // tombstones that follow it.
@@ -649,8 +650,9 @@ struct KeysAt<'a> {
 impl RawKeys for KeysAt<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let (KeysAt { state, snapshot }, key) = (*self, RawKey(key.to_vec()));
-        let value = state
-            .call_with_retry("read", false, || state.database.get_bytes(read_options(snapshot), &key))?;
+        let value = state.call_with_retry("read", false, || {
+            state.database.get_bytes(read_options(&key.0, snapshot), &key)
+        })?;
         Ok(value.map(Vec::from))
     }
 
@@ -781,8 +783,9 @@ fn call<T>(
     })
 }
 
-fn read_options<'a>(snapshot: Option<&'a Snapshot<'a, RawKey>>) -> ReadOptions<'a, RawKey> {
-    ReadOptions { verify_checksums: true, fill_cache: false, snapshot }
+/// Returns the options for a read that starts at `key`.
+fn read_options<'a>(key: &[u8], snapshot: Option<&'a Snapshot<'a, RawKey>>) -> ReadOptions<'a, RawKey> {
+    ReadOptions { verify_checksums: true, fill_cache: long_rows::is_inner(key), snapshot }
 }
 
 /// Returns whether `message` reports corruption. `NotFound` from a scan means that a file is missing. For a point

@@ -3,7 +3,7 @@
 use super::config::Limits;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::{self, Matcher};
-use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, MIN_CHANNEL_COST, Message};
+use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, MAX_KEY_LEN, MIN_CHANNEL_COST, Message};
 use std::cell::Cell;
 
 /// The number of rows between time checks. The time is also checked before each scan, and for each value once the
@@ -103,6 +103,12 @@ impl<'a> Budget<'a> {
         }
         self.rows.set(rows);
         if rows.is_multiple_of(ROWS_PER_TIME_CHECK) { self.check_time() } else { Ok(()) }
+    }
+
+    /// Charges a row that a scan has found. Finding a row that is longer than any key can take the store milliseconds.
+    pub fn charge_scanned(&self, row: &[u8]) -> Result<(), Failure> {
+        self.charge_row()?;
+        if row.len() > 2 * MAX_KEY_LEN { self.check_time() } else { Ok(()) }
     }
 
     pub fn charge_rows(&self, count: u64) -> Result<(), Failure> {

@@ -353,7 +353,8 @@ impl<'a> Txn<'a> {
         let mut written = self.overlay.range(from, to);
         let mut written =
             std::iter::from_fn(|| if reverse { written.next_back() } else { written.next() }).peekable();
-        let mut emit = |row: &[u8], value: &[u8]| self.budget.charge_row().and_then(|()| visit(row, value));
+        let mut emit =
+            |row: &[u8], value: &[u8]| self.budget.charge_scanned(row).and_then(|()| visit(row, value));
         // Emits the overlay's rows up to `stored`, followed by `stored` itself unless the overlay shadows it.
         // `None` marks the end of the stored rows.
         let mut advance = |stored: Option<(&[u8], &[u8])>| {

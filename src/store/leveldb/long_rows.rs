@@ -11,9 +11,13 @@
 //!   the piece. A branch stands for several rows, which share its label and continue on a level of their own.
 //!
 //! The keys of all lower levels start with the root's piece, so a range of rows is also a range of keys.
+//!
+//! The tree can be thousands of levels deep, so passing through a level must be cheap. A large node of a lower level is
+//! therefore *spilled*: its key is empty, and its contents are under another key, apart from those of all levels.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::{Visitor, WriteBatch, is_successor, try_scan};
+use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -24,6 +28,9 @@ const ROOT_WIDTH: usize = 256;
 const WIDTH: usize = 128;
 /// In the keys of a lower level, this byte separates the root's piece from the level's ID.
 const SEPARATOR: u8 = 1;
+/// Takes the place of [`SEPARATOR`] in the key that holds a spilled node.
+const SPILL_SEPARATOR: u8 = 2;
+const MAX_UNSPILLED_BYTES: usize = 512;
 /// The length of the longest key that this module produces.
 const MAX_KEY_LEN: usize = ROOT_WIDTH + 1 + size_of::<LevelId>() + WIDTH;
 
@@ -118,12 +125,33 @@ pub(super) fn unused_key_after(key: &[u8]) -> Vec<u8> {
     [key, &[0; MAX_KEY_LEN + 1]].concat()
 }
 
+/// Returns whether `key` belongs to a lower level, whose blocks are read again and again.
+pub(super) fn is_inner(key: &[u8]) -> bool {
+    key.get(ROOT_WIDTH) == Some(&SEPARATOR)
+}
+
+/// Returns the key for the contents of a spilled node, if `key` holds a node of a lower level.
+fn spill_key(key: &[u8]) -> Option<Vec<u8>> {
+    (key.len() == MAX_KEY_LEN)
+        .then(|| [&key[..ROOT_WIDTH], &[SPILL_SEPARATOR], &key[ROOT_WIDTH + 1..]].concat())
+}
+
+/// Returns the contents of the node at `key` if it is spilled.
+fn read_spilled(keys: &dyn RawKeys, key: &[u8], stored: &[u8]) -> Result<Option<Vec<u8>>> {
+    spill_key(key).filter(|_| stored.is_empty()).map_or(Ok(None), |key| keys.get(&key))
+}
+
+fn read_key(keys: &dyn RawKeys, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    let Some(stored) = keys.get(key)? else { return Ok(None) };
+    Ok(read_spilled(keys, key, &stored)?.or(Some(stored)))
+}
+
 /// Returns the value of `row`.
 pub(super) fn get(keys: &dyn RawKeys, row: &[u8]) -> Result<Option<Vec<u8>>> {
     let mut level = Level::ROOT;
     loop {
         let (key, tail) = level.key(&row[level.depth..]);
-        let stored = keys.get(&key)?;
+        let stored = read_key(keys, &key)?;
         let (Some(bytes), Some(tail)) = (&stored, tail) else { return Ok(stored) };
         let Node { label, kind } = Node::decode(bytes)?;
         match kind {
@@ -161,8 +189,9 @@ pub(super) fn scan(
                 resume = Some((start.clone(), [root_key(key), &[0]].concat()));
                 return Ok(ControlFlow::Break(()));
             }
+            let spilled = read_spilled(keys, key, stored)?;
             let Node { label, kind } = match piece.len() == level.width {
-                true => Node::decode(stored)?,
+                true => Node::decode(spilled.as_deref().unwrap_or(stored))?,
                 false => Node { label: &[], kind: Kind::Leaf(stored) },
             };
             row.truncate(level.depth);
@@ -181,7 +210,7 @@ pub(super) fn scan(
                     child = Some(level.below(&row, label, &id));
                     resume = Some(match reverse {
                         true => (start.clone(), key.to_vec()),
-                        false => ([key, &[SEPARATOR + 1]].concat(), end.clone()),
+                        false => ([key, &[SPILL_SEPARATOR + 1]].concat(), end.clone()),
                     });
                     Ok(ControlFlow::Break(()))
                 }
@@ -206,21 +235,43 @@ pub(super) fn translate(
     keys: &dyn RawKeys,
     batch: &WriteBatch,
 ) -> Result<BTreeMap<Vec<u8>, Option<Vec<u8>>>> {
-    let mut writer = Writer { keys, changes: BTreeMap::new() };
+    let mut writer = Writer { keys, changes: BTreeMap::new(), branches: HashMap::default() };
     for (row, value) in batch.changes.iter().filter(|(row, _)| !is_short(row)) {
         writer.write(row, value.as_deref())?;
     }
+    let mut spills = Vec::new();
+    for (key, node) in &mut writer.changes {
+        let Some(spill_key) = spill_key(key) else { continue };
+        let contents = node.as_mut().filter(|node| node.len() > MAX_UNSPILLED_BYTES).map(std::mem::take);
+        if contents.is_some() || keys.get(key)?.is_some_and(|old| old.is_empty()) {
+            spills.push((spill_key, contents));
+        }
+    }
+    writer.changes.extend(spills);
     Ok(writer.changes)
 }
 
 struct Writer<'a> {
     keys: &'a dyn RawKeys,
     changes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The stored branches that have been read, because the rows of a batch often pass through the same ones.
+    branches: HashMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Writer<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.changes.get(key).cloned().map_or_else(|| self.keys.get(key), Ok)
+    fn get(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        if let Some(known) =
+            self.changes.get(key).cloned().or_else(|| self.branches.get(key).cloned().map(Some))
+        {
+            return Ok(known);
+        }
+        let stored = read_key(self.keys, key)?;
+        let is_branch =
+            |node: &&Vec<u8>| matches!(Node::decode(node), Ok(Node { kind: Kind::Branch { .. }, .. }));
+        if let Some(branch) = stored.as_ref().filter(|_| key.len() == MAX_KEY_LEN).filter(is_branch) {
+            self.branches.insert(key.to_vec(), branch.clone());
+        }
+        Ok(stored)
     }
 
     /// Sets a row, or deletes it.
@@ -331,11 +382,21 @@ mod tests {
         let position =
             || (0..6usize, 0..3usize).prop_map(|(pieces, offset)| (pieces + 1) * WIDTH + offset - 1);
         let edits = prop::collection::vec((position(), prop::sample::select(&[1, 2, 0xff][..])), 0..2);
-        (position(), edits).prop_map(|(length, edits)| {
-            let mut row = vec![0; length];
+        (position(), edits, 0..2usize).prop_map(|(length, edits, padding)| {
+            let mut row = vec![0; length + padding * MAX_UNSPILLED_BYTES];
             edits.into_iter().filter(|(at, _)| *at < length).for_each(|(at, byte)| row[at] = byte);
             row
         })
+    }
+
+    #[test]
+    fn descending_a_chain_of_shared_prefixes_does_not_read_the_rows_beside_it() {
+        let row = |pieces| [vec![0; ROOT_WIDTH + pieces * WIDTH], vec![1; 10_000]].concat();
+        let mut keys = Map::new();
+        write(&mut keys, (0..100).map(|pieces| (row(pieces), Some(Vec::new()))).collect());
+        let on_levels = keys.iter().filter(|(key, _)| is_inner(key)).map(|(_, node)| node.len());
+        assert!(on_levels.sum::<usize>() < 10_000);
+        assert_eq!(get(&keys, &row(99)).unwrap(), Some(Vec::new()));
     }
 
     proptest! {
