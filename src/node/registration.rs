@@ -77,7 +77,7 @@ pub fn register_new(
 ///
 /// Fails with `Conflict` if the node is rejected, and otherwise with the last error. A cached address may
 /// belong to another cluster by now, so a cluster mismatch from such an address is not treated as a rejection.
-/// Neither is one from a configured address, if another node answers that belongs to this node's cluster.
+/// Neither is one from a configured address, if another of those belongs to this node's cluster.
 pub fn register(
     node: &Node,
     role: NodeKind,
@@ -89,8 +89,7 @@ pub fn register(
     let mut masters = union(configured, cached);
     let mut last_error = Error::new(ErrorCode::Unreachable, "no master address is known");
     let is_own_cluster_up = || {
-        let replies =
-            parallel_map(&union(configured, cached), |address| node.peers.identify(address, timeout));
+        let replies = parallel_map(configured, |address| node.peers.identify(address, timeout));
         let mut others = replies
             .into_iter()
             .flatten()

@@ -193,8 +193,8 @@ impl Topology {
                 request.address
             )),
             Some((index, data)) if *data != request.data => reject(format!(
-                "master {index} is registered at this address with data directory {data}; use --data {data} \
-                 (if its data is lost, an empty directory at that path replaces the master)"
+                "master {index} is registered at this address with data directory {data}; use --data {data}, \
+                 or --replace {index} if its data is lost"
             )),
             occupant => Ok(occupant.map(|(index, _)| index)),
         }

@@ -203,3 +203,16 @@ fn commands_reject_addresses_of_two_clusters() {
     other.signal(rustix::process::Signal::STOP);
     cluster.env.run(&["put", "A", "happy", "--master", &list]).assert_exit(0);
 }
+
+#[test]
+fn worker_restarts_although_one_of_its_masters_belongs_to_another_cluster() {
+    let Cluster { master, worker, env } = &mut Cluster::start();
+    worker.put("A", "happy");
+    worker.stop();
+    let other = env.master();
+    let list = format!("{},{}", other.port, master.port);
+    let position = worker.spec.args.iter().position(|argument| argument == "--master").unwrap();
+    worker.spec.args[position + 1] = list;
+    worker.restart();
+    worker.assert_value("A", "happy");
+}
