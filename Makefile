@@ -82,10 +82,11 @@ test: setup
 	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-6} $(CARGO) test --locked -- --skip extreme_requests::
 	$(CARGO) test --locked --test processes extreme_requests::
 
+# The second run of clippy sees the crate without `internals`, and so reports code that only tests use.
 check: setup
-	$(CARGO) fmt --check
-	$(CARGO) clippy --locked --all-targets -- -D warnings
-	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings
+	$(CARGO) fmt --all --check
+	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --locked --lib -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --no-deps --document-private-items
 	$(CARGO) test --locked --quiet --test layering
 	@$(MAKE) --no-print-directory deny
@@ -99,8 +100,8 @@ deny:
 	fi
 
 fix: setup
-	$(CARGO) clippy --locked --all-targets --fix --allow-dirty --allow-staged
-	$(CARGO) fmt
+	$(CARGO) clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) fmt --all
 
 build: setup
 	$(CARGO) build --locked --release --features jemalloc

@@ -9,26 +9,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// The layers from top to bottom, and the other layers that each may use.
+/// The layers from top to bottom, and the other modules that each may use.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("main", &["cmd"]),
-    ("cmd", &["client", "server", "node", "kv", "store"]),
-    ("client", &[]),
-    ("server", &["node", "router", "rpc", "kv"]),
+    ("main", &["main"]),
+    ("cmd", &["transfer", "client", "server", "node", "kv", "store"]),
+    ("transfer", &["client", "kv"]),
+    ("server", &["node", "router", "rpc", "kv", "store/record"]),
     ("node", &["router", "rpc", "kv", "replica", "store"]),
-    ("router", &["rpc", "kv", "replica"]),
+    ("router", &["rpc", "kv", "replica", "store/prefetch", "store/record"]),
     ("rpc", &[]),
     ("kv", &["replica", "store"]),
     ("replica", &["store"]),
     ("store", &[]),
 ];
 
+/// The directories of a layer from bottom to top. Each may use only those before it, and names them directly rather
+/// than through the exports of the layer.
+const SUBLAYERS: &[(&str, &[&str])] = &[
+    ("kv", &["model", "txn", "migration", "script", "types", "eval", "changes", "backup"]),
+    ("replica", &["raft", "runtime"]),
+];
+
+/// Modules that all directories of their layer may use.
+const SHARED_IN_LAYER: &[&str] = &["replica/machine"];
+
 /// Modules that every layer may use. They depend on no layer.
-const SHARED_MODULES: &[&str] =
-    &["access", "cluster", "codec", "error", "limits", "reload", "stderr", "system", "tls"];
+const SHARED_MODULES: &[&str] = &[
+    "access", "api", "clock", "cluster", "codec", "error", "limits", "parallel", "reload", "stderr",
+    "system", "tls",
+];
 
 /// Modules whose submodules must not form a dependency cycle. The empty path is the crate root.
-const ACYCLIC_MODULES: &[&str] = &["", "server", "server/http", "server/resp", "node", "router", "rpc"];
+const ACYCLIC_MODULES: &[&str] = &["", "server", "server/http", "server/resp", "node", "router", "rpc", "kv"];
 
 /// Restricted crates and the modules that may use them.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
@@ -42,8 +54,8 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("actix_http", &["server/http", "server/listener"]),
     ("actix_service", &["server/http", "server/listener"]),
     ("mlua", &["kv/script"]),
-    ("ureq", &["client", "tls"]),
-    ("clap", &["cmd", "main"]),
+    ("catstore_client", &[]),
+    ("clap", &["cmd"]),
 ];
 
 /// The modules that may use `unsafe`.
@@ -53,20 +65,12 @@ const UNSAFE_MODULES: &[&str] = &["store", "kv/script/compiler/child"];
 const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
 
 /// Modules that must be deterministic. Their callers provide time, I/O and randomness.
-const DETERMINISTIC: &[&str] = &[
-    "cluster",
-    "kv",
-    "node/topology",
-    "replica/core",
-    "replica/machine",
-    "replica/member",
-    "replica/queue",
-    "router/dispatcher",
-];
+const DETERMINISTIC: &[&str] =
+    &["cluster", "kv", "node/topology", "replica/machine", "replica/raft", "router/dispatcher"];
 
 /// Exceptions to [`DETERMINISTIC`]: tools that read from a running replica, and the code that enforces script time
 /// limits, which reads the clock only if it is configured to.
-const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/verify", "kv/script/compiler", "kv/script/meter"];
+const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/script/compiler", "kv/script/meter"];
 
 /// Paths that deterministic code must not use.
 const NONDETERMINISTIC_PATHS: &[&str] = &[
@@ -83,6 +87,7 @@ const NONDETERMINISTIC_PATHS: &[&str] = &[
     "tokio::task",
     "tokio::spawn",
     "getrandom",
+    "crate::clock",
 ];
 
 fn sources() -> Vec<(String, String)> {
@@ -116,13 +121,18 @@ fn checker_detects_violations() {
         ("store/log.rs", "use crate::server::Thing;", "server"),
         ("store/log.rs", "fn f() { super::super::replica::go() }", "replica"),
         ("cmd/put.rs", "use crate::{client::Client, replica::{core, member}};", "replica"),
-        ("main.rs", "use catstore::internals::store;", "store"),
-        ("client/mod.rs", "use crate::*;", "*"),
+        ("main.rs", "use catstore::store;", "store"),
+        ("rpc/mod.rs", "use crate::*;", "*"),
+        ("server/mod.rs", "use crate::store::keys;", "store"),
+        ("kv/txn/mod.rs", "use crate::kv::types::list;", "types"),
+        ("kv/txn/mod.rs", "use crate::kv::Command;", "Command"),
+        ("kv/mod.rs", "pub use crate::store::record::Meta;", "crate::store::record::Meta"),
+        ("kv/txn/mod.rs", "pub(crate) use crate::kv::model::Key;", "crate::kv::model::Key"),
         ("store/directory.rs", "use leveldb::database::Database;", "leveldb"),
         ("store/mod.rs", "fn f() { println!(\"{}\", ::leveldb::version()) }", "leveldb"),
-        ("cluster/view.rs", "use std::{net::IpAddr, fmt};", "std::net"),
-        ("replica/core.rs", "use std::time::Instant;\nfn f() { Instant::now(); }", "Instant::now"),
-        ("replica/core.rs", "use std::thread as t;\nfn f() { t::sleep(x) }", "std::thread"),
+        ("cluster/planning.rs", "use std::{net::IpAddr, fmt};", "std::net"),
+        ("replica/raft/core.rs", "use std::time::Instant;\nfn f() { Instant::now(); }", "Instant::now"),
+        ("replica/raft/core.rs", "use std::thread as t;\nfn f() { t::sleep(x) }", "std::thread"),
         ("server/resp/mod.rs", "use actix_web::HttpRequest;", "actix_web"),
         ("server/http/mod.rs", "use super::resp::parser;", "server/resp"),
         ("access.rs", "use crate::kv::Key;", "kv"),
@@ -139,9 +149,9 @@ fn checker_detects_violations() {
         ("server/mod.rs", "//! crate::store\n// unsafe\nfn f() { g(\"crate::store unsafe\", 'u') }"),
         (
             "server/mod.rs",
-            "#[cfg(test)]\nmod tests { use crate::store; }\nuse crate::cluster::{view, slots};",
+            "#[cfg(test)]\nmod tests { use crate::store; }\nuse crate::cluster::{planning, reports};",
         ),
-        ("replica/core.rs", "use std::time::Instant;\nfn f<'a>(now: Instant) -> &'a str { \"x\" }"),
+        ("replica/raft/core.rs", "use std::time::Instant;\nfn f<'a>(now: Instant) -> &'a str { \"x\" }"),
     ] {
         assert_eq!(check(name, source), Vec::<String>::new(), "{name}: {source}");
     }
@@ -150,13 +160,16 @@ fn checker_detects_violations() {
 /// A test file without a `mod` declaration would be skipped silently.
 #[test]
 fn every_process_test_file_is_declared() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/processes");
-    let main = fs::read_to_string(dir.join("main.rs")).unwrap();
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        let name = path.file_stem().unwrap().to_str().unwrap();
-        let declared = name == "main" || main.lines().any(|line| line == format!("mod {name};"));
-        assert!(declared, "{} is not a module of tests/processes/main.rs", path.display());
+    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/processes"), Vec::new());
+    collect_sources(&root, &root, &mut files);
+    for (name, _) in files.iter().filter(|(name, _)| name != "main.rs") {
+        let module = module_of(name);
+        let (own, parent) = module.split_last().unwrap();
+        let parent = if parent.is_empty() { &["main"] } else { parent };
+        let declares = |(name, source): &(String, String)| {
+            module_of(name) == parent && source.contains(&format!("mod {own};"))
+        };
+        assert!(files.iter().any(declares), "tests/processes/{name} is not declared as a module");
     }
 }
 
@@ -177,10 +190,22 @@ fn module_of(name: &str) -> Vec<&str> {
     name.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect()
 }
 
+fn is_test_code(name: &str) -> bool {
+    module_of(name).iter().any(|module| ["tests", "test_machine", "doubles"].contains(module))
+}
+
+/// Returns the absolute paths that a file exports with `pub use`.
+fn exports_of(name: &str, source: &str) -> Vec<Vec<String>> {
+    let starts =
+        source.match_indices("\npub").map(|(at, _)| at + 1).chain(source.starts_with("pub").then_some(0));
+    let uses = starts.filter_map(|at| source[at..].split_once(' ')?.1.strip_prefix("use ")?.split_once(';'));
+    uses.flat_map(|(tree, _)| paths_in(name, tree)).collect()
+}
+
 /// Returns the absolute paths that a file refers to. Files that contain only tests are skipped.
 fn paths_in(name: &str, source: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
-    if name != "lib.rs" && !name.ends_with("/tests.rs") && !name.contains("/tests/") {
+    if name != "lib.rs" && !is_test_code(name) {
         collect_paths(source.parse().expect("valid Rust source"), &[], &mut found);
     }
     found.into_iter().map(|path| absolute(path, &module_of(name))).collect()
@@ -223,6 +248,14 @@ fn check(name: &str, source: &str) -> Vec<String> {
         |locations: &[&str]| locations.iter().any(|location| module.starts_with(&module_of(location)));
     let allowed = LAYERS.iter().find(|(from, _)| *from == layer).map_or(&[][..], |(_, to)| to);
     let is_deterministic = within(DETERMINISTIC) && !within(NONDETERMINISTIC);
+    // A re-export from elsewhere would hide a dependency from these checks.
+    let home =
+        &module[..module.len().min(if SUBLAYERS.iter().any(|(name, _)| *name == layer) { 2 } else { 1 })];
+    for path in exports_of(name, source).iter().filter(|path| path[0] == "crate") {
+        if !path[1..].iter().map(String::as_str).take(home.len()).eq(home.iter().copied()) {
+            violations.push(format!("src/{name}: `{}` must not be re-exported", path.join("::")));
+        }
+    }
     for path in paths_in(name, source) {
         let text = path.join("::");
         if path[0] == "unsafe" && !within(UNSAFE_MODULES) {
@@ -230,10 +263,22 @@ fn check(name: &str, source: &str) -> Vec<String> {
         }
         if let Some(target) = path.get(1).filter(|_| path[0] == "crate")
             && target != layer
-            && !allowed.contains(&target.as_str())
+            && !allowed
+                .iter()
+                .any(|module| format!("{}/", path[1..].join("/")).starts_with(&format!("{module}/")))
             && !SHARED_MODULES.contains(&target.as_str())
         {
             violations.push(format!("src/{name}: {layer} must not depend on `{target}` ({text})"));
+        }
+        if let Some((_, order)) = SUBLAYERS.iter().find(|(name, _)| *name == layer)
+            && let Some(own) = order.iter().position(|directory| module.get(1) == Some(directory))
+            && let [root, same_layer, target, ..] = &path[..]
+            && (root.as_str(), same_layer.as_str()) == ("crate", layer)
+            && !order[..=own].contains(&target.as_str())
+            && !SHARED_IN_LAYER.contains(&format!("{layer}/{target}").as_str())
+        {
+            violations
+                .push(format!("src/{name}: {layer}/{} must not depend on `{target}` ({text})", order[own]));
         }
         let (adapter, listener) = RESP_ADAPTER;
         if path.join("/").starts_with(&format!("crate/{adapter}")) && !within(&[adapter, listener]) {
