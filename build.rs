@@ -1,16 +1,30 @@
-//! Redirects calls made by LevelDB and its bindings to the wrappers in `src/store/leveldb/hooks.rs`.
+//! Compiles `src/store/leveldb/env.cc`, and makes the linker redirect three of LevelDB's functions.
 
-const WRAPPED_SYMBOLS: [&str; 4] = [
+use std::path::Path;
+
+const ENV_SOURCE: &str = "src/store/leveldb/env.cc";
+
+const WRAPPED_SYMBOLS: [&str; 3] = [
+    // Wrapped in `env.cc`.
     "leveldb_open",
-    "pread",
-    // `leveldb::Version::UpdateStats` and `leveldb::Version::RecordReadSample`.
+    // `leveldb::Version::UpdateStats` and `leveldb::Version::RecordReadSample`, wrapped in `overrides.rs`.
     "_ZN7leveldb7Version11UpdateStatsERKNS0_8GetStatsE",
     "_ZN7leveldb7Version16RecordReadSampleENS_5SliceE",
 ];
 
 fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed={ENV_SOURCE}");
+    let leveldb =
+        std::env::var_os("DEP_LEVELDB_ROOT").expect("leveldb-sys reports where it installed LevelDB");
+    cc::Build::new()
+        .cpp(true)
+        .std("c++11")
+        .flag("-isystem")
+        .flag(Path::new(&leveldb).join("include"))
+        .file(ENV_SOURCE)
+        .compile("catstore_leveldb_env");
     for symbol in WRAPPED_SYMBOLS {
-        println!("cargo::rustc-link-arg-bins=-Wl,--wrap={symbol}");
+        // Without `--undefined`, GNU ld would have passed the wrapper by the time that it meets the first call.
+        println!("cargo::rustc-link-arg=-Wl,--wrap={symbol},--undefined=__wrap_{symbol}");
     }
 }

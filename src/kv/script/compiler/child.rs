@@ -196,7 +196,7 @@ fn serve(mut socket: &UnixStream) -> io::Result<()> {
     }
 }
 
-/// LevelDB opens its files without `O_CLOEXEC`. If a child kept them open, deleting them would free no space.
+/// LevelDB creates its files without `O_CLOEXEC`. If a child kept them open, deleting them would free no space.
 fn close_inherited_files() -> io::Result<()> {
     let names = fs::read_dir("/proc/self/fd")?.map(|entry| entry.map(|entry| entry.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;

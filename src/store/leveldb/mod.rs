@@ -4,9 +4,11 @@
 //! is never written again. LevelDB itself latches only some errors, and data synced after a failed append may
 //! be unreadable later.
 //!
-//! The `catstore` binary also changes some of LevelDB's behavior at link time; see `leveldb/hooks.rs`.
+//! [`mod@env`] controls how tables are read, and [`overrides`] changes two things for which LevelDB has no option.
 
+mod env;
 mod long_rows;
+mod overrides;
 
 use self::long_rows::{RawKeys, is_short, root_key};
 use super::bloom::BloomFilter;
@@ -30,15 +32,14 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache as RowCache, GuardResult};
 use rustix::process::{Resource, getrlimit};
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_char, c_void};
 use std::fs::{self, File};
 use std::io;
 use std::ops::ControlFlow;
-use std::os::unix::fs::FileExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Once, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// Size of LevelDB's memtable in bytes; two exist during a flush. A larger one absorbs more overwrites before
@@ -86,24 +87,6 @@ const LEVEL_0_TABLES: usize = 4;
 /// Extra space needed by a compaction to rewrite next-level tables that only partly overlap the compacted range.
 const OVERLAPPING_BYTES: u64 = 24 << 20;
 
-unsafe extern "C" {
-    /// `leveldb::EnvPosixTestHelper::SetReadOnlyMMapLimit(int)` from LevelDB's
-    /// `util/env_posix_test_helper.h`. Neither the C API nor the bindings expose it. Linking fails if LevelDB
-    /// lacks the symbol.
-    #[link_name = "_ZN7leveldb18EnvPosixTestHelper20SetReadOnlyMMapLimitEi"]
-    fn limit_mapped_tables(tables: c_int);
-}
-
-/// Stops LevelDB from memory-mapping its first 1000 tables. With mmap, a bad sector or a truncated table
-/// kills the process with `SIGBUS`; with `pread`, it is reported as an error. Must be called before any
-/// LevelDB options are created.
-pub fn disable_mmap() {
-    static ONCE: Once = Once::new();
-    // SAFETY: the call sets a global that LevelDB reads once, when the first options are created. This
-    // crate creates options only after this call, and `Once` blocks concurrent callers until it is done.
-    ONCE.call_once(|| unsafe { limit_mapped_tables(0) });
-}
-
 /// An owned key, as the bindings require.
 struct RawKey(Vec<u8>);
 
@@ -115,23 +98,6 @@ impl db_key::Key for RawKey {
     fn as_slice<T, F: Fn(&[u8]) -> T>(&self, f: F) -> T {
         f(&self.0)
     }
-}
-
-/// Overrides `leveldb::crc32c::Extend(uint32_t, const char*, size_t)` from LevelDB's `util/crc32c.h` with a
-/// hardware-accelerated implementation. LevelDB's table-driven one can dominate a worker's CPU profile.
-///
-/// The override works because the linker takes only unresolved symbols from a library. On targets that mangle
-/// the name differently, such as 32-bit ones, LevelDB keeps its own implementation.
-///
-/// # Safety
-///
-/// `start` must point to `length` readable bytes.
-#[unsafe(export_name = "_ZN7leveldb6crc32c6ExtendEjPKcm")]
-unsafe extern "C" fn extend_checksum(crc: u32, start: *const c_char, length: usize) -> u32 {
-    #[cfg(test)]
-    tests::CHECKSUM_CALLS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-    // SAFETY: guaranteed by the caller.
-    crc32c::crc32c_append(crc, unsafe { slice(start, length) })
 }
 
 /// Weighs a cached row by its size in bytes plus an estimated overhead.
@@ -185,7 +151,6 @@ impl LevelDbState {
         if !create {
             prepare_for_open(dir)?;
         }
-        disable_mmap();
         let options = Options {
             create_if_missing: create,
             error_if_exists: create,
@@ -707,9 +672,6 @@ impl View for LevelDbView {
 
 /// File extensions of LevelDB tables.
 const TABLE_EXTENSIONS: &[&str] = &["ldb", "sst"];
-/// The size of a table's footer in bytes. It consists of two block handles, padding, and a magic number.
-pub const FOOTER_SIZE: usize = 48;
-const TABLE_MAGIC: [u8; 8] = 0xdb47_7524_8b80_fb57_u64.to_le_bytes();
 
 /// Lists the files in `dir` that have one of `extensions`, oldest first.
 fn files_with(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {
@@ -731,8 +693,7 @@ fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(sizes)
 }
 
-/// Deletes LevelDB's write-ahead logs and validates the data that LevelDB would otherwise use without checking
-/// it.
+/// Deletes LevelDB's write-ahead logs.
 ///
 /// The logs are not synced, so a power loss can leave holes in them or preserve a later log while losing an
 /// earlier one. The tables alone always hold a prefix of the history.
@@ -744,31 +705,7 @@ fn prepare_for_open(dir: &Path) -> Result<()> {
     for log in files_with(dir, &["log"]).map_err(read_error)? {
         fs::remove_file(&log).map_err(|cause| fs_util::io_error("remove", &log, cause))?;
     }
-    let tables = files_with(dir, TABLE_EXTENSIONS).map_err(read_error)?;
-    // Ignore read errors here: LevelDB detects them itself.
-    match tables.iter().find(|table| !has_valid_footer(table).unwrap_or(true)) {
-        Some(table) => Err(fs_util::corruption_error(table, "the table footer has an invalid block handle")),
-        None => Ok(()),
-    }
-}
-
-/// Checks that a table ends with its metaindex block, its index block and its footer, with no gaps between them.
-///
-/// No checksum covers the footer, and LevelDB allocates whatever block sizes it specifies, so a flipped bit
-/// could exhaust memory. A file without the magic number passes: a crash can leave an incomplete table, and
-/// LevelDB reports it if the table is needed.
-fn has_valid_footer(table: &Path) -> io::Result<bool> {
-    let (file, mut footer) = (File::open(table)?, [0; FOOTER_SIZE]);
-    let footer_offset = file.metadata()?.len().saturating_sub(FOOTER_SIZE as u64);
-    file.read_exact_at(&mut footer, footer_offset)?;
-    // The handles are (offset, size) varints, which postcard encodes the same way. Every block is followed by
-    // a five-byte trailer.
-    let end = |(offset, size): (u64, u64)| offset.checked_add(size)?.checked_add(5);
-    let is_valid =
-        postcard::take_from_bytes::<[(u64, u64); 2]>(&footer).is_ok_and(|([metaindex, index], _)| {
-            end(metaindex) == Some(index.0) && end(index) == Some(footer_offset)
-        });
-    Ok(is_valid || !footer.ends_with(&TABLE_MAGIC))
+    Ok(())
 }
 
 /// Calls into the bindings and returns LevelDB's message on failure. The bindings panic if the message is not
@@ -906,28 +843,7 @@ unsafe fn slice<'a>(start: *const c_char, length: usize) -> &'a [u8] {
 mod tests {
     use super::*;
     use crate::store::tests::leveldb_context;
-    use std::sync::atomic::AtomicU64;
-    use std::sync::atomic::Ordering::Relaxed;
-
-    /// Counts calls to [`extend_checksum`].
-    pub(super) static CHECKSUM_CALLS: AtomicU64 = AtomicU64::new(0);
-
-    #[test]
-    fn crc32c_override_is_correct_and_used_by_leveldb() {
-        // RFC 3720, B.4.
-        let ascending: Vec<u8> = (0..32).collect();
-        for (bytes, crc) in
-            [(&[0; 32][..], 0x8a91_36aa), (&[0xff; 32], 0x62a8_ab43), (&ascending, 0x46dd_794e)]
-        {
-            let (first, second) = bytes.split_at(5);
-            // SAFETY: the pointer and length come from a slice.
-            let extend = |crc, part: &[u8]| unsafe { extend_checksum(crc, part.as_ptr().cast(), part.len()) };
-            assert_eq!(extend(extend(0, first), second), crc);
-        }
-        let (dir, before) = (tempfile::tempdir().unwrap(), CHECKSUM_CALLS.load(Relaxed));
-        drop(LevelDbState::open(&dir.path().join("new"), true, &leveldb_context()).unwrap());
-        assert!(CHECKSUM_CALLS.load(Relaxed) > before, "LevelDB did not use the CRC-32C override");
-    }
+    use env::FOOTER_SIZE;
 
     #[test]
     fn read_racing_with_a_write_does_not_cache_a_stale_value() {
