@@ -36,20 +36,19 @@ pub struct Caller {
     /// The role of the token.
     pub role: Role,
     prefix: Blob,
-    /// Identifies a read or write token in per-token limits. `None` for admins, who have no such limits.
-    pub token_id: Option<u64>,
+    tenant: Tenant,
 }
 
 impl Caller {
     /// Returns an unrestricted caller, which represents an admin token, another node, or any client of a cluster
     /// that does not use tokens.
     pub const fn admin() -> Caller {
-        Caller { role: Role::Admin, prefix: Blob(bytes::Bytes::new()), token_id: None }
+        Caller { role: Role::Admin, prefix: Blob(bytes::Bytes::new()), tenant: Tenant::ADMIN }
     }
 
     /// Creates a caller that may access only the keys that start with `prefix`, in any database.
-    pub fn new(role: Role, prefix: Blob, token_id: Option<u64>) -> Caller {
-        Caller { role, prefix, token_id }
+    pub fn new(role: Role, prefix: Blob) -> Caller {
+        Caller { role, tenant: Tenant::of(role, &prefix), prefix }
     }
 
     /// Returns the key prefix that the caller is restricted to, which is empty if there is no restriction.
@@ -57,20 +56,8 @@ impl Caller {
         &self.prefix
     }
 
-    /// Returns the tenant that this caller's request IDs and uploads belong to.
     pub fn tenant(&self) -> Tenant {
-        match self.role {
-            Role::Admin => Tenant::ADMIN,
-            Role::Write if self.prefix.is_empty() => Tenant::WRITERS,
-            Role::Read if self.prefix.is_empty() => Tenant::READERS,
-            role => {
-                let (mut hasher, mut hash) = (blake3::Hasher::new(), [0; 8]);
-                hasher.update(&[u8::from(role == Role::Write)]).update(&self.prefix);
-                hasher.finalize_xof().fill(&mut hash);
-                // The top bit avoids collisions with the predefined tenants.
-                Tenant(u64::from_be_bytes(hash) | 1 << 63)
-            }
-        }
+        self.tenant
     }
 
     /// Checks that the caller has at least the `required` role.
@@ -120,10 +107,10 @@ impl Caller {
 
 /// The unit of isolation between tokens: all tokens with the same role and prefix form one tenant.
 ///
-/// Each tenant has its own namespace and quota for request IDs and uploads, so its IDs cannot collide with
-/// another tenant's, and it cannot use up another tenant's capacity. There is no overall limit, because the token
-/// file bounds the number of tenants. A tenant's ID is the same on every node and is persisted on disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// Each tenant has its own request IDs, uploads, scripts and cursors, and its own [share](crate::limits) of a node's
+/// resources. The token file bounds the number of tenants. A tenant's ID is the same on every node and is persisted on
+/// disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Tenant(pub u64);
 
 impl Tenant {
@@ -137,6 +124,21 @@ impl Tenant {
     /// requires an open request and more than one chunk of data, and they must not be blocked by a flood of named
     /// uploads, which are cheap to create.
     pub const STREAMED: Tenant = Tenant(3);
+
+    fn of(role: Role, prefix: &[u8]) -> Tenant {
+        match role {
+            Role::Admin => Tenant::ADMIN,
+            Role::Write if prefix.is_empty() => Tenant::WRITERS,
+            Role::Read if prefix.is_empty() => Tenant::READERS,
+            role => {
+                let (mut hasher, mut hash) = (blake3::Hasher::new(), [0; 8]);
+                hasher.update(&[u8::from(role == Role::Write)]).update(prefix);
+                hasher.finalize_xof().fill(&mut hash);
+                // The top bit avoids collisions with the predefined tenants.
+                Tenant(u64::from_be_bytes(hash) | 1 << 63)
+            }
+        }
+    }
 
     /// Returns the maximum number of sessions (request IDs) that one group remembers for this tenant.
     pub fn max_sessions(self) -> u64 {
@@ -177,12 +179,12 @@ mod tests {
 
     #[test]
     fn prefix_applies_in_every_database() {
-        let caller = Caller::new(Role::Write, "app/".into(), Some(1));
+        let caller = Caller::new(Role::Write, "app/".into());
         assert!(caller.check_key(b"app/a").is_ok() && caller.check_key(b"\xff\xdb\x03app/a").is_ok());
         assert!(caller.check_key(b"b").is_err() && caller.check_key(b"").is_err());
         assert_eq!(caller.narrow(b"ap").unwrap(), b"app/");
         assert_eq!(caller.narrow(b"app/x").unwrap(), b"app/x");
         assert!(caller.narrow(b"b").is_err() && caller.check_role(Role::Admin).is_err());
-        assert_ne!(caller.tenant(), Caller::new(Role::Read, "app/".into(), Some(1)).tenant());
+        assert_ne!(caller.tenant(), Caller::new(Role::Read, "app/".into()).tenant());
     }
 }

@@ -46,8 +46,8 @@ pub use model::number::{self, format_double, parse_double, parse_double_lenientl
 pub use model::{
     ChunkLease, ChunkPin, ChunkedValue, CommandError, Counters, DatabaseCounts, Failure, GroupCounts, Head,
     Key, KeyCount, Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_TRANSACTION_BYTES,
-    MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Message, Outcome, Page, Reply, SMALL_REPLY_BYTES, Value, ValueData,
-    check_channel, check_value_size, glob, too_many_bytes, too_many_keys,
+    MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Message, Outcome, Page, Reply, Value, ValueData, check_channel,
+    check_value_size, glob, too_many_bytes, too_many_keys,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use txn::chunks::{self, UploadId};

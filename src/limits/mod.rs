@@ -1,10 +1,17 @@
-//! Limits on a node's memory and concurrency, shared by the protocol adapters and the router.
+//! The resource model: what a node shares among its callers, and how.
+//!
+//! - There is one identity, the [tenant](crate::access::Tenant).
+//! - There is one accountant. Each resource is a [`Pool`], and [`pools`] lists them with their sizes. Whatever allocates
+//!   memory for a caller takes a [`Reservation`] and stores it beside the memory, so both are released together.
+//! - There is one rule for shares, [`is_within_share`]. It also divides the connection slots and the leader's queue.
+//!
+//! The leader's evaluation time is the only resource that is divided differently, by its fair queue.
 
-mod fairness;
-mod memory;
+mod pool;
+pub mod pools;
 
-pub use fairness::{FairPermit, FairSemaphore, Quota, QuotaShare};
-pub use memory::{MemoryBudget, Reservation};
+pub use pool::{Capacity, Pool, Reservation, is_within_share};
+pub use pools::UNCHARGED_BYTES;
 
 use crate::error::{Error, ErrorCode, Result};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -7,6 +7,7 @@
 
 use super::{Node, NodeStats};
 use crate::error::{Error, ErrorCode, Result};
+use crate::limits::pools;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
@@ -108,7 +109,7 @@ impl Scrape {
             forwarded_requests_in_flight: router.pending_forwards as u64,
             disk_waits: router.disk_waits,
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
-            body_bytes_held: node.request_memory.held() as u64,
+            body_bytes_held: (pools::REQUESTS.held() + pools::UPLOADS.held()) as u64,
             watchers: router.watchers as u64,
             watch_events: node.metrics.watch_events.load(Relaxed),
             watch_resets: node.metrics.watch_resets.load(Relaxed),

@@ -49,7 +49,6 @@ use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
 use crate::kv::{self, Keyspace};
-use crate::limits::MemoryBudget;
 use crate::replica::{self, Replica, ReplicaStats};
 use crate::router::{self, Router, WorkerIdentity};
 use crate::store::data_dir::DataDir;
@@ -94,7 +93,7 @@ pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
     };
     let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
     let (sender, events) = channel();
-    let node = Node::new(&options.node, role, peers, Arc::default(), sender);
+    let node = Node::new(&options.node, role, peers, sender);
     lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
         master::start::start(node, &options, port)
     })
@@ -124,18 +123,15 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHan
         real_time: true,
         isolates_compiler: true,
     };
-    let reply_memory = Arc::<MemoryBudget>::default();
-    let replies = Arc::clone(&reply_memory);
     let config = move |dir: &DataDir| kv::Config {
         max_value,
-        reply_memory: Arc::clone(&replies),
         scripts,
         promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
         ..kv::Config::default()
     };
     let role = NodeRole::Worker(Box::new(Worker::new(&options, Store::new("worker", replica, config))?));
     let (sender, events) = channel();
-    let node = Node::new(&options.node, role, peers, reply_memory, sender);
+    let node = Node::new(&options.node, role, peers, sender);
     lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
         worker::start::start(node, &options, port)
     })
@@ -268,12 +264,6 @@ pub struct Node {
     pub router: Arc<Router>,
     /// Request and connection counters.
     pub metrics: Metrics,
-    pub request_memory: Arc<MemoryBudget>,
-    /// Memory for open Redis transactions and watches. It is separate from `request_memory`, because transactions
-    /// and watches can stay idle indefinitely.
-    pub transaction_memory: Arc<MemoryBudget>,
-    /// Memory for replies that are still being sent.
-    pub reply_memory: Arc<MemoryBudget>,
     /// The accepted tokens. With `None`, requests are not authenticated.
     pub tokens: Option<TokenFile>,
     /// Whether clients may load and run Lua scripts.
@@ -299,13 +289,7 @@ pub struct Node {
 }
 
 impl Node {
-    fn new(
-        options: &NodeOptions,
-        role: NodeRole,
-        peers: Arc<Peers>,
-        reply_memory: Arc<MemoryBudget>,
-        events: Sender<Event>,
-    ) -> Arc<Node> {
+    fn new(options: &NodeOptions, role: NodeRole, peers: Arc<Peers>, events: Sender<Event>) -> Arc<Node> {
         let (stopping, receiver) = watch::channel(false);
         let state = Arc::new(RoutingState {
             role,
@@ -320,19 +304,10 @@ impl Node {
                 state.store().peer_unreachable(member);
             }
         });
-        let request_memory = Arc::<MemoryBudget>::default();
-        let config = router::RouterConfig {
-            max_value: state.as_worker().map_or(u64::MAX, |worker| worker.max_value),
-            max_pending_forwards: router::MAX_PENDING_FORWARDS,
-            requests: Arc::clone(&request_memory),
-            replies: Arc::clone(&reply_memory),
-        };
+        let max_value = state.as_worker().map_or(u64::MAX, |worker| worker.max_value);
         Arc::new(Node {
-            router: Router::new(state.clone(), peers.client().clone(), config),
+            router: Router::new(state.clone(), peers.client().clone(), max_value),
             metrics: Metrics::default(),
-            request_memory,
-            transaction_memory: Arc::new(MemoryBudget::half()),
-            reply_memory,
             tokens: options.tokens.clone(),
             allows_scripts: !options.no_scripts,
             failed_logins: FailedLogins::default(),

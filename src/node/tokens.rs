@@ -43,9 +43,7 @@ impl Tokens {
             prefix_may_follow = role < Role::Admin && prefix.is_empty();
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
             let hash = blake3::hash(token.as_bytes());
-            // Admin tokens are exempt from per-token limits.
-            let token_id = hash.as_bytes().first_chunk().filter(|_| role < Role::Admin);
-            let caller = Caller::new(role, Blob::from(prefix), token_id.copied().map(u64::from_le_bytes));
+            let caller = Caller::new(role, Blob::from(prefix));
             if callers.insert(hash, caller).is_some() {
                 return Err(syntax_error(format!("duplicate token on line {number}")));
             }

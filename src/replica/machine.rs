@@ -10,6 +10,7 @@
 
 use super::raft::clock::GroupTime;
 use super::raft::space::DiskAdmission;
+use crate::access::Tenant;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::{State, View, WriteBatch};
@@ -76,14 +77,13 @@ pub struct DigestInstruction {
 /// The properties of a request that determine how it is queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RequestClass {
-    /// The unit of fairness, normally a token. Flow 0 is the administrator, who may use the entire queue.
-    pub flow: u64,
+    pub tenant: Tenant,
     /// The approximate size of the request in memory.
     pub bytes: usize,
     /// Whether the request needs a separate batch.
     pub exclusive: bool,
     /// Whether the request runs a client's code. Such requests are scheduled separately from the rest of their
-    /// flow.
+    /// tenant's.
     pub runs_code: bool,
     /// Whether the request comes from the cluster itself and takes priority over clients.
     pub internal: bool,

@@ -10,7 +10,7 @@ use crate::access::{Caller, Tenant, printable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ChunkedValue;
 use crate::kv::chunks::read_chunk;
-use crate::limits::{MemoryBudget, Reservation, blocking};
+use crate::limits::{Reservation, blocking, pools};
 use crate::rpc::CallError;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -36,9 +36,7 @@ type Buffer = (Bytes, Reservation);
 pub struct ChunkStream {
     router: Arc<Router>,
     value: Arc<ChunkedValue>,
-    token_id: Option<u64>,
     tenant: Tenant,
-    budget: Arc<MemoryBudget>,
     /// The key, for error messages.
     name: String,
     /// The bytes that follow `buffer`.
@@ -63,7 +61,7 @@ impl ChunkStream {
             }
             self.refill().await.map_err(|error| self.describe(&error))?;
         }
-        let size = if self.budget.is_idle() { IDLE_PIECE_BYTES } else { PIECE_BYTES };
+        let size = if pools::REPLIES.is_idle() { IDLE_PIECE_BYTES } else { PIECE_BYTES };
         Ok(self.buffer.as_mut().map(|(bytes, _)| bytes.split_to(size.min(bytes.len()))))
     }
 
@@ -79,7 +77,7 @@ impl ChunkStream {
         };
         self.unread.start += buffer.0.len() as u64;
         self.buffer = Some(buffer);
-        if !self.unread.is_empty() && self.budget.is_idle() {
+        if !self.unread.is_empty() && pools::REPLIES.is_idle() {
             let mut read = self.read_next();
             // The first poll starts the read, which then proceeds on another thread.
             self.prefetch =
@@ -94,8 +92,8 @@ impl ChunkStream {
         let (number, offset) = (self.unread.start / chunk_size, self.unread.start % chunk_size);
         let end = chunk_size.min(offset + (self.unread.end - self.unread.start));
         let (router, value) = (Arc::clone(&self.router), Arc::clone(&self.value));
-        let (token_id, tenant, range) = (self.token_id, self.tenant, offset as usize..end as usize);
-        async move { router.read_range(value, number as u32, range, token_id, tenant).await }.boxed_local()
+        let (tenant, range) = (self.tenant, offset as usize..end as usize);
+        async move { router.read_range(value, number as u32, range, tenant).await }.boxed_local()
     }
 
     fn describe(&self, error: &Error) -> Error {
@@ -125,9 +123,7 @@ impl Router {
             router: Arc::clone(self),
             unread: range.start..range.end.min(value.size),
             value: Arc::new(value),
-            token_id: caller.token_id,
             tenant: caller.tenant(),
-            budget: self.config.replies.for_token(caller.token_id),
             name: printable(name),
             buffer: None,
             prefetch: None,
@@ -135,12 +131,12 @@ impl Router {
     }
 
     pub(super) async fn serve_chunk(&self, request: ReadChunkRequest) -> Result<Buffer> {
-        let ReadChunkRequest { lease, token_id, tenant, mut value, number, range } = request;
+        let ReadChunkRequest { lease, tenant, mut value, number, range } = request;
         if range.is_empty() || range.end > CHUNK_SIZE {
             return Err(Error::new(ErrorCode::BadRequest, "the range is outside the chunk"));
         }
         value.lease = self.leases.lock().renew(lease, self.now());
-        self.read_range(Arc::new(value), number, range, token_id, tenant).await
+        self.read_range(Arc::new(value), number, range, tenant).await
     }
 
     /// Reads `range` of a chunk. If memory is short, returns only a prefix, which is never empty.
@@ -149,10 +145,9 @@ impl Router {
         value: Arc<ChunkedValue>,
         number: u32,
         mut range: Range<usize>,
-        token_id: Option<u64>,
         tenant: Tenant,
     ) -> Result<Buffer> {
-        let mut reservation = self.config.replies.for_token(token_id).reserve();
+        let mut reservation = pools::REPLIES.empty(tenant);
         let is_buffered = reservation.grow(range.len()).is_ok();
         if !is_buffered {
             range.end = range.end.min(range.start + PIECE_BYTES);
@@ -160,7 +155,7 @@ impl Router {
         let length = range.len();
         let bytes = if let Some(lease) = &value.lease {
             let value = ChunkedValue { pin: None, lease: None, ..*value };
-            let request = ReadChunkRequest { lease: lease.id, token_id, tenant, value, number, range };
+            let request = ReadChunkRequest { lease: lease.id, tenant, value, number, range };
             let deadline = Instant::now() + REMOTE_READ_TIMEOUT;
             match self.client.call::<ReadChunk>(&lease.address, &request, deadline).await {
                 Ok(bytes) => bytes.0,
@@ -173,7 +168,7 @@ impl Router {
         if bytes.is_empty() || bytes.len() > length {
             return Err(Error::new(ErrorCode::Corrupt, "a chunk does not match the value's metadata"));
         }
-        reservation.shrink_to(bytes.len());
+        reservation.set_unchecked(bytes.len().min(reservation.amount()));
         Ok((bytes, reservation))
     }
 
@@ -192,7 +187,7 @@ impl Router {
         let give_up_at = Instant::now() + REPAIR_TIMEOUT;
         loop {
             let permit = match unbuffered_for {
-                Some(tenant) => Some(self.unbuffered_reads.acquire_for(tenant).await),
+                Some(tenant) => Some(pools::UNBUFFERED_READS.acquire(tenant, 1).await),
                 None => None,
             };
             let (replica, value, range) = (self.replica()?, Arc::clone(&value), range.clone());

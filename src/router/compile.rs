@@ -5,7 +5,7 @@ use super::Router;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{CommandError, Keyspace, Request, Script, Transaction};
-use crate::limits::blocking;
+use crate::limits::{blocking, pools};
 use crate::replica::Replica;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ const PIPELINE_WAIT: Duration = Duration::from_millis(100);
 /// Returns whether `request` has a script that [`Router::compile_scripts`] would compile.
 pub(super) fn needs_compiler(request: &Request) -> bool {
     let mut scripts = request.transactions.iter().flat_map(Transaction::scripts);
-    scripts.any(|script| !script.is_compiled(request.caller.token_id))
+    scripts.any(|script| !script.is_compiled(request.caller.tenant()))
 }
 
 impl Router {
@@ -42,11 +42,11 @@ impl Router {
         deadline: Instant,
     ) -> Option<Result<Option<CommandError>>> {
         let compile = async {
-            let permit = self.compilers.acquire_for(caller.tenant()).await;
-            let (script, token_id) = (script.clone(), caller.token_id);
+            let permit = pools::COMPILERS.acquire(caller.tenant(), 1).await;
+            let (script, tenant) = (script.clone(), caller.tenant());
             blocking(move || {
                 let _permit = permit;
-                script.compile(token_id)
+                script.compile(tenant)
             })
             .await
         };
@@ -69,7 +69,7 @@ impl Router {
         for (index, transaction) in transactions.iter().enumerate() {
             let deadline = if index == 0 { deadline } else { pipeline_deadline };
             for script in transaction.scripts() {
-                if script.is_compiled(caller.token_id) || !attempted.insert(script.digest()) {
+                if script.is_compiled(caller.tenant()) || !attempted.insert(script.digest()) {
                     continue;
                 }
                 if Instant::now() >= deadline || self.try_compile(caller, script, deadline).await.is_none() {

@@ -4,7 +4,7 @@
 //! encoded in the cursor. The node that issues a cursor stores the key. A cursor has 53 bits: 16 identify that
 //! node, so that any other node can fetch the key with one request, and 37 are random.
 //!
-//! Every token has its own table and memory quota. When a table is full, it evicts:
+//! Every tenant has its own table and memory quota. When a table is full, it evicts:
 //!
 //! 1. cursors that were already used, which are kept only so that a client can repeat a page;
 //! 2. the oldest cursor of the connection that holds the most, unless it holds only a few.
@@ -14,9 +14,10 @@
 
 use super::Router;
 use super::endpoints::{CursorRequest, LookUpCursor};
-use crate::access::Caller;
+use crate::access::{Caller, Tenant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
+use crate::limits::pools;
 use crate::rpc::CallError;
 use crate::system::random_u64;
 use std::collections::{BTreeSet, HashMap};
@@ -26,7 +27,7 @@ use std::time::{Duration, Instant};
 const CURSOR_TTL: Duration = Duration::from_secs(600);
 /// How often expired cursors are freed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// The memory quota for the cursors of one token. Scans in progress may use twice as much, so that they can finish
+/// The memory quota for the cursors of one tenant. Scans in progress may use twice as much, so that they can finish
 /// while new ones are rejected.
 const QUOTA_BYTES: usize = 8 << 20;
 /// The approximate memory usage of a cursor, excluding its key.
@@ -36,8 +37,6 @@ const PROTECTED_CURSORS: usize = 4;
 const RANDOM_BITS: u32 = 37;
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1900);
 
-/// Identifies a token on every node; `None` stands for the admin tokens.
-type TokenId = Option<u64>;
 /// The ID of a client connection, starting at 1.
 type Connection = i64;
 /// The placeholder connection that holds cursors once they have been used.
@@ -46,12 +45,12 @@ const USED: Connection = 0;
 /// The cursors that this node issued.
 #[derive(Debug, Default)]
 pub(super) struct Cursors {
-    tables: HashMap<TokenId, CursorTable>,
+    tables: HashMap<Tenant, CursorTable>,
     /// When expired cursors are next freed. Like all times in this module, it is measured from node startup.
     next_expiry: Duration,
 }
 
-/// The cursors of one token.
+/// The cursors of one tenant.
 #[derive(Debug, Default)]
 struct CursorTable {
     entries: HashMap<u64, StoredCursor>,
@@ -111,10 +110,10 @@ impl CursorTable {
 }
 
 impl Cursors {
-    /// Stores a cursor, unless the token's table is full. `resumed` is false for the first page of a scan.
-    fn insert(&mut self, token: TokenId, cursor: u64, entry: StoredCursor, resumed: bool) -> bool {
+    /// Stores a cursor, unless the tenant's table is full. `resumed` is false for the first page of a scan.
+    fn insert(&mut self, tenant: Tenant, cursor: u64, entry: StoredCursor, resumed: bool) -> bool {
         self.free_expired(entry.issued);
-        let table = self.tables.entry(token).or_default();
+        let table = self.tables.entry(tenant).or_default();
         let size = CURSOR_OVERHEAD + entry.after.len();
         while table.bytes + size > QUOTA_BYTES
             && let Some(victim) = table.eviction_candidate()
@@ -129,8 +128,8 @@ impl Cursors {
     }
 
     /// Returns the key of a cursor and marks the cursor as used.
-    fn resume(&mut self, token: TokenId, cursor: u64, now: Duration) -> Option<Vec<u8>> {
-        let table = self.tables.get_mut(&token)?;
+    fn resume(&mut self, tenant: Tenant, cursor: u64, now: Duration) -> Option<Vec<u8>> {
+        let table = self.tables.get_mut(&tenant)?;
         let entry = table.remove(cursor).filter(|entry| now < entry.issued + CURSOR_TTL)?;
         let after = entry.after.clone();
         table.insert(cursor, StoredCursor { holder: USED, ..entry });
@@ -168,7 +167,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `Overloaded` if the token has too many unfinished scans.
+    /// `Overloaded` if the tenant has too many unfinished scans.
     pub fn issue_cursor(
         &self,
         caller: &Caller,
@@ -180,7 +179,7 @@ impl Router {
         let cursor =
             (node_tag(self.host.address()) << RANDOM_BITS) | (random_u64()? >> (64 - RANDOM_BITS)) | 1;
         let entry = StoredCursor { after, holder: connection, issued: self.now() };
-        if self.cursors.lock().insert(caller.token_id, cursor, entry, resumed) {
+        if self.cursors.lock().insert(caller.tenant(), cursor, entry, resumed) {
             return Ok(cursor);
         }
         let detail = format!("the cursors of this token's unfinished scans exceed {} MiB", QUOTA_BYTES >> 20);
@@ -192,20 +191,20 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the cursor is unknown or belongs to another token, or if the node that issued it does not
+    /// `NotFound` if the cursor is unknown or belongs to another tenant, or if the node that issued it does not
     /// reply. `Overloaded` if this node or the issuing node is overloaded.
     pub async fn resume_cursor(&self, caller: &Caller, cursor: u64) -> Result<Vec<u8>> {
-        if let Some(after) = self.cursors.lock().resume(caller.token_id, cursor, self.now()) {
+        if let Some(after) = self.cursors.lock().resume(caller.tenant(), cursor, self.now()) {
             return Ok(after);
         }
         self.check_routes()?;
         let view = self.host.view();
         let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
         let others = workers.chain(&view.masters).filter(|address| *address != self.host.address());
-        let (request, mut failure) = (CursorRequest { token_id: caller.token_id, cursor }, unknown_cursor());
+        let (request, mut failure) = (CursorRequest { tenant: caller.tenant(), cursor }, unknown_cursor());
         // More than one node matches only if their tags collide.
         for address in others.filter(|address| node_tag(address) == cursor >> RANDOM_BITS) {
-            let _pending = self.admit_forward(caller)?;
+            let _pending = pools::FORWARDS.reserve(caller.tenant(), 1)?;
             match self.client.call::<LookUpCursor>(address, &request, Instant::now() + LOOKUP_TIMEOUT).await {
                 Ok(after) => return Ok(after.to_vec()),
                 Err(CallError::Remote(error)) if error.code() == ErrorCode::NotFound => {}
@@ -222,7 +221,7 @@ impl Router {
 
     /// Returns the key of a cursor that this node issued, for a scan that continues on another node.
     pub(super) fn look_up_cursor(&self, request: &CursorRequest) -> Result<Blob> {
-        let after = self.cursors.lock().resume(request.token_id, request.cursor, self.now());
+        let after = self.cursors.lock().resume(request.tenant, request.cursor, self.now());
         after.map(Blob::from).ok_or_else(unknown_cursor)
     }
 }
@@ -239,15 +238,15 @@ mod tests {
     fn full_table_rejects_new_scans_until_cursors_expire() {
         let (mut cursors, start) = (Cursors::default(), Duration::ZERO);
         let stored =
-            (1..10_000).filter(|id| cursors.insert(Some(7), *id, entry(*id as i64, start), false)).count();
+            (1..10_000).filter(|id| cursors.insert(Tenant(7), *id, entry(*id as i64, start), false)).count();
         assert_eq!(stored, QUOTA_BYTES / (CURSOR_OVERHEAD + 4000));
-        assert!(cursors.insert(Some(7), 20_000, entry(1, start), true), "a scan in progress continues");
-        assert!(cursors.insert(Some(8), 20_000, entry(1, start), false), "another token is not affected");
-        assert!(cursors.resume(Some(8), 1, start).is_none());
-        assert!(cursors.resume(Some(7), 1, start).is_some());
-        assert!(cursors.resume(Some(7), 1, start).is_some(), "a page can be repeated");
-        assert!(cursors.resume(Some(7), 2, CURSOR_TTL).is_none());
-        assert!(cursors.insert(Some(7), 20_001, entry(1, CURSOR_TTL), false));
-        assert_eq!((cursors.tables.len(), cursors.tables[&Some(7)].by_holder.len()), (1, 1));
+        assert!(cursors.insert(Tenant(7), 20_000, entry(1, start), true), "a scan in progress continues");
+        assert!(cursors.insert(Tenant(8), 20_000, entry(1, start), false), "another tenant is not affected");
+        assert!(cursors.resume(Tenant(8), 1, start).is_none());
+        assert!(cursors.resume(Tenant(7), 1, start).is_some());
+        assert!(cursors.resume(Tenant(7), 1, start).is_some(), "a page can be repeated");
+        assert!(cursors.resume(Tenant(7), 2, CURSOR_TTL).is_none());
+        assert!(cursors.insert(Tenant(7), 20_001, entry(1, CURSOR_TTL), false));
+        assert_eq!((cursors.tables.len(), cursors.tables[&Tenant(7)].by_holder.len()), (1, 1));
     }
 }

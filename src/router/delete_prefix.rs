@@ -9,6 +9,7 @@ use crate::api::{DeletedKeys, JsonBytes};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};
+use crate::limits::pools;
 use std::time::{Duration, Instant};
 
 /// The number of keys that are listed per request, unless the caller sets a limit.
@@ -64,7 +65,7 @@ impl Router {
             let keys = page.keys.into_iter().map(|listed| Key::from_stored(listed.key.0.into()));
             let keys = keys.collect::<Result<Vec<Key>>>()?;
             // The number of concurrent deletions is not limited, so their pages are charged to the memory budget.
-            let mut reservation = self.config.requests.for_token(caller.token_id).reserve();
+            let mut reservation = pools::REQUESTS.empty(caller.tenant());
             reservation.grow(keys.iter().map(|key| size_of::<Key>() + key.len()).sum())?;
             for batch in keys.chunks(BATCH_KEYS) {
                 self.check_deletion_may_continue(began)?;

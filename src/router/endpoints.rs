@@ -56,8 +56,6 @@ pub(super) struct ReadChunk;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ReadChunkRequest {
     pub lease: u64,
-    /// The token that is charged for the memory.
-    pub token_id: Option<u64>,
     pub tenant: Tenant,
     pub value: ChunkedValue,
     pub number: u32,
@@ -87,7 +85,7 @@ pub(super) struct LookUpCursor;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CursorRequest {
-    pub token_id: Option<u64>,
+    pub tenant: Tenant,
     pub cursor: u64,
 }
 

@@ -14,7 +14,7 @@ use crate::kv::{
     DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page, Reply,
     Transaction,
 };
-use crate::limits::FairPermit;
+use crate::limits::{Reservation, pools};
 use futures_util::{StreamExt as _, stream};
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -52,8 +52,8 @@ impl Router {
     /// # Errors
     ///
     /// Returns `Overloaded` if no permit becomes available within `timeout`.
-    pub async fn list_permit(&self, caller: &Caller, timeout: Duration) -> Result<FairPermit> {
-        tokio::time::timeout(timeout, self.lists.acquire_for(caller.tenant())).await.map_err(|_| {
+    pub async fn list_permit(&self, caller: &Caller, timeout: Duration) -> Result<Reservation> {
+        tokio::time::timeout(timeout, pools::LISTINGS.acquire(caller.tenant(), 1)).await.map_err(|_| {
             Error::new(ErrorCode::Overloaded, "too many list requests are in progress on this node")
                 .hint("retry in a moment")
         })

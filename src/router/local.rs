@@ -4,21 +4,20 @@
 //! scripts have [dedicated threads](super::script_threads). Everything else is submitted to the replica, which
 //! evaluates it and commits its effects.
 
+use super::Router;
 use super::compile::needs_compiler;
 use super::dispatcher::result_size;
-use super::{Router, UNCHARGED_BYTES};
+use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     self, Command, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request, Response, Snapshot,
     Stop, Transaction,
 };
-use crate::limits::{FairPermit, GaugeGuard, Reservation, blocking};
+use crate::limits::{GaugeGuard, Reservation, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::Replica;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often a large read checks whether memory has become available.
-const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A pipeline of read-only scripts releases its thread after running for this long.
 const SCRIPT_TURN: Duration = Duration::from_millis(10);
 
@@ -31,7 +30,7 @@ impl Router {
             let snapshot = replica.leased_snapshot().ok()??;
             let mut response = Response::default();
             read(&replica, &snapshot, request, &mut response, ReadBudget::Small).ok()?;
-            self.charge_response(request.caller.token_id, &mut response, true).ok()?;
+            charge_response(request.caller.tenant(), &mut response, true).ok()?;
             Some(response.results)
         };
         if request.stale || !starts_with_read(request) {
@@ -125,60 +124,55 @@ impl Router {
     }
 
     /// Waits until the caller's reply budget has room, and then acquires a permit.
-    async fn admit_large_read(&self, request: &Request, deadline: Instant) -> Result<FairPermit> {
+    async fn admit_large_read(&self, request: &Request, deadline: Instant) -> Result<Reservation> {
         let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
         let is_page = matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))));
         let admit = async {
-            let budget = self.config.replies.for_token(request.caller.token_id);
-            while !is_page && budget.reserve().grow(1).is_err() {
-                tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
-            }
-            if ReadBudget::escalated(request) == ReadBudget::Script {
-                return self.script_threads.acquire_for(request.caller.tenant()).await;
-            }
-            let permits = if is_page { &self.pages } else { &self.large_reads };
-            permits.acquire_for(request.caller.tenant()).await
+            let tenant = request.caller.tenant();
+            let pool = match ReadBudget::escalated(request) {
+                ReadBudget::Script => &pools::SCRIPT_THREADS,
+                ReadBudget::Small | ReadBudget::Large if is_page => {
+                    return pools::PAGE_READS.acquire(tenant, 1).await;
+                }
+                ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
+            };
+            drop(pools::REPLIES.acquire(tenant, 1).await);
+            pool.acquire(tenant, 1).await
         };
         let permit = tokio::time::timeout_at(deadline.into(), admit).await;
         permit
             .map_err(|_| Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress"))
     }
+}
 
-    /// Charges the replies of `response` to the memory budget, unless they are small.
-    ///
-    /// The replies to writes are charged regardless of the limit, because they cannot be produced again. They were
-    /// admitted before the commit; see [`Request::small_replies_only`]. The response to a read-only request is
-    /// truncated instead. Fails with `Overloaded` if not even the first reply fits.
-    pub(super) fn charge_response(
-        &self,
-        token_id: Option<u64>,
-        response: &mut Response,
-        is_read_only: bool,
-    ) -> Result<Option<Reservation>> {
-        let bytes = response.results.iter().map(result_size).sum();
-        if bytes <= UNCHARGED_BYTES {
-            return Ok(None);
-        }
-        let budget = self.config.replies.for_token(token_id);
-        let mut reservation = budget.reserve();
-        // On an idle node, a reply may be larger than the whole budget.
-        if !is_read_only || budget.is_idle() {
-            reservation.grow_unchecked(bytes);
-        } else if let Err(error) = reservation.grow(bytes) {
-            let mut kept_bytes = 0;
-            let fits = |result: &&Result<Outcome>| {
-                kept_bytes += result_size(result);
-                kept_bytes <= UNCHARGED_BYTES
-            };
-            let kept = response.results.iter().take_while(fits).count();
-            if kept == 0 {
-                return Err(error);
-            }
-            response.results.truncate(kept);
-            response.stop = Some(Stop::Yield);
-        }
-        Ok(Some(reservation))
+/// Makes [`Response::memory`] cover the replies, unless they are small.
+///
+/// The replies to writes are charged regardless of the limit, because they cannot be produced again. They were
+/// admitted before the commit; see [`Request::small_replies_only`]. The response to a read-only request is
+/// truncated instead. Fails with `Overloaded` if not even the first reply fits.
+pub(super) fn charge_response(tenant: Tenant, response: &mut Response, is_read_only: bool) -> Result<()> {
+    let bytes: usize = response.results.iter().map(result_size).sum();
+    if bytes <= UNCHARGED_BYTES {
+        response.memory = None;
+        return Ok(());
     }
+    let memory = response.memory.get_or_insert_with(|| pools::REPLIES.empty(tenant));
+    if !is_read_only || memory.amount() > 0 {
+        memory.set_unchecked(bytes);
+    } else if let Err(error) = memory.grow_or_overdraw(bytes) {
+        let mut kept_bytes = 0;
+        let fits = |result: &&Result<Outcome>| {
+            kept_bytes += result_size(result);
+            kept_bytes <= UNCHARGED_BYTES
+        };
+        let kept = response.results.iter().take_while(fits).count();
+        if kept == 0 {
+            return Err(error);
+        }
+        response.results.truncate(kept);
+        response.stop = Some(Stop::Yield);
+    }
+    Ok(())
 }
 
 fn starts_with_read(request: &Request) -> bool {

@@ -50,15 +50,13 @@ pub use routes::{LocalMember, PeerHints, Routes};
 pub use upload::Put;
 pub use watch::{WatchOptions, Watcher};
 
-use crate::access::Caller;
 use crate::api::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Keyspace;
 use crate::kv::changes::CursorKey;
-use crate::limits::{FairSemaphore, MemoryBudget, Quota, QuotaShare};
+use crate::limits::pools;
 use crate::replica::{Leader, Replica};
 use crate::rpc;
-use crate::system::scale_to_memory;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -68,24 +66,6 @@ use std::time::{Duration, Instant};
 
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
-/// The upper bound for [`RouterConfig::max_pending_forwards`].
-pub const MAX_PENDING_FORWARDS: usize = 2048;
-
-/// Maximum number of concurrent listings, on a node with plenty of memory. Each needs several MiB.
-const MAX_LISTS: usize = 4;
-/// Maximum number of concurrent reads on the blocking pool, on a node with plenty of memory.
-const MAX_LARGE_READS: usize = 4;
-/// Maximum number of requests that wait for the disk on the blocking pool, on a node with plenty of memory.
-const MAX_PREFETCHES: usize = 16;
-/// The number of threads for read-only scripts, on a node with plenty of memory.
-const SCRIPT_THREADS: usize = 2;
-/// Maximum number of scripts that are compiled ahead of their execution at once, on a node with plenty of memory.
-/// Each needs a process.
-const MAX_COMPILERS: usize = 4;
-/// Maximum number of concurrent chunk reads for downloads that could not reserve memory from [`RouterConfig::replies`].
-const MAX_UNBUFFERED_READS: usize = 8;
-/// Requests and replies of up to this many bytes are never rejected for lack of memory.
-const UNCHARGED_BYTES: usize = crate::kv::SMALL_REPLY_BYTES;
 
 /// The node that a [`Router`] runs in.
 pub trait Host: Send + Sync + 'static {
@@ -124,18 +104,6 @@ pub struct Peer {
     pub index: u32,
     /// The worker's address (`host:port`).
     pub address: String,
-}
-
-/// The limits of a [`Router`].
-pub struct RouterConfig {
-    /// Maximum size of a value in bytes. The leader applies its own limit as well.
-    pub max_value: u64,
-    /// Maximum number of requests that wait for another node or for a leader.
-    pub max_pending_forwards: usize,
-    /// Memory for uploads and forwarded requests.
-    pub requests: Arc<MemoryBudget>,
-    /// Memory for replies that have not been sent.
-    pub replies: Arc<MemoryBudget>,
 }
 
 /// The options of one request.
@@ -178,20 +146,11 @@ pub struct Stats {
 pub struct Router {
     host: Arc<dyn Host>,
     client: rpc::Client,
-    config: RouterConfig,
+    /// Maximum size of a value in bytes. The leader applies its own limit as well.
+    max_value: u64,
     started: Instant,
     hints: PeerHints,
-    pending_forwards: Arc<Quota>,
-    /// Limits the number of listings that this node merges concurrently.
-    lists: FairSemaphore,
-    /// Limits concurrent page reads on this node. It is separate from `lists` so that two nodes that are both
-    /// serving a listing cannot deadlock.
-    pages: FairSemaphore,
-    large_reads: FairSemaphore,
-    prefetches: FairSemaphore,
     script_threads: script_threads::ScriptThreads,
-    compilers: FairSemaphore,
-    unbuffered_reads: FairSemaphore,
     leases: Mutex<leases::Leases>,
     cursors: Mutex<cursors::Cursors>,
     sessions: request_ids::Sessions,
@@ -204,7 +163,7 @@ pub struct Router {
 
 impl Router {
     /// Creates the router of `host`, which reaches other nodes through `client`.
-    pub fn new(host: Arc<dyn Host>, client: rpc::Client, config: RouterConfig) -> Arc<Router> {
+    pub fn new(host: Arc<dyn Host>, client: rpc::Client, max_value: u64) -> Arc<Router> {
         // The standard library seeds its hasher from the operating system.
         let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
@@ -212,15 +171,8 @@ impl Router {
             client,
             started: Instant::now(),
             hints: PeerHints::default(),
-            pending_forwards: Quota::new(config.max_pending_forwards),
-            config,
-            lists: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
-            pages: FairSemaphore::new(scale_to_memory(MAX_LISTS)),
-            large_reads: FairSemaphore::new(scale_to_memory(MAX_LARGE_READS)),
-            prefetches: FairSemaphore::new(scale_to_memory(MAX_PREFETCHES)),
-            script_threads: script_threads::ScriptThreads::new(scale_to_memory(SCRIPT_THREADS)),
-            compilers: FairSemaphore::new(scale_to_memory(MAX_COMPILERS)),
-            unbuffered_reads: FairSemaphore::new(MAX_UNBUFFERED_READS),
+            max_value,
+            script_threads: script_threads::ScriptThreads::default(),
             leases: Mutex::default(),
             cursors: Mutex::default(),
             sessions: request_ids::Sessions::new(process_id),
@@ -242,15 +194,15 @@ impl Router {
         Stats {
             forwards: self.forwards.load(Ordering::Relaxed),
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
-            pending_forwards: self.pending_forwards.held(),
+            pending_forwards: pools::FORWARDS.held(),
             submitting: self.submitting.load(Ordering::Relaxed),
             watchers: self.watches.count(),
         }
     }
 
-    /// Returns [`RouterConfig::max_value`].
+    /// Returns the maximum size of a value in bytes.
     pub fn max_value(&self) -> u64 {
-        self.config.max_value
+        self.max_value
     }
 
     /// Returns the groups that own slots. The set is never empty.
@@ -319,14 +271,6 @@ impl Router {
 
     fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
         self.host.replica().unwrap_or_else(|| Err(errors::moved()))
-    }
-
-    /// Reserves quota for a request that has to wait for another node or for a leader.
-    fn admit_forward(&self, caller: &Caller) -> Result<QuotaShare> {
-        self.pending_forwards.try_take(caller.tenant(), 1).ok_or_else(|| {
-            let limit = self.pending_forwards.limit();
-            Error::new(ErrorCode::Overloaded, format!("{limit} requests are already waiting for other nodes"))
-        })
     }
 }
 

@@ -4,14 +4,15 @@ use super::dispatcher::{
     Action, Attempt, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
 use super::errors::{moved, unexpected_reply};
+use super::local::charge_response;
 use super::request_ids::RequestId;
 use super::routes::address_of;
-use super::{Options, Router, UNCHARGED_BYTES};
+use super::{Options, Router};
 use crate::access::{Caller, Role};
 use crate::api::ClusterView;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{Outcome, Request, Transaction};
-use crate::limits::{QuotaShare, Reservation};
+use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use futures_util::future::join_all;
 use std::time::Instant;
 
@@ -112,7 +113,7 @@ impl Router {
         if !caller.prefix().is_empty() {
             transaction.keys().try_for_each(|key| caller.check_key(key))?;
         }
-        transaction.check_limits(self.config.max_value)
+        transaction.check_limits(self.max_value)
     }
 
     /// Performs one attempt, and charges the memory budget for its replies.
@@ -122,8 +123,8 @@ impl Router {
         view: &ClusterView,
     ) -> (AttemptResult, Option<Reservation>) {
         let Attempt { group, destination, mut request, relay, timeout, .. } = attempt;
-        let (token_id, is_read_only) = (request.caller.token_id, request.is_read_only());
-        if !self.config.replies.admits(token_id, request.reply_target_bytes) {
+        let (tenant, is_read_only) = (request.caller.tenant(), request.is_read_only());
+        if !pools::REPLIES.admits(tenant, request.reply_target_bytes) {
             (request.small_replies_only, request.reply_target_bytes) = (true, UNCHARGED_BYTES);
         }
         let deadline = Instant::now() + timeout;
@@ -138,7 +139,7 @@ impl Router {
             },
         };
         let AttemptResult::Executed { response, .. } = &mut result else { return (result, None) };
-        match self.charge_response(token_id, response, is_read_only) {
+        match charge_response(tenant, response, is_read_only).map(|()| response.memory.take()) {
             Ok(reservation) => (result, reservation),
             Err(error) => (AttemptResult::Failed(error), None),
         }
@@ -209,8 +210,8 @@ impl Pipeline<'_> {
                         request_ids.clear();
                     }
                     if dispatcher.buffered_bytes() > UNCHARGED_BYTES {
-                        let mut reservation = router.config.replies.for_token(caller.token_id).reserve();
-                        reservation.grow_unchecked(dispatcher.buffered_bytes());
+                        let mut reservation = pools::REPLIES.empty(caller.tenant());
+                        reservation.set_unchecked(dispatcher.buffered_bytes());
                         self.reservations.push(reservation);
                     }
                     // Only the host knows whether an empty routing table means that there are no workers.
@@ -242,7 +243,7 @@ fn poll(
     dispatcher: &mut Dispatcher,
     view: &ClusterView,
     caller: &Caller,
-    pending: &mut Option<QuotaShare>,
+    pending: &mut Option<Reservation>,
 ) -> Action {
     let now = router.now();
     router.with_routes(view, |routes, unavailable| {
@@ -258,7 +259,7 @@ fn poll(
             _ => false,
         };
         if must_wait && pending.is_none() {
-            match router.admit_forward(caller) {
+            match pools::FORWARDS.reserve(caller.tenant(), 1) {
                 Ok(share) => *pending = Some(share),
                 Err(error) => {
                     dispatcher.abort(now, routes, &error);

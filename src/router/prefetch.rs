@@ -6,7 +6,7 @@
 
 use super::Router;
 use crate::kv::{Command, Keyspace, MAX_KEY_LEN, Request, StringCommand};
-use crate::limits::blocking;
+use crate::limits::{blocking, pools};
 use crate::replica::Replica;
 use crate::store::prefetch::Prefetch;
 use std::cell::Cell;
@@ -56,7 +56,7 @@ impl Router {
             }
         }
         let wait = async {
-            let permit = self.prefetches.acquire_for(request.caller.tenant()).await;
+            let permit = pools::PREFETCHES.acquire(request.caller.tenant(), 1).await;
             let Some(snapshot) = snapshot() else { return Ok(()) };
             let work = move || {
                 let _permit = permit;

@@ -3,9 +3,8 @@
 //! A virtual machine belongs to its thread and outlives the call. The blocking pool has many short-lived threads,
 //! so running scripts there would prevent reuse of the virtual machines and leave their memory unbounded.
 
-use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::limits::{FairPermit, FairSemaphore};
+use crate::limits::pools;
 use crate::system::spawn;
 use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,24 +14,13 @@ use tokio::sync::oneshot;
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A fixed number of threads, which start on first use and end when the pool is dropped.
+#[derive(Default)]
 pub(super) struct ScriptThreads {
-    count: usize,
-    /// One permit for each thread.
-    permits: FairSemaphore,
     jobs: OnceLock<mpsc::Sender<Job>>,
 }
 
 impl ScriptThreads {
-    pub(super) fn new(count: usize) -> ScriptThreads {
-        ScriptThreads { count: count.max(1), permits: FairSemaphore::new(count), jobs: OnceLock::new() }
-    }
-
-    /// Waits until a thread is free for `tenant`.
-    pub(super) async fn acquire_for(&self, tenant: Tenant) -> FairPermit {
-        self.permits.acquire_for(tenant).await
-    }
-
-    /// Runs `work`, which must own a permit. It keeps running if the future is dropped.
+    /// Runs `work`, which must own a reservation from [`pools::SCRIPT_THREADS`]. It keeps running if the future is dropped.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
@@ -46,7 +34,7 @@ impl ScriptThreads {
     fn start(&self) -> mpsc::Sender<Job> {
         let (sender, jobs) = mpsc::channel::<Job>();
         let jobs = Arc::new(Mutex::new(jobs));
-        for _ in 0..self.count {
+        for _ in 0..pools::SCRIPT_THREADS.limit() {
             let jobs = Arc::clone(&jobs);
             spawn("script", move || {
                 let next_job = || jobs.lock().recv();

@@ -3,11 +3,13 @@
 use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
 use super::endpoints::{Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReleaseChunks};
 use super::errors::moved;
+use super::local::charge_response;
 use super::routes::address_of;
-use super::{Router, UNCHARGED_BYTES, leadership};
+use super::{Router, leadership};
 use crate::access::Role;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Command, Request};
+use crate::limits::{UNCHARGED_BYTES, pools};
 use crate::replica::Leader;
 use crate::rpc::{self, Method};
 use std::time::Instant;
@@ -43,9 +45,9 @@ impl Router {
     async fn serve_execute(&self, frame: rpc::RpcRequest, deadline: Instant) -> Result<rpc::RpcReply> {
         let ExecuteRequest { group, relay, mut request } = frame.decode::<Execute>()?;
         check_forwarded(&mut request)?;
-        let (token_id, is_read_only) = (request.caller.token_id, request.is_read_only());
+        let (tenant, is_read_only) = (request.caller.tenant(), request.is_read_only());
         let _request_memory = if frame.size() > UNCHARGED_BYTES {
-            let mut reservation = self.config.requests.for_token(token_id).reserve();
+            let mut reservation = pools::REQUESTS.empty(tenant);
             reservation.grow(frame.size())?;
             Some(reservation)
         } else {
@@ -78,7 +80,8 @@ impl Router {
                 return Err(error);
             }
         };
-        let reservation = self.charge_response(token_id, &mut response, is_read_only)?;
+        charge_response(tenant, &mut response, is_read_only)?;
+        let reservation = response.memory.take();
         let lease = self.grant_lease(&mut response);
         let reply = rpc::RpcReply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
         Ok(match reservation {
@@ -91,7 +94,11 @@ impl Router {
     async fn relay(&self, group: u32, leader: u32, request: Request, deadline: Instant) -> AttemptResult {
         let (view, not_leader) = (self.host.view(), AttemptResult::NotLeader { leader: Some(leader) });
         let Some(address) = address_of(&view, group, leader) else { return not_leader };
-        let _pending = match request.as_blocking().is_none().then(|| self.admit_forward(&request.caller)) {
+        let _pending = match request
+            .as_blocking()
+            .is_none()
+            .then(|| pools::FORWARDS.reserve(request.caller.tenant(), 1))
+        {
             Some(Err(error)) => return AttemptResult::Failed(error),
             share => share,
         };
@@ -139,7 +146,7 @@ mod tests {
 
     #[test]
     fn forwarded_requests_are_not_trusted() {
-        let writer = Caller::new(Role::Write, "".into(), Some(1));
+        let writer = Caller::new(Role::Write, "".into());
         let check = |caller: &Caller, transactions: Vec<Transaction>| {
             let mut request =
                 Request { transactions, ..Request::single(caller.clone(), Transaction::default()) };

@@ -4,7 +4,7 @@
 //! write, so it follows leader changes and migrations, and a final command assembles the chunks into the value. An
 //! upload needs a few MiB of memory, and the body is read no faster than it is stored.
 
-use super::{Options, Router, UNCHARGED_BYTES};
+use super::{Options, Router};
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
@@ -12,13 +12,12 @@ use crate::kv::{
     FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl, UploadCommand, UploadId,
     check_value_size,
 };
-use crate::limits::{MemoryBudget, Reservation};
+use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::store::record::CHUNK_SIZE;
 use crate::system::random_u64;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum number of in-flight chunks per value. The leader accepts twice as many out of order.
@@ -47,7 +46,7 @@ struct ChunkReader<'a, S> {
     /// Bytes that were received but are not in a chunk yet.
     unread: Bytes,
     has_ended: bool,
-    budget: Arc<MemoryBudget>,
+    tenant: Tenant,
 }
 
 impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
@@ -74,12 +73,11 @@ impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
     async fn first_chunk(&mut self, announced: Option<u64>) -> Result<(Vec<u8>, Reservation)> {
         let expected =
             announced.map_or(UNCHARGED_BYTES, |length| length.min(UNCHARGED_BYTES as u64) as usize);
-        let mut reservation = self.budget.reserve();
-        reservation.grow(expected)?;
+        let mut reservation = pools::REQUESTS.reserve(self.tenant, expected)?;
         let mut chunk = Vec::with_capacity(expected);
         self.fill(&mut chunk, UNCHARGED_BYTES).await?;
         if !self.is_at_end().await? {
-            reservation.grow_when_available(CHUNK_SIZE - UNCHARGED_BYTES).await?;
+            reservation = reserve_chunk(self.tenant).await?;
             self.fill(&mut chunk, CHUNK_SIZE).await?;
         }
         Ok((chunk, reservation))
@@ -89,8 +87,7 @@ impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
         if self.is_at_end().await? {
             return Ok(None);
         }
-        let mut reservation = self.budget.reserve();
-        reservation.grow_when_available(CHUNK_SIZE).await?;
+        let reservation = reserve_chunk(self.tenant).await?;
         let mut chunk = Vec::with_capacity(CHUNK_SIZE);
         self.fill(&mut chunk, CHUNK_SIZE).await?;
         Ok(Some((chunk, reservation)))
@@ -112,9 +109,9 @@ impl Router {
         body: impl Stream<Item = Result<Bytes>>,
         options: Options,
     ) -> Result<(Reply, u64)> {
-        check_value_size(length.unwrap_or(0), self.config.max_value.min(MAX_VALUE_SIZE))?;
-        let budget = self.config.requests.for_token(caller.token_id);
-        let mut reader = ChunkReader { body: pin!(body), unread: Bytes::new(), has_ended: false, budget };
+        check_value_size(length.unwrap_or(0), self.max_value.min(MAX_VALUE_SIZE))?;
+        let tenant = caller.tenant();
+        let mut reader = ChunkReader { body: pin!(body), unread: Bytes::new(), has_ended: false, tenant };
         let (chunk, reservation) = reader.first_chunk(length).await?;
         if !reader.is_at_end().await? {
             // Boxed because it would make the future of every small write much larger.
@@ -167,7 +164,7 @@ impl Router {
             let (chunk, reservation) = chunk?;
             checksum.update(&chunk);
             size += chunk.len() as u64;
-            check_value_size(size, self.config.max_value.min(MAX_VALUE_SIZE))?;
+            check_value_size(size, self.max_value.min(MAX_VALUE_SIZE))?;
             let command = UploadCommand::put_chunk(key.clone(), upload, number as u32, chunk.into());
             Ok(async move {
                 let _reservation = reservation;
@@ -219,4 +216,11 @@ impl Router {
             log::debug!("cannot remove a failed upload, leaving it to expire: {error}");
         }
     }
+}
+
+/// Waits for the memory of one chunk.
+async fn reserve_chunk(tenant: Tenant) -> Result<Reservation> {
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    let reserved = tokio::time::timeout(TIMEOUT, pools::UPLOADS.acquire(tenant, CHUNK_SIZE)).await;
+    reserved.map_err(|_| pools::UPLOADS.exhausted(CHUNK_SIZE))
 }

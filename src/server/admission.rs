@@ -11,7 +11,9 @@
 //! many or they buffer too much. Eviction picks the oldest connection from the address with the most pending
 //! connections, so a client that reconnects in a loop mostly evicts its own connections.
 
+use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
+use crate::limits::is_within_share;
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -20,7 +22,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::future::poll_fn;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -39,9 +42,6 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A node is unhealthy once no client slot has been free for this long.
 const MAX_TIME_WITHOUT_FREE_SLOT: Duration = Duration::from_secs(5);
-/// A read or write token may hold this many slots per free slot. If no other token is in use, it can therefore hold
-/// 7/8 of all client slots.
-const TOKEN_SLOT_RATIO: usize = 7;
 
 /// The kinds of slots, which are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +70,7 @@ struct ConnectionTable {
     pending_bytes: usize,
     /// Indexed by [`SlotKind`].
     admitted: [usize; 2],
-    admitted_by_token: HashMap<u64, usize>,
+    admitted_by_tenant: HashMap<Tenant, usize>,
     /// When the last client slot was taken, if none has been freed since.
     full_since: Option<Instant>,
     warned: Option<Instant>,
@@ -78,7 +78,7 @@ struct ConnectionTable {
 
 enum ConnectionPhase {
     Pending { since: Instant, bytes: usize },
-    Admitted { pool: SlotKind, token: Option<u64> },
+    Admitted { pool: SlotKind, tenant: Tenant },
 }
 
 /// One accepted connection, shared by the task that serves it and the tasks that may close it.
@@ -238,13 +238,11 @@ impl ConnectionTable {
         self.entries.insert(connection.id, (connection, ConnectionPhase::Pending { since, bytes: 0 }));
     }
 
-    fn insert_admitted(&mut self, connection: Arc<OpenConnection>, pool: SlotKind, token: Option<u64>) {
+    fn insert_admitted(&mut self, connection: Arc<OpenConnection>, pool: SlotKind, tenant: Tenant) {
         self.admitted[pool as usize] += 1;
-        if let Some(token) = token {
-            *self.admitted_by_token.entry(token).or_default() += 1;
-        }
+        *self.admitted_by_tenant.entry(tenant).or_default() += 1;
         connection.admitted.store(true, Relaxed);
-        self.entries.insert(connection.id, (connection, ConnectionPhase::Admitted { pool, token }));
+        self.entries.insert(connection.id, (connection, ConnectionPhase::Admitted { pool, tenant }));
     }
 
     fn remove(&mut self, id: u64) -> Option<Arc<OpenConnection>> {
@@ -258,12 +256,10 @@ impl ConnectionTable {
                     self.pending.remove(&connection.source);
                 }
             }
-            ConnectionPhase::Admitted { pool, token } => {
+            ConnectionPhase::Admitted { pool, tenant } => {
                 self.admitted[pool as usize] -= 1;
                 self.full_since.take_if(|_| pool == SlotKind::Clients);
-                if let Some(count) = token.and_then(|token| self.admitted_by_token.get_mut(&token)) {
-                    *count -= 1;
-                }
+                self.admitted_by_tenant.entry(tenant).and_modify(|count| *count -= 1);
                 connection.admitted.store(false, Relaxed);
             }
         }
@@ -300,13 +296,13 @@ impl OpenConnection {
         inspect(&self.token.lock())
     }
 
-    /// Takes a client slot, unless the connection already has one. `token_id` is `None` for an admin.
+    /// Takes a client slot, unless the connection already has one.
     ///
     /// # Errors
     ///
     /// [`ErrorCode::Overloaded`] if no slot is left, or the token holds too many.
-    pub fn admit_client(&self, token_id: Option<u64>) -> Result<()> {
-        if self.is_admitted() { Ok(()) } else { self.admit(SlotKind::Clients, token_id) }
+    pub fn admit_client(&self, tenant: Tenant) -> Result<()> {
+        if self.is_admitted() { Ok(()) } else { self.admit(SlotKind::Clients, tenant) }
     }
 
     /// Takes a slot for an authenticated RPC connection: a reserved slot if possible, otherwise a client slot.
@@ -315,19 +311,19 @@ impl OpenConnection {
     ///
     /// [`ErrorCode::Overloaded`] if no slot of either kind is left.
     pub fn admit_peer(&self) -> Result<()> {
-        self.admit(SlotKind::Peers, None)
+        self.admit(SlotKind::Peers, Tenant::ADMIN)
     }
 
-    fn admit(&self, preferred: SlotKind, token: Option<u64>) -> Result<()> {
+    fn admit(&self, preferred: SlotKind, tenant: Tenant) -> Result<()> {
         let mut table = self.admission.table.lock();
         let pool =
             if self.admission.free_slots(&table, preferred) > 0 { preferred } else { SlotKind::Clients };
         let free = self.admission.free_slots(&table, pool);
-        let held = token.and_then(|token| table.admitted_by_token.get(&token).copied()).unwrap_or(0);
-        if held < TOKEN_SLOT_RATIO * free
+        let held = table.admitted_by_tenant.get(&tenant).copied().unwrap_or(0);
+        if is_within_share(tenant, held, 1, free)
             && let Some(connection) = table.remove(self.id)
         {
-            table.insert_admitted(connection, pool, token);
+            table.insert_admitted(connection, pool, tenant);
             if pool == SlotKind::Clients && free == 1 {
                 table.full_since = Some(Instant::now());
             }
@@ -471,8 +467,8 @@ mod tests {
         let admission = Arc::new(Admission::new(10, None));
         let connect = || admission.register(([127, 0, 0, 1], 1).into());
         let clients: Vec<_> = (0..10).map(|_| connect()).collect();
-        clients.iter().for_each(|client| client.admit_client(None).unwrap());
-        assert_eq!(connect().admit_client(None).unwrap_err().code(), ErrorCode::Overloaded);
+        clients.iter().for_each(|client| client.admit_client(Tenant::ADMIN).unwrap());
+        assert_eq!(connect().admit_client(Tenant::ADMIN).unwrap_err().code(), ErrorCode::Overloaded);
 
         (0..admission.peer_slots()).for_each(|_| connect().admit_peer().unwrap());
         assert!(connect().admit_peer().is_err());

@@ -368,7 +368,7 @@ impl Client {
         // Replays may come from any client, so all tokens belong to the same tenant.
         let caller = match group {
             Some(_) => access::Caller::admin(),
-            None => access::Caller::new(Role::Write, Blob::default(), Some(1 + self.number % 3)),
+            None => access::Caller::new(Role::Write, Blob::default()),
         };
         let mut dispatched = transactions.clone();
         if sys.bug == Bug::ReorderedPipeline && dispatched.len() > 1 {

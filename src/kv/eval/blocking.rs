@@ -45,6 +45,11 @@ impl Interest {
     pub fn consumes_elements(&self) -> bool {
         *self != Interest::Stream
     }
+
+    /// Returns the size of the name that the interest holds, in bytes.
+    pub fn size(&self) -> usize {
+        if let Interest::Group(name) = self { name.len() } else { 0 }
+    }
 }
 
 impl Request {
@@ -59,7 +64,8 @@ impl Request {
 }
 
 /// Returns the event that a blocking command waits for and the keys that it waits on.
-pub fn interest_of(command: &Command) -> Option<(Interest, Keys<'_>)> {
+pub fn interest_of(request: &Request) -> Option<(Interest, Keys<'_>)> {
+    let (command, _) = request.as_blocking()?;
     let interest = match command {
         Command::List(_) => Interest::List,
         Command::SortedSet(_) => Interest::SortedSet,

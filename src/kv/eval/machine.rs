@@ -120,7 +120,7 @@ impl StateMachine for Keyspace {
     fn classify(request: &Request) -> RequestClass {
         let mut commands = request.transactions.iter().flat_map(|transaction| &transaction.commands);
         RequestClass {
-            flow: request.caller.token_id.map_or(0, |id| id.max(1)),
+            tenant: request.caller.tenant(),
             bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
                 + commands.clone().count() * size_of::<Command>(),
             exclusive: commands.any(Command::is_exclusive),

@@ -20,7 +20,7 @@ pub struct Request {
     /// A soft limit on the total size of the replies, in bytes. Execution stops after the transaction that exceeds
     /// it.
     pub reply_target_bytes: usize,
-    /// Whether the sender is out of memory for replies. A write whose reply would exceed [`SMALL_REPLY_BYTES`] is
+    /// Whether the sender is out of memory for replies. A write whose reply would exceed [`UNCHARGED_BYTES`] is
     /// then rolled back, because its reply cannot be dropped after the commit.
     pub small_replies_only: bool,
     /// Whether a replica may answer reads from its local state, no matter how stale that state is.
@@ -179,6 +179,11 @@ impl Transaction {
     /// Returns whether any command runs a script.
     pub fn has_script(&self) -> bool {
         self.scripts().next().is_some()
+    }
+
+    /// Returns the size of the sources that the transaction keeps alive. `EVALSHA` can name one in a few bytes.
+    pub fn script_bytes(&self) -> usize {
+        self.scripts().map(Script::size).sum()
     }
 
     /// Returns the scripts that the commands run.

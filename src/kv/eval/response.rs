@@ -5,10 +5,11 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Message, Outcome, Reply, not_owner};
 use crate::kv::types::command::Command;
+use crate::limits::Reservation;
 use serde::{Deserialize, Serialize};
 
 /// A group's response to a [`super::request::Request`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Response {
     /// The results of the transactions that were executed, which are a prefix of the request. An error is final and
     /// means that the transaction wrote nothing. An `Overloaded` error is always the last result.
@@ -20,6 +21,9 @@ pub struct Response {
     /// The messages that the transactions published. They are delivered by the router on the leader's node.
     #[serde(skip)]
     pub publications: Publications,
+    /// Pays for the replies and the messages, unless they are small.
+    #[serde(skip)]
+    pub memory: Option<Reservation>,
 }
 
 impl Response {

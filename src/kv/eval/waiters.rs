@@ -5,26 +5,30 @@
 
 use super::blocking::{Interest, interest_of};
 use super::request::Request;
-use crate::codec::{self, Blob};
+use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Key;
 use crate::kv::model::entry::encoding_error;
+use crate::limits::{Reservation, pools};
 use crate::replica::Ticket;
 use crate::store::keys;
+use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The memory overhead of each waiter and of each of its keys, in addition to their encoded size.
-const OVERHEAD_BYTES: usize = 512;
+/// The memory of a waiter, of its place in one queue, and of a queue, apart from their requests and keys.
+const WAITER_BYTES: usize = 512;
+const POSITION_BYTES: usize = size_of::<Key>() + 2 * size_of::<QueuePosition>();
+const QUEUE_BYTES: usize = 512;
 /// Ranks are derived from the group clock, so that ranks assigned by different leaders are comparable.
 const RANKS_PER_MS: u64 = 1024;
 
 /// A waiter's rank and ticket. Lower positions are served first.
 pub type QueuePosition = (u64, Ticket);
 
-/// Identifies a wait queue by the key's record row and the event that its waiters are waiting for.
-pub type QueueId = (Blob, Interest);
+/// Identifies a wait queue by its key and the event that its waiters are waiting for.
+pub type QueueId = (Key, Interest);
 
 #[derive(Debug)]
 struct Waiter {
@@ -32,13 +36,14 @@ struct Waiter {
     rank: u64,
     /// When the request times out, on the member's monotonic clock.
     deadline: u64,
-    queues: Vec<QueueId>,
-    bytes: usize,
+    _memory: Reservation,
 }
 
 #[derive(Debug)]
 struct WaitQueue {
-    key: Key,
+    /// Charged to the waiter that created the queue, which the queue may outlive.
+    _memory: Reservation,
+    interest: Interest,
     /// Never empty.
     positions: BTreeSet<QueuePosition>,
     /// The progress of the current pass over the waiters. This is `Some` from the time the queue is signaled until
@@ -65,14 +70,13 @@ pub struct Candidate {
 #[derive(Debug, Default)]
 pub struct Waiters {
     waiters: BTreeMap<Ticket, Waiter>,
-    queues: BTreeMap<Blob, BTreeMap<Interest, WaitQueue>>,
+    /// The queues of each key, sorted by interest. Never empty.
+    queues: HashMap<Key, Vec<WaitQueue>>,
     deadlines: BTreeSet<(u64, Ticket)>,
     /// The queues signaled by the current transaction or by the waiters that it woke.
     pub signaled: VecDeque<QueueId>,
     /// The signaled queues whose evaluation is deferred until the end of a batch.
     pub deferred: VecDeque<QueueId>,
-    bytes: usize,
-    bytes_by_token: BTreeMap<u64, usize>,
     last_rank: u64,
 }
 
@@ -93,66 +97,64 @@ impl Waiters {
         self.last_rank
     }
 
-    /// Parks a request that consists of one blocking command. The total memory of all waiters is limited to
-    /// `max_bytes`, and a single token may use at most half of the memory that other tokens leave free.
+    /// Parks a request that consists of one blocking command.
     pub fn park(
         &mut self,
-        (rank, ticket): QueuePosition,
+        position @ (rank, ticket): QueuePosition,
         request: &Request,
         deadline: u64,
-        max_bytes: usize,
     ) -> Result<()> {
         // Copy the request, because it references the connection's buffer and would keep the whole buffer alive.
-        let encoded = bytes::Bytes::from(codec::encode(request).map_err(encoding_error)?);
-        let request: Request = codec::decode(&encoded).map_err(encoding_error)?;
-        let Some((interest, keys)) = request.as_blocking().and_then(|(command, _)| interest_of(command))
-        else {
+        let encoded = bytes::Bytes::copy_from_slice(&codec::encode(request).map_err(encoding_error)?);
+        let request: Arc<Request> = Arc::new(codec::decode(&encoded).map_err(encoding_error)?);
+        let Some((interest, keys)) = interest_of(&request) else {
             return Err(Error::new(ErrorCode::BadRequest, "the command cannot block"));
         };
-        let bytes = 3 * encoded.len() + OVERHEAD_BYTES * (1 + keys.len());
-        let own = request.caller.token_id.map_or(0, |id| self.bytes_by_token.get(&id).unwrap_or(&0) + bytes);
-        if self.bytes + bytes + own > max_bytes {
-            let error = Error::new(ErrorCode::Overloaded, "too many blocking commands are waiting");
-            return Err(error.hint("block on fewer keys or connections"));
-        }
-        self.bytes += bytes;
-        self.bytes_by_token.extend(request.caller.token_id.map(|id| (id, own)));
-        let mut queues = Vec::with_capacity(keys.len());
-        for key in keys {
-            let row = Blob::from(keys::record(key));
-            let queue = self.queues.entry(row.clone()).or_default().entry(interest.clone());
-            // The queue may outlive this waiter, so its key must not share memory with the request.
-            let key = Key::from_stored(key.to_vec().into()).unwrap_or_else(|_| key.clone());
-            queue
-                .or_insert(WaitQueue { key, positions: BTreeSet::new(), pass: None })
-                .positions
-                .insert((rank, ticket));
-            queues.push((row, interest.clone()));
-        }
+        let reserve = |bytes| {
+            let memory = pools::WAITERS.reserve(request.caller.tenant(), bytes);
+            memory.map_err(|error| error.hint("block on fewer keys or connections"))
+        };
+        let memory = reserve(WAITER_BYTES + encoded.len() + POSITION_BYTES * keys.len())?;
         self.deadlines.insert((deadline, ticket));
-        self.waiters.insert(ticket, Waiter { request: Arc::new(request), rank, deadline, queues, bytes });
+        self.waiters
+            .insert(ticket, Waiter { request: Arc::clone(&request), rank, deadline, _memory: memory });
+        for key in keys {
+            if let Some(queue) = self.queue_mut(key, &interest) {
+                queue.positions.insert(position);
+                continue;
+            }
+            let memory = reserve(QUEUE_BYTES + key.len() + interest.size())
+                .inspect_err(|_| _ = self.remove(ticket))?;
+            // The key must not share memory with the request.
+            let queues = self.queues.entry(Key::from_stored(key.to_vec().into())?).or_default();
+            let (interest, positions) = (interest.clone(), BTreeSet::from([position]));
+            let index = queues.partition_point(|queue| queue.interest < interest);
+            queues.reserve_exact(1);
+            queues.insert(index, WaitQueue { _memory: memory, interest, positions, pass: None });
+        }
         Ok(())
+    }
+
+    fn queue_mut(&mut self, key: &Key, interest: &Interest) -> Option<&mut WaitQueue> {
+        let queues = self.queues.get_mut(key)?;
+        let index = queues.binary_search_by(|queue| queue.interest.cmp(interest)).ok()?;
+        Some(&mut queues[index])
     }
 
     /// Removes a waiter, and returns its rank.
     pub fn remove(&mut self, ticket: Ticket) -> Option<u64> {
-        let Waiter { request, rank, deadline, queues, bytes } = self.waiters.remove(&ticket)?;
+        let Waiter { request, rank, deadline, .. } = self.waiters.remove(&ticket)?;
         self.deadlines.remove(&(deadline, ticket));
-        self.bytes -= bytes;
-        if let Some(id) = request.caller.token_id
-            && let Some(own) = self.bytes_by_token.remove(&id).filter(|own| *own > bytes)
-        {
-            self.bytes_by_token.insert(id, own - bytes);
-        }
-        for (row, interest) in queues {
-            let Some(queues) = self.queues.get_mut(&row) else { continue };
-            let Some(queue) = queues.get_mut(&interest) else { continue };
-            queue.positions.remove(&(rank, ticket));
-            if queue.positions.is_empty() {
-                queues.remove(&interest);
+        let (interest, keys) = interest_of(&request)?;
+        for key in keys {
+            let Some(queues) = self.queues.get_mut(key) else { continue };
+            let Ok(index) = queues.binary_search_by(|queue| queue.interest.cmp(&interest)) else { continue };
+            queues[index].positions.remove(&(rank, ticket));
+            if queues[index].positions.is_empty() {
+                queues.remove(index);
             }
             if queues.is_empty() {
-                self.queues.remove(&row);
+                self.queues.remove(key);
             }
         }
         if self.waiters.is_empty() {
@@ -175,21 +177,23 @@ impl Waiters {
 
     /// Records that `row` has changed.
     pub fn signal(&mut self, row: &[u8]) {
-        if let Some((row, queues)) =
-            self.queues.range_mut::<[u8], _>((Bound::Included(row), Bound::Included(row))).next()
+        if let Some(key) =
+            keys::record_key(row).and_then(|key| self.queues.get_key_value(key)).map(|(key, _)| key.clone())
+            && let Some(queues) = self.queues.get_mut(&key)
         {
-            signal_queues(row, queues, &mut self.signaled);
+            signal_queues(&key, queues, &mut self.signaled);
         }
     }
 
     /// Schedules all waiters for re-evaluation in subsequent batches.
     pub fn signal_all(&mut self) {
-        self.queues.iter_mut().for_each(|(row, queues)| signal_queues(row, queues, &mut self.deferred));
+        let in_order: BTreeMap<_, _> = self.queues.iter_mut().collect();
+        in_order.into_iter().for_each(|(key, queues)| signal_queues(key, queues, &mut self.deferred));
     }
 
     /// Returns the next waiter to evaluate in a signaled queue, or `None` if the pass is complete.
-    pub fn next(&mut self, (row, interest): &QueueId) -> Option<Candidate> {
-        let queue = self.queues.get_mut(row)?.get_mut(interest)?;
+    pub fn next(&mut self, (key, interest): &QueueId) -> Option<Candidate> {
+        let queue = self.queue_mut(key, interest)?;
         let pass = queue.pass.as_mut()?;
         let next = match pass.after {
             None => queue.positions.first(),
@@ -208,28 +212,27 @@ impl Waiters {
         Some(Candidate {
             position,
             request: self.waiters.get(&position.1)?.request.clone(),
-            key: queue.key.clone(),
+            key: key.clone(),
         })
     }
 
     /// Records that the waiter at `position` was evaluated and remains blocked.
-    pub fn skip(&mut self, (row, interest): &QueueId, position: QueuePosition) {
-        let queue = self.queues.get_mut(row).and_then(|queues| queues.get_mut(interest));
-        if let Some(pass) = queue.and_then(|queue| queue.pass.as_mut()) {
+    pub fn skip(&mut self, (key, interest): &QueueId, position: QueuePosition) {
+        if let Some(pass) = self.queue_mut(key, interest).and_then(|queue| queue.pass.as_mut()) {
             pass.after = Some(position);
         }
     }
 }
 
-/// Starts a pass over each wait queue of `row`. A pass that is already in progress is finished and then repeated,
+/// Starts a pass over each wait queue of `key`. A pass that is already in progress is finished and then repeated,
 /// so that frequent writes cannot starve the waiters at the back of a queue.
-fn signal_queues(row: &Blob, queues: &mut BTreeMap<Interest, WaitQueue>, pending: &mut VecDeque<QueueId>) {
-    for (interest, queue) in queues {
+fn signal_queues(key: &Key, queues: &mut [WaitQueue], pending: &mut VecDeque<QueueId>) {
+    for queue in queues {
         match &mut queue.pass {
             Some(pass) => pass.is_outdated |= pass.after.is_some(),
             None => {
                 queue.pass = Some(Pass::default());
-                pending.push_back((row.clone(), interest.clone()));
+                pending.push_back((key.clone(), queue.interest.clone()));
             }
         }
     }

@@ -11,9 +11,6 @@ pub const MAX_TRANSACTION_BYTES: usize = 8 << 20;
 /// Maximum number of keys in a transaction, including those of its preconditions.
 pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
 
-/// Replies of up to this many bytes are never rejected for lack of memory.
-pub const SMALL_REPLY_BYTES: usize = 64 << 10;
-
 /// Checks the size of a value against the worker's `--max-value`.
 ///
 /// # Errors

@@ -16,8 +16,8 @@ pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CL
 pub use failure::{Failure, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN};
 pub use limits::{
-    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, SMALL_REPLY_BYTES, check_value_size,
-    too_many_bytes, too_many_keys,
+    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, check_value_size, too_many_bytes,
+    too_many_keys,
 };
 pub use message::{
     MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, MIN_CHANNEL_COST, Message, check_channel,

@@ -1,10 +1,11 @@
-//! The virtual machines, one per token, and the scripts that are loaded into them.
+//! The virtual machines, one per tenant, and the scripts that are loaded into them.
 
 use super::calls::Calls;
 use super::compiler::{self, CompileError};
 use super::library::{self, Context};
 use super::meter::Stopped;
 use super::{Script, ScriptCommand, ScriptDigest, convert};
+use crate::access::Tenant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{Failure, Reply};
@@ -35,17 +36,17 @@ thread_local! {
     static IDLE: RefCell<Vec<Engine>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `command` in the virtual machine that belongs to the caller's token.
+/// Runs `command` in the virtual machine that belongs to the caller's tenant.
 pub(super) fn run(
     command: &ScriptCommand,
     handler: ScriptHandler,
     txn: &mut Txn<'_>,
 ) -> Result<Reply, Failure> {
-    let token_id = txn.caller().token_id;
+    let tenant = txn.caller().tenant();
     let idle = IDLE.with_borrow_mut(|idle| {
-        idle.iter().rposition(|engine| engine.context.token_id == token_id).map(|index| idle.remove(index))
+        idle.iter().rposition(|engine| engine.context.tenant == tenant).map(|index| idle.remove(index))
     });
-    let mut engine = idle.map_or_else(|| Engine::new(token_id), Ok).map_err(|error| internal(&error))?;
+    let mut engine = idle.map_or_else(|| Engine::new(tenant), Ok).map_err(|error| internal(&error))?;
     let result = engine.run(command, handler, txn);
     if engine.lua.used_memory() <= MAX_IDLE_BYTES {
         IDLE.with_borrow_mut(|idle| {
@@ -69,9 +70,9 @@ struct Engine {
 }
 
 impl Engine {
-    fn new(token_id: Option<u64>) -> mlua::Result<Engine> {
+    fn new(tenant: Tenant) -> mlua::Result<Engine> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
-        let context = Rc::new(Context::new(token_id));
+        let context = Rc::new(Context::new(tenant));
         let runner = library::install(&lua, &context)?;
         let shared = Rc::clone(&context);
         lua.set_interrupt(move |_| shared.meter.check().map(|()| VmState::Continue));
@@ -122,7 +123,7 @@ impl Engine {
         if let Some(function) = self.loaded.get(&script.digest) {
             return Ok(Ok(function.clone()));
         }
-        let compiled = match compiler::cached(script, self.context.token_id) {
+        let compiled = match compiler::cached(script, self.context.tenant) {
             Some(compiled) => compiled,
             None => {
                 // On a node, this means that the result was evicted after the router had compiled the script.

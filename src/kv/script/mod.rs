@@ -10,7 +10,7 @@
 //!   deadline themselves.
 //! - The [`compiler`] cannot be interrupted, so it runs in a child process.
 //!
-//! Each token has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only.
+//! Each tenant has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only.
 //!
 //! A script that raises an error keeps its earlier writes, as in Redis. A script that exceeds a limit or accesses a
 //! forbidden key aborts its transaction, and `pcall` cannot catch the abort.
@@ -27,6 +27,7 @@ pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 
 use super::model::{CommandError, Failure, Key, Keys, Reply};
 use super::txn::Txn;
+use crate::access::Tenant;
 use crate::api::slots::database_slot;
 use crate::codec::Blob;
 use crate::error::Error;
@@ -76,14 +77,14 @@ impl Script {
         self.source.len()
     }
 
-    /// Compiles the script in a child process, and keeps the result for the token's next calls. Blocks for up to
+    /// Compiles the script in a child process, and keeps the result for the tenant's next calls. Blocks for up to
     /// 500 ms. Returns the syntax error, if there is one.
     ///
     /// # Errors
     ///
     /// Returns `RequestTooLarge` if the compiler exceeds a limit, or `Overloaded` if it cannot be started.
-    pub fn compile(&self, token_id: Option<u64>) -> Result<Option<CommandError>, Error> {
-        match compiler::precompile(self, token_id) {
+    pub fn compile(&self, tenant: Tenant) -> Result<Option<CommandError>, Error> {
+        match compiler::precompile(self, tenant) {
             Ok(_) => Ok(None),
             Err(CompileError::Syntax(message)) => Ok(Some(compiler::syntax_error(&message))),
             Err(CompileError::Unfinished(reason)) => Err(reason.into()),
@@ -91,8 +92,8 @@ impl Script {
     }
 
     /// Returns whether [`Script::compile`] would return without running the compiler.
-    pub fn is_compiled(&self, token_id: Option<u64>) -> bool {
-        compiler::settled(self, token_id).is_some()
+    pub fn is_compiled(&self, tenant: Tenant) -> bool {
+        compiler::settled(self, tenant).is_some()
     }
 
     /// Returns the source without the shebang. The newline after the shebang is kept to preserve line numbers.

@@ -331,8 +331,7 @@ fn every_key_access_checks_permissions() {
         (Role::Write, KeyspaceCommand::Clear.into()),
         (Role::Write, InternalCommand::Cleanup.into()),
     ] {
-        let request =
-            Request::single(Caller::new(role, "app/".into(), Some(1)), Transaction::single(command));
+        let request = Request::single(Caller::new(role, "app/".into()), Transaction::single(command));
         assert_eq!(group.submit(&request).into_reply().unwrap_err().code(), ErrorCode::Forbidden);
     }
     let mut promoted = Group::with_config(Config { promoted_incarnation: 2, ..Config::default() });

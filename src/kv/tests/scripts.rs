@@ -298,7 +298,7 @@ fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
         let source =
             format!("--!optimize 2\nredis.call('set', 'k', 1) xpcall(function() {attack} end, type)");
         let started = Instant::now();
-        let result = eval_as(&mut group, Caller::new(Role::Write, Blob::default(), Some(token_id)), &source);
+        let result = eval_as(&mut group, Caller::new(Role::Write, format!("{token_id}").into()), &source);
         assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
         assert!(started.elapsed() < Duration::from_secs(3), "{attack:.200} took {:?}", started.elapsed());
         assert_eq!(group.value("k"), None, "{attack:.200}");
@@ -433,14 +433,6 @@ fn a_write_is_rolled_back_if_there_is_no_memory_for_its_reply() {
     );
     assert!(is_executed(false, large) && is_executed(true, "1"));
     assert!(!is_executed(true, large) && !is_executed(true, errors));
-
-    let mut held = group.machine.publish().config.reply_memory.reserve();
-    held.grow_unchecked(1 << 30);
-    assert!(matches!(
-        group.submit(&pipeline([script(&format!("return {large}"))])).stop,
-        Some(Stop::Retry(_))
-    ));
-    assert_eq!(eval(&mut group, "return 1"), "1");
 }
 
 #[test]
@@ -457,7 +449,7 @@ fn nothing_is_shared_between_calls() {
 
 #[test]
 fn a_forbidden_key_aborts_the_script() {
-    let (mut group, caller) = (group(), Caller::new(Role::Write, "app/".into(), Some(1)));
+    let (mut group, caller) = (group(), Caller::new(Role::Write, "app/".into()));
     group.run(set("secret", "x"));
     for call in ["'get', 'secret'", "'keys', 's*'", "'rename', 'app/k', 'other'"] {
         let source = format!("redis.call('set', 'app/k', 1) pcall(redis.pcall, {call}) return 1");
@@ -470,7 +462,7 @@ fn a_forbidden_key_aborts_the_script() {
 fn tokens_do_not_share_a_virtual_machine() {
     let mut group = group();
     let mut heap_kib = |token_id, source: &str| -> u64 {
-        let caller = Caller::new(Role::Write, Blob::default(), Some(token_id));
+        let caller = Caller::new(Role::Write, format!("{token_id}").into());
         eval_as(&mut group, caller, &format!("{source} return collectgarbage('count')")).parse().unwrap()
     };
     assert!(heap_kib(1, "ARGV[1] = ('x'):rep(4e6)") > 3000);

@@ -2,9 +2,7 @@
 
 use super::Txn;
 use crate::kv::model::{Failure, Reply};
-use crate::limits::MemoryBudget;
 use bytes::Bytes;
-use std::sync::Arc;
 
 /// The budget of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,10 +56,6 @@ pub struct Config {
     pub max_remembered_pop_bytes: usize,
     /// Like `max_remembered_bytes`, but for a script, whose reply often contains a job taken from a queue.
     pub max_remembered_script_bytes: usize,
-    /// Maximum memory used by parked blocking commands, in bytes.
-    pub waiter_bytes: usize,
-    /// The node's memory budget for unsent replies. A write whose reply does not fit is rolled back and retried.
-    pub reply_memory: Arc<MemoryBudget>,
     /// How scripts are run.
     pub scripts: ScriptConfig,
 }
@@ -98,8 +92,6 @@ impl Default for Config {
             max_remembered_bytes: 256,
             max_remembered_pop_bytes: 1 << 20,
             max_remembered_script_bytes: 16 << 10,
-            waiter_bytes: 64 << 20,
-            reply_memory: Arc::default(),
             scripts: ScriptConfig::default(),
         }
     }

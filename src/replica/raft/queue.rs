@@ -9,14 +9,15 @@
 //! The member sends no heartbeat while it evaluates. A slow request is therefore followed by a *cooldown*, during
 //! which the heavy lane skips that request's flow and all requests that run client code.
 
+use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::Ticket;
-use crate::replica::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine};
+use crate::limits::is_within_share;
+use crate::replica::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine, Ticket};
 use crate::system::scale_to_memory;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The capacity of the queue. A flow other than 0 may use half of each lane.
+/// The capacity of the queue. A tenant may use its [share](is_within_share) of each lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueLimits {
     /// Larger requests go straight to the heavy lane.
@@ -51,11 +52,11 @@ const HEAVY: usize = 2;
 /// A heavy request that takes at least this many milliseconds is followed by a cooldown of half its duration.
 const SLOW_REQUEST_MS: u64 = 100;
 
-/// [`RequestClass::flow`] and [`RequestClass::runs_code`].
-type FlowId = (u64, bool);
+/// [`RequestClass::tenant`] and [`RequestClass::runs_code`].
+type FlowId = (Tenant, bool);
 
 fn flow_id(class: &RequestClass) -> FlowId {
-    (class.flow, class.runs_code)
+    (class.tenant, class.runs_code)
 }
 
 /// A request waiting to be evaluated. Times are in milliseconds of the monotonic clock.
@@ -123,15 +124,15 @@ impl<R> Lane<R> {
         }
     }
 
-    /// Whether a request fits. The first request of an empty lane or flow may exceed its size limit.
+    /// Whether a request fits. The first request of an empty lane may exceed its size limit.
     fn has_capacity(&self, class: &RequestClass, max_requests: usize) -> bool {
-        let fits = |len: usize, bytes: usize, divisor: usize| {
-            len == 0 || len < max_requests / divisor && bytes + class.bytes <= self.max_bytes / divisor
-        };
-        let flows = self.flows.range((class.flow, false)..=(class.flow, true));
+        let flows = self.flows.range((class.tenant, false)..=(class.tenant, true));
         let (len, bytes) =
             flows.fold((0, 0), |(len, bytes), (_, flow)| (len + flow.requests.len(), bytes + flow.bytes));
-        fits(self.len, self.bytes, 1) && (class.flow == 0 || fits(len, bytes, 2))
+        let free_bytes = self.max_bytes.saturating_sub(self.bytes);
+        self.len == 0
+            || is_within_share(class.tenant, len, 1, max_requests.saturating_sub(self.len))
+                && is_within_share(class.tenant, bytes, class.bytes, free_bytes)
     }
 
     fn push(&mut self, queued: Queued<R>) {
@@ -379,7 +380,7 @@ mod tests {
     }
 
     fn flow(flow: u64) -> RequestClass {
-        RequestClass { flow, ..RequestClass::default() }
+        RequestClass { tenant: Tenant(flow), ..RequestClass::default() }
     }
 
     #[test]
@@ -469,7 +470,7 @@ mod tests {
     fn large_requests_of_one_flow_do_not_crowd_out_others() {
         let mut queue = Queue::new(QueueLimits { max_heavy_bytes: 4 << 20, ..QueueLimits::default() });
         let mut accepts = |id, bytes| push(&mut queue, 1, put("A"), RequestClass { bytes, ..flow(id) });
-        assert_eq!([1, 1, 1, 2, 0, 0].map(|id| accepts(id, 1 << 20)), [true, true, false, true, true, false]);
+        assert_eq!([1, 1, 1, 1, 0, 0].map(|id| accepts(id, 1 << 20)), [true, true, true, false, true, false]);
         assert!(accepts(1, 100));
     }
 }

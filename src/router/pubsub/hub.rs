@@ -1,12 +1,12 @@
 //! The subscriptions of this node's clients.
 
-use super::mailbox::{Delivery, Mailbox, SharedDelivery, Usage};
+use super::mailbox::{Delivery, Mailbox, SharedDelivery};
 use crate::access::{Caller, Tenant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{Message, check_channel};
-use crate::limits::{Quota, QuotaShare};
+use crate::limits::{Reservation, pools};
 use crate::system::scale_to_memory;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -16,19 +16,10 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A subscriber with a larger backlog is disconnected. This limit and the next two are scaled down on machines with
-/// little memory.
+/// A subscriber with a larger backlog is disconnected. Scaled down on machines with little memory.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
-/// When the total size of all backlogs exceeds this limit, the subscribers with the largest backlogs are
-/// disconnected.
-const MAX_TOTAL_BACKLOG_BYTES: usize = 128 << 20;
-/// The memory quota for subscriptions.
-const MAX_SUBSCRIPTION_BYTES: usize = 64 << 20;
 /// The memory usage of a subscription, excluding its name.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
-/// The quota for distinct patterns. A pattern's weight is one plus its length after the literal prefix, so matching
-/// all patterns takes at most about this many steps per byte of the channel name.
-const MAX_PATTERN_WEIGHT: usize = 8192;
 const MAX_PATTERN_LEN: usize = 256;
 /// The limits of a [`TopicQuery`].
 const MAX_LISTING_BYTES: usize = 8 << 20;
@@ -54,39 +45,28 @@ pub(super) struct TopicQuery {
     pub tenant: Tenant,
 }
 
+type SubscriberId = (Tenant, u64);
+
 /// The subscribers of one channel or pattern.
 struct SubscriberSet {
-    /// Keyed by subscriber ID. Never empty.
-    mailboxes: BTreeMap<u64, Arc<Mailbox>>,
+    /// Keyed by tenant and subscriber ID. Never empty.
+    mailboxes: BTreeMap<SubscriberId, Arc<Mailbox>>,
     /// The length of a pattern's literal prefix.
     literal_len: usize,
     /// A pattern is charged to its first subscriber.
-    _weight: Option<QuotaShare>,
+    _weight: Option<Reservation>,
 }
 
 /// Delivers messages to the subscribers on this node.
+#[derive(Default)]
 pub(super) struct Hub {
     /// Indexed by [`Topic`]. Network threads wait for this lock, so it is never held while a pattern is matched.
     topics: RwLock<[BTreeMap<Blob, SubscriberSet>; 2]>,
-    mailboxes: Mutex<BTreeMap<u64, Arc<Mailbox>>>,
+    mailboxes: Mutex<BTreeMap<SubscriberId, Arc<Mailbox>>>,
     next_id: AtomicU64,
-    usage: Usage,
-    subscription_bytes: Arc<Quota>,
-    pattern_weight: Arc<Quota>,
 }
 
 impl Hub {
-    pub(super) fn new() -> Hub {
-        Hub {
-            topics: RwLock::default(),
-            mailboxes: Mutex::default(),
-            next_id: AtomicU64::new(0),
-            usage: Usage::default(),
-            subscription_bytes: Quota::new(scale_to_memory(MAX_SUBSCRIPTION_BYTES)),
-            pattern_weight: Quota::new(MAX_PATTERN_WEIGHT),
-        }
-    }
-
     /// Queues each message for its subscribers, and returns the number of receivers per message. Stops before the
     /// message for which pattern matching would exceed `max_steps`.
     pub(super) fn publish(&self, messages: &[Message], max_steps: u64) -> Vec<u64> {
@@ -125,25 +105,44 @@ impl Hub {
                 channel: message.channel.to_vec().into(),
                 payload: message.payload.to_vec().into(),
             });
-            let shared = SharedDelivery::new(Delivery { pattern, message: message.clone() }, &self.usage);
-            let mailboxes = set.mailboxes.values();
-            receivers += mailboxes.filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
+            let mailboxes: Vec<&Arc<Mailbox>> = set.mailboxes.values().collect();
+            for mailboxes in mailboxes.chunk_by(|left, right| left.tenant == right.tenant) {
+                let memory =
+                    self.make_room(mailboxes[0].tenant, SharedDelivery::cost(message, mailboxes.len()));
+                let shared = SharedDelivery::new(
+                    Delivery { pattern: pattern.clone(), message: message.clone() },
+                    memory,
+                );
+                receivers +=
+                    mailboxes.iter().filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
+            }
         }
-        self.limit_backlogs();
         receivers
     }
 
-    fn limit_backlogs(&self) {
-        let (limit, usage) =
-            (scale_to_memory(MAX_TOTAL_BACKLOG_BYTES), || self.usage.load(Ordering::Relaxed));
-        if usage() <= limit {
-            return;
+    /// Reserves `bytes` of backlog for `tenant`. If necessary, disconnects the subscribers with the largest backlogs of
+    /// the tenant that holds the most.
+    fn make_room(&self, tenant: Tenant, bytes: usize) -> Reservation {
+        let (pool, mut memory) = (&pools::BACKLOGS, pools::BACKLOGS.empty(tenant));
+        if memory.grow(bytes).is_ok() {
+            return memory;
         }
-        let mut mailboxes: Vec<Arc<Mailbox>> = self.mailboxes.lock().values().cloned().collect();
+        let holder = pool.largest_holder().unwrap_or(tenant);
+        let mut mailboxes: Vec<Arc<Mailbox>> = self
+            .mailboxes
+            .lock()
+            .range((holder, 0)..=(holder, u64::MAX))
+            .map(|(_, mailbox)| mailbox.clone())
+            .collect();
         mailboxes.sort_by_cached_key(|mailbox| Reverse(mailbox.backlog()));
         // The margin keeps this from running for every message.
-        let excess = mailboxes.iter().take_while(|mailbox| usage() > limit / 4 * 3 && mailbox.backlog() > 0);
-        excess.for_each(|mailbox| mailbox.close());
+        let is_short = || !pool.admits(tenant, bytes + pool.limit() / 16);
+        mailboxes
+            .iter()
+            .take_while(|mailbox| is_short() && mailbox.backlog() > 0)
+            .for_each(|mailbox| mailbox.close());
+        memory.set_unchecked(bytes);
+        memory
     }
 
     pub(super) fn count_subscribers(&self, names: &[Blob]) -> Vec<u64> {
@@ -177,7 +176,7 @@ impl Hub {
         }
     }
 
-    fn remove(&self, topic: Topic, name: &[u8], id: u64) {
+    fn remove(&self, topic: Topic, name: &[u8], id: SubscriberId) {
         let sets = &mut self.topics.write()[topic as usize];
         let Some(set) = sets.get_mut(name) else { return };
         set.mailboxes.remove(&id);
@@ -190,17 +189,17 @@ impl Hub {
 /// The subscriptions of one client. Dropping this value cancels all of them.
 pub struct Subscriber {
     hub: Arc<Hub>,
-    id: u64,
+    id: SubscriberId,
     caller: Caller,
     mailbox: Arc<Mailbox>,
     /// Indexed by [`Topic`].
-    subscriptions: [BTreeMap<Blob, QuotaShare>; 2],
+    subscriptions: [BTreeMap<Blob, Reservation>; 2],
 }
 
 impl Subscriber {
     pub(super) fn new(hub: Arc<Hub>, caller: Caller) -> Subscriber {
-        let id = hub.next_id.fetch_add(1, Ordering::Relaxed);
-        let mailbox = Arc::new(Mailbox::new(Arc::clone(&hub.usage)));
+        let id = (caller.tenant(), hub.next_id.fetch_add(1, Ordering::Relaxed));
+        let mailbox = Arc::new(Mailbox::new(caller.tenant()));
         hub.mailboxes.lock().insert(id, Arc::clone(&mailbox));
         Subscriber { hub, id, caller, mailbox, subscriptions: Default::default() }
     }
@@ -254,15 +253,12 @@ impl Subscriber {
         if self.subscriptions[topic as usize].contains_key(name) {
             return Ok(());
         }
-        let take = |quota: &Arc<Quota>, amount, what: &str| {
-            let exhausted = || Error::new(ErrorCode::Overloaded, format!("this node has too many {what}"));
-            quota.try_take(self.caller.tenant(), amount).ok_or_else(exhausted)
-        };
-        let memory = take(&self.hub.subscription_bytes, SUBSCRIPTION_OVERHEAD + name.len(), "subscriptions")?;
+        let tenant = self.caller.tenant();
+        let memory = pools::SUBSCRIPTIONS.reserve(tenant, SUBSCRIPTION_OVERHEAD + name.len())?;
         let (name, literal_len) = (Blob::from(name.to_vec()), fixed_prefix(name).len());
         let sets = &mut self.hub.topics.write()[topic as usize];
         let weight = (topic == Topic::Pattern && !sets.contains_key(&name))
-            .then(|| take(&self.hub.pattern_weight, 1 + name.len() - literal_len, "pattern subscriptions"))
+            .then(|| pools::PATTERN_BYTES.reserve(tenant, 1 + name.len() - literal_len))
             .transpose()?;
         let empty = SubscriberSet { mailboxes: BTreeMap::new(), literal_len, _weight: weight };
         sets.entry(name.clone()).or_insert(empty).mailboxes.insert(self.id, Arc::clone(&self.mailbox));
@@ -295,10 +291,9 @@ mod tests {
 
     #[test]
     fn backlogs_and_patterns_are_bounded_and_released() {
-        let hub = Arc::new(Hub::new());
-        let subscriber = |prefix: &'static str| {
-            Subscriber::new(hub.clone(), Caller::new(Role::Read, prefix.into(), Some(1)))
-        };
+        let hub = Arc::new(Hub::default());
+        let subscriber =
+            |prefix: &'static str| Subscriber::new(hub.clone(), Caller::new(Role::Read, prefix.into()));
         let (mut slow, mut fast) = (subscriber("a"), subscriber("a/"));
         assert_eq!(fast.subscribe(Topic::Pattern, b"a*").unwrap_err().code(), ErrorCode::Forbidden);
         let expensive = |number| format!("a{number}*{}", "b".repeat(200));
@@ -314,8 +309,7 @@ mod tests {
         assert!(slow.mailbox().is_closed() && !fast.mailbox().is_closed());
         assert_eq!(hub.publish(&messages, u64::MAX), [1]);
         drop((slow, fast));
-        let held =
-            [hub.usage.load(Ordering::Relaxed), hub.subscription_bytes.held(), hub.pattern_weight.held()];
+        let held = [&pools::BACKLOGS, &pools::SUBSCRIPTIONS, &pools::PATTERN_BYTES].map(|pool| pool.held());
         assert_eq!(held, [0; 3]);
     }
 }

@@ -1,11 +1,12 @@
 //! The queue of messages waiting to be sent to a subscriber.
 
+use crate::access::Tenant;
 use crate::codec::Blob;
 use crate::kv::Message;
+use crate::limits::Reservation;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// The maximum capacity, in messages, that an empty queue retains.
@@ -19,39 +20,34 @@ pub struct Delivery {
     pub message: Message,
 }
 
-/// The memory used by all mailboxes of a node, in bytes. A message is counted once, even if several mailboxes hold
-/// it.
-pub(super) type Usage = Arc<AtomicUsize>;
-
-/// A delivery that several mailboxes share. It counts toward their [`Usage`] until the last one drops it.
+/// A delivery that the mailboxes of one tenant share. It is charged to that tenant until the last one drops it.
 pub(super) struct SharedDelivery {
     delivery: Delivery,
+    /// The size of the delivery itself.
     bytes: usize,
-    usage: Usage,
+    _memory: Reservation,
 }
 
 impl SharedDelivery {
-    pub(super) fn new(delivery: Delivery, usage: &Usage) -> Arc<SharedDelivery> {
-        let bytes = size_of::<SharedDelivery>() + delivery.message.size();
-        usage.fetch_add(bytes, Ordering::Relaxed);
-        Arc::new(SharedDelivery { delivery, bytes, usage: Arc::clone(usage) })
+    /// Returns the memory that `message` needs in `mailboxes` mailboxes, including their spare capacity.
+    pub(super) fn cost(message: &Message, mailboxes: usize) -> usize {
+        size_of::<SharedDelivery>() + message.size() + mailboxes * 2 * size_of::<Arc<SharedDelivery>>()
+    }
+
+    pub(super) fn new(delivery: Delivery, memory: Reservation) -> Arc<SharedDelivery> {
+        Arc::new(SharedDelivery {
+            bytes: SharedDelivery::cost(&delivery.message, 0),
+            delivery,
+            _memory: memory,
+        })
     }
 }
-
-impl Drop for SharedDelivery {
-    fn drop(&mut self) {
-        self.usage.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// The size of a queue entry, including spare capacity.
-const ENTRY_BYTES: usize = 2 * size_of::<Arc<SharedDelivery>>();
 
 /// The queue of one subscriber. Publishers never wait for it: it is closed if it grows too large.
 pub struct Mailbox {
     queue: Mutex<Queue>,
     changed: Notify,
-    usage: Usage,
+    pub(super) tenant: Tenant,
 }
 
 #[derive(Default)]
@@ -62,8 +58,8 @@ struct Queue {
 }
 
 impl Mailbox {
-    pub(super) fn new(usage: Usage) -> Mailbox {
-        Mailbox { queue: Mutex::default(), changed: Notify::new(), usage }
+    pub(super) fn new(tenant: Tenant) -> Mailbox {
+        Mailbox { queue: Mutex::default(), changed: Notify::new(), tenant }
     }
 
     /// Returns the oldest delivery. It counts as backlog until [`Mailbox::acknowledge`] removes it.
@@ -76,7 +72,6 @@ impl Mailbox {
         let mut queue = self.queue.lock();
         if let Some(shared) = queue.deliveries.pop_front() {
             queue.bytes -= shared.bytes;
-            self.usage.fetch_sub(ENTRY_BYTES, Ordering::Relaxed);
         }
         if queue.deliveries.is_empty() {
             queue.deliveries.shrink_to(IDLE_CAPACITY);
@@ -116,7 +111,6 @@ impl Mailbox {
             self.close();
             return false;
         }
-        self.usage.fetch_add(ENTRY_BYTES, Ordering::Relaxed);
         queue.bytes += shared.bytes;
         queue.deliveries.push_back(Arc::clone(shared));
         if queue.deliveries.len() == 1 {
@@ -132,9 +126,7 @@ impl Mailbox {
 
     /// Closes the mailbox, dropping the queued deliveries and rejecting any further ones.
     pub(super) fn close(&self) {
-        let former =
-            std::mem::replace(&mut *self.queue.lock(), Queue { is_closed: true, ..Queue::default() });
-        self.usage.fetch_sub(former.deliveries.len() * ENTRY_BYTES, Ordering::Relaxed);
+        *self.queue.lock() = Queue { is_closed: true, ..Queue::default() };
         self.changed.notify_one();
     }
 }

@@ -14,13 +14,13 @@ pub use hub::{Subscriber, Topic};
 pub use mailbox::{Delivery, Mailbox};
 
 use self::hub::{Hub, TopicQuery};
-use super::{Router, UNCHARGED_BYTES};
+use super::Router;
 use crate::access::Caller;
 use crate::api::ClusterView;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, check_channel};
-use crate::limits::blocking;
+use crate::limits::{UNCHARGED_BYTES, blocking, pools};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method, Observer};
 use foldhash::HashMap;
 use futures_util::future::join_all;
@@ -126,7 +126,7 @@ impl PubSub {
     /// Creates the pub/sub state. `id` must be unique to this process.
     pub(super) fn new(id: u64) -> PubSub {
         let (links, epochs, arrival_order, slow_delivery) = Default::default();
-        PubSub { id, hub: Arc::new(Hub::new()), links, epochs, arrival_order, slow_delivery }
+        PubSub { id, hub: Arc::default(), links, epochs, arrival_order, slow_delivery }
     }
 
     /// Delivers a batch to this node's subscribers, and returns the number of receivers per message. `turn` is held
@@ -176,11 +176,11 @@ impl Router {
         let bytes = messages.iter().map(Message::size).sum::<usize>().min(MAX_BATCH_BYTES);
         let mut reservation = None;
         if bytes > UNCHARGED_BYTES {
-            let reservation = reservation.insert(self.config.requests.for_token(caller.token_id).reserve());
+            let reservation = reservation.insert(pools::REQUESTS.empty(caller.tenant()));
             if let Err(error) = reservation.grow(bytes) {
                 return vec![Err(error); messages.len()];
             }
-            reservation.grow_unchecked(bytes * nodes_of(&self.host.view()).count().saturating_sub(2));
+            reservation.set_unchecked(bytes * nodes_of(&self.host.view()).count().saturating_sub(1).max(1));
         }
         let checks: Vec<Result<()>> = messages.iter().map(|message| message.check(caller)).collect();
         let allowed = messages.into_iter().zip(&checks).filter(|(_, check)| check.is_ok());
@@ -284,7 +284,7 @@ impl Router {
     /// Fails rather than answer late, because the sender would then treat this node as suspect.
     async fn list_local_topics(&self, listing: &TopicQuery, deadline: Instant) -> Result<Vec<Blob>> {
         let list = async {
-            let permit = self.pages.acquire_for(listing.tenant).await;
+            let permit = pools::PAGE_READS.acquire(listing.tenant, 1).await;
             let (hub, listing) = (Arc::clone(&self.pubsub.hub), listing.clone());
             blocking(move || {
                 let _permit = permit;

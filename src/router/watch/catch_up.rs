@@ -7,7 +7,7 @@ use super::feed::Feed;
 use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use crate::access::Caller;
 use crate::kv::Head;
-use crate::limits::QuotaShare;
+use crate::limits::{Reservation, pools};
 use crate::router::Router;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) enum CatchUpResult {
 /// An outcome that the watcher has not taken yet.
 struct Completed {
     outcome: CatchUpResult,
-    _memory: Option<QuotaShare>,
+    _memory: Option<Reservation>,
 }
 
 /// A request in flight, which is cancelled when this is dropped.
@@ -56,7 +56,7 @@ impl CatchUp {
         let completed = Arc::new(Mutex::new(None));
         let shared = Arc::clone(&completed);
         let task = tokio::task::spawn_local(async move {
-            let _permit = feed.catch_ups.acquire_for(caller.tenant()).await;
+            let _permit = feed.catch_ups.acquire(caller.tenant(), 1).await;
             // Boxed, so that requests that wait for a permit are small.
             let outcome = Box::pin(fetch(&router, &caller, request)).await;
             let weight: usize = match &outcome {
@@ -65,7 +65,7 @@ impl CatchUp {
                 }
                 _ => 0,
             };
-            let memory = (weight > 0).then(|| router.watches.memory.try_take(caller.tenant(), weight));
+            let memory = (weight > 0).then(|| pools::WATCH_EVENTS.reserve(caller.tenant(), weight).ok());
             let is_uncharged = matches!(memory, Some(None));
             *shared.lock() = Some(Completed { outcome, _memory: memory.flatten() });
             wake.notify_one();

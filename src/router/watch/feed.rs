@@ -4,10 +4,11 @@ use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use super::ring::{MAX_SHARED_VALUE, Ring};
 use crate::access::{Caller, Tenant};
 use crate::kv::changes::{FeedPosition, Filter, Query};
-use crate::limits::FairSemaphore;
+use crate::limits::{Capacity, Pool};
 use crate::router::Router;
 use crate::system::scale_to_memory;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -25,7 +26,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// The state shared by the watchers of one group.
 pub(super) struct Feed {
     pub ring: Mutex<Ring>,
-    pub catch_ups: FairSemaphore,
+    pub catch_ups: &'static Pool,
     /// When the group last supplied new records, or its leader confirmed that there are none.
     heard_at: Mutex<Option<Instant>>,
 }
@@ -64,11 +65,7 @@ impl Router {
         let mut feeds = self.watches.feeds.lock();
         let feed = feeds.entry(group).or_insert_with(|| {
             let ring = Mutex::new(Ring::new(scale_to_memory(RING_BYTES)));
-            let feed = Arc::new(Feed {
-                ring,
-                catch_ups: FairSemaphore::new(MAX_CATCH_UPS),
-                heard_at: Mutex::default(),
-            });
+            let feed = Arc::new(Feed { ring, catch_ups: catch_ups_of(group), heard_at: Mutex::default() });
             tokio::task::spawn_local(Arc::clone(self).run_feed(group, Arc::clone(&feed)));
             feed
         });
@@ -132,4 +129,11 @@ impl Router {
         let mut feeds = self.watches.feeds.lock();
         feed.ring.lock().is_unused() && feeds.remove(&group).is_some()
     }
+}
+
+/// Each group has a pool of its own, so that one that does not respond cannot hold up the others.
+fn catch_ups_of(group: u32) -> &'static Pool {
+    static POOLS: Mutex<BTreeMap<u32, &Pool>> = Mutex::new(BTreeMap::new());
+    let create = || &*Box::leak(Box::new(Pool::new("watchers catching up", Capacity::Fixed(MAX_CATCH_UPS))));
+    POOLS.lock().entry(group).or_insert_with(create)
 }

@@ -4,10 +4,10 @@ use crate::access::{Caller, Tenant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::{self, MAX_VALUE_BYTES, Query, ReadOutcome, RecordPage, ResetReason};
 use crate::kv::{Head, KeyspaceCommand, Reply, Transaction};
-use crate::limits::blocking;
+use crate::limits::{UNCHARGED_BYTES, blocking, pools};
 use crate::replica::Leader;
 use crate::router::errors::{moved, no_leader};
-use crate::router::{Options, Peer, Router, UNCHARGED_BYTES, leadership};
+use crate::router::{Options, Peer, Router, leadership};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method};
 use crate::system::scale_to_memory;
 use serde::{Deserialize, Serialize};
@@ -174,7 +174,7 @@ impl Router {
             if is_small {
                 return decode();
             }
-            let permit = self.watches.log_reads.acquire_for(tenant).await;
+            let permit = pools::LOG_READS.acquire(tenant, 1).await;
             blocking(move || {
                 let _permit = permit;
                 decode()

@@ -24,8 +24,7 @@ use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
 use crate::kv::changes::{Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, WatchCursor};
-use crate::limits::{FairSemaphore, Quota};
-use crate::system::scale_to_memory;
+use crate::limits::pools;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +32,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Maximum number of watchers on a node with plenty of memory.
-const MAX_WATCHERS: usize = 20_000;
-/// Maximum memory usage of the events that clients have not received yet, on a node with plenty of memory.
-const MAX_UNSENT_BYTES: usize = 32 << 20;
-/// Maximum number of concurrent log reads on the blocking pool, on a node with plenty of memory.
-const MAX_LOG_READS: usize = 4;
-/// Maximum number of concurrent reads that check a cursor, on a node with plenty of memory.
-const MAX_PROBES: usize = 16;
 /// How long the groups may take to check a cursor. Clients wait three seconds for the response on their first
 /// attempt.
 const RESUME_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -64,29 +55,18 @@ pub struct WatchOptions {
 
 /// The state that the watchers of a node share.
 pub(super) struct Watches {
-    watchers: Arc<Quota>,
-    memory: Arc<Quota>,
-    log_reads: FairSemaphore,
-    probes: FairSemaphore,
     feeds: Mutex<BTreeMap<u32, Arc<Feed>>>,
     last_id: AtomicU64,
 }
 
 impl Watches {
     pub(super) fn new() -> Watches {
-        Watches {
-            watchers: Quota::new(scale_to_memory(MAX_WATCHERS)),
-            memory: Quota::new(scale_to_memory(MAX_UNSENT_BYTES)),
-            log_reads: FairSemaphore::new(scale_to_memory(MAX_LOG_READS)),
-            probes: FairSemaphore::new(scale_to_memory(MAX_PROBES)),
-            feeds: Mutex::default(),
-            last_id: AtomicU64::new(0),
-        }
+        Watches { feeds: Mutex::default(), last_id: AtomicU64::new(0) }
     }
 
     /// Returns the number of watchers.
     pub(super) fn count(&self) -> usize {
-        self.watchers.held()
+        pools::WATCHERS.held()
     }
 
     fn next_id(&self) -> u64 {
@@ -110,10 +90,9 @@ impl Router {
     ) -> Result<Watcher> {
         let WatchOptions { filter, since, initial, values } = options;
         let filter = restrict(filter, caller)?;
-        let admission = self.watches.watchers.try_take(caller.tenant(), 1).ok_or_else(|| {
-            let detail = format!("this node already serves {} watchers", self.watches.watchers.limit());
-            Error::new(ErrorCode::Overloaded, detail).hint("watch a common prefix, or use another node")
-        })?;
+        let admission = pools::WATCHERS.reserve(caller.tenant(), 1);
+        let admission =
+            admission.map_err(|error| error.hint("watch a common prefix, or use another node"))?;
         self.groups_with_slots()?;
         let cluster = self.host.view().cluster.clone();
         let Some(key) = self.host.cursor_key().filter(|_| !cluster.is_empty()) else {
@@ -223,7 +202,7 @@ impl Router {
         }
         let query = Query { incarnation, from, filter: Some(filter.clone()), max_value: 0 };
         let request = ChangesRequest { group, query, wait: false, is_bulk: false, tenant: caller.tenant() };
-        let _permit = self.watches.probes.acquire_for(caller.tenant()).await;
+        let _permit = pools::CURSOR_CHECKS.acquire(caller.tenant(), 1).await;
         let reason = match self.fetch_changes(&request).await {
             Ok(Fetched::Lost(reason)) => Some(reason),
             Ok(Fetched::Batch { batch, .. }) => match batch.records.first() {

@@ -11,7 +11,7 @@ use crate::kv::changes::{
     Need, Query, RecordPage, ResetReason,
 };
 use crate::kv::{ListEntry, Page};
-use crate::limits::QuotaShare;
+use crate::limits::{Reservation, pools};
 use crate::router::{DEFAULT_TIMEOUT, Options, Router};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,9 +87,9 @@ pub struct Watcher {
     /// Whether a group's log has grown so much that the client needs a newer cursor.
     is_cursor_aging: bool,
     /// The memory reserved for the most recently returned events, which the client may not have received yet.
-    memory: Option<QuotaShare>,
+    memory: Option<Reservation>,
     value_attempts: u32,
-    _admission: QuotaShare,
+    _admission: Reservation,
 }
 
 impl Watcher {
@@ -100,7 +100,7 @@ impl Watcher {
         (merge, listing): (Merge, Option<Box<InitialListing>>),
         cursor_key: CursorKey,
         is_resumed: bool,
-        admission: QuotaShare,
+        admission: Reservation,
     ) -> Watcher {
         let needs_cursor = listing.is_none() && !is_resumed;
         let progress_due = Instant::now() + listing.as_ref().map_or(Duration::ZERO, |_| PROGRESS_INTERVAL);
@@ -380,7 +380,7 @@ impl Watcher {
         }
         let Some(first) = first else { return Admitted::First(0) };
         let mut reserve = |weight| {
-            self.memory = self.router.watches.memory.try_take(self.caller.tenant(), weight);
+            self.memory = pools::WATCH_EVENTS.reserve(self.caller.tenant(), weight).ok();
             self.memory.is_some()
         };
         let admitted = if uncharged == count || reserve(total) {

@@ -10,7 +10,7 @@ use crate::kv::{
     Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
     check_value_size,
 };
-use crate::limits::{FairSemaphore, blocking};
+use crate::limits::{blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use tokio::time::timeout;
@@ -28,15 +28,20 @@ pub struct ParsedBatch {
     is_check: Vec<bool>,
 }
 
-/// Handles the request. `parsers` limits the number of bodies that are parsed concurrently.
-pub(super) async fn execute(mut call: Call<'_>, parsers: &FairSemaphore) -> Result<HttpResponse> {
+/// Handles the request.
+pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
     let (bytes, mut reservation) = body::read(&mut call, MAX_BODY_BYTES).await?;
     let (options, max_value) = (call.options()?, call.node.router.max_value());
-    let permit = timeout(options.timeout, parsers.acquire_for(call.caller.tenant())).await.map_err(|_| {
-        Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
+    let permit = timeout(options.timeout, pools::BATCH_PARSERS.acquire(call.caller.tenant(), 1))
+        .await
+        .map_err(|_| {
+            Error::new(
+                ErrorCode::Overloaded,
+                "too many batches are waiting at this node; nothing was written",
+            )
             .hint("send fewer batches concurrently")
-    })?;
+        })?;
     // Parsing a large batch takes milliseconds, which would delay the other connections on this thread.
     let parsed = blocking(move || {
         let _permit = permit;

@@ -6,7 +6,7 @@
 use super::call::{Call, content_length};
 use super::params::bad_request;
 use crate::error::{Error, ErrorCode, Result};
-use crate::limits::Reservation;
+use crate::limits::{Reservation, pools};
 use crate::node::Node;
 use crate::server::socket::ReadAhead;
 use actix_web::dev::Payload;
@@ -115,7 +115,7 @@ pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, Reserva
         Err(Error::new(ErrorCode::RequestTooLarge, format!("the request body exceeds {limit} bytes"))
             .hint("split it into smaller requests"))
     };
-    let (mut reader, mut reservation) = (BodyReader::take(call), call.request_memory().reserve());
+    let (mut reader, mut reservation) = (BodyReader::take(call), pools::REQUESTS.empty(call.caller.tenant()));
     check_length(reader.length.unwrap_or(0))?;
     let mut bytes = Vec::new();
     while let Some(piece) = reader.next().await? {

@@ -5,7 +5,6 @@ use crate::access::Caller;
 use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
-use crate::limits::MemoryBudget;
 use crate::node::{Node, percent};
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use actix_web::HttpRequest;
@@ -38,11 +37,6 @@ impl<'a> Call<'a> {
     /// Returns the first value of a request header.
     pub fn header(&self, name: HeaderName) -> Option<&'a [u8]> {
         header(self.request, name)
-    }
-
-    /// Returns the caller's share of the memory budget for request bodies.
-    pub fn request_memory(&self) -> Arc<MemoryBudget> {
-        self.node.request_memory.for_token(self.caller.token_id)
     }
 
     /// Returns the routing options. The timeout starts when the router is called, so it excludes reading the body.

@@ -6,12 +6,11 @@ use super::guard::{Guard, check_browser, may_be_foreign_read, refuse_read};
 use super::{admin, batch, delete_prefix, error, openapi, respond, shorthand, values, watch};
 use crate::access::{Caller, Role, printable};
 use crate::error::{Error, ErrorCode, Result};
-use crate::limits::{FairSemaphore, GaugeGuard};
+use crate::limits::{GaugeGuard, pools};
 use crate::node::{Node, starting_error};
 use crate::server::admission::OpenConnection;
 use crate::server::auth;
 use crate::server::socket::{ReadAhead, Socket};
-use crate::system::scale_to_memory;
 use actix_web::dev::{Extensions, Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{
     ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE,
@@ -36,14 +35,11 @@ const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
 const MONITORING_PATHS: [&str; 5] = ["/health", "/metrics", "/cluster", "/master", "/worker"];
 /// Maximum length of a conditional or range header.
 const MAX_CONDITION_BYTES: usize = 8 << 10;
-/// Maximum number of batches that are parsed concurrently. Scaled down on machines with little memory.
-const MAX_BATCH_PARSERS: usize = 4;
 
 /// The state that all HTTP connections of a node share.
 pub struct Handler {
     node: Arc<Node>,
     guard: Guard,
-    batch_parsers: FairSemaphore,
 }
 
 /// A request that has passed all checks.
@@ -64,7 +60,7 @@ impl Handler {
     /// Creates a handler for `node`.
     pub fn new(node: Arc<Node>) -> Handler {
         let guard = Guard::new(node.tokens.is_some(), node.host_names.iter().cloned());
-        Handler { node, guard, batch_parsers: FairSemaphore::new(scale_to_memory(MAX_BATCH_PARSERS)) }
+        Handler { node, guard }
     }
 
     /// Serves a request on a connection that was initialized by [`on_connect`]. Never fails: errors become
@@ -88,7 +84,10 @@ impl Handler {
                 let result = self.dispatch(&request, payload, connection, &authorized).await;
                 let Authorized { endpoint, caller, .. } = authorized;
                 let response = result.unwrap_or_else(|error| error::respond(&error));
-                (endpoint, respond::charge(response, &node.reply_memory, &caller, endpoint.modifies()))
+                (
+                    endpoint,
+                    respond::charge(response, pools::REPLIES.empty(caller.tenant()), endpoint.modifies()),
+                )
             }
             Err(error) => (&endpoint::OTHER, error::respond(&error)),
         };
@@ -125,7 +124,7 @@ impl Handler {
             return Ok(Authorized { endpoint, rest: "", caller: Caller::admin() });
         }
         let mut caller = auth::login_http(&self.node, connection, header(request, AUTHORIZATION))?;
-        if let Err(error) = connection.admit_client(caller.token_id)
+        if let Err(error) = connection.admit_client(caller.tenant())
             && !MONITORING_PATHS.contains(&uri.path())
         {
             return Err(error);
@@ -191,7 +190,7 @@ impl Handler {
             Operation::List => Box::pin(values::list(call)).await,
             Operation::DeletePrefix => Box::pin(delete_prefix::execute(call)).await,
             Operation::Watch => Box::pin(watch::execute(call)).await,
-            Operation::Batch => Box::pin(batch::execute(call, &self.batch_parsers)).await,
+            Operation::Batch => Box::pin(batch::execute(call)).await,
             Operation::ShorthandGet => Box::pin(shorthand::get(call)).await,
             Operation::ShorthandPut => Box::pin(shorthand::put(call)).await,
             Operation::ShorthandPutFile => Box::pin(shorthand::put_file(call)).await,

@@ -2,9 +2,8 @@
 
 use super::error;
 use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, etag_matches};
-use crate::access::Caller;
 use crate::error::{Error, ErrorCode};
-use crate::limits::MemoryBudget;
+use crate::limits::{Reservation, UNCHARGED_BYTES};
 use crate::store::record::Meta;
 use actix_web::HttpResponse;
 use actix_web::body::{BodySize, BoxBody, MessageBody, SizedStream};
@@ -20,7 +19,6 @@ use serde::Serialize;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
@@ -36,8 +34,6 @@ pub const TYPE: HeaderName = HeaderName::from_static("catstore-type");
 const LENGTH: HeaderName = HeaderName::from_static("catstore-length");
 /// `Catstore-Size`: the approximate size of a collection in bytes.
 const SIZE: HeaderName = HeaderName::from_static("catstore-size");
-/// Bodies up to this size are not charged to the memory budget.
-const UNCHARGED_BYTES: u64 = 64 << 10;
 /// Larger bodies are passed to actix in pieces of this size. Each connection buffers copies of up to two pieces.
 const PIECE_BYTES: usize = 32 << 10;
 
@@ -213,13 +209,8 @@ fn last_modified(meta: &Meta) -> String {
 ///
 /// If the body does not fit, the response becomes a 503, which means that nothing was written. Set
 /// `may_have_written` to exceed the budget instead.
-pub fn charge(
-    response: HttpResponse,
-    budget: &Arc<MemoryBudget>,
-    caller: &Caller,
-    may_have_written: bool,
-) -> HttpResponse {
-    if !matches!(response.body().size(), BodySize::Sized(size) if size > UNCHARGED_BYTES) {
+pub fn charge(response: HttpResponse, mut reservation: Reservation, may_have_written: bool) -> HttpResponse {
+    if !matches!(response.body().size(), BodySize::Sized(size) if size > UNCHARGED_BYTES as u64) {
         return response;
     }
     let (head, body) = response.into_parts();
@@ -228,9 +219,9 @@ pub fn charge(
         // A stream is bounded by its source.
         Err(body) => return head.set_body(body),
     };
-    let (mut reservation, length) = (budget.for_token(caller.token_id).reserve(), bytes.len());
+    let length = bytes.len();
     if may_have_written {
-        reservation.grow_unchecked(length);
+        reservation.set_unchecked(length);
     } else if let Err(error) = reservation.grow(length) {
         return error::respond(&error);
     }
@@ -275,6 +266,8 @@ impl<G: Unpin> MessageBody for GuardedBody<G> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::Tenant;
+    use crate::limits::{Capacity, Pool};
     use crate::store::record::ValueType;
 
     const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
@@ -337,19 +330,19 @@ mod tests {
 
     #[test]
     fn full_budget_rejects_only_large_reads() {
-        let budget = Arc::new(MemoryBudget::default());
+        static POOL: Pool = Pool::new("replies", Capacity::Fixed(64 << 20));
         let respond = |size, may_have_written| {
-            charge(HttpResponse::Ok().body(vec![0; size]), &budget, &Caller::admin(), may_have_written)
+            charge(HttpResponse::Ok().body(vec![0; size]), POOL.empty(Tenant::ADMIN), may_have_written)
         };
         let held: Vec<_> = (0..100)
             .map(|_| respond(8 << 20, false))
             .take_while(|response| response.status() == 200)
             .collect();
-        assert_eq!(budget.held(), held.len() * (8 << 20));
+        assert_eq!(POOL.held(), held.len() * (8 << 20));
         assert_eq!(respond(8 << 20, false).status(), 503);
         assert_eq!(respond(100, false).status(), 200);
         assert_eq!(respond(8 << 20, true).status(), 200);
         drop(held);
-        assert_eq!(budget.held(), 0);
+        assert_eq!(POOL.held(), 0);
     }
 }

@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::kv::Key;
 use crate::kv::changes::{ChangeKind, CursorKey, Event, EventKind, Filter, KeyChange};
 use crate::kv::types::export::key_type;
-use crate::limits::{Reservation, blocking};
+use crate::limits::{Reservation, blocking, pools};
 use crate::node::Node;
 use crate::router::{WatchOptions, Watcher};
 use crate::server::admission::OpenConnection;
@@ -182,8 +182,7 @@ impl Sender {
         // Escaping can expand a value to six times the size that the router has accounted for.
         if piece.len() > UNCHARGED_BYTES {
             piece.shrink_to_fit();
-            let budget = self.node.reply_memory.for_token(self.caller.token_id);
-            self.reservation.insert(budget.reserve()).grow(piece.len())?;
+            self.reservation = Some(pools::REPLIES.reserve(self.caller.tenant(), piece.len())?);
         }
         self.node.metrics.watch_events.fetch_add(changes, Relaxed);
         Ok(piece.into())

@@ -1,6 +1,6 @@
 //! The clients of this process that are waiting in a blocking command.
 
-use crate::access::{Caller, Role};
+use crate::access::{Caller, Role, Tenant};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 static BLOCKED: Mutex<BTreeMap<i64, BlockedClient>> = Mutex::new(BTreeMap::new());
 
 struct BlockedClient {
-    token_id: Option<u64>,
+    tenant: Tenant,
     interrupt: oneshot::Sender<Unblock>,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct Registration {
 impl Registration {
     pub(super) fn new(client: i64, caller: &Caller) -> Registration {
         let (interrupt, unblocked) = oneshot::channel();
-        BLOCKED.lock().insert(client, BlockedClient { token_id: caller.token_id, interrupt });
+        BLOCKED.lock().insert(client, BlockedClient { tenant: caller.tenant(), interrupt });
         Registration { client, unblocked }
     }
 }
@@ -49,7 +49,7 @@ pub(super) fn count() -> usize {
 /// Unblocks `client` if `caller` is an admin or uses the same token. Returns whether the client was unblocked.
 pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> bool {
     let mut blocked = BLOCKED.lock();
-    let is_allowed = |entry: &BlockedClient| caller.role == Role::Admin || entry.token_id == caller.token_id;
+    let is_allowed = |entry: &BlockedClient| caller.role == Role::Admin || entry.tenant == caller.tenant();
     blocked.get(&client).is_some_and(is_allowed)
         && blocked.remove(&client).is_some_and(|entry| entry.interrupt.send(how).is_ok())
 }

@@ -1,7 +1,7 @@
 //! The Redis clients of this process, for `CLIENT LIST`. Job queues use it to find their workers by name.
 
 use super::session::Session;
-use crate::access::Role;
+use crate::access::{Caller, Role, Tenant};
 use crate::kv::CommandError;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ static CLIENTS: Mutex<BTreeMap<i64, ClientInfo>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, PartialEq, Eq)]
 struct ClientInfo {
-    token_id: Option<u64>,
+    tenant: Tenant,
     address: SocketAddr,
     name: Bytes,
     database: u8,
@@ -26,7 +26,7 @@ struct ClientInfo {
 impl ClientInfo {
     fn of(session: &Session) -> ClientInfo {
         ClientInfo {
-            token_id: session.caller.as_ref().and_then(|caller| caller.token_id),
+            tenant: session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant),
             address: session.connection.address,
             name: session.name.clone(),
             database: session.database,
@@ -82,7 +82,7 @@ pub(super) fn list(session: &Session) -> Result<String, CommandError> {
     let clients: Vec<(i64, ClientInfo)> = CLIENTS
         .lock()
         .iter()
-        .filter(|(_, entry)| caller.role == Role::Admin || entry.token_id == caller.token_id)
+        .filter(|(_, entry)| caller.role == Role::Admin || entry.tenant == caller.tenant())
         .take(MAX_LISTED_CLIENTS + 1)
         .map(|(id, entry)| (*id, entry.clone()))
         .collect();

@@ -10,7 +10,8 @@ use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
 use super::parser::Arguments;
 use super::session::{ReplyMode, Session};
 use super::transaction::{COMMAND_TIMEOUT, TransactionState};
-use super::transport::{Transport, UNCHARGED_BYTES};
+use super::transport::Transport;
+use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
@@ -18,7 +19,7 @@ use crate::kv::{
     Command, CommandError, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome, Reply, Set,
     StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys,
 };
-use crate::limits::GaugeGuard;
+use crate::limits::{GaugeGuard, UNCHARGED_BYTES};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber};
 use crate::server::socket::Socket;
@@ -124,7 +125,7 @@ impl Client {
         }
         if let Some(caller) = &session.caller {
             transport.traffic = 0;
-            if session.connection.admit_client(caller.token_id).is_err() {
+            if session.connection.admit_client(caller.tenant()).is_err() {
                 return self.fail(NO_SLOT);
             }
         } else {
@@ -154,7 +155,7 @@ impl Client {
     /// Looks up the token again, because changes to the token file also affect open connections.
     fn refresh_caller(&mut self) {
         self.session.caller = self.session.node.authenticate(&self.session.token);
-        self.transport.set_token_id(self.session.caller.as_ref().and_then(|caller| caller.token_id));
+        self.transport.set_tenant(self.session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant));
     }
 
     /// Delivers pending messages, and executes all complete requests in the input buffer.
@@ -213,8 +214,9 @@ impl Client {
                     self.execute_pending(true).await?;
                     self.session.check_token_unchanged()?;
                 }
-                self.pending.push(Transaction::single(command));
-                self.transport.pending_request_bytes += size;
+                let transaction = Transaction::single(command);
+                self.transport.pending_request_bytes += size + transaction.script_bytes();
+                self.pending.push(transaction);
                 let is_full = self.transport.pending_request_bytes >= MAX_PENDING_BYTES
                     || self.pending.len() >= MAX_PENDING_COMMANDS;
                 if is_full || mode != ReplyMode::On {

@@ -8,13 +8,12 @@ use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
 use super::parser::Arguments;
 use super::session::Session;
-use super::transport::UNCHARGED_BYTES;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     Atomicity, CommandError, Expected, Key, KeyCommand, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome,
     Precondition, Reply, Transaction, too_many_bytes, too_many_keys,
 };
-use crate::limits::Reservation;
+use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::router::Options;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -130,19 +129,15 @@ impl TransactionState {
         if bytes <= UNCHARGED_BYTES {
             return Ok(());
         }
-        let token_id = session.caller()?.token_id;
-        let memory =
-            self.memory.get_or_insert_with(|| session.node.transaction_memory.for_token(token_id).reserve());
-        memory.grow_to(bytes).map_err(|_| {
-            let error =
-                Error::new(ErrorCode::Overloaded, "open transactions and watches hold too much memory");
-            from_error(&error.hint("finish or discard other transactions, then start this one again"))
-        })
+        let tenant = session.caller()?.tenant();
+        let memory = self.memory.get_or_insert_with(|| pools::TRANSACTIONS.empty(tenant));
+        let hint = "finish or discard other transactions, then start this one again";
+        memory.resize(bytes).map_err(|error| from_error(&error.hint(hint)))
     }
 
     fn release_unused_memory(&mut self) {
         let bytes = self.bytes();
-        self.memory.iter_mut().for_each(|memory| memory.shrink_to(bytes));
+        self.memory.iter_mut().for_each(|memory| memory.set_unchecked(bytes.min(memory.amount())));
     }
 
     /// Executes one of the transaction commands.

@@ -7,9 +7,9 @@
 
 use super::encoder::{Encoder, Step, write_line, write_number};
 use super::parser::Parser;
-use crate::access::Caller;
+use crate::access::{Caller, Tenant};
 use crate::kv::{ChunkedValue, Reply};
-use crate::limits::Reservation;
+use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
 use crate::server::socket::Socket;
 use bytes::BytesMut;
@@ -20,9 +20,6 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Buffers up to this size are part of the connection's fixed memory allowance and are not charged to the memory
-/// budgets.
-pub(super) const UNCHARGED_BYTES: usize = 64 << 10;
 /// Execution pauses while this much output is unsent.
 const OUTPUT_HIGH_WATER: usize = 64 << 10;
 /// A client that has sent this much input without reading is probably blocked in a write. Execution then
@@ -58,7 +55,7 @@ pub(super) struct Transport {
     sent: usize,
     /// TLS may hold back written data until it is flushed.
     needs_flush: bool,
-    token_id: Option<u64>,
+    tenant: Tenant,
     input_memory: Option<Reservation>,
     output_memory: Option<Reservation>,
 }
@@ -78,15 +75,15 @@ impl Transport {
             output: Vec::new(),
             sent: 0,
             needs_flush: false,
-            token_id: None,
+            tenant: Tenant::ADMIN,
             input_memory: None,
             output_memory: None,
         }
     }
 
-    /// Sets the token that is charged for the buffers from now on.
-    pub(super) fn set_token_id(&mut self, token_id: Option<u64>) {
-        if std::mem::replace(&mut self.token_id, token_id) != token_id {
+    /// Sets the tenant that is charged for the buffers from now on.
+    pub(super) fn set_tenant(&mut self, tenant: Tenant) {
+        if std::mem::replace(&mut self.tenant, tenant) != tenant {
             (self.input_memory, self.output_memory) = (None, None);
         }
     }
@@ -111,10 +108,9 @@ impl Transport {
             }
             return true;
         }
-        let reserve = || self.node.request_memory.for_token(self.token_id).reserve();
+        let reserve = || pools::REQUESTS.empty(self.tenant);
         let memory = self.input_memory.get_or_insert_with(reserve);
-        memory.shrink_to(bytes);
-        memory.grow_to(bytes).is_ok()
+        memory.resize(bytes).is_ok()
     }
 
     /// Updates the memory reservation for buffered output. The memory is reserved even if that exceeds the
@@ -125,10 +121,9 @@ impl Transport {
             self.output_memory = None;
             return true;
         }
-        let reserve = || self.node.reply_memory.for_token(self.token_id).reserve();
+        let reserve = || pools::REPLIES.empty(self.tenant);
         let memory = self.output_memory.get_or_insert_with(reserve);
-        memory.shrink_to(0);
-        memory.grow_unchecked(bytes);
+        memory.set_unchecked(bytes);
         memory.grow(0).is_ok()
     }
 

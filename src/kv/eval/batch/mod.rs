@@ -7,15 +7,15 @@ use super::request::{Request, Transaction};
 use super::request_ids::{self, Lookup};
 use super::response::{Response, Stop};
 use super::{blocking, execute};
+use crate::access::Role;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
-use crate::kv::model::{
-    Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome, SMALL_REPLY_BYTES,
-};
+use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome};
 use crate::kv::txn::{Budget, Environment, GroupState, Overlay, Published, Txn};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
+use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::replica::{
     BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
 };
@@ -40,6 +40,8 @@ pub struct Batch<'a> {
     storage_failure: Option<Error>,
     /// The messages that the last transaction published.
     messages: Vec<Message>,
+    /// Pays for the large replies and messages that have not been added to a response yet.
+    memory: Option<Reservation>,
     /// The number of waiters that were re-evaluated but still could not be served.
     misses: usize,
 }
@@ -67,6 +69,7 @@ impl<'a> Batch<'a> {
             sealed: false,
             storage_failure: None,
             messages: Vec::new(),
+            memory: None,
             misses: 0,
         }
     }
@@ -98,7 +101,8 @@ impl<'a> Batch<'a> {
         let mut txn =
             Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
         let result = execute::catch_panic(|| run(&mut txn, transaction, entry_capacity, body));
-        let result = result.and_then(|outcome| admit_reply(&txn, request, outcome));
+        let result = result
+            .and_then(|outcome| reserve_reply(&txn, request, &outcome, &mut self.memory).map(|()| outcome));
         let changes = txn.into_changes();
         self.work_bytes += budget.work_bytes() - work_before;
         self.messages = std::mem::take(&mut self.overlay.messages);
@@ -157,17 +161,32 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Rejects a large reply if this node or the sender has no memory for it. This is checked while the transaction can
-/// still be rolled back.
-fn admit_reply(txn: &Txn<'_>, request: &Request, outcome: Outcome) -> Result<Outcome, Failure> {
-    let (bytes, memory) = (outcome.size(), &txn.config().reply_memory);
-    if bytes <= SMALL_REPLY_BYTES
-        || !request.small_replies_only && memory.admits(request.caller.token_id, bytes)
-    {
-        return Ok(outcome);
+/// Adds a large reply, with the messages that its transaction has published, to `memory`. Fails if this node or the
+/// sender has no memory for them. This is checked while the transaction can still be rolled back.
+fn reserve_reply(
+    txn: &Txn<'_>,
+    request: &Request,
+    outcome: &Outcome,
+    memory: &mut Option<Reservation>,
+) -> Result<(), Failure> {
+    let bytes = outcome.size() + txn.overlay.messages.iter().map(Message::size).sum::<usize>();
+    if bytes <= UNCHARGED_BYTES {
+        return Ok(());
+    }
+    let memory = memory.get_or_insert_with(|| pools::REPLIES.empty(request.caller.tenant()));
+    if !request.small_replies_only && memory.grow_or_overdraw(bytes).is_ok() {
+        return Ok(());
     }
     let error = Error::new(ErrorCode::Overloaded, "unread replies hold too much memory; nothing was written");
     Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
+}
+
+fn too_expensive_for_a_reader() -> Error {
+    Error::new(
+        ErrorCode::Overloaded,
+        "this read has to run among the writes, and is too expensive for a read token",
+    )
+    .hint("retry, read less at a time, or do not WATCH keys that do not exist")
 }
 
 /// Runs a transaction and does the associated bookkeeping: records its request ID, and adds its changes to the
@@ -216,11 +235,14 @@ impl Batch<'_> {
     ) -> Option<Response> {
         let applied: &Published = self.environment.applied;
         let config = &applied.config;
-        let light = (effort == Effort::Light).then(|| Budget::reduced(config.light, self.elapsed_us));
+        // A read token must never hold up writes, so it does not get the full budget here.
+        let is_limited = request.caller.role == Role::Read;
+        let light =
+            (effort == Effort::Light || is_limited).then(|| Budget::reduced(config.light, self.elapsed_us));
         let reply_target = request.reply_target_bytes.min(config.full.reply_bytes as usize);
         let mut response =
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
-        let (mut reply_bytes, mut channel_bytes) = (0, 0);
+        let (mut reply_bytes, mut channel_bytes, mut memory) = (0, 0, None);
         for transaction in &request.transactions {
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
             let is_first = response.results.is_empty();
@@ -234,6 +256,7 @@ impl Batch<'_> {
                 response.stop = Some(Stop::Yield);
                 break;
             }
+            self.memory = memory;
             let result = match &light {
                 _ if execute::is_internal(transaction) => {
                     self.evaluate_transaction(request, transaction, &Budget::internal())
@@ -251,6 +274,8 @@ impl Batch<'_> {
                 channel_bytes += self.messages.iter().map(Message::channel_cost).sum::<u64>();
                 response.publications.add(response.results.len(), transaction, &mut self.messages);
             }
+            // The waiters have reservations of their own.
+            memory = self.memory.take();
             if let Some(callers) = &mut callers {
                 self.wake_signaled(callers);
             }
@@ -260,6 +285,7 @@ impl Batch<'_> {
                     response.stop = Some(Stop::Retry(error.clone()));
                     (self.storage_failure, self.sealed) = (Some(error), true);
                 }
+                Err(_) if is_first && is_limited => response.results.push(Err(too_expensive_for_a_reader())),
                 Err(_) if is_first && light.is_some() => return None,
                 Err(_) => response.stop = Some(Stop::Yield),
             }
@@ -267,6 +293,7 @@ impl Batch<'_> {
                 break;
             }
         }
+        response.memory = memory;
         Some(response)
     }
 }

@@ -49,13 +49,13 @@ impl Batch<'_> {
             return false;
         }
         if result.as_ref().is_ok_and(blocking::is_unserved) {
-            let (waiters, config) = (&mut self.hints.waiters, &self.environment.applied.config);
+            let waiters = &mut self.hints.waiters;
             let rank = if wait.rank == 0 { waiters.next_rank(self.environment.now) } else { wait.rank };
             let deadline = callers.now.saturating_add(wait.timeout_ms.into());
             // The router must know the resolved command, or a failover would resolve it again and skip entries.
             if resolved.is_some() {
                 callers.responses.push((ticket, blocked(rank, resolved.map(Box::new))));
-            } else if let Err(error) = waiters.park((rank, ticket), request, deadline, config.waiter_bytes) {
+            } else if let Err(error) = waiters.park((rank, ticket), request, deadline) {
                 callers.responses.push((ticket, self.response_to(Err(Failure::Abort(error)))));
             }
         } else {
@@ -145,7 +145,7 @@ impl Batch<'_> {
     }
 
     fn response_to(&mut self, result: Result<Outcome, Failure>) -> Response {
-        let mut response = Response::default();
+        let mut response = Response { memory: self.memory.take(), ..Response::default() };
         match response.add(result, self.environment.applied) {
             Ok(()) => {}
             Err(Failure::Storage(error)) => {

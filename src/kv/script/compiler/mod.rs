@@ -10,6 +10,7 @@ mod child;
 pub use child::{COMPILER_SUBCOMMAND, run_compiler};
 
 use super::{Script, ScriptDigest, bytecode};
+use crate::access::Tenant;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::CommandError;
 use bytes::Bytes;
@@ -36,9 +37,9 @@ const FIRST_STATEMENT: &[u8] = b"do end ";
 /// Bytecode, or the reason why there is none.
 pub type Compiled = Result<Bytes, CompileError>;
 
-/// The ID of an access token, and one of its scripts. Tokens share no entries, so they cannot detect each other's
+/// A tenant, and one of its scripts. Tenants share no entries, so they cannot detect each other's
 /// scripts.
-type CacheKey = (Option<u64>, ScriptDigest);
+type CacheKey = (Tenant, ScriptDigest);
 
 /// The latest results of [`precompile`].
 static CACHE: LazyLock<Cache<CacheKey, Compiled, BySize>> = LazyLock::new(|| {
@@ -104,20 +105,20 @@ pub fn syntax_error(message: &str) -> CommandError {
 }
 
 /// Returns the result of the last [`precompile`], unless it has been evicted.
-pub fn cached(script: &Script, token_id: Option<u64>) -> Option<Compiled> {
-    CACHE.get(&(token_id, script.digest.clone()))
+pub fn cached(script: &Script, tenant: Tenant) -> Option<Compiled> {
+    CACHE.get(&(tenant, script.digest.clone()))
 }
 
 /// Like [`cached`], but omits a result that another attempt might improve.
-pub fn settled(script: &Script, token_id: Option<u64>) -> Option<Compiled> {
-    cached(script, token_id).filter(|compiled| !matches!(compiled, Err(CompileError::Unfinished(_))))
+pub fn settled(script: &Script, tenant: Tenant) -> Option<Compiled> {
+    cached(script, tenant).filter(|compiled| !matches!(compiled, Err(CompileError::Unfinished(_))))
 }
 
 /// Compiles `script` in a child process unless its result is [`settled`], and caches the result.
-pub fn precompile(script: &Script, token_id: Option<u64>) -> Compiled {
-    settled(script, token_id).unwrap_or_else(|| {
+pub fn precompile(script: &Script, tenant: Tenant) -> Compiled {
+    settled(script, tenant).unwrap_or_else(|| {
         let compiled = child::compile(script.code(), TIMEOUT);
-        CACHE.insert((token_id, script.digest.clone()), compiled.clone());
+        CACHE.insert((tenant, script.digest.clone()), compiled.clone());
         compiled
     })
 }

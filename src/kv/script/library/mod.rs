@@ -9,6 +9,7 @@ mod structs;
 use super::compiler::{self, CompileError, Compiled, Unfinished};
 use super::meter::{Meter, Stopped};
 use super::{MAX_SOURCE_BYTES, convert, sha1_hex};
+use crate::access::Tenant;
 use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
 use std::cell::Cell;
@@ -26,7 +27,7 @@ const MAX_RESULTS: usize = 8000;
 /// The state of a virtual machine that is kept outside the Lua heap.
 #[derive(Default)]
 pub(super) struct Context {
-    pub(super) token_id: Option<u64>,
+    pub(super) tenant: Tenant,
     pub(super) meter: Meter,
     /// Whether the script has called `redis.setresp(3)`.
     pub(super) resp3: Cell<bool>,
@@ -40,8 +41,8 @@ pub(super) struct Context {
 }
 
 impl Context {
-    pub(super) fn new(token_id: Option<u64>) -> Context {
-        Context { token_id, ..Context::default() }
+    pub(super) fn new(tenant: Tenant) -> Context {
+        Context { tenant, ..Context::default() }
     }
 
     /// Resets any settings that the previous script changed.

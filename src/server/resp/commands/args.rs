@@ -1,5 +1,6 @@
 //! Typed access to the arguments of a request.
 
+use crate::access::{Caller, Tenant};
 use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_ms;
 use crate::codec::Blob;
@@ -16,7 +17,7 @@ pub(in crate::server::resp) struct Args<'a> {
     /// The database that keys refer to.
     pub(super) database: u8,
     /// The client's token, which owns the scripts that it loads.
-    pub(super) token_id: Option<u64>,
+    pub(super) tenant: Tenant,
     /// Whether the request is allowed to load or run a script.
     pub(super) allows_scripts: bool,
 }
@@ -37,13 +38,13 @@ pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
 
 impl<'a> Args<'a> {
     pub(in crate::server::resp) fn new(arguments: &'a [Bytes], session: &Session) -> Args<'a> {
-        let token_id = session.caller.as_ref().and_then(|caller| caller.token_id);
-        Args { arguments, database: session.database, token_id, allows_scripts: session.node.allows_scripts }
+        let tenant = session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant);
+        Args { arguments, database: session.database, tenant, allows_scripts: session.node.allows_scripts }
     }
 
     /// Wraps the arguments of a command that is called from a script.
     pub(super) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
-        Args { arguments, database, token_id: None, allows_scripts: false }
+        Args { arguments, database, tenant: Tenant::ADMIN, allows_scripts: false }
     }
 
     /// The number of arguments, including the command name.

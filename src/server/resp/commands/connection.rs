@@ -122,7 +122,7 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
 fn log_in(session: &mut Session, token: &[u8]) -> CommandResult {
     let caller = auth::login(&session.node, &session.connection, "Redis", token)
         .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))?;
-    if let Err(error) = session.connection.admit_client(caller.token_id) {
+    if let Err(error) = session.connection.admit_client(caller.tenant()) {
         session.closing = true;
         return Err(format!("ERR {error}").into());
     }

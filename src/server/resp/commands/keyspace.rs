@@ -6,7 +6,7 @@ use crate::api::slots::database_prefix;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
-use crate::limits::blocking;
+use crate::limits::{blocking, pools};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::server::resp::errors::{SYNTAX, from_error};
@@ -131,7 +131,7 @@ impl<'a> KeyLister<'a> {
     }
 
     async fn all_matching(&self, pattern: &[u8]) -> Result<Reply> {
-        let mut memory = self.node.reply_memory.for_token(self.caller.token_id).reserve();
+        let mut memory = pools::REPLIES.empty(self.caller.tenant());
         let (mut after, mut found, mut bytes) = (None, Vec::new(), 0);
         loop {
             let page = self.matching_page(pattern, after, MAX_PAGE_KEYS).await?;
@@ -145,7 +145,7 @@ impl<'a> KeyLister<'a> {
             if after.is_none() {
                 return Ok(Reply::Array(found));
             }
-            memory.grow_to(bytes)?;
+            memory.resize(bytes)?;
             self.check_may_continue()?;
         }
     }

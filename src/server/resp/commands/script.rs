@@ -6,6 +6,7 @@
 use super::{
     Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
 };
+use crate::access::{Caller, Tenant};
 use crate::kv::{
     Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptDigest,
     ScriptScope, Txn,
@@ -44,7 +45,7 @@ const MAX_CACHED_BYTES: usize = 8 << 20;
 const LOAD_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The cache of each token. Caches are isolated from each other, except that all admins share one.
-static CACHES: LazyLock<Mutex<HashMap<Option<u64>, ScriptCache>>> = LazyLock::new(Mutex::default);
+static CACHES: LazyLock<Mutex<HashMap<Tenant, ScriptCache>>> = LazyLock::new(Mutex::default);
 
 /// The scripts that a token's clients can invoke by digest.
 #[derive(Default)]
@@ -79,27 +80,26 @@ impl ScriptCache {
     }
 }
 
-fn with_cache<T>(token_id: Option<u64>, action: impl FnOnce(&mut ScriptCache) -> T) -> T {
-    action(CACHES.lock().entry(token_id).or_default())
+fn with_cache<T>(tenant: Tenant, action: impl FnOnce(&mut ScriptCache) -> T) -> T {
+    action(CACHES.lock().entry(tenant).or_default())
 }
 
 /// The number of scripts in the cache of the session's token.
 pub(super) fn cached_count(session: &Session) -> usize {
-    with_cache(session.caller.as_ref().and_then(|caller| caller.token_id), |cache| cache.scripts.len())
+    with_cache(session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant), |cache| cache.scripts.len())
 }
 
-fn cached(token_id: Option<u64>, digest: &[u8]) -> Option<Script> {
+fn cached(tenant: Tenant, digest: &[u8]) -> Option<Script> {
     let digest = str::from_utf8(digest).ok().filter(|digest| digest.len() == 40)?.to_ascii_lowercase();
-    with_cache(token_id, |cache| cache.get(&digest))
+    with_cache(tenant, |cache| cache.get(&digest))
 }
 
 fn by_text(args: &Args<'_>) -> Result<Script, CommandError> {
-    Script::new(args.get(1)).inspect(|script| with_cache(args.token_id, |cache| cache.insert(script)))
+    Script::new(args.get(1)).inspect(|script| with_cache(args.tenant, |cache| cache.insert(script)))
 }
 
 fn by_digest(args: &Args<'_>) -> Result<Script, CommandError> {
-    cached(args.token_id, args.get(1))
-        .ok_or(CommandError::new("NOSCRIPT No matching script. Please use EVAL."))
+    cached(args.tenant, args.get(1)).ok_or(CommandError::new("NOSCRIPT No matching script. Please use EVAL."))
 }
 
 /// `EVAL script numkeys key... argument...` and its variants.
@@ -133,24 +133,24 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
             if length > 3 || length == 3 && !matches!(&args.option(2)[..], "ASYNC" | "SYNC") {
                 return Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            with_cache(args.token_id, std::mem::take);
+            with_cache(args.tenant, std::mem::take);
             Ok(Reply::Ok)
         }
         ("LOAD", 3) if !args.allows_scripts => Err(SCRIPTS_DISABLED),
         ("LOAD", 3) => {
             let script = Script::new(args.get(2))?;
-            if cached(args.token_id, script.digest().as_bytes()).is_none() {
+            if cached(args.tenant, script.digest().as_bytes()).is_none() {
                 let (router, deadline) = (&session.node.router, Instant::now() + LOAD_TIMEOUT);
                 let compiled = router.compile_script(session.caller()?, &script, deadline).await;
                 if let Some(syntax_error) = compiled.map_err(|error| from_error(&error))? {
                     return Err(syntax_error);
                 }
-                with_cache(args.token_id, |cache| cache.insert(&script));
+                with_cache(args.tenant, |cache| cache.insert(&script));
             }
             Ok(bulk(script.digest().as_bytes()))
         }
         ("EXISTS", 3..) => {
-            let exists = |digest: &Bytes| Reply::from_bool(cached(args.token_id, digest).is_some());
+            let exists = |digest: &Bytes| Reply::from_bool(cached(args.tenant, digest).is_some());
             Ok(Reply::Array(args.rest(2).iter().map(exists).collect()))
         }
         // The leader stops a script long before Redis would allow it to be killed.

@@ -1,0 +1,80 @@
+//! The resources that tenants share on a node. The table in the documentation is generated from this list.
+
+use super::pool::Capacity::{Bytes, Fixed, Items};
+use super::pool::Pool;
+
+/// A buffer of up to this many bytes is part of its connection's fixed allowance, and is charged to no pool.
+pub const UNCHARGED_BYTES: usize = 64 << 10;
+
+macro_rules! pools {
+    ($($(#[$reason:meta])* $name:ident: $capacity:expr, $holders:literal;)*) => {
+        $($(#[$reason])* pub static $name: Pool = Pool::new($holders, $capacity);)*
+
+        #[cfg(test)]
+        static ALL: &[&Pool] = &[$(&$name),*];
+    };
+}
+
+pools! {
+    /// It must hold the largest Redis request on a node with 512 MiB of memory.
+    REQUESTS: Bytes(256 << 20), "requests that are being received or executed";
+    /// Uploads can wait for memory, so they are kept apart from the requests that cannot.
+    UPLOADS: Bytes(128 << 20), "chunks of uploads";
+    /// Kept apart from requests, so that unread replies cannot keep a node from reading.
+    REPLIES: Bytes(256 << 20), "unsent replies";
+    /// These can stay idle indefinitely, unlike requests.
+    TRANSACTIONS: Bytes(128 << 20), "open transactions and watched keys";
+    /// Enough for 50,000 commands that each wait on a key of their own.
+    WAITERS: Bytes(64 << 20), "blocked commands";
+    SUBSCRIPTIONS: Bytes(64 << 20), "subscriptions";
+    /// A subscriber is disconnected to make room.
+    BACKLOGS: Bytes(128 << 20), "undelivered messages";
+    WATCH_EVENTS: Bytes(32 << 20), "unsent events of watches";
+    /// Counts what follows the literal prefix of each distinct pattern, which bounds the cost of matching a channel.
+    PATTERN_BYTES: Fixed(8192), "bytes of subscribed patterns";
+    WATCHERS: Items(20_000), "watchers";
+    FORWARDS: Fixed(2048), "requests waiting for another node";
+    /// Each needs several MiB.
+    LISTINGS: Items(4), "listings in progress";
+    /// Kept apart from [`LISTINGS`], so that two nodes that are both serving a listing cannot deadlock.
+    PAGE_READS: Items(4), "pages being listed";
+    LARGE_READS: Items(4), "large reads in progress";
+    UNBUFFERED_READS: Fixed(8), "chunk reads without reply memory";
+    PREFETCHES: Items(16), "requests waiting for the disk";
+    BATCH_PARSERS: Items(4), "batches being parsed";
+    /// Each has a thread of its own.
+    SCRIPT_THREADS: Items(2), "read-only scripts in progress";
+    /// Each needs a process.
+    COMPILERS: Items(4), "scripts being compiled";
+    LOG_READS: Items(4), "log reads for watchers";
+    CURSOR_CHECKS: Items(16), "checks of watch cursors";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Run with `UPDATE_GOLDEN=1` to rewrite the table.
+    #[test]
+    fn documentation_lists_every_pool() {
+        const HEADER: &str = "| Shared resource | Limit per node |\n|---|---|\n";
+        let row = |pool: &&Pool| {
+            let limit = match pool.capacity {
+                Bytes(bytes) => format!("{} MiB†", bytes >> 20),
+                Items(items) => format!("{items}†"),
+                Fixed(items) => items.to_string(),
+            };
+            let (first, rest) = pool.holders.split_at(1);
+            format!("| {}{rest} | {limit} |\n", first.to_uppercase())
+        };
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md");
+        let page = std::fs::read_to_string(path).unwrap();
+        let (before, table) = page.split_once(HEADER).unwrap();
+        let after = table.split_once("\n\n").unwrap().1;
+        let expected = format!("{before}{HEADER}{}\n{after}", ALL.iter().map(row).collect::<String>());
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
+            return std::fs::write(path, expected).unwrap();
+        }
+        assert!(page == expected, "the table is out of date; run this test with UPDATE_GOLDEN=1");
+    }
+}
