@@ -179,7 +179,7 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Local settings, such as limits. They may affect evaluation, but never [`StateMachine::apply`].
     type Config: Clone + Send + Sync + 'static;
     /// A request that the leader evaluates.
-    type Request: Send + 'static;
+    type Request: Send + Sync + 'static;
     /// The response to a request.
     type Response: Send + 'static;
     /// The in-memory state that readers need in addition to the rows.

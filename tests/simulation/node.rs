@@ -311,7 +311,8 @@ impl<M: SimMachine> Node<M> {
         let (ticket, deadline) = (process.next_ticket, self.clock.ms(sys.now).saturating_add(timeout_ms));
         process.callers.insert(ticket, caller);
         self.job(sys, move |process, now| {
-            process.member.submit(now, ticket, request, deadline);
+            let class = M::classify(&request);
+            process.member.submit(now, ticket, request.into(), class, deadline);
             Ok(())
         });
     }

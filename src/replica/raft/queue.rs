@@ -16,6 +16,7 @@ use crate::replica::machine::{Callers, Effort, Evaluator, RequestClass, StateMac
 use crate::system::scale_to_memory;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 /// The capacity of the queue. A tenant may use its [share](is_within_share) of each lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +64,8 @@ fn flow_id(class: &RequestClass) -> FlowId {
 pub struct Queued<R> {
     /// `None` for background work, which has no caller.
     pub ticket: Option<Ticket>,
-    pub request: R,
+    /// Shared with the caller, which may have to submit it elsewhere.
+    pub request: Arc<R>,
     pub class: RequestClass,
     pub arrival: u64,
     pub deadline: u64,
@@ -367,8 +369,10 @@ mod tests {
     /// Returns whether the request was accepted.
     fn push(queue: &mut Queue, ticket: Ticket, request: Request, class: RequestClass) -> bool {
         let mut rejected = Vec::new();
-        queue
-            .push(Queued { ticket: Some(ticket), request, class, arrival: 0, deadline: 1000 }, &mut rejected);
+        queue.push(
+            Queued { ticket: Some(ticket), request: request.into(), class, arrival: 0, deadline: 1000 },
+            &mut rejected,
+        );
         rejected.is_empty()
     }
 

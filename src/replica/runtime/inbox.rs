@@ -5,7 +5,7 @@
 use super::shared::Shared;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::{Snapshot, StateMachine};
+use crate::replica::machine::{RequestClass, Snapshot, StateMachine};
 use crate::replica::raft::queue::{QueueLimits, overloaded};
 use crate::store::gc::Relocation;
 use crate::store::log::LogRead;
@@ -24,7 +24,8 @@ pub const MAX_PENDING_READS: usize = 16384;
 const MAX_MESSAGE_BYTES: usize = 96 << 20;
 
 pub struct Submitted<M: StateMachine> {
-    pub request: M::Request,
+    pub request: Arc<M::Request>,
+    pub class: RequestClass,
     pub deadline: Instant,
     pub responder: oneshot::Sender<Result<M::Response>>,
 }
@@ -113,6 +114,17 @@ pub enum Job<S, B> {
     Close(Sender<S>),
 }
 
+type Responded<M> = oneshot::Receiver<Result<<M as StateMachine>::Response>>;
+
+/// Wakes the replica thread when it is dropped.
+pub struct Doorbell<'a, S, B>(&'a Sender<Job<S, B>>);
+
+impl<S, B> Drop for Doorbell<'_, S, B> {
+    fn drop(&mut self) {
+        let _ = self.0.send(Job::Wake);
+    }
+}
+
 /// The sending side of the replica thread's queues.
 pub struct Inbox<M: StateMachine, S, B> {
     pub jobs: Sender<Job<S, B>>,
@@ -128,26 +140,27 @@ impl<M: StateMachine, S, B> Clone for Inbox<M, S, B> {
 impl<M: StateMachine, S, B> Inbox<M, S, B> {
     /// Submits a request. An error means that nothing was written. If the channel closes without a response,
     /// the outcome is unknown.
-    pub fn submit(
+    pub fn submit(&self, request: M::Request, deadline: Instant) -> Result<Responded<M>> {
+        self.submit_quietly(Arc::new(request), deadline).map(|(receiver, _)| receiver)
+    }
+
+    /// Like [`Inbox::submit`], but an idle thread is not woken until the [`Doorbell`] is dropped. Only the first of the
+    /// requests that arrive meanwhile gets one.
+    pub fn submit_quietly(
         &self,
-        request: M::Request,
+        request: Arc<M::Request>,
         deadline: Instant,
-    ) -> Result<oneshot::Receiver<Result<M::Response>>> {
+    ) -> Result<(Responded<M>, Option<Doorbell<'_, S, B>>)> {
         self.shared.check_open()?;
-        let bytes = M::classify(&request).bytes;
+        let class = M::classify(&request);
         let (responder, receiver) = oneshot::channel();
         let mut submissions = self.shared.submissions.lock();
         if submissions.closed {
             return Err(self.shared.closed_error());
         }
-        submissions.reserve(bytes)?;
-        submissions.requests.push(Submitted { request, deadline, responder });
-        let wake = std::mem::take(&mut submissions.wake);
-        drop(submissions);
-        if wake {
-            self.post(Job::Wake);
-        }
-        Ok(receiver)
+        submissions.reserve(class.bytes)?;
+        submissions.requests.push(Submitted { request, class, deadline, responder });
+        Ok((receiver, std::mem::take(&mut submissions.wake).then(|| Doorbell(&self.jobs))))
     }
 
     /// Requests a read-index round. The channel yields `Ok` once every write that was acknowledged before

@@ -16,6 +16,7 @@ use crate::replica::raft::outputs::MemberHost;
 use crate::replica::raft::queue::{Cutoff, Queued};
 use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
 use crate::store::state::Generations;
+use std::sync::Arc;
 
 /// The minimum time before its deadline at which a queued request is rejected. The queue is checked once per
 /// tick, so this margin ensures that the rejection arrives before the caller gives up with an unknown outcome.
@@ -37,8 +38,14 @@ const WAIT_DISCOUNT: u64 = 3;
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Queues a request. Its response or rejection appears under `ticket` in the outputs of a later
     /// [`Member::run`]. `deadline` is on the same clock as `now`.
-    pub fn submit(&mut self, now: u64, ticket: Ticket, request: M::Request, deadline: u64) {
-        let class = M::classify(&request);
+    pub fn submit(
+        &mut self,
+        now: u64,
+        ticket: Ticket,
+        request: Arc<M::Request>,
+        class: RequestClass,
+        deadline: u64,
+    ) {
         let queued = Queued { ticket: Some(ticket), request, class, arrival: now, deadline };
         self.queue.push(queued, &mut self.outputs.responses);
     }
@@ -135,7 +142,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             && let Some(request) = self.machine.due(clock)
         {
             let class = RequestClass { internal: true, ..M::classify(&request) };
-            let queued = Queued { ticket: None, request, class, arrival: now, deadline: u64::MAX };
+            let queued =
+                Queued { ticket: None, request: Arc::new(request), class, arrival: now, deadline: u64::MAX };
             self.queue.push(queued, &mut self.outputs.responses);
         }
     }

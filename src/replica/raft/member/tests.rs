@@ -170,7 +170,8 @@ impl Group {
     }
 
     fn submit(&mut self, id: u64, ticket: Ticket, request: Request) {
-        self.members.get_mut(&id).unwrap().submit(self.now, ticket, request, u64::MAX);
+        let class = TestMachine::classify(&request);
+        self.members.get_mut(&id).unwrap().submit(self.now, ticket, request.into(), class, u64::MAX);
         self.settle();
     }
 
@@ -428,7 +429,7 @@ fn queued_request_is_rejected_before_its_deadline() {
     group.isolated.insert(1);
     group.put(1, 1);
     let deadline = group.now + 6 * TICK_MS;
-    group.members.get_mut(&1).unwrap().submit(group.now, 2, put("B"), deadline);
+    group.members.get_mut(&1).unwrap().submit(group.now, 2, put("B").into(), Default::default(), deadline);
     group.ticks_until(|group| group.response(2).is_some());
     assert_eq!(group.error(2), Some(ErrorCode::DeadlineExceeded));
     assert!(group.now < deadline);

@@ -287,11 +287,11 @@ where
             return;
         }
         let (now, instant) = (now_ms(), Instant::now());
-        for Submitted { request, deadline, responder } in self.submitted.drain(..) {
+        for Submitted { request, class, deadline, responder } in self.submitted.drain(..) {
             self.last_ticket += 1;
             self.callers.insert(self.last_ticket, responder);
             let timeout = deadline.saturating_duration_since(instant).as_millis() as u64;
-            self.member.submit(now, self.last_ticket, request, now.saturating_add(timeout));
+            self.member.submit(now, self.last_ticket, request, class, now.saturating_add(timeout));
         }
     }
 

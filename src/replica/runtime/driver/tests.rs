@@ -114,7 +114,7 @@ fn restart_with_a_wrong_wall_clock_keeps_the_group_clock() {
         let (log, generations) = disk.open();
         let config = MemberConfig { wall_clock, ..config(8) };
         let mut member: Member<TestMachine, _, _> = Member::open(config, (), log, generations).unwrap();
-        member.submit(0, 1, put("A"), u64::MAX);
+        member.submit(0, 1, put("A").into(), Default::default(), u64::MAX);
         while !member.is_idle() {
             member.evaluate(0, wall_clock, &NoopHost).unwrap();
             member.run(0, &mut NoopHost).unwrap();
@@ -133,7 +133,9 @@ fn queued_requests_share_an_entry_and_a_sync() {
     let mut member: Member<TestMachine, _, _> = Member::open(config(7), (), log, generations).unwrap();
     member.run(0, &mut NoopHost).unwrap();
     let before = member.core().log().sync_count();
-    (0..5000).for_each(|ticket| member.submit(0, ticket, put(&ticket.to_string()), u64::MAX));
+    (0..5000).for_each(|ticket| {
+        member.submit(0, ticket, put(&ticket.to_string()).into(), Default::default(), u64::MAX)
+    });
     let mut commands = 0;
     for entries in 1..=2 {
         member.evaluate(0, 1, &NoopHost).unwrap();

@@ -166,8 +166,17 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns `UnknownOutcome` if the request may have taken effect. Any other error means that nothing was
     /// written: `NotLeader`, `Overloaded`, `DeadlineExceeded`, `NoQuorum`, `DiskFull` or `RequestTooLarge`.
-    pub async fn submit(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
-        let receiver = self.inbox.submit(request, deadline)?;
+    pub async fn submit(
+        &self,
+        request: impl Into<Arc<M::Request>>,
+        deadline: Instant,
+    ) -> Result<M::Response> {
+        let (receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
+        if let Some(_doorbell) = doorbell {
+            // The other connections that are ready on this thread submit their requests first, so that all of them
+            // share one wake-up and one entry.
+            tokio::task::yield_now().await;
+        }
         write_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
     }
 
