@@ -7,11 +7,12 @@
 use super::Router;
 use super::compile::needs_compiler;
 use super::dispatcher::result_size;
-use crate::access::Tenant;
+use crate::access::{Role, Tenant};
+use crate::api::slots::SLOT_COUNT;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    self, Command, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request, Response, Snapshot,
-    Stop, Transaction,
+    self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request,
+    Response, Snapshot, Stop, Transaction,
 };
 use crate::limits::{GaugeGuard, Reservation, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::Replica;
@@ -21,89 +22,106 @@ use std::time::{Duration, Instant};
 /// A pipeline of read-only scripts releases its thread after running for this long.
 const SCRIPT_TURN: Duration = Duration::from_millis(10);
 
-impl Router {
-    /// Returns the results of the leading read-only transactions that can be served without waiting. The result is
-    /// empty unless this node is the leader and holds its lease.
-    pub fn read_now(&self, request: &Request) -> Vec<Result<Outcome>> {
-        let try_read = || {
-            let replica = self.host.replica()?.ok()?;
-            let snapshot = replica.leased_snapshot().ok()??;
-            let mut response = Response::default();
-            read(&replica, &snapshot, request, &mut response, ReadBudget::Small).ok()?;
-            charge_response(request.caller.tenant(), &mut response, true).ok()?;
-            Some(response.results)
-        };
-        if request.stale || !starts_with_read(request) {
-            return Vec::new();
-        }
-        try_read().unwrap_or_default()
-    }
+/// The time at which a read takes place.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Clock {
+    Current,
+    /// That of the last applied entry. This is linearizable if cleanup has run since the request arrived.
+    Logged,
+}
 
-    /// Prefetches the keys of `request`, if that is due and [`Router::read_now`] is likely to serve it. Deducts the
-    /// time spent from `timeout`.
-    pub(super) async fn prefetch_for_read_now(&self, request: &Request, timeout: &mut Duration) {
-        if !request.stale
-            && starts_with_read(request)
-            && self.should_prefetch()
-            && let Some(Ok(replica)) = self.host.replica()
-            && replica.has_lease()
-        {
-            let started = Instant::now();
-            Box::pin(self.prefetch(&replica, request, *timeout)).await;
-            *timeout = timeout.saturating_sub(started.elapsed());
-        }
+impl Router {
+    /// Returns the replica if it holds the lease of its group.
+    pub(super) fn leading_replica(&self) -> Option<Arc<Replica<Keyspace>>> {
+        self.host.replica()?.ok().filter(|replica| replica.has_lease())
     }
 
     /// Executes a prefix of `request`. This node must be the leader, unless the request allows stale reads.
-    pub(super) async fn execute_locally(&self, mut request: Request, deadline: Instant) -> Result<Response> {
-        let replica = self.replica()?;
+    pub(super) async fn execute_locally(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        mut request: Arc<Request>,
+        deadline: Instant,
+    ) -> Result<Response> {
         // The reason to stop after the last transaction of `request`.
         let mut final_stop = None;
         if needs_compiler(&request) {
-            let ready = Box::pin(self.compile_scripts(&replica, &request, deadline)).await?;
-            final_stop = (ready < request.transactions.len()).then_some(Stop::Yield);
-            request.transactions.truncate(ready);
+            let ready = Box::pin(self.compile_scripts(replica, &request, deadline)).await?;
+            if ready < request.transactions.len() {
+                final_stop = Some(Stop::Yield);
+                Arc::make_mut(&mut request).transactions.truncate(ready);
+            }
         }
         // Blocking commands must be queued in the order in which they arrive.
         if self.should_prefetch() && request.as_blocking().is_none() {
             let timeout = deadline.saturating_duration_since(Instant::now());
-            Box::pin(self.prefetch(&replica, &request, timeout)).await;
+            Box::pin(self.prefetch(replica, &request, timeout)).await;
         }
         let mut response = Response::default();
         // Reads that are followed by a write do not need a read-index round: the log entry confirms them.
         if starts_with_read(&request) && (request.stale || replica.has_lease() || request.is_read_only()) {
-            let mut progress = {
-                let snapshot = snapshot_for(&replica, request.stale, &mut response, deadline).await?;
-                read(&replica, &snapshot, &request, &mut response, ReadBudget::Small)?
-            };
-            if matches!(progress, ReadProgress::OutOfBudget) && response.results.is_empty() {
-                // Boxed because it is rare, and would make every request's future larger.
-                (request, response, progress) =
-                    Box::pin(self.read_large(&replica, request, deadline)).await?;
-            }
+            // Boxed because most reads do not get here, and it would make every request's future larger.
+            let progress;
+            (response, progress) = Box::pin(self.read_locally(replica, &request, deadline)).await?;
             match progress {
                 ReadProgress::Done => return Ok(Response { stop: response.stop.or(final_stop), ..response }),
                 ReadProgress::OutOfBudget => return Ok(Response { stop: Some(Stop::Yield), ..response }),
-                ReadProgress::NeedsLog => drop(request.transactions.drain(..response.results.len())),
+                ReadProgress::NeedsLog => {
+                    drop(Arc::make_mut(&mut request).transactions.drain(..response.results.len()))
+                }
             }
         }
-        request.stale = false;
+        if request.stale {
+            Arc::make_mut(&mut request).stale = false;
+        }
         // Shutdown waits for this gauge, and must not wait for parked requests.
         let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
         let mut committed = replica.submit(request, deadline).await?;
         if !committed.publications.messages.is_empty() {
             Box::pin(self.publish_committed(&mut committed)).await;
         }
-        committed.results.splice(..0, response.results);
+        if !response.results.is_empty() {
+            committed.results.splice(..0, response.results);
+        }
         Ok(Response { lag_ms: response.lag_ms.or(Some(0)), stop: committed.stop.or(final_stop), ..committed })
+    }
+
+    /// Runs the leading reads of `request` on a snapshot.
+    async fn read_locally(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        request: &Arc<Request>,
+        deadline: Instant,
+    ) -> Result<(Response, ReadProgress)> {
+        let mut clock = Clock::Current;
+        loop {
+            let mut response = Response::default();
+            let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
+            let mut progress = read(replica, &snapshot, request, &mut response, ReadBudget::Small, clock)?;
+            drop(snapshot);
+            if progress == ReadProgress::OutOfBudget && response.results.is_empty() {
+                (response, progress) = self.read_large(replica, Arc::clone(request), clock, deadline).await?;
+            }
+            if progress != ReadProgress::NeedsLog
+                || request.caller.role != Role::Read
+                || clock == Clock::Logged
+            {
+                return Ok((response, progress));
+            }
+            // The read may have found an expiry that is not logged yet. A read token gets little time on the replica
+            // thread, so the expiry is logged without the read.
+            replica.submit(Request::internal(InternalCommand::Cleanup), deadline).await?;
+            clock = Clock::Logged;
+        }
     }
 
     async fn read_large(
         &self,
         replica: &Arc<Replica<Keyspace>>,
-        request: Request,
+        request: Arc<Request>,
+        clock: Clock,
         deadline: Instant,
-    ) -> Result<(Request, Response, ReadProgress)> {
+    ) -> Result<(Response, ReadProgress)> {
         let budget = ReadBudget::escalated(&request);
         let permit = self.admit_large_read(&request, deadline).await?;
         // Snapshots pin storage, so this one is taken only after the wait.
@@ -113,10 +131,10 @@ impl Router {
         let work = move || {
             let (_permit, started) = (permit, Instant::now());
             loop {
-                let progress = read(&replica, &snapshot, &request, &mut response, budget)?;
+                let progress = read(&replica, &snapshot, &request, &mut response, budget, clock)?;
                 let has_more = progress == ReadProgress::OutOfBudget && budget == ReadBudget::Script;
                 if !has_more || started.elapsed() >= SCRIPT_TURN {
-                    return Ok((request, response, progress));
+                    return Ok((response, progress));
                 }
             }
         };
@@ -175,7 +193,31 @@ pub(super) fn charge_response(tenant: Tenant, response: &mut Response, is_read_o
     Ok(())
 }
 
-fn starts_with_read(request: &Request) -> bool {
+/// Returns the results of the leading read-only transactions that can be served without waiting. The lease is checked
+/// now, after the request has been read, and the snapshot serves no other request.
+pub(super) fn read_now(replica: &Replica<Keyspace>, request: &Request) -> Option<Vec<Result<Outcome>>> {
+    let snapshot = replica.leased_snapshot().ok()??;
+    let mut response =
+        Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
+    read(replica, &snapshot, request, &mut response, ReadBudget::Small, Clock::Current).ok()?;
+    charge_response(request.caller.tenant(), &mut response, true).ok()?;
+    Some(response.results).filter(|results| !results.is_empty())
+}
+
+/// Returns whether the group of `replica` owns all keys of `request`.
+pub(super) fn owns_all_keys(replica: &Replica<Keyspace>, request: &Request) -> bool {
+    let Ok(snapshot) = replica.snapshot() else { return false };
+    let slots = &snapshot.published.slots;
+    let owns_all_slots =
+        matches!(slots.ranges(), [range] if (range.first, range.last) == (0, SLOT_COUNT - 1));
+    let is_owned = |transaction: &Transaction| {
+        let mut needed = transaction.slots();
+        slots.owner(needed.next().unwrap_or(0)).is_some() && needed.all(|slot| slots.owner(slot).is_some())
+    };
+    owns_all_slots || request.transactions.iter().all(is_owned)
+}
+
+pub(super) fn starts_with_read(request: &Request) -> bool {
     request.transactions.first().is_some_and(Transaction::is_read_only) && request.as_blocking().is_none()
 }
 
@@ -207,9 +249,11 @@ fn read(
     request: &Request,
     response: &mut Response,
     budget: ReadBudget,
+    clock: Clock,
 ) -> Result<ReadProgress> {
+    let clock = if clock == Clock::Current { replica.clock() } else { 0 };
     let started = Instant::now();
     let elapsed_us = &|| started.elapsed().as_micros() as u64;
-    let progress = kv::read(snapshot, request, response, replica.clock(), budget, elapsed_us);
+    let progress = kv::read(snapshot, request, response, clock, budget, elapsed_us);
     progress.map_err(|error| replica.report_failure(snapshot, &error))
 }

@@ -1,19 +1,23 @@
-//! Drives a [`Dispatcher`]: performs its attempts, and hands its results to the adapter.
+//! Executes a sequence of transactions, and hands the results to the adapter.
+//!
+//! If this node leads the group that owns the keys, the transactions go straight to its replica. Routing is the
+//! exception: a [`Dispatcher`] is built only for what remains after that, and this module performs its attempts.
 
 use super::dispatcher::{
-    Action, Attempt, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
+    Action, Attempt, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits, result_size,
 };
 use super::errors::{moved, unexpected_reply};
-use super::local::charge_response;
+use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
 use super::request_ids::RequestId;
 use super::routes::address_of;
 use super::{Options, Router};
 use crate::access::{Caller, Role};
 use crate::api::ClusterView;
 use crate::error::{ErrorCode, Result};
-use crate::kv::{Outcome, Request, Transaction};
+use crate::kv::{Outcome, Request, Response, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use futures_util::future::join_all;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Transactions that are being executed in order. Created by [`Router::pipeline`].
@@ -23,9 +27,9 @@ use std::time::Instant;
 pub struct Pipeline<'a> {
     router: &'a Router,
     options: DispatchOptions,
-    /// Holds the transactions until a dispatcher takes them. Short local reads never need a dispatcher.
+    /// Holds the transactions until a dispatcher takes them.
     request: Request,
-    dispatcher: Option<Dispatcher>,
+    dispatcher: Option<Box<Dispatcher>>,
     has_started: bool,
     /// Memory for the replies that the dispatcher holds.
     reservations: Vec<Reservation>,
@@ -129,10 +133,10 @@ impl Router {
         }
         let deadline = Instant::now() + timeout;
         let mut result = match destination {
-            Destination::Local => match self.execute_locally(request, deadline).await {
-                Ok(response) => AttemptResult::Executed { response, leader: None },
-                Err(error) => AttemptResult::Failed(error),
-            },
+            Destination::Local => into_attempt_result(match self.replica() {
+                Ok(replica) => self.execute_locally(&replica, request.into(), deadline).await,
+                Err(error) => Err(error),
+            }),
             Destination::Remote(index) => match address_of(view, group, index) {
                 Some(address) => self.execute_remotely(address, group, request, relay, deadline).await,
                 None => AttemptResult::Failed(moved()),
@@ -152,22 +156,64 @@ impl Pipeline<'_> {
     ///
     /// The pipeline must not be used again if this future is dropped before it completes.
     pub async fn next(&mut self) -> Option<Vec<Result<Outcome>>> {
-        if self.dispatcher.as_ref().map_or(self.request.transactions.is_empty(), Dispatcher::is_done) {
+        if self.dispatcher.as_deref().map_or(self.request.transactions.is_empty(), Dispatcher::is_done) {
             return None;
         }
-        if std::mem::replace(&mut self.has_started, true) {
-            // Local reads never wait, so a long pipeline could otherwise starve the thread's other
-            // connections.
+        let is_first = !std::mem::replace(&mut self.has_started, true);
+        if !is_first {
+            // Local reads never wait, so a long pipeline could otherwise starve the thread's other connections.
             tokio::task::yield_now().await;
-        } else if self.options.group.is_none() {
-            self.router.prefetch_for_read_now(&self.request, &mut self.options.timeout).await;
-            let results = self.router.read_now(&self.request);
-            if !results.is_empty() {
-                self.request.transactions.drain(..results.len());
-                return Some(results);
+        }
+        let router = self.router;
+        let is_plain = self.dispatcher.is_none() && self.options.group.is_none() && !self.options.stale;
+        if let Some(replica) = is_plain.then(|| router.leading_replica()).flatten() {
+            if is_first && starts_with_read(&self.request) {
+                if router.should_prefetch() {
+                    let started = Instant::now();
+                    Box::pin(router.prefetch(&replica, &self.request, self.options.timeout)).await;
+                    self.options.timeout = self.options.timeout.saturating_sub(started.elapsed());
+                }
+                if let Some(results) = read_now(&replica, &self.request) {
+                    self.request.transactions.drain(..results.len());
+                    return Some(results);
+                }
+            }
+            let count = self.request.transactions.len();
+            if count <= self.options.limits.transactions && owns_all_keys(&replica, &self.request) {
+                let transactions = std::mem::take(&mut self.request.transactions);
+                let request =
+                    Arc::new(Request { transactions, caller: self.request.caller.clone(), ..self.request });
+                let deadline = Instant::now() + self.options.timeout;
+                match router.execute_locally(&replica, Arc::clone(&request), deadline).await {
+                    Ok(Response { results, memory: None, .. })
+                        if results.len() == count && results_are_small(&results) =>
+                    {
+                        return Some(results);
+                    }
+                    result => self.fall_back(request, result, deadline),
+                }
             }
         }
-        self.dispatch().await
+        Box::pin(self.dispatch()).await
+    }
+
+    /// Leaves it to a dispatcher to make sense of the result of a direct attempt.
+    fn fall_back(&mut self, request: Arc<Request>, result: Result<Response>, deadline: Instant) {
+        let (router, is_read_only) = (self.router, request.is_read_only());
+        let Request { caller, transactions, .. } = Arc::unwrap_or_clone(request);
+        let result = result.and_then(|mut response| {
+            charge_response(caller.tenant(), &mut response, is_read_only)?;
+            self.reservations.extend(response.memory.take());
+            Ok(response)
+        });
+        let mut dispatcher = Dispatcher::new(caller, transactions, self.options);
+        let group = router.host.identity().map_or(0, |identity| identity.group);
+        let time = (router.now(), deadline.saturating_duration_since(Instant::now()));
+        router.with_routes(&router.host.view(), |routes, _| {
+            dispatcher.resume_after(group, into_attempt_result(result), time, routes);
+        });
+        dispatcher.reject(|transaction| router.check_transaction(&self.request.caller, transaction));
+        self.dispatcher = Some(Box::new(dispatcher));
     }
 
     async fn dispatch(&mut self) -> Option<Vec<Result<Outcome>>> {
@@ -178,7 +224,7 @@ impl Pipeline<'_> {
             *request_ids = router.add_request_ids(transactions);
             let mut dispatcher = Dispatcher::new(caller.clone(), std::mem::take(transactions), *options);
             dispatcher.reject(|transaction| router.check_transaction(caller, transaction));
-            dispatcher
+            Box::new(dispatcher)
         });
         let mut pending = None;
         loop {
@@ -232,8 +278,17 @@ impl Pipeline<'_> {
     }
 
     fn lag_ms(&self) -> Option<u64> {
-        self.dispatcher.as_ref().map_or(Some(0), Dispatcher::lag_ms)
+        self.dispatcher.as_deref().map_or(Some(0), Dispatcher::lag_ms)
     }
+}
+
+/// Returns whether `results` need no reservation.
+fn results_are_small(results: &[Result<Outcome>]) -> bool {
+    results.iter().map(result_size).sum::<usize>() <= UNCHARGED_BYTES
+}
+
+fn into_attempt_result(result: Result<Response>) -> AttemptResult {
+    result.map_or_else(AttemptResult::Failed, |response| AttemptResult::Executed { response, leader: None })
 }
 
 /// Polls `dispatcher`. Aborts it if this worker cannot serve requests, or if it would have to wait and too many

@@ -55,7 +55,8 @@ impl Router {
         };
         // A parked request must not keep the connection's buffer alive.
         drop(frame);
-        let (leader, _) = leadership(&*self.replica()?);
+        let replica = self.replica()?;
+        let (leader, _) = leadership(&replica);
         // The sender's view may be stale, and this worker may have taken over the address of a former member.
         if self.host.identity().is_none_or(|identity| identity.group != group) {
             return Err(moved());
@@ -67,7 +68,7 @@ impl Router {
             Leader::Remote(leader) if !request.stale => AttemptResult::NotLeader { leader: Some(leader) },
             Leader::Unknown if !request.stale => AttemptResult::NotLeader { leader: None },
             _ => AttemptResult::Executed {
-                response: self.execute_locally(request, deadline).await?,
+                response: self.execute_locally(&replica, request.into(), deadline).await?,
                 leader: None,
             },
         };

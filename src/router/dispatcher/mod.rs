@@ -288,6 +288,29 @@ impl Dispatcher {
         }
     }
 
+    /// Takes over from an attempt that the driver made on its own: it sent all transactions to this node's replica of
+    /// `group`, with `remaining` of the timeout left. Must be called before the first poll.
+    pub(super) fn resume_after(
+        &mut self,
+        group: u32,
+        result: AttemptResult,
+        (now, remaining): (Duration, Duration),
+        routes: &Routes<'_>,
+    ) {
+        let is_repeatable = is_repeatable(self.parts.iter().map(|part| &part.transaction));
+        let (destination, portion) = (Destination::Local, (0..self.parts.len()).collect());
+        self.round.push(InFlight {
+            group,
+            destination,
+            relay: false,
+            portion,
+            is_repeatable,
+            result: Some(result),
+        });
+        (self.deadline, self.view_version) = (Some(now + remaining), routes.view.version());
+        self.settle_round(now, routes);
+    }
+
     /// Returns whether the view has turned out to be stale since the last call.
     pub fn take_needs_route_refresh(&mut self) -> bool {
         std::mem::take(&mut self.needs_route_refresh)
@@ -526,11 +549,7 @@ impl Dispatcher {
     fn start_attempt(&mut self, mut attempt: InFlight, remaining: Duration, routes: &Routes<'_>) -> Attempt {
         let transactions: Vec<Transaction> =
             attempt.portion.iter().map(|index| self.parts[*index].transaction.clone()).collect();
-        // Reads and writes must not be repeated together: a read would see the writes that follow it.
-        attempt.is_repeatable = transactions.iter().all(Transaction::is_read_only)
-            || transactions
-                .iter()
-                .all(|transaction| transaction.is_repeatable() && !transaction.is_read_only());
+        attempt.is_repeatable = is_repeatable(transactions.iter());
         let InFlight { group, destination, relay, is_repeatable, .. } = attempt;
         let has_alternative = || routes.view.group(group).is_some_and(|group| group.members.len() > 1);
         let timeout = if let Some(timeout) = self.wait_timeout(remaining) {
@@ -757,6 +776,12 @@ impl Dispatcher {
     fn fail_portion(&mut self, portion: &[usize], error: &Error) {
         portion.iter().for_each(|index| self.finish(*index, Err(error.clone())));
     }
+}
+
+/// Reads and writes must not be repeated together: a read would see the writes that follow it.
+fn is_repeatable<'a>(mut transactions: impl Iterator<Item = &'a Transaction> + Clone) -> bool {
+    transactions.clone().all(Transaction::is_read_only)
+        || transactions.all(|transaction| transaction.is_repeatable() && !transaction.is_read_only())
 }
 
 /// Returns the approximate memory usage of a result.
