@@ -6,6 +6,7 @@ use super::log::{LogWrite, RaftLog};
 use super::record::Record;
 use super::value_log::ValueLog;
 use crate::error::Result;
+use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -113,6 +114,11 @@ pub trait State: Send + Sync {
     /// Returns the value of `row`, if it exists.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
 
+    /// Like `get`, but the result may share its memory with the row cache.
+    fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
+        Ok(self.get(row)?.map(Bytes::from))
+    }
+
     /// Visits the rows with `from <= row < to` in byte order, as of one point in time. The value log is
     /// pinned during the scan. After an error, the rows visited so far are valid but incomplete.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
@@ -198,6 +204,11 @@ pub trait State: Send + Sync {
 pub trait View: Send + Sync {
     /// Returns the value of `row`, if it exists.
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    /// Like `get`, but the result may share its memory with the row cache.
+    fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
+        Ok(self.get(row)?.map(Bytes::from))
+    }
 
     /// Visits rows like [`State::scan`]. The visitor runs without any lock held.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;

@@ -59,6 +59,7 @@ pub struct Hints {
     term: u64,
     pub deletions: DeletionHistory,
     pub waiters: Waiters,
+    pub expected_entry_bytes: usize,
     /// The group clock at the last cleanup.
     last_cleanup: u64,
     cleanup_incomplete: bool,

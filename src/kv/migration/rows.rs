@@ -50,7 +50,7 @@ impl Txn<'_> {
             let (mut meta, offset) = record::decode_meta(value)?;
             if let Some(key) = keys::record_key(row) {
                 meta.expires = meta.expires.map(to_local_time);
-                let old = self.load(row.to_vec())?.map(|stored| stored.meta);
+                let old = self.load(row)?.map(|stored| stored.meta);
                 self.update_indexes(key, slot(key), old.as_ref(), Some(&meta))?;
             }
             return match meta.chunks {
@@ -79,7 +79,7 @@ impl Txn<'_> {
     /// same slot, and are purged separately. Sessions belong to no slot and are left alone.
     pub fn purge_row(&mut self, row: &[u8]) -> Result<(), Failure> {
         if let Some(key) = keys::record_key(row) {
-            let stored = self.load(row.to_vec())?;
+            let stored = self.load(row)?;
             return stored.map_or(Ok(()), |stored| self.remove_record(key, slot(key), &stored.meta, None));
         }
         let Some(value) = self.get(row)?.filter(|_| keys::decode_session(row).is_none()) else {

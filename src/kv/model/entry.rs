@@ -96,23 +96,6 @@ pub enum Mutation<'a> {
     },
 }
 
-impl Mutation<'_> {
-    /// Returns an upper bound on the encoded size of an [`EntryItem::Write`] that applies this mutation to `row`.
-    pub fn encoded_size(&self, row: &[u8]) -> u64 {
-        const OVERHEAD: usize = 12;
-        // `Change::Removed` also has a type and a version, which takes up to ten bytes.
-        const REMOVAL_OVERHEAD: usize = 7;
-        let contents = match self {
-            Mutation::Delete => REMOVAL_OVERHEAD,
-            Mutation::Put(value) => value.len(),
-            Mutation::PutValue { header, value: body } | Mutation::LinkValue { header, source: body } => {
-                header.len() + body.len()
-            }
-        };
-        (OVERHEAD + row.len() + contents) as u64
-    }
-}
-
 impl EntryItem<'_> {
     pub fn append_to(&self, payload: &mut Vec<u8>) -> Result<()> {
         postcard::to_io(self, payload).map(drop).map_err(encoding_error)

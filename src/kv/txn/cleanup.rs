@@ -86,7 +86,7 @@ impl Txn<'_> {
         if !self.serves(slot) {
             return Ok(());
         }
-        match self.load(keys::record(key))? {
+        match self.load(&keys::record(key))? {
             Some(stored) if stored.meta.expires == Some(time) => {
                 self.delete_record(key, slot, &stored.meta, Change::Expired)
             }

@@ -388,7 +388,7 @@ impl<'a> Txn<'a> {
 
     /// Writes a row, without any access check.
     pub fn put(&mut self, row: &[u8], value: Vec<u8>) -> Result<(), Failure> {
-        self.write(row, Contents::Row(value), None)
+        self.write(row, Contents::Row(&value), None)
     }
 
     /// Deletes a row, without any access check.
@@ -399,12 +399,17 @@ impl<'a> Txn<'a> {
     /// Writes a row in the record format, without updating any counters.
     pub fn put_value(&mut self, row: &[u8], meta: &Meta, value: Blob) -> Result<(), Failure> {
         self.budget.charge_work(value.len() as u64)?;
-        self.write(row, Contents::Value { header: record::encode(meta, &[]), value }, None)
+        self.write(row, Contents::of_value(&record::encode(meta, &[]), &value), None)
     }
 
-    pub fn write(&mut self, row: &[u8], contents: Contents, change: Option<Change>) -> Result<(), Failure> {
+    pub fn write(
+        &mut self,
+        row: &[u8],
+        contents: Contents<'_>,
+        change: Option<Change>,
+    ) -> Result<(), Failure> {
         // A superseded write is omitted from the log entry, but stays in memory.
-        if self.overlay.write(row, contents, change) {
+        if self.overlay.write(row, contents, change)? {
             self.budget.charge_work(row.len() as u64)?;
         }
         if self.overlay.pending_bytes() > self.max_written_bytes {

@@ -2,7 +2,7 @@
 //! record.
 
 use super::chunks::Garbage;
-use super::overlay::Contents;
+use super::overlay::{Contents, MAX_COPIED_VALUE_BYTES};
 use super::{Txn, blocks};
 use crate::api::Condition;
 use crate::api::slots::split_database;
@@ -29,7 +29,7 @@ enum Body {
     /// The value itself. Empty for a chunked record.
     Inline(Blob),
     /// A pointer into the value log. `row` is the row of the applied state that holds the same pointer.
-    Indirect { row: Vec<u8>, record: Vec<u8> },
+    Indirect { row: Vec<u8>, record: Bytes },
 }
 
 /// A key and its record, as found by [`Txn::lookup`]. A write to the key invalidates it.
@@ -37,6 +37,7 @@ enum Body {
 pub struct KeyEntry<'k> {
     key: &'k Key,
     slot: u16,
+    row: Vec<u8>,
     /// The record, even if it has expired.
     stored: Option<Stored>,
     expired: bool,
@@ -121,13 +122,14 @@ impl Txn<'_> {
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
     pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
         let slot = self.check_access(key)?;
-        let stored = self.load(keys::record(key))?;
+        let row = keys::record(key);
+        let stored = self.load(&row)?;
         let is_expired_at = |clock| stored.as_ref().is_some_and(|stored| is_expired(&stored.meta, clock));
         let expired = is_expired_at(self.now());
         if expired && !is_expired_at(self.logged_clock()) {
             self.environment.saw_unlogged_expiry.set(true);
         }
-        Ok(KeyEntry { key, slot, stored, expired })
+        Ok(KeyEntry { key, slot, row, stored, expired })
     }
 
     /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
@@ -137,30 +139,31 @@ impl Txn<'_> {
     }
 
     /// Reads a record or chunk row.
-    pub fn load(&self, row: Vec<u8>) -> Result<Option<Stored>, Failure> {
+    pub fn load(&self, row: &[u8]) -> Result<Option<Stored>, Failure> {
         self.budget.charge_row()?;
-        let (row, encoded) = match self.overlay.get(&row) {
-            None => match self.view().get(&row)? {
+        let with_value = |header, value: Blob| {
+            let meta = Meta { size: value.len() as u64, ..record::decode_meta(header)?.0 };
+            Ok(Some(Stored { meta, body: Body::Inline(value) }))
+        };
+        let (row, mut encoded) = match self.overlay.get(row) {
+            None => match self.view().get_shared(row)? {
                 Some(encoded) => (row, encoded),
                 None => return Ok(None),
             },
             Some(Contents::Deleted) => return Ok(None),
-            Some(Contents::Row(encoded)) => (row, encoded.clone()),
-            Some(Contents::Link { source, record, .. }) => (source.clone(), record.clone()),
-            Some(Contents::Value { header, value }) => {
-                let meta = Meta { size: value.len() as u64, ..record::decode_meta(header)?.0 };
-                return Ok(Some(Stored { meta, body: Body::Inline(value.clone()) }));
-            }
+            Some(Contents::Row(encoded)) => (row, Bytes::copy_from_slice(encoded)),
+            Some(Contents::Link { source, record, .. }) => (source, Bytes::copy_from_slice(record)),
+            Some(Contents::Value { header, value }) => return with_value(header, value.to_vec().into()),
+            Some(Contents::LargeValue { header, value }) => return with_value(header, value.clone()),
         };
         let (mut meta, offset) = record::decode_meta(&encoded)?;
         let body = if std::mem::take(&mut meta.indirect) {
-            Body::Indirect { row, record: encoded }
+            Body::Indirect { row: row.to_vec(), record: encoded }
         } else if meta.chunks.is_some() {
             Body::Inline(Blob::default())
         } else {
-            let mut value = Bytes::from(encoded);
-            value.advance(offset);
-            Body::Inline(Blob(value))
+            encoded.advance(offset);
+            Body::Inline(Blob(encoded))
         };
         Ok(Some(Stored { meta, body }))
     }
@@ -183,7 +186,7 @@ impl Txn<'_> {
     /// Reads the value of a chunk row, or of a record row that is not chunked. The row must exist.
     pub fn load_row_value(&self, row: &[u8]) -> Result<Blob, Failure> {
         let missing = || Error::new(ErrorCode::ValueUnrecoverable, "a chunk of the value is missing");
-        let Stored { meta, body } = self.load(row.to_vec())?.ok_or_else(missing)?;
+        let Stored { meta, body } = self.load(row)?.ok_or_else(missing)?;
         self.read_body(&meta, body)
     }
 
@@ -224,12 +227,8 @@ impl Txn<'_> {
 
     /// Reads the value of a key that a listing has found, without an access check and even if it has expired.
     pub fn read_listed(&self, key: &Key) -> Result<Blob, Failure> {
-        self.read_value(&KeyEntry {
-            key,
-            slot: key.slot(),
-            stored: self.load(keys::record(key))?,
-            expired: false,
-        })
+        let row = keys::record(key);
+        self.read_value(&KeyEntry { key, slot: key.slot(), stored: self.load(&row)?, row, expired: false })
     }
 
     /// Whether the key exists and has the value `expected`.
@@ -445,33 +444,32 @@ impl Txn<'_> {
         }
         self.update_indexes(entry.key, entry.slot, entry.stored_meta(), Some(&meta))?;
         let header = record::encode(&meta, &[]);
-        let contents = match body {
-            Body::Inline(_) if meta.chunks.is_some() => Contents::Row(header),
+        let assembled;
+        let contents = match &body {
+            Body::Inline(_) if meta.chunks.is_some() => Contents::Row(&header),
             Body::Inline(state) if meta.collection.is_some() => {
                 self.budget.charge_work(state.len() as u64)?;
-                Contents::Row([&header[..], &state[..]].concat())
+                assembled = [&header[..], &state[..]].concat();
+                Contents::Row(&assembled)
             }
             Body::Inline(value) => {
                 // No data is copied if this batch already wrote the value and only its metadata changes.
-                let is_shared = value.len() > 4096
-                    && matches!(self.overlay.get(&keys::record(entry.key)),
-                        Some(Contents::Value { value: old, .. }) if std::ptr::eq(&old[..], &value[..]));
+                let is_shared = value.len() > MAX_COPIED_VALUE_BYTES
+                    && matches!(self.overlay.get(&entry.row),
+                        Some(Contents::LargeValue { value: old, .. }) if std::ptr::eq(&old[..], &value[..]));
                 self.budget.charge_work(if is_shared { 0 } else { value.len() as u64 })?;
-                Contents::Value { header, value }
+                Contents::of_value(&header, value)
             }
             Body::Indirect { row, record } => {
                 let malformed = || Error::new(ErrorCode::Corrupt, "a stored record is malformed");
-                let (pointer, _, length) = record::row_pointer(&row, &record).ok_or_else(malformed)?;
-                Contents::Link {
-                    record: record::encode_indirect(&header, pointer, length),
-                    header,
-                    source: row,
-                }
+                let (pointer, _, length) = record::row_pointer(row, record).ok_or_else(malformed)?;
+                assembled = record::encode_indirect(&header, pointer, length);
+                Contents::Link { header: &header, source: row, record: &assembled }
             }
         };
         let is_link = matches!(contents, Contents::Link { .. });
         let change = if is_link { Change::Linked { size: meta.size } } else { change };
-        self.write(&keys::record(entry.key), contents, Some(change))?;
+        self.write(&entry.row, contents, Some(change))?;
         Ok(meta.version)
     }
 

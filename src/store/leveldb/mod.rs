@@ -22,6 +22,7 @@ use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
 use ::leveldb::database::cache::Cache;
 use ::leveldb::kv::KV;
+use bytes::Bytes;
 use foldhash::fast::RandomState;
 use leveldb::batch::{Batch as _, Writebatch};
 use leveldb::iterator::{Iterable, LevelDBIterator};
@@ -32,6 +33,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache as RowCache, GuardResult};
 use rustix::process::{Resource, getrlimit};
+use std::borrow::Cow;
 use std::ffi::{CStr, c_char, c_void};
 use std::fs::{self, File};
 use std::io;
@@ -87,12 +89,18 @@ const LEVEL_0_TABLES: usize = 4;
 /// Extra space needed by a compaction to rewrite next-level tables that only partly overlap the compacted range.
 const OVERLAPPING_BYTES: u64 = 24 << 20;
 
-/// An owned key, as the bindings require.
-struct RawKey(Vec<u8>);
+/// A key in the form that the bindings require.
+struct RawKey<'a>(Cow<'a, [u8]>);
 
-impl db_key::Key for RawKey {
-    fn from_u8(key: &[u8]) -> RawKey {
-        RawKey(key.to_vec())
+impl<'a> RawKey<'a> {
+    fn of(key: &'a [u8]) -> RawKey<'a> {
+        RawKey(Cow::Borrowed(key))
+    }
+}
+
+impl db_key::Key for RawKey<'_> {
+    fn from_u8(key: &[u8]) -> Self {
+        RawKey(Cow::Owned(key.to_vec()))
     }
 
     fn as_slice<T, F: Fn(&[u8]) -> T>(&self, f: F) -> T {
@@ -104,9 +112,9 @@ impl db_key::Key for RawKey {
 #[derive(Clone)]
 struct RowWeighter;
 
-impl Weighter<InlineKey, Vec<u8>> for RowWeighter {
-    fn weight(&self, row: &InlineKey, value: &Vec<u8>) -> u64 {
-        (row.len() + value.len()) as u64 + 96
+impl Weighter<InlineKey, Bytes> for RowWeighter {
+    fn weight(&self, row: &InlineKey, value: &Bytes) -> u64 {
+        (row.len() + value.len()) as u64 + 128
     }
 }
 
@@ -123,9 +131,9 @@ pub struct LevelDbContext {
 
 /// One LevelDB database. It closes when the last reference to it, including any view, is dropped.
 pub struct LevelDbState {
-    database: Database<RawKey>,
+    database: Database<RawKey<'static>>,
     /// Recently read or written rows. A hit avoids reading and checksumming a block.
-    cache: RowCache<InlineKey, Vec<u8>, RowWeighter, RandomState>,
+    cache: RowCache<InlineKey, Bytes, RowWeighter, RandomState>,
     /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
     dir: PathBuf,
@@ -292,20 +300,20 @@ impl LevelDbState {
             match value {
                 Some(value) => {
                     self.filter.insert(root_key(key));
-                    changes.put(RawKey(key.clone()), value);
+                    changes.put(RawKey::of(key), value);
                 }
-                None => changes.delete(RawKey(key.clone())),
+                None => changes.delete(RawKey::of(key)),
             }
         }
         self.write_keys(&changes, sync)
     }
 
-    fn write_keys(&self, changes: &Writebatch<RawKey>, sync: bool) -> Result<()> {
+    fn write_keys(&self, changes: &Writebatch<RawKey<'_>>, sync: bool) -> Result<()> {
         self.check_latch()?;
         self.call_with_retry("write to", true, || self.database.write(WriteOptions { sync }, changes))
     }
 
-    fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, RawKey>>) -> Result<Option<Vec<u8>>> {
+    fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, RawKey<'static>>>) -> Result<Option<Vec<u8>>> {
         let keys = KeysAt { state: self, snapshot };
         match snapshot {
             _ if is_short(row) => keys.get(row),
@@ -352,7 +360,7 @@ impl LevelDbState {
         &self,
         next: &mut Vec<u8>,
         to: &[u8],
-        snapshot: Option<&Snapshot<'_, RawKey>>,
+        snapshot: Option<&Snapshot<'_, RawKey<'static>>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
@@ -390,7 +398,7 @@ impl LevelDbState {
         &self,
         from: &[u8],
         end: &mut Vec<u8>,
-        snapshot: Option<&Snapshot<'_, RawKey>>,
+        snapshot: Option<&Snapshot<'_, RawKey<'static>>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = Instant::now();
@@ -435,7 +443,9 @@ impl LevelDbState {
         // SAFETY: the snapshot borrows the database in `state`, which does not move. `LevelDbView` holds
         // `state` and drops it after the snapshot.
         let snapshot = unsafe {
-            std::mem::transmute::<Snapshot<'_, RawKey>, Snapshot<'static, RawKey>>(state.database.snapshot())
+            std::mem::transmute::<Snapshot<'_, RawKey<'static>>, Snapshot<'static, RawKey<'static>>>(
+                state.database.snapshot(),
+            )
         };
         let taken_at = Arc::new(self.changed_bytes.load(Ordering::Relaxed));
         let mut views = self.views.lock();
@@ -448,10 +458,10 @@ impl LevelDbState {
         // LevelDB rewrites the deepest level, and drops the dead keys there, only when an upper level overlaps it.
         // Force an overlap with a tombstone at each end of the range.
         let mut bounds = Writebatch::new();
-        [from, to].into_iter().for_each(|key| bounds.delete(RawKey(long_rows::unused_key_after(key))));
+        [from, to].into_iter().for_each(|key| bounds.delete(RawKey(long_rows::unused_key_after(key).into())));
         // An error is latched, and the next write reports it.
         let _ = self.write_keys(&bounds, false);
-        self.database.compact(&RawKey(from.to_vec()), &RawKey(to.to_vec()));
+        self.database.compact(&RawKey::of(from), &RawKey::of(to));
     }
 
     /// Compacts away the tombstones between two adjacent keys, in the background. LevelDB might otherwise
@@ -485,6 +495,13 @@ impl LevelDbState {
 
 impl State for LevelDbState {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.get_shared(row)?.map(Vec::from))
+    }
+
+    fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
+        if let Some(value) = self.cache.get(row) {
+            return Ok(Some(value));
+        }
         if self.filter.is_definitely_absent(root_key(row)) {
             return Ok(None);
         }
@@ -492,9 +509,9 @@ impl State for LevelDbState {
         let timeout = page_cache::is_probing().then_some(Duration::ZERO);
         match self.cache.get_value_or_guard(&InlineKey::from_slice(row), timeout) {
             GuardResult::Value(value) => Ok(Some(value)),
-            GuardResult::Timeout => self.read(row, None),
+            GuardResult::Timeout => Ok(self.read(row, None)?.map(Bytes::from)),
             GuardResult::Guard(guard) => {
-                let found = self.read(row, None)?;
+                let found = self.read(row, None)?.map(Bytes::from);
                 if let Some(value) = &found {
                     // A concurrent write invalidates the guard, so a stale value is never cached.
                     let _ = guard.insert(value.clone());
@@ -530,7 +547,7 @@ impl State for LevelDbState {
                     if !self.cache.contains_key(&row) {
                         self.cache.remove(&row);
                     }
-                    self.cache.insert(row, value);
+                    self.cache.insert(row, value.into());
                 }
                 None => drop(self.cache.remove(&row)),
             }
@@ -609,12 +626,12 @@ impl State for LevelDbState {
 #[derive(Clone, Copy)]
 struct KeysAt<'a> {
     state: &'a LevelDbState,
-    snapshot: Option<&'a Snapshot<'a, RawKey>>,
+    snapshot: Option<&'a Snapshot<'a, RawKey<'static>>>,
 }
 
 impl RawKeys for KeysAt<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let (KeysAt { state, snapshot }, key) = (*self, RawKey(key.to_vec()));
+        let (KeysAt { state, snapshot }, key) = (*self, RawKey::of(key));
         let value = state.call_with_retry("read", false, || {
             state.database.get_bytes(read_options(&key.0, snapshot), &key)
         })?;
@@ -633,7 +650,7 @@ impl RawKeys for KeysAt<'_> {
 
 /// A LevelDB snapshot. `snapshot` borrows from `state`, so it must be declared, and thus dropped, first.
 struct LevelDbView {
-    snapshot: Snapshot<'static, RawKey>,
+    snapshot: Snapshot<'static, RawKey<'static>>,
     state: Arc<LevelDbState>,
     _pin: Option<ValueLogPin>,
     _taken_at: Arc<u64>,
@@ -721,7 +738,10 @@ fn call<T>(
 }
 
 /// Returns the options for a read that starts at `key`.
-fn read_options<'a>(key: &[u8], snapshot: Option<&'a Snapshot<'a, RawKey>>) -> ReadOptions<'a, RawKey> {
+fn read_options<'a>(
+    key: &[u8],
+    snapshot: Option<&'a Snapshot<'a, RawKey<'a>>>,
+) -> ReadOptions<'a, RawKey<'a>> {
     ReadOptions { verify_checksums: true, fill_cache: long_rows::is_inner(key), snapshot }
 }
 
@@ -763,8 +783,8 @@ fn max_open_tables() -> i32 {
 }
 
 /// Returns a key that sorts after all rows, used to form an empty range.
-fn past_last_row() -> RawKey {
-    RawKey(vec![0xff, 0xff])
+fn past_last_row() -> RawKey<'static> {
+    RawKey::of(&[0xff, 0xff])
 }
 
 /// A LevelDB iterator that avoids the copies made by the bindings. It borrows the iterator's owner.
@@ -857,7 +877,7 @@ mod tests {
                 panic!("the row is already cached")
             };
             state.write(&WriteBatch { changes: vec![(b"a".to_vec(), Some(vec![1; length]))] }).unwrap();
-            let _ = guard.insert(b"old".to_vec());
+            let _ = guard.insert("old".into());
             assert_eq!(state.get(b"a").unwrap().unwrap().len(), length);
             state.write(&WriteBatch { changes: vec![(b"a".to_vec(), None)] }).unwrap();
         }

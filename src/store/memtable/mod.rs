@@ -15,6 +15,7 @@ mod tests;
 use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use crate::error::{Error, ErrorCode, Result};
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 use std::ops::ControlFlow;
@@ -269,18 +270,22 @@ impl MemtableView {
 
 impl View for MemtableView {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.get_shared(row)?.map(Vec::from))
+    }
+
+    fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
         if let Some(value) = self.layers.get(row, self.sequence) {
-            return Ok(value);
+            return Ok(value.map(Bytes::from));
         }
         // Prefer the state, which has a row cache. Its result is valid if no newer table has begun to drain by
         // the time the read completes.
         if self.is_recent() {
-            let value = self.memtable.state.get(row)?;
+            let value = self.memtable.state.get_shared(row)?;
             if self.is_recent() {
                 return Ok(value);
             }
         }
-        self.layers.base()?.get(row)
+        self.layers.base()?.get_shared(row)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {

@@ -22,6 +22,9 @@ use crate::replica::{
 use crate::store::keys;
 use std::borrow::Cow;
 
+/// An entry is allocated with the size of the previous one, up to this many bytes.
+const MAX_PREALLOCATED_BYTES: usize = 256 << 10;
+
 /// The transactions that are being evaluated into one log entry. Each sees the effects of the earlier ones.
 pub struct Batch<'a> {
     environment: Environment<'a>,
@@ -32,7 +35,6 @@ pub struct Batch<'a> {
     /// The in-memory state after the transactions so far.
     state: GroupState<'a>,
     overlay: Overlay,
-    payload: Vec<u8>,
     has_effects: bool,
     work_bytes: u64,
     /// Set by a transaction that requires a separate log entry.
@@ -56,14 +58,13 @@ impl<'a> Batch<'a> {
         let mut state = GroupState::of(environment.applied);
         state.counters.set_time(GroupTime { clock: environment.now, wall_offset: environment.wall_offset });
         Batch {
-            payload: begin_payload(entry::FORMAT, environment.now, 0),
+            overlay: Overlay::new(begin_payload(entry::FORMAT, environment.now, hints.expected_entry_bytes)),
             environment,
             key_counts,
             hints,
             space: context.space,
             elapsed_us: context.elapsed_us,
             state,
-            overlay: Overlay::default(),
             has_effects: false,
             work_bytes: 0,
             sealed: false,
@@ -95,7 +96,7 @@ impl<'a> Batch<'a> {
         if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
             self.hints.cleanup_started(self.environment.now);
         }
-        let entry_capacity = entry::MAX_BYTES.saturating_sub(self.payload.len()) as u64;
+        let entry_capacity = entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes()) as u64;
         let work_before = budget.work_bytes();
         let deletions = Some(&mut self.hints.deletions);
         let mut txn =
@@ -122,7 +123,7 @@ impl<'a> Batch<'a> {
         if !self.hints.waiters.is_empty() {
             self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
         }
-        self.overlay.commit(&mut self.payload).map_err(Failure::Storage)?;
+        self.overlay.commit().map_err(Failure::Storage)?;
         self.state.counters = changes.counters;
         if let Some(slots) = changes.slots {
             self.state.slots = Cow::Owned(slots);
@@ -135,10 +136,10 @@ impl<'a> Batch<'a> {
     }
 
     /// Appends the rows that summarize the whole batch.
-    fn append_derived_rows(&mut self) -> Result<()> {
+    fn append_derived_rows(&mut self, payload: &mut Vec<u8>) -> Result<()> {
         let mut append = |row: &[u8], value: Option<&[u8]>| {
             let mutation = value.map_or(Mutation::Delete, Mutation::Put);
-            EntryItem::Write { row, mutation, change: None }.append_to(&mut self.payload)
+            EntryItem::Write { row, mutation, change: None }.append_to(payload)
         };
         self.overlay.count_deltas.sort_unstable_by_key(|(bucket, _)| *bucket);
         for deltas in self.overlay.count_deltas.chunk_by(|left, right| left.0 == right.0) {
@@ -247,7 +248,7 @@ impl Batch<'_> {
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
             let is_first = response.results.is_empty();
             let has_capacity = if is_first {
-                self.payload.len() < config.batch_bytes || !self.has_effects
+                self.overlay.committed_bytes() < config.batch_bytes || !self.has_effects
             } else {
                 !self.is_full()
             };
@@ -324,7 +325,7 @@ impl Evaluator<Keyspace> for Batch<'_> {
     fn is_full(&self) -> bool {
         let config = &self.environment.applied.config;
         self.sealed
-            || self.payload.len() >= config.batch_bytes
+            || self.overlay.committed_bytes() >= config.batch_bytes
             || self.work_bytes >= config.batch_work_bytes
             || (self.elapsed_us)() >= config.batch_time_us
     }
@@ -336,7 +337,9 @@ impl Evaluator<Keyspace> for Batch<'_> {
         if !self.has_effects && !self.environment.saw_unlogged_expiry.get() {
             return Ok(Proposal::default());
         }
-        self.append_derived_rows()?;
-        Ok(Proposal { payload: self.payload, must_log: true })
+        let mut payload = self.overlay.take_payload();
+        self.append_derived_rows(&mut payload)?;
+        self.hints.expected_entry_bytes = payload.len().min(MAX_PREALLOCATED_BYTES);
+        Ok(Proposal { payload, must_log: true })
     }
 }

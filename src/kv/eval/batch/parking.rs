@@ -141,7 +141,8 @@ impl Batch<'_> {
 
     fn has_capacity(&self) -> bool {
         !self.sealed
-            && (self.payload.len() < self.environment.applied.config.batch_bytes || !self.has_effects)
+            && (self.overlay.committed_bytes() < self.environment.applied.config.batch_bytes
+                || !self.has_effects)
     }
 
     fn response_to(&mut self, result: Result<Outcome, Failure>) -> Response {
