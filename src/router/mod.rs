@@ -46,6 +46,7 @@ pub use dispatcher::{
 pub use errors::{NO_QUORUM_HINT, no_leader, no_routes};
 pub use pipeline::Pipeline;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
+pub use request_ids::MAX_RETRIED_PIPELINE_LEN;
 pub use routes::{LocalMember, PeerHints, Routes};
 pub use upload::Put;
 pub use watch::{WatchOptions, Watcher};

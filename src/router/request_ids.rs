@@ -10,7 +10,7 @@ use crate::replica::Leader;
 use parking_lot::Mutex;
 
 /// Pipelines longer than this get no request IDs, because each transaction would need its own session.
-const MAX_PIPELINE_LEN: usize = 128;
+pub const MAX_RETRIED_PIPELINE_LEN: usize = 128;
 /// Once this many sessions are in use, only blocking pops are given a session. Each session counts against a quota
 /// in every group.
 const MAX_BUSY_SESSIONS: u64 = 4096;
@@ -82,7 +82,7 @@ impl Router {
                 && !transaction.atomicity.allows_split()
                 && !transaction.is_read_only()
         };
-        if transactions.len() > MAX_PIPELINE_LEN
+        if transactions.len() > MAX_RETRIED_PIPELINE_LEN
             || !transactions.iter().all(is_eligible)
             || !transactions.iter().any(|transaction| self.is_forwarded_to_replicated_group(transaction))
             || self.sessions.busy() >= MAX_BUSY_SESSIONS

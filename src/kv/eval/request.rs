@@ -181,6 +181,11 @@ impl Transaction {
         self.scripts().next().is_some()
     }
 
+    /// Returns whether the transaction may publish messages.
+    pub fn may_publish(&self) -> bool {
+        self.commands.iter().any(|command| matches!(command, Command::Script(_) | Command::Publish(_)))
+    }
+
     /// Returns the size of the sources that the transaction keeps alive. `EVALSHA` can name one in a few bytes.
     pub fn script_bytes(&self) -> usize {
         self.scripts().map(Script::size).sum()
@@ -188,10 +193,7 @@ impl Transaction {
 
     /// Returns the scripts that the commands run.
     pub fn scripts(&self) -> impl Iterator<Item = &Script> {
-        self.commands.iter().filter_map(|command| match command {
-            Command::Script(command) => Some(command.script()),
-            _ => None,
-        })
+        self.commands.iter().filter_map(Command::script)
     }
 
     /// Returns whether it is safe to send the transaction again after an unknown outcome.

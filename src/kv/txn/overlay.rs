@@ -7,7 +7,7 @@
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
-use crate::kv::model::{Bucket, KeyCount, Message};
+use crate::kv::model::{Bucket, KeyCount};
 use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -12,6 +12,7 @@ use super::stream::StreamCommand;
 use super::string::{Set, StringCommand};
 use super::upload::UploadCommand;
 use crate::kv::model::{Failure, Key, Keys, Reply};
+use crate::kv::script::Script;
 use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +65,11 @@ impl Command {
     pub fn slots(&self) -> impl Iterator<Item = u16> {
         let database = if let Command::Script(script) = self { script.database_slot() } else { None };
         self.keys().into_iter().map(Key::slot).chain(database)
+    }
+
+    /// Returns the script that the command runs, if any.
+    pub fn script(&self) -> Option<&Script> {
+        if let Command::Script(command) = self { Some(command.script()) } else { None }
     }
 
     /// Whether the command never writes.

@@ -2,8 +2,8 @@
 //! replies into RESP2 or RESP3.
 //!
 //! - [`parser`] splits the input into requests, and `commands` maps each request to a command.
-//! - `connection` executes the requests of one client. Consecutive commands on keys go to the router as one
-//!   pipeline.
+//! - `connection` executes the requests of one client. Consecutive commands on keys, `MULTI` blocks and messages
+//!   form one pipeline.
 //! - `transport` buffers input and output, and applies backpressure.
 //!
 //! Replies are sent in the order of the requests. A command on keys gets a reply within about two seconds of

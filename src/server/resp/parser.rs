@@ -73,8 +73,8 @@ impl Parser {
                         }
                     },
                 }
-                let Some(line) = self.line("mbulk count string")? else { return Ok(None) };
-                match parse_integer(&self.buffer[line.start + 1..line.end]) {
+                let Some((_, count)) = self.header("mbulk count string")? else { return Ok(None) };
+                match count {
                     Some(count) if count <= 0 => {
                         self.buffer.advance(std::mem::take(&mut self.position));
                         continue;
@@ -93,12 +93,11 @@ impl Parser {
             }
             while self.missing > 0 {
                 let begin = self.position;
-                let Some(line) = self.line("bulk count string")? else { return Ok(None) };
-                let first = self.buffer[line.start];
+                let Some((first, length)) = self.header("bulk count string")? else { return Ok(None) };
                 if first != b'$' {
                     return Err(format!("expected '$', got '{}'", char::from(first).escape_default()));
                 }
-                let length = match parse_integer(&self.buffer[line.start + 1..line.end]) {
+                let length = match length {
                     Some(length) if (0..=max_length).contains(&length) => length as usize,
                     Some(length) if anonymous && length > max_length => {
                         return Err("unauthenticated bulk length".into());
@@ -131,6 +130,28 @@ impl Parser {
             }
             return Ok(Some(arguments));
         }
+    }
+
+    /// Consumes a line such as `$3`, and returns its first byte and its number, if that is valid.
+    fn header(&mut self, what: &str) -> Result<Option<(u8, Option<i64>)>, String> {
+        // Nearly all headers have at most three digits.
+        let digit = |byte: u8| i64::from(byte - b'0');
+        let (first, number, length) = match self.buffer[self.position..] {
+            [first @ (b'$' | b'*'), a @ b'1'..=b'9', b'\r', b'\n', ..] => (first, digit(a), 4),
+            [first @ (b'$' | b'*'), a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', b'\n', ..] => {
+                (first, 10 * digit(a) + digit(b), 5)
+            }
+            [first @ (b'$' | b'*'), a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', b'\n', ..] => {
+                (first, 100 * digit(a) + 10 * digit(b) + digit(c), 6)
+            }
+            _ => {
+                let Some(line) = self.line(what)? else { return Ok(None) };
+                let digits = self.buffer.get(line.start + 1..line.end);
+                return Ok(Some((self.buffer[line.start], digits.and_then(parse_integer))));
+            }
+        };
+        self.position += length;
+        Ok(Some((first, Some(number))))
     }
 
     /// Consumes a line and returns its position, excluding the terminator.

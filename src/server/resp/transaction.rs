@@ -11,7 +11,7 @@ use super::session::Session;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     Atomicity, CommandError, Expected, Key, KeyCommand, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome,
-    Precondition, Reply, Transaction, too_many_bytes, too_many_keys,
+    Precondition, Reply, Script, Transaction, too_many_bytes, too_many_keys,
 };
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::router::Options;
@@ -50,6 +50,59 @@ struct Queue {
     arguments: usize,
     /// Whether a command was rejected, in which case `EXEC` must fail and no further commands are stored.
     rejected: bool,
+}
+
+/// A `MULTI` block that can join a pipeline.
+pub(super) struct PlainBlock {
+    pub transaction: Transaction,
+    pub replies: ExecReplies,
+    /// The memory that its commands and watched keys occupy.
+    pub bytes: usize,
+}
+
+/// Builds the reply to `EXEC` from the result of its transaction.
+pub(super) struct ExecReplies {
+    /// One element per queued command. `None` stands for the next reply of the transaction.
+    known: Vec<Option<Reply>>,
+    /// Whether the block would be split across groups if the cluster allowed it.
+    could_split: bool,
+}
+
+impl ExecReplies {
+    fn new(transaction: &Transaction, known: Vec<Option<Reply>>) -> ExecReplies {
+        let could_split = transaction.preconditions.is_empty() && transaction.atomicity == Atomicity::Atomic;
+        ExecReplies { known, could_split }
+    }
+
+    pub(super) fn finish(self, result: Result<Outcome>) -> CommandResult {
+        let mut executed = match result {
+            Ok(Outcome::Executed(replies)) => replies.into_iter(),
+            Ok(Outcome::PreconditionFailed { .. }) => return Ok(Reply::NilArray),
+            Err(error) if error.code() == ErrorCode::CrossSlot && self.could_split => {
+                let hint = "a MULTI can also run non-atomically if the masters use --cross-group-multi split";
+                return Err(format!("CROSSSLOT {error}; {hint}").into());
+            }
+            Err(error) => return Err(exec_error(&error)),
+        };
+        let replies: Option<_> =
+            self.known.into_iter().map(|reply| reply.or_else(|| executed.next())).collect();
+        let incomplete =
+            || from_error(&Error::new(ErrorCode::UnknownOutcome, "the transaction's reply is incomplete"));
+        replies.map(Reply::Array).ok_or_else(incomplete)
+    }
+}
+
+fn exec_error(error: &Error) -> CommandError {
+    match error.code() {
+        ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest => {
+            format!("EXECABORT Transaction discarded because of: {error}").into()
+        }
+        _ => from_error(error),
+    }
+}
+
+fn preconditions_of(watched: BTreeMap<Key, Expected>) -> Vec<Precondition> {
+    watched.into_iter().map(|(key, expected)| Precondition { key, expected }).collect()
 }
 
 impl TransactionState {
@@ -140,6 +193,59 @@ impl TransactionState {
         self.memory.iter_mut().for_each(|memory| memory.set_unchecked(bytes.min(memory.amount())));
     }
 
+    /// Executes `MULTI`.
+    pub(super) fn open(&mut self) -> CommandResult {
+        if self.is_open() {
+            return Err(CommandError::new("ERR MULTI calls can not be nested"));
+        }
+        self.queue = Some(Queue::default());
+        Ok(Reply::Ok)
+    }
+
+    /// If `control` ends a valid block that has only commands on keys, returns that block for the pipeline. Any other
+    /// block changes the session or takes long to parse, and is left to [`TransactionState::control`].
+    pub(super) fn take_plain(&mut self, session: &Session, control: Control) -> Option<PlainBlock> {
+        let (queue, bytes) = (self.queue.as_ref()?, self.bytes());
+        let atomicity = self.atomicity(session, control)?;
+        if queue.commands.is_empty() || bytes > UNCHARGED_BYTES || self.check(session).is_err() {
+            return None;
+        }
+        let parse = |(spec, arguments): &(&Spec, Arguments)| match spec.handler {
+            Handler::Data(parse) => parse(&Args::new(arguments, session)).ok(),
+            _ => None,
+        };
+        let commands = queue.commands.iter().map(parse).collect::<Option<_>>()?;
+        let known = vec![None; queue.commands.len()];
+        let preconditions = preconditions_of(std::mem::take(self).watched);
+        let transaction = Transaction { preconditions, commands, atomicity, ..Transaction::default() };
+        Some(PlainBlock { replies: ExecReplies::new(&transaction, known), transaction, bytes })
+    }
+
+    /// Returns the atomicity of the block that `control` executes, if it executes one.
+    fn atomicity(&self, session: &Session, control: Control) -> Option<Atomicity> {
+        match control {
+            Control::Exec if self.watched.is_empty() && session.node.view().split_transactions => {
+                Some(Atomicity::PerGroup)
+            }
+            Control::Exec => Some(Atomicity::Atomic),
+            Control::Commit => Some(Atomicity::AllOrNothing),
+            Control::Multi | Control::Discard | Control::Watch | Control::Unwatch => None,
+        }
+    }
+
+    /// Checks that the queued commands may be executed.
+    fn check(&self, session: &Session) -> Result<(), CommandError> {
+        if self.queue.as_ref().is_some_and(|queue| queue.rejected) {
+            return Err(CommandError::new("EXECABORT Transaction discarded because of previous errors."));
+        }
+        if self.watch_failed {
+            return Err(CommandError::new("EXECABORT Transaction discarded because a WATCH failed."));
+        }
+        // The token may have changed since the commands were queued.
+        let (caller, mut commands) = (session.caller()?, self.queue.iter().flat_map(|queue| &queue.commands));
+        commands.try_for_each(|(spec, _)| caller.check_role(spec.role)).map_err(|error| from_error(&error))
+    }
+
     /// Executes one of the transaction commands.
     pub(super) async fn control(
         &mut self,
@@ -148,26 +254,21 @@ impl TransactionState {
         arguments: &[Bytes],
     ) -> CommandResult {
         match (control, self.is_open()) {
-            (Control::Multi, true) => return Err(CommandError::new("ERR MULTI calls can not be nested")),
+            (Control::Multi, _) => return self.open(),
             (Control::Watch, true) => return Err(CommandError::new("ERR WATCH inside MULTI is not allowed")),
             (Control::Exec | Control::Commit, false) => {
                 return Err(CommandError::new("ERR EXEC without MULTI"));
             }
             (Control::Discard, false) => return Err(CommandError::new("ERR DISCARD without MULTI")),
-            (Control::Multi, false) => self.queue = Some(Queue::default()),
             (Control::Watch, false) => {
                 let watched = self.watch(session, arguments).await;
                 self.watch_failed |= watched.is_err();
                 self.release_unused_memory();
                 watched?;
             }
-            (Control::Exec, true) => {
-                let splits = self.watched.is_empty() && session.node.view().split_transactions;
-                let atomicity = if splits { Atomicity::PerGroup } else { Atomicity::Atomic };
+            (Control::Exec | Control::Commit, true) => {
+                let atomicity = self.atomicity(session, control).unwrap_or_default();
                 return std::mem::take(self).exec(session, atomicity).await;
-            }
-            (Control::Commit, true) => {
-                return std::mem::take(self).exec(session, Atomicity::AllOrNothing).await;
             }
             (Control::Discard | Control::Unwatch, _) => *self = TransactionState::default(),
         }
@@ -210,52 +311,30 @@ impl TransactionState {
 
     /// Executes the queued commands. If the transaction fails, commands such as `SELECT` have no effect either.
     async fn exec(self, session: &mut Session, atomicity: Atomicity) -> CommandResult {
-        let Queue { commands, rejected, .. } = self.queue.unwrap_or_default();
-        if rejected {
-            return Err(CommandError::new("EXECABORT Transaction discarded because of previous errors."));
+        self.check(session)?;
+        let (commands, mut updated) = (self.queue.unwrap_or_default().commands, session.clone());
+        let transaction = Transaction {
+            preconditions: preconditions_of(self.watched),
+            atomicity,
+            ..Transaction::default()
+        };
+        let executed = execute_queued(&mut updated, &commands, transaction).await;
+        let (replies, result) = executed.map_err(|error| exec_error(&error))?;
+        let reply = replies.finish(result)?;
+        if reply != Reply::NilArray {
+            *session = updated;
         }
-        if self.watch_failed {
-            return Err(CommandError::new("EXECABORT Transaction discarded because a WATCH failed."));
-        }
-        // The token may have changed since the commands were queued.
-        let caller = session.caller()?;
-        commands
-            .iter()
-            .try_for_each(|(spec, _)| caller.check_role(spec.role))
-            .map_err(|error| from_error(&error))?;
-        let could_split = self.watched.is_empty() && atomicity == Atomicity::Atomic;
-        let preconditions = self.watched.into_iter().map(|(key, expected)| Precondition { key, expected });
-        let mut updated = session.clone();
-        match execute_queued(&mut updated, &commands, preconditions.collect(), atomicity).await {
-            Ok(Some(replies)) => {
-                *session = updated;
-                Ok(Reply::Array(replies))
-            }
-            Ok(None) => Ok(Reply::NilArray),
-            Err(error) => Err(match error.code() {
-                ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest => {
-                    format!("EXECABORT Transaction discarded because of: {error}").into()
-                }
-                ErrorCode::CrossSlot if could_split => format!(
-                    "CROSSSLOT {error}; a MULTI can also run non-atomically if the masters use \
-                     --cross-group-multi split"
-                )
-                .into(),
-                _ => from_error(&error),
-            }),
-        }
+        Ok(reply)
     }
 }
 
-/// Returns the replies to `queued`, or `None` if a precondition failed.
+/// Answers the `queued` commands that this node handles itself, adds the others to `transaction`, and executes it.
 async fn execute_queued(
     session: &mut Session,
     queued: &[(&'static Spec, Arguments)],
-    preconditions: Vec<Precondition>,
-    atomicity: Atomicity,
-) -> Result<Option<Vec<Reply>>> {
-    let mut transaction = Transaction { preconditions, atomicity, ..Transaction::default() };
-
+    mut transaction: Transaction,
+) -> Result<(ExecReplies, Result<Outcome>)> {
+    let atomicity = transaction.atomicity;
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
     let accesses =
         queued.iter().filter(|(spec, _)| is_keyspace(spec) || matches!(spec.handler, Handler::Data(_)));
@@ -263,8 +342,9 @@ async fn execute_queued(
         && (accesses.count() > 1 || !transaction.preconditions.is_empty())
     {
         // A change to a watched key takes precedence, so that the client retries as usual.
-        if submit(session, transaction).await?.is_none() {
-            return Ok(None);
+        let replies = ExecReplies::new(&transaction, Vec::new());
+        if let failed @ Outcome::PreconditionFailed { .. } = submit(session, transaction).await? {
+            return Ok((replies, Ok(failed)));
         }
         let name = spec.name.to_ascii_uppercase();
         let detail = format!("{name} cannot share a transaction with WATCH or with commands on keys");
@@ -280,6 +360,8 @@ async fn execute_queued(
         let reply = match spec.handler {
             Handler::Data(parse) => match parse(&Args::new(arguments, session)) {
                 Ok(command) => {
+                    // The sources of scripts are kept alive too, and `EVALSHA` can name one in a few bytes.
+                    reply_bytes += command.script().map_or(0, Script::size);
                     transaction.commands.push(command);
                     None
                 }
@@ -302,28 +384,22 @@ async fn execute_queued(
             turn_started = Instant::now();
         }
     }
-    let executed = match deferred {
-        Some((mut session, spec, arguments)) => Some(vec![
-            commands::execute_locally(&mut session, spec, arguments).await.unwrap_or_else(Reply::Error),
-        ]),
-        None => submit(session, transaction).await?,
+    let replies = ExecReplies::new(&transaction, replies);
+    let result = match deferred {
+        Some((mut session, spec, arguments)) => {
+            let reply = commands::execute_locally(&mut session, spec, arguments).await;
+            Ok(Outcome::Executed([reply.unwrap_or_else(Reply::Error)].into()))
+        }
+        None => submit(session, transaction).await,
     };
-    let Some(executed) = executed else { return Ok(None) };
-    let mut executed = executed.into_iter();
-    let incomplete = || Error::new(ErrorCode::UnknownOutcome, "the transaction's reply is incomplete");
-    let replies = replies.into_iter().map(|reply| reply.or_else(|| executed.next()).ok_or_else(incomplete));
-    replies.collect::<Result<_>>().map(Some)
+    Ok((replies, result))
 }
 
-/// Returns the replies of `transaction`, or `None` if a precondition failed.
-async fn submit(session: &Session, transaction: Transaction) -> Result<Option<Vec<Reply>>> {
+async fn submit(session: &Session, transaction: Transaction) -> Result<Outcome> {
     if transaction.preconditions.is_empty() && transaction.commands.is_empty() {
-        return Ok(Some(Vec::new()));
+        return Ok(Outcome::Executed(Default::default()));
     }
     let unauthorized = || Error::new(ErrorCode::Unauthorized, "the connection is not authenticated");
     let caller = session.caller.as_ref().ok_or_else(unauthorized)?;
-    match session.node.router.execute(caller, transaction, Options::new(COMMAND_TIMEOUT)).await? {
-        Outcome::Executed(replies) => Ok(Some(replies.into_vec())),
-        Outcome::PreconditionFailed { .. } => Ok(None),
-    }
+    session.node.router.execute(caller, transaction, Options::new(COMMAND_TIMEOUT)).await
 }

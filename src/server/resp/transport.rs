@@ -12,12 +12,15 @@ use crate::kv::{ChunkedValue, Reply};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
 use crate::server::socket::Socket;
-use bytes::BytesMut;
+use bytes::{BufMut as _, BytesMut};
 use futures_util::FutureExt as _;
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Execution pauses while this much output is unsent.
@@ -38,8 +41,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client's socket with its buffers.
 pub(super) struct Transport {
     node: Arc<Node>,
-    reader: ReadHalf<Socket>,
-    writer: WriteHalf<Socket>,
+    socket: Socket,
     /// Holds the input buffer.
     pub parser: Parser,
     /// Whether the client has shut down its side. It may still read.
@@ -62,11 +64,9 @@ pub(super) struct Transport {
 
 impl Transport {
     pub(super) fn new(node: Arc<Node>, socket: Socket) -> Transport {
-        let (reader, writer) = tokio::io::split(socket);
         Transport {
             node,
-            reader,
-            writer,
+            socket,
             parser: Parser::default(),
             end_of_input: false,
             traffic: 0,
@@ -237,50 +237,56 @@ impl Transport {
         if self.unsent() == 0 {
             return None;
         }
-        let written = self.writer.write(&self.output[self.sent..]).now_or_never()?;
-        Some(written.and_then(|count| self.advance(count)))
+        // Whoever waits for the socket next registers a waker.
+        match self.poll_write(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(written) => Some(written),
+            Poll::Pending => None,
+        }
+    }
+
+    /// Writes some output, and flushes it once nothing is left to write.
+    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let has_unsent = self.unsent() > 0;
+        if has_unsent {
+            let written = ready!(Pin::new(&mut self.socket).poll_write(context, &self.output[self.sent..]))?;
+            self.advance(written)?;
+        }
+        if self.unsent() == 0 {
+            self.needs_flush = Pin::new(&mut self.socket).poll_flush(context)?.is_pending();
+        }
+        if has_unsent || !self.needs_flush { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     /// Waits until some output is written or up to `max_read` bytes are read. Returns `true` if input was read or
     /// the end of input was reached. Cancel safe.
-    pub(super) async fn transfer(&mut self, max_read: u64) -> io::Result<bool> {
-        let (unsent, may_read) = (&self.output[self.sent..], max_read > 0 && !self.end_of_input);
-        let buffer = &mut self.parser.buffer;
-        if may_read {
+    pub(super) fn transfer(&mut self, max_read: u64) -> impl Future<Output = io::Result<bool>> {
+        poll_fn(move |context| {
+            let (may_write, may_read) = (self.has_output(), max_read > 0 && !self.end_of_input);
+            if may_write && self.poll_write(context)?.is_ready() {
+                return Poll::Ready(Ok(false));
+            }
+            if !may_read {
+                return if may_write {
+                    Poll::Pending
+                } else {
+                    Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()))
+                };
+            }
+            let buffer = &mut self.parser.buffer;
             buffer.reserve(if buffer.is_empty() { IDLE_READ_BYTES } else { UNCHARGED_BYTES });
-        }
-        let mut reader = (&mut self.reader).take(max_read);
-        let writer = &mut self.writer;
-        let send = async {
-            match unsent {
-                [] => writer.flush().await.map(|()| None),
-                unsent => writer.write(unsent).await.map(Some),
-            }
-        };
-        tokio::select! {
-            biased;
-            written = send, if !unsent.is_empty() || self.needs_flush => {
-                match written? {
-                    Some(count) => self.advance(count)?,
-                    None => self.needs_flush = false,
-                }
-                Ok(false)
-            }
-            read = reader.read_buf(buffer), if may_read => {
-                let count = read?;
-                self.traffic += count;
-                self.end_of_input = count == 0;
-                Ok(true)
-            }
-            else => Err(io::ErrorKind::UnexpectedEof.into()),
-        }
+            let mut limited = buffer.limit(max_read.try_into().unwrap_or(usize::MAX));
+            let count = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
+            self.traffic += count;
+            self.end_of_input = count == 0;
+            Poll::Ready(Ok(true))
+        })
     }
 
     /// Reads the input that has already arrived.
     pub(super) fn read_now(&mut self) {
         self.parser.buffer.reserve(UNCHARGED_BYTES);
         // An error is reported by the next write.
-        let _ = self.reader.read_buf(&mut self.parser.buffer).now_or_never();
+        let _ = self.socket.read_buf(&mut self.parser.buffer).now_or_never();
     }
 
     fn advance(&mut self, written: usize) -> io::Result<()> {
@@ -307,8 +313,8 @@ impl Transport {
     pub(super) async fn close(mut self) {
         let limit = if self.charge_input() & self.charge_output() { CLOSE_TIMEOUT } else { Duration::ZERO };
         let finish = async {
-            self.writer.write_all(&self.output[self.sent..]).await?;
-            self.writer.shutdown().await
+            self.socket.write_all(&self.output[self.sent..]).await?;
+            self.socket.shutdown().await
         };
         tokio::select! {
             biased;

@@ -2,12 +2,11 @@
 
 use super::Client;
 use crate::codec::Blob;
-use crate::kv::{Command, CommandError, Message, Reply, Transaction};
+use crate::kv::{CommandError, Reply};
 use crate::router::{Delivery, Subscriber, Topic};
-use crate::server::resp::errors::{from_error, status_of};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::parser::Arguments;
 use std::io;
-use std::time::Instant;
 
 /// A connection yields to others after this many messages or subscriptions.
 const PUSHES_PER_TURN: usize = 256;
@@ -30,14 +29,6 @@ impl SubscriptionChange {
             _ => return None,
         };
         Some(SubscriptionChange { name, topic, subscribes })
-    }
-}
-
-/// Returns the message if `transaction` is a single `PUBLISH`, which does not involve any group.
-pub(super) fn message_of(transaction: &Transaction) -> Option<&Message> {
-    match &transaction.commands[..] {
-        [Command::Publish(message)] => Some(message),
-        _ => None,
     }
 }
 
@@ -65,27 +56,6 @@ impl Client {
         }
         let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
         Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into())
-    }
-
-    /// Executes a pipeline that consists of `PUBLISH` commands.
-    pub(super) async fn publish(&mut self, pending: Vec<Transaction>, send_replies: bool) -> io::Result<()> {
-        let Client { session, transport, .. } = self;
-        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
-        let (messages, started) = (pending.iter().filter_map(message_of).cloned().collect(), Instant::now());
-        let results = session.node.router.publish(caller, messages).await;
-        let elapsed = started.elapsed();
-        transport.pending_request_bytes = 0;
-        for result in results {
-            let reply = match result {
-                Ok(receivers) => Reply::Integer(receivers as i64),
-                Err(error) => Reply::Error(from_error(&error)),
-            };
-            session.node.metrics.record(1, "redis", status_of(&reply), elapsed);
-            if send_replies {
-                transport.write_reply(reply, session.resp3, None).await?;
-            }
-        }
-        Ok(())
     }
 
     /// Executes `(P)SUBSCRIBE` or `(P)UNSUBSCRIBE`. Like messages, the confirmations ignore `CLIENT REPLY`.

@@ -1,23 +1,25 @@
 //! Executes the requests of one client.
 
 mod blocking;
+mod pipeline;
 mod pubsub;
 
-use self::pubsub::{SubscriptionChange, message_of, next_delivery};
+use self::pipeline::{Pipeline, Slot};
+use self::pubsub::{SubscriptionChange, next_delivery};
 use super::clients::ListedClient;
-use super::commands::{self, Args, Handler, Spec, excerpt};
+use super::commands::{self, Args, Control, Handler, Spec, excerpt};
 use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
 use super::parser::Arguments;
 use super::session::{ReplyMode, Session};
-use super::transaction::{COMMAND_TIMEOUT, TransactionState};
+use super::transaction::TransactionState;
 use super::transport::Transport;
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
 use crate::kv::{
-    Command, CommandError, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome, Reply, Set,
-    StringCommand, Transaction, Ttl, too_many_bytes, too_many_keys,
+    Command, CommandError, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Reply, Set, StringCommand,
+    Transaction, Ttl, too_many_bytes, too_many_keys,
 };
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES};
 use crate::node::Node;
@@ -31,9 +33,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Pending commands are executed once their total size or their count reaches these limits.
-const MAX_PENDING_BYTES: usize = 1 << 20;
-const MAX_PENDING_COMMANDS: usize = 1024;
 /// A connection yields to others after this many requests, or after a request that took this long. Requests that
 /// are answered locally would otherwise never yield.
 const REQUESTS_PER_TURN: u64 = 256;
@@ -57,7 +56,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
         session,
         transport: Transport::new(Arc::clone(&node), socket),
         transaction: TransactionState::default(),
-        pending: Vec::new(),
+        pipeline: Pipeline::default(),
         requests: 0,
         subscriber: None,
     };
@@ -72,12 +71,26 @@ struct Client {
     listing: ListedClient,
     transport: Transport,
     transaction: TransactionState,
-    /// Consecutive commands on keys, which are submitted as one pipeline.
-    pending: Vec<Transaction>,
+    pipeline: Pipeline,
     /// The number of requests so far.
     requests: u64,
     /// Set while the client has subscriptions.
     subscriber: Option<Box<Subscriber>>,
+}
+
+/// A request that cannot join the current pipeline.
+enum Request {
+    Invalid(CommandError),
+    /// This node answers it, with or without the router.
+    Local(&'static Spec),
+    Blocking(Command),
+    Upload(Command),
+    NextPipeline(Box<(Transaction, Slot)>),
+}
+
+/// Returns the memory that the arguments of a request occupy, in bytes.
+fn size_of_request(arguments: &[Bytes]) -> usize {
+    arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum()
 }
 
 impl Client {
@@ -85,6 +98,7 @@ impl Client {
         let mut stopping = node.stopping.subscribe();
         let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
         loop {
+            self.transport.write_now().transpose()?;
             self.check_limits();
             if self.session.closing || self.transport.end_of_input {
                 return Ok(());
@@ -169,16 +183,29 @@ impl Client {
             match self.transport.parser.next(self.session.caller.is_none() && self.session.token.is_empty()) {
                 Ok(Some(arguments)) => {
                     // The token may have changed while the previous request was executing.
-                    if self.requests != before && self.pending.is_empty() {
+                    if self.requests != before && self.pipeline.is_empty() {
                         self.refresh_caller();
                     }
-                    self.handle(arguments).await?;
+                    self.requests += 1;
+                    let mode = self.session.reply_mode;
+                    if mode == ReplyMode::SkipNext {
+                        self.session.reply_mode = ReplyMode::On;
+                    }
+                    if let Some(request) = self.enqueue(&arguments) {
+                        Box::pin(self.handle(request, arguments, mode)).await?;
+                    }
+                    if mode != ReplyMode::On || self.pipeline.is_full(self.transport.pending_request_bytes) {
+                        self.execute_pipeline(mode == ReplyMode::On).await?;
+                    }
+                    if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 // More input may arrive while waiting for the client to read the replies.
-                Ok(None) if !self.pending.is_empty() => self.execute_pending(true).await?,
+                Ok(None) if !self.pipeline.is_empty() => self.execute_pipeline(true).await?,
                 Ok(None) => break,
                 Err(message) => {
-                    self.execute_pending(true).await?;
+                    self.execute_pipeline(true).await?;
                     self.fail(&format!("ERR Protocol error: {message}"));
                 }
             }
@@ -187,70 +214,81 @@ impl Client {
         Ok(())
     }
 
-    /// Adds a request to the pending pipeline. If the request cannot be pipelined, executes the pending commands
-    /// first and then the request.
-    async fn handle(&mut self, arguments: Arguments) -> io::Result<()> {
-        self.requests += 1;
-        if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
-            tokio::task::yield_now().await;
-        }
-        let size = arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum();
-        let mode = self.session.reply_mode;
-        if mode == ReplyMode::SkipNext {
-            self.session.reply_mode = ReplyMode::On;
-        }
-        let spec = self.look_up(&arguments);
-        let command = match &spec {
-            Ok(Spec { handler: Handler::Data(parse), .. }) if !self.transaction.is_open() => {
-                Some(parse(&Args::new(&arguments, &self.session)))
+    /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone.
+    fn enqueue(&mut self, arguments: &Arguments) -> Option<Request> {
+        let size = size_of_request(arguments);
+        let spec = match self.look_up(arguments, size) {
+            Ok(spec) => spec,
+            Err(error) => {
+                self.transaction.reject(&arguments[0]);
+                return Some(Request::Invalid(error));
             }
-            _ => None,
         };
-        let command = match command {
-            Some(Ok(command)) if large_set(&command).is_none() && command.block_timeout_ms().is_none() => {
-                // `PUBLISH` is routed differently from commands on keys, so they form separate pipelines.
-                let publishes = matches!(command, Command::Publish(_));
-                if self.pending.last().is_some_and(|last| message_of(last).is_some() != publishes) {
-                    self.execute_pending(true).await?;
-                    self.session.check_token_unchanged()?;
-                }
-                let transaction = Transaction::single(command);
-                self.transport.pending_request_bytes += size + transaction.script_bytes();
-                self.pending.push(transaction);
-                let is_full = self.transport.pending_request_bytes >= MAX_PENDING_BYTES
-                    || self.pending.len() >= MAX_PENDING_COMMANDS;
-                if is_full || mode != ReplyMode::On {
-                    self.execute_pending(mode == ReplyMode::On).await?;
-                }
-                return Ok(());
+        let (transaction, slot) = match spec.handler {
+            _ if self.transaction.queues(spec) => {
+                let queued = self.transaction.enqueue(&self.session, spec, arguments);
+                self.pipeline.push(Slot::Ready(queued.unwrap_or_else(Reply::Error)));
+                return None;
             }
-            command => command,
+            Handler::Data(parse) => match parse(&Args::new(arguments, &self.session)) {
+                Err(error) => return Some(Request::Invalid(error)),
+                Ok(Command::Publish(message)) => {
+                    self.transport.pending_request_bytes += size;
+                    self.pipeline.push(Slot::Publish(message));
+                    return None;
+                }
+                Ok(command) if command.block_timeout_ms().is_some() => {
+                    return Some(Request::Blocking(command));
+                }
+                Ok(command) if size > CHUNK_SIZE && large_set(&command).is_some() => {
+                    return Some(Request::Upload(command));
+                }
+                Ok(command) => (Transaction::single(command), Slot::Command),
+            },
+            Handler::Control(Control::Multi) => {
+                self.pipeline.push(Slot::Ready(self.transaction.open().unwrap_or_else(Reply::Error)));
+                return None;
+            }
+            Handler::Control(control) => {
+                let Some(block) = self.transaction.take_plain(&self.session, control) else {
+                    return Some(Request::Local(spec));
+                };
+                self.transport.pending_request_bytes += block.bytes;
+                (block.transaction, Slot::Exec(Box::new(block.replies)))
+            }
+            _ => return Some(Request::Local(spec)),
         };
+        let size = size + transaction.script_bytes();
+        if !self.pipeline.accepts(&transaction) {
+            return Some(Request::NextPipeline(Box::new((transaction, slot))));
+        }
+        self.transport.pending_request_bytes += size;
+        self.pipeline.push_transaction(transaction, slot);
+        None
+    }
 
-        if !self.pending.is_empty() {
-            self.execute_pending(true).await?;
+    /// Executes the pipeline, and then a request that could not join it.
+    async fn handle(&mut self, request: Request, arguments: Arguments, mode: ReplyMode) -> io::Result<()> {
+        if !self.pipeline.is_empty() {
+            self.execute_pipeline(true).await?;
             self.session.check_token_unchanged()?;
         }
-        self.transport.pending_request_bytes = size;
-        if size > UNCHARGED_BYTES && !self.transport.charge_input() {
+        self.transport.pending_request_bytes = match &request {
+            Request::NextPipeline(next) => next.0.size(),
+            _ => size_of_request(&arguments),
+        };
+        if self.transport.pending_request_bytes > UNCHARGED_BYTES && !self.transport.charge_input() {
             self.fail(NO_MEMORY);
             return Ok(());
         }
-        if let Ok(spec) = spec
-            && let Some(change) = SubscriptionChange::of(spec.name).filter(|_| !self.transaction.is_open())
-        {
-            Box::pin(self.change_subscriptions(change, arguments)).await?;
-            self.transport.pending_request_bytes = 0;
-            return Ok(());
-        }
         let mut started = Instant::now();
-        let reply = match (spec, command) {
-            (Err(error), _) => {
-                self.transaction.reject(&arguments[0]);
-                Err(error)
+        let reply = match request {
+            Request::NextPipeline(next) => {
+                self.pipeline.push_transaction(next.0, next.1);
+                return Ok(());
             }
-            (_, Some(Err(error))) => Err(error),
-            (_, Some(Ok(command))) if command.block_timeout_ms().is_some() => {
+            Request::Invalid(error) => Err(error),
+            Request::Blocking(command) => {
                 let Some(reply) = Box::pin(self.block(command)).await? else {
                     self.session.closing = true;
                     return Ok(());
@@ -259,8 +297,17 @@ impl Client {
                 started = Instant::now();
                 Ok(reply)
             }
-            (_, Some(Ok(command))) => Box::pin(self.upload(&command)).await,
-            (Ok(spec), None) => self.execute(spec, &arguments).await,
+            Request::Upload(command) => Box::pin(self.upload(&command)).await,
+            Request::Local(spec) => {
+                if let Some(change) =
+                    SubscriptionChange::of(spec.name).filter(|_| !self.transaction.is_open())
+                {
+                    Box::pin(self.change_subscriptions(change, arguments)).await?;
+                    self.transport.pending_request_bytes = 0;
+                    return Ok(());
+                }
+                self.execute(spec, &arguments).await
+            }
         };
         drop(arguments);
         self.listing.update(&self.session);
@@ -280,7 +327,7 @@ impl Client {
     }
 
     /// Finds the command of a request, and checks that the client may send it.
-    fn look_up(&mut self, arguments: &Arguments) -> Result<&'static Spec, CommandError> {
+    fn look_up(&mut self, arguments: &Arguments, size: usize) -> Result<&'static Spec, CommandError> {
         let spec = commands::find(&arguments[0]);
         if self.session.caller.is_none() && !spec.is_some_and(|spec| spec.allows_anonymous) {
             return Err(NO_AUTH);
@@ -299,7 +346,7 @@ impl Client {
         }
         self.check_subscribed_mode(spec.name)?;
         // Checked before parsing, which allocates for each argument. The router checks the exact limits.
-        if arguments.iter().map(Bytes::len).sum::<usize>() > MAX_TRANSACTION_BYTES
+        if size - arguments.len() * size_of::<Bytes>() > MAX_TRANSACTION_BYTES
             && !matches!(spec.name, "set" | "setex" | "psetex" | "setnx")
         {
             return Err(from_error(&too_many_bytes()));
@@ -315,9 +362,6 @@ impl Client {
 
     /// Executes a request that is not part of a pipeline.
     async fn execute(&mut self, spec: &'static Spec, arguments: &Arguments) -> Result<Reply, CommandError> {
-        if self.transaction.queues(spec) {
-            return self.transaction.enqueue(&self.session, spec, arguments);
-        }
         if spec.name == "reset" {
             (self.transaction, self.subscriber) = (TransactionState::default(), None);
         }
@@ -331,54 +375,6 @@ impl Client {
             }
             _ => commands::execute_locally(&mut self.session, spec, arguments).await,
         }
-    }
-
-    /// Executes the pending commands, and writes their replies as they arrive if `send_replies` is set.
-    async fn execute_pending(&mut self, send_replies: bool) -> io::Result<()> {
-        if self.pending.is_empty() {
-            return Ok(());
-        }
-        let Client { session, transport, pending, .. } = self;
-        let (transactions, mut started) = (std::mem::take(pending), Instant::now());
-        // Commands are only pending for an authenticated client.
-        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
-        if !transport.charge_input() {
-            transactions.iter().filter(|_| send_replies).for_each(|_| transport.write_error(NO_MEMORY));
-            transport.pending_request_bytes = 0;
-            return Ok(());
-        }
-        if message_of(&transactions[0]).is_some() {
-            return Box::pin(self.publish(transactions, send_replies)).await;
-        }
-        let mut remaining = transactions.len();
-        let mut pipeline = session.node.router.pipeline(caller, transactions, Options::new(COMMAND_TIMEOUT));
-        while let Some(results) = pipeline.next().await {
-            let replies: Vec<Reply> = results.into_iter().map(into_reply).collect();
-            let elapsed = started.elapsed();
-            for run in replies.chunk_by(|left, right| status_of(left) == status_of(right)) {
-                session.node.metrics.record(run.len() as u64, "redis", status_of(&run[0]), elapsed);
-            }
-            remaining -= replies.len();
-            transport.pending_reply_bytes = replies.iter().map(Reply::size).sum();
-            for reply in replies.into_iter().filter(|_| send_replies) {
-                transport.write_reply(reply, session.resp3, Some(caller)).await?;
-            }
-            transport.pending_reply_bytes = 0;
-            if remaining == 0 {
-                break;
-            }
-            // Send these replies now, because the next batch may take a while.
-            transport.write_now().transpose()?;
-            transport.charge_output();
-            tokio::task::yield_now().await;
-            session.check_token_unchanged()?;
-            started = Instant::now();
-        }
-        transport.pending_request_bytes = 0;
-        if !transport.parser.buffer.is_empty() {
-            tokio::task::yield_now().await;
-        }
-        Ok(())
     }
 
     /// Stores the value of a large `SET` chunk by chunk.
@@ -418,8 +414,4 @@ fn large_set(command: &Command) -> Option<Set> {
         },
         _ => None,
     }
-}
-
-fn into_reply(result: Result<Outcome>) -> Reply {
-    result.map_or_else(|error| Reply::Error(from_error(&error)), Outcome::into_reply)
 }
