@@ -267,7 +267,7 @@ impl Client {
     ///
     /// ```no_run
     /// # let client = catstore_client::Client::connect("localhost:3000")?;
-    /// use crate::api::view::{BatchBody, BatchOp, JsonBytes};
+    /// use catstore_client::api::{BatchBody, BatchOp, JsonBytes};
     ///
     /// let bytes = |text: &str| JsonBytes(text.into());
     /// let ops = vec![
