@@ -20,6 +20,7 @@ mod codec;
 mod kv;
 mod limits;
 mod node;
+mod percent;
 mod replica;
 mod router;
 mod rpc;
@@ -27,11 +28,13 @@ mod server;
 mod stderr;
 mod store;
 mod system;
+mod text;
+mod transfer;
 
 pub use catstore_client::{self as client, error};
 pub use cmd::main;
 
-use catstore_client::{api, parallel, reload, tls};
+use catstore_client::{api, backoff, parallel, reload, tls};
 
 /// The private modules, for this project's own tests. Nothing in here is stable.
 #[cfg(feature = "internals")]

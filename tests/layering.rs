@@ -13,7 +13,7 @@ use std::path::Path;
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["main"]),
     ("cmd", &["transfer", "client", "server", "node", "kv", "store"]),
-    ("transfer", &["client", "kv"]),
+    ("transfer", &["client", "kv", "store/record"]),
     ("server", &["node", "router", "rpc", "kv", "store/record"]),
     ("node", &["router", "rpc", "kv", "replica", "store"]),
     ("router", &["rpc", "kv", "replica", "store/prefetch", "store/record"]),
@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The directories of a layer from bottom to top. Each may use only those before it, and names them directly rather
 /// than through the exports of the layer.
 const SUBLAYERS: &[(&str, &[&str])] = &[
-    ("kv", &["model", "txn", "migration", "script", "types", "eval", "changes", "backup"]),
+    ("kv", &["model", "txn", "migration", "script", "types", "eval", "changes", "dump"]),
     ("replica", &["raft", "runtime"]),
 ];
 
@@ -35,8 +35,8 @@ const SHARED_IN_LAYER: &[&str] = &["replica/machine"];
 
 /// Modules that every layer may use. They depend on no layer.
 const SHARED_MODULES: &[&str] = &[
-    "access", "api", "clock", "cluster", "codec", "error", "limits", "parallel", "reload", "stderr",
-    "system", "tls",
+    "access", "api", "clock", "cluster", "codec", "error", "limits", "parallel", "percent", "reload", "stderr",
+    "system", "text", "backoff", "tls",
 ];
 
 /// Modules whose submodules must not form a dependency cycle. The empty path is the crate root.
@@ -70,7 +70,7 @@ const DETERMINISTIC: &[&str] =
 
 /// Exceptions to [`DETERMINISTIC`]: tools that read from a running replica, and the code that enforces script time
 /// limits, which reads the clock only if it is configured to.
-const NONDETERMINISTIC: &[&str] = &["kv/backup", "kv/script/compiler", "kv/script/meter"];
+const NONDETERMINISTIC: &[&str] = &["kv/dump/export", "kv/script/compiler", "kv/script/meter"];
 
 /// Paths that deterministic code must not use.
 const NONDETERMINISTIC_PATHS: &[&str] = &[

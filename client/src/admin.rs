@@ -4,6 +4,7 @@ use crate::api::{
     BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, Plan, PromoteReply, PromoteRequest,
     RebalanceRequest, Verification, WorkerReport,
 };
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::http::{NodeRequest, NodeResponse};
 use crate::kv::percent_encode;
@@ -212,43 +213,32 @@ impl Client {
         self.execute(Target::Group(group), &request, NodeResponse::json)
     }
 
-    /// Returns the next chunk of a backup, starting after the row key `after`. The chunk uses the format of
-    /// snapshot transfers between nodes.
+    /// Returns the part of a backup that follows `position`. Both use the binary encoding of messages between nodes,
+    /// which is not a stable interface.
     ///
     /// # Errors
     ///
     /// - [`ErrorCode::NotFound`] if the node has released the snapshot.
     /// - [`ErrorCode::ValueUnrecoverable`] if a value is corrupt and no replica has an intact copy.
-    pub fn read_backup(&self, backup: &BackupView, after: &[u8]) -> Result<Vec<u8>> {
-        let path = format!("/admin/backups/{}?after={}", backup.id, percent_encode(after));
-        self.fetch_backup(backup, &NodeRequest::idempotent(Method::GET, path))
+    pub fn read_backup(&self, backup: &BackupView, position: &[u8]) -> Result<Vec<u8>> {
+        let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups/{}", backup.id));
+        let request = request.body("application/octet-stream", position);
+        Backoff::up_to(BACKUP_RETRY_DELAY).within(self.timeout / 3).retry(Error::is_transient, || {
+            let response = self.send_to_node(&backup.node, &request, MAX_ATTEMPT_TIMEOUT);
+            response.and_then(NodeResponse::bytes).map_err(|failure| failure.error)
+        })
     }
 
-    /// Returns the next batch of collections in a backup. `range` and the result use the binary encoding of
-    /// messages between nodes.
+    /// Executes a load, which writes keys of any type atomically. `key` is one of its keys. The encoding of `load` is
+    /// not a stable interface.
     ///
     /// # Errors
     ///
-    /// See [`Client::read_backup`].
-    pub fn export_backup(&self, backup: &BackupView, range: &[u8]) -> Result<Vec<u8>> {
-        // Send the range in the body, because it can be too long for a URL.
-        let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups/{}", backup.id));
-        self.fetch_backup(backup, &request.body("application/octet-stream", range))
-    }
-
-    fn fetch_backup(&self, backup: &BackupView, request: &NodeRequest<'_>) -> Result<Vec<u8>> {
-        let deadline = Instant::now() + self.timeout / 3;
-        loop {
-            let result = self.send_to_node(&backup.node, request, MAX_ATTEMPT_TIMEOUT);
-            match result.and_then(NodeResponse::bytes).map_err(|failure| failure.error) {
-                Err(error)
-                    if error.code().retry_advice() != RetryAdvice::Never && Instant::now() < deadline =>
-                {
-                    std::thread::sleep(BACKUP_RETRY_DELAY);
-                }
-                result => return result,
-            }
-        }
+    /// As for [`Client::batch`].
+    pub fn load(&self, key: Option<&[u8]>, load: &[u8]) -> Result<()> {
+        let request = NodeRequest::write(Method::POST, "/admin/load", &[ErrorCode::ConditionFailed]);
+        let request = request.body("application/octet-stream", load);
+        self.execute_write(key.map_or(Target::Any, Target::Key), request, NodeResponse::bytes).map(drop)
     }
 
     /// Releases the snapshot of a backup. Errors are ignored, because the node releases an unused snapshot

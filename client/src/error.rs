@@ -330,6 +330,11 @@ impl Error {
         self.code
     }
 
+    /// Returns whether the same request may succeed later, or on another node.
+    pub fn is_transient(&self) -> bool {
+        self.code.retry_advice() != RetryAdvice::Never
+    }
+
     /// Returns the description of what happened, without the cause or the hint.
     pub fn detail(&self) -> &str {
         &self.detail

@@ -346,8 +346,9 @@ impl PutOptions<'_> {
 
     /// Adds the body and the content and precondition headers to `request`.
     pub(crate) fn apply_to<'a>(&self, request: NodeRequest<'a>, value: &'a [u8]) -> NodeRequest<'a> {
-        let content_headers = self.content_type.as_deref().unwrap_or("application/octet-stream");
+        let content_headers = self.content_type.as_deref().unwrap_or_default();
         let (content_type, encoding) = content_headers.split_once('\n').unwrap_or((content_headers, ""));
+        let content_type = if content_type.is_empty() { "application/octet-stream" } else { content_type };
         let mut request = request.body(content_type, value);
         request.headers.extend(
             Some(("Content-Encoding", encoding.to_owned())).filter(|(_, encoding)| !encoding.is_empty()),

@@ -74,6 +74,8 @@
 mod address;
 mod admin;
 pub mod api;
+#[doc(hidden)]
+pub mod backoff;
 mod collection;
 mod delete_prefix;
 mod download;

@@ -13,16 +13,12 @@
 //! - Values and tokens are never logged.
 
 mod admin;
-mod archive;
-mod backup;
 mod exit;
-mod import;
 mod keys;
-mod loader;
 mod options;
-mod redis_connection;
 mod run;
 mod terminal;
+mod transfer;
 
 pub use exit::main;
 
@@ -35,6 +31,7 @@ use keys::{get, list, put, stat, watch};
 use run::{bench, demo, nodes};
 use terminal::logging::LogFormat;
 use terminal::output;
+use transfer::{backup, import, restore};
 
 const LONG_ABOUT: &str = "\
 catstore is a distributed key-value store in a single binary. It speaks HTTP
@@ -110,7 +107,7 @@ pub enum CliCommand {
     /// Write an online backup as a tar archive
     Backup(backup::Args),
     /// Restore keys from a backup
-    Restore(backup::RestoreArgs),
+    Restore(restore::Args),
     /// Copy the keys of a Redis server
     ///
     /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces existing keys

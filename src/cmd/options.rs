@@ -1,7 +1,8 @@
 //! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
 use super::terminal::logging::LogFormat;
-use super::terminal::{output, text};
+use super::terminal::{output};
+use crate::text;
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::client::{Client, ClientBuilder, parse_address};
 use crate::error::{Error, ErrorCode, Result};

@@ -26,8 +26,8 @@
 //!
 //! Add a variant and a function to the file of its data type in [`types`].
 
-pub mod backup;
 pub mod changes;
+pub mod dump;
 mod eval;
 pub mod migration;
 mod model;

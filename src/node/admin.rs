@@ -11,7 +11,7 @@ use crate::access::{Caller, Role};
 use crate::api::{BackupView, ClusterView, WorkerReport};
 use crate::cluster::messages::RecoveryReport;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
-use crate::kv::backup;
+use crate::kv::dump::export;
 use crate::limits::blocking;
 use crate::replica::Leader;
 use crate::router::{DEFAULT_TIMEOUT, no_leader};
@@ -145,20 +145,15 @@ async fn execute(
         AdminRequest::Rebalance(request) => json(&requests::rebalance(node, request, deadline).await?),
         AdminRequest::Drain(request) => json(&requests::drain(node, request, deadline).await?),
         AdminRequest::BeginBackup { group } => begin_backup(node, group, deadline).await,
-        AdminRequest::ReadBackup { id, after } => {
+        AdminRequest::ReadBackup { id, position } => {
             let replica = node.replica()?;
-            let chunk = blocking(move || backup::read(&replica, id, Some(&after))).await?;
-            Ok(AdminResponse::Bytes(chunk.into()))
-        }
-        AdminRequest::ExportBackup { id, range } => {
-            let replica = node.replica()?;
-            Ok(AdminResponse::Bytes(blocking(move || backup::export(&replica, id, &range)).await?.into()))
+            Ok(AdminResponse::Bytes(blocking(move || export::read(&replica, id, &position)).await?.into()))
         }
         AdminRequest::EndBackup { id } => {
             let replica = node.replica()?;
             // Releasing the snapshot can delete files.
             blocking(move || {
-                backup::end(&replica, id);
+                export::end(&replica, id);
                 Ok(AdminResponse::NoContent)
             })
             .await
@@ -297,7 +292,7 @@ async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<Admi
         None => replica.confirmed_snapshot(deadline).await?,
     };
     let id = random_u64()?;
-    let view = blocking(move || backup::begin(&replica, &snapshot, id)).await?;
+    let view = blocking(move || export::begin(&replica, &snapshot, id)).await?;
     json(&BackupView { node: node.address().to_owned(), ..view })
 }
 

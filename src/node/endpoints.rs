@@ -175,19 +175,11 @@ pub enum AdminRequest {
         /// The group ID.
         group: u32,
     },
-    /// Reads a chunk of a backup that this node holds.
+    /// Reads the next pieces of a backup that this node holds.
     ReadBackup {
-        /// The backup ID.
         id: u64,
-        /// The last row received. Empty for the first chunk.
-        after: Vec<u8>,
-    },
-    /// Reads collections from a backup that this node holds.
-    ExportBackup {
-        /// The backup ID.
-        id: u64,
-        /// The encoded range of keys.
-        range: Vec<u8>,
+        /// An encoded [`crate::kv::dump::export::ExportPosition`].
+        position: Vec<u8>,
     },
     /// Releases a backup that this node holds.
     EndBackup {

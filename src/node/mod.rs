@@ -25,7 +25,6 @@ mod master;
 pub mod metrics;
 mod options;
 mod peers;
-pub mod percent;
 mod registration;
 mod service;
 mod store;

@@ -110,8 +110,6 @@ pub struct RowKind {
     pub kept_on_clear: bool,
     /// The row is local to one replica. Snapshots and digests skip it.
     pub local: bool,
-    /// The row is part of a backup.
-    pub in_backups: bool,
 }
 
 impl RowKind {
@@ -126,7 +124,6 @@ impl RowKind {
             purged: false,
             kept_on_clear: false,
             local: false,
-            in_backups: false,
         }
     }
 
@@ -137,7 +134,7 @@ impl RowKind {
 
     /// Creates a kind for rows that hold client data.
     const fn data(name: &'static str, range: RowRange, slot: SlotSource) -> RowKind {
-        RowKind { holds_value: true, in_backups: true, ..RowKind::slotted(name, range, slot) }
+        RowKind { holds_value: true, ..RowKind::slotted(name, range, slot) }
     }
 }
 
@@ -151,7 +148,7 @@ macro_rules! prefixed {
     };
 }
 
-/// Every kind of row, in key order. Value-log GC, migration, purging, digests, `clear` and backups select their
+/// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
 pub static ROW_KINDS: [RowKind; 19] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),

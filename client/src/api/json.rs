@@ -178,6 +178,9 @@ struct Encoded {
 
 impl Serialize for JsonBytes {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(&self.0);
+        }
         match std::str::from_utf8(&self.0) {
             Ok(text) => serializer.serialize_str(text),
             Err(_) => Encoded { base64: BASE64.encode(&self.0) }.serialize(serializer),
@@ -187,7 +190,10 @@ impl Serialize for JsonBytes {
 
 impl<'de> Deserialize<'de> for JsonBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonBytes, D::Error> {
-        deserializer.deserialize_any(JsonBytesVisitor)
+        match deserializer.is_human_readable() {
+            true => deserializer.deserialize_any(JsonBytesVisitor),
+            false => deserializer.deserialize_bytes(JsonBytesVisitor),
+        }
     }
 }
 
@@ -202,6 +208,10 @@ impl<'de> Visitor<'de> for JsonBytesVisitor {
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<JsonBytes, E> {
         Ok(JsonBytes(text.as_bytes().to_vec()))
+    }
+
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<JsonBytes, E> {
+        Ok(JsonBytes(bytes.to_vec()))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<JsonBytes, A::Error> {

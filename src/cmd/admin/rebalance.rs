@@ -3,7 +3,8 @@
 
 use crate::api::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
 use crate::cmd::options::ClientArgs;
-use crate::cmd::terminal::{output, progress, text};
+use crate::cmd::terminal::{output, progress};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 
 /// Arguments of `catstore rebalance`.

@@ -4,7 +4,7 @@
 use crate::api::{GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
-use crate::cmd::terminal::text::{self, or_dash};
+use crate::text::{self, or_dash};
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
 use serde_json::json;

@@ -4,7 +4,7 @@ use crate::cmd::keys::get;
 use crate::cmd::options::arg_bytes;
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::percent::encode;
+use crate::percent::encode;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::fs::{FileType, Mode};
 use std::ffi::OsString;

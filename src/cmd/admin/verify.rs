@@ -4,7 +4,8 @@
 use crate::api::{Verification, VerificationState, VerificationStats};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
-use crate::cmd::terminal::{output, progress, text};
+use crate::cmd::terminal::{output, progress};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::parallel::parallel_map;
 use crate::store::inspect::{InspectionReport, inspect};

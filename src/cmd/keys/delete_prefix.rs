@@ -1,7 +1,8 @@
 //! `catstore delete --prefix PREFIX`: deletes all keys that start with a prefix.
 
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
-use crate::cmd::terminal::{output, text};
+use crate::cmd::terminal::{output};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use std::ffi::OsStr;
 

@@ -2,7 +2,8 @@
 
 use crate::api::{KeyType, ListedKey};
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
-use crate::cmd::terminal::{output, text};
+use crate::cmd::terminal::{output};
+use crate::text;
 use crate::error::Result;
 use serde_json::json;
 use std::ffi::OsString;

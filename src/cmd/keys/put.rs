@@ -7,7 +7,8 @@ use crate::client::{Client, PutOptions, ReadSeek};
 use crate::cmd::options::{
     ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration,
 };
-use crate::cmd::terminal::{output, progress, text};
+use crate::cmd::terminal::{output, progress};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;

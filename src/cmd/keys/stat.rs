@@ -3,7 +3,8 @@
 use super::get::key_not_found;
 use crate::api::JsonBytes;
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
-use crate::cmd::terminal::{output, text};
+use crate::cmd::terminal::{output};
+use crate::text;
 use crate::error::Result;
 use serde_json::json;
 use std::ffi::OsString;

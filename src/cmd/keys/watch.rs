@@ -2,7 +2,8 @@
 
 use crate::client::{WatchEvent, WatchEventKind, WatchOptions};
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
-use crate::cmd::terminal::{output, text};
+use crate::cmd::terminal::{output};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
 use serde_json::json;

@@ -4,7 +4,8 @@
 
 use crate::client::MAX_BUFFERED_BYTES;
 use crate::cmd::options::{self, ClientArgs};
-use crate::cmd::terminal::{output, signals, text};
+use crate::cmd::terminal::{output, signals};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
 use hdrhistogram::Histogram;

@@ -3,7 +3,8 @@
 
 use crate::client::{Client, PutOptions};
 use crate::cmd::admin::status;
-use crate::cmd::terminal::{output, signals, text};
+use crate::cmd::terminal::{output, signals};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shell_quote;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};

@@ -1,6 +1,6 @@
 //! Logger setup and log formats.
 
-use super::text;
+use crate::text;
 use crate::error::Error;
 use crate::stderr::{self, NonBlockingWriter};
 use log::Level;

@@ -4,4 +4,3 @@ pub mod logging;
 pub mod output;
 pub mod progress;
 pub mod signals;
-pub mod text;

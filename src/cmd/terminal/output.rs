@@ -2,7 +2,7 @@
 //!
 //! A closed standard output (`catstore list | head`) is not a failure. The command stops without a message.
 
-use super::text;
+use crate::text;
 use crate::api::Problem;
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;

@@ -1,6 +1,7 @@
 //! Progress bars and polling for long-running operations.
 
-use super::{output, text};
+use super::{output};
+use crate::text;
 use crate::api::{MigrationPhase, MigrationStatus, MigrationTask};
 use crate::error::{Result, RetryAdvice};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};

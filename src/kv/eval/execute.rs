@@ -1,6 +1,6 @@
 //! Runs the preconditions and commands of a transaction, for writes and reads alike.
 
-use super::request::{Expected, Precondition, Transaction};
+use super::request::{Atomicity, Expected, Precondition, Transaction};
 use super::response::{Response, Stop};
 use crate::access::Role;
 use crate::error::{Error, ErrorCode, Result};
@@ -59,8 +59,11 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
             Err(Failure::Command(error)) => Reply::Error(error),
             result => result?,
         };
-        transaction.atomicity.check_reply(&reply)?;
-        replies.push(reply);
+        match (transaction.atomicity, reply) {
+            (Atomicity::Atomic | Atomicity::PerGroup, reply) => replies.push(reply),
+            (Atomicity::AllOrNothing, Reply::Error(error)) => return Err(error.into()),
+            (Atomicity::AllOrNothing, _) => {}
+        }
     }
     Ok(Outcome::Executed(replies))
 }

@@ -4,7 +4,8 @@ use super::execute;
 use super::machine::Snapshot;
 use super::request::{Request, Transaction};
 use super::response::{Response, Stop};
-use crate::error::Result;
+use crate::access::Caller;
+use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Failure, Outcome};
 use crate::kv::txn::{Budget, Config, Environment, GroupState, Overlay, Txn};
 use crate::kv::types::command::Command;
@@ -58,17 +59,7 @@ pub fn read(
     elapsed_us: &dyn Fn() -> u64,
 ) -> Result<ReadProgress> {
     let applied = &snapshot.published;
-    let logged_clock = applied.counters.clock;
-    let now = if request.stale { logged_clock } else { clock.max(logged_clock) };
-    let environment = Environment {
-        view: &*snapshot.view,
-        applied,
-        now,
-        wall_offset: applied.counters.wall_offset,
-        stale: request.stale,
-        expiry_cursor: &[],
-        saw_unlogged_expiry: Cell::new(false),
-    };
+    let environment = environment(snapshot, clock, request.stale);
     let state = GroupState::of(applied);
     let (config, mut overlay) = (&applied.config, Overlay::default());
     let small = Budget::reduced(config.small_read, elapsed_us);
@@ -112,6 +103,41 @@ pub fn read(
         }
     }
     Ok(ReadProgress::Done)
+}
+
+/// Runs `read` on `snapshot` with an admin's permissions, at the time of the snapshot and without a time limit.
+///
+/// # Errors
+///
+/// The error that `read` failed with.
+pub fn inspect<T>(snapshot: &Snapshot, read: impl FnOnce(&mut Txn<'_>) -> Result<T, Failure>) -> Result<T> {
+    let (environment, caller) = (environment(snapshot, 0, true), Caller::admin());
+    let (state, mut overlay) = (GroupState::of(&snapshot.published), Overlay::default());
+    let budget = Budget::full(snapshot.published.config.large_read, &|| 0);
+    let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
+    execute::catch_panic(|| txn.without_writes(read)).map_err(|failure| match failure {
+        Failure::Abort(error)
+        | Failure::AbortAfterCleanup(error)
+        | Failure::Retry(error)
+        | Failure::Storage(error) => error,
+        Failure::Command(_) | Failure::NotOwner(_) | Failure::NeedsFullBudget | Failure::NeedsLog => {
+            Error::new(ErrorCode::Internal, format!("cannot read from the snapshot: {failure:?}"))
+        }
+    })
+}
+
+fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> {
+    let applied = &snapshot.published;
+    let logged_clock = applied.counters.clock;
+    Environment {
+        view: &*snapshot.view,
+        applied,
+        now: if stale { logged_clock } else { clock.max(logged_clock) },
+        wall_offset: applied.counters.wall_offset,
+        stale,
+        expiry_cursor: &[],
+        saw_unlogged_expiry: Cell::new(false),
+    }
 }
 
 fn large_budget<'a>(

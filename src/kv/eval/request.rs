@@ -78,7 +78,8 @@ pub enum Atomicity {
     Atomic,
     /// Each group executes its part of the transaction atomically.
     PerGroup,
-    /// All keys must belong to one group, and a command that fails rolls back the whole transaction.
+    /// All keys must belong to one group, and a command that fails rolls back the whole transaction. The outcome has
+    /// no replies, so it is always small enough to be remembered for a request ID.
     AllOrNothing,
 }
 
@@ -88,20 +89,6 @@ impl Atomicity {
         match self {
             Atomicity::PerGroup => true,
             Atomicity::Atomic | Atomicity::AllOrNothing => false,
-        }
-    }
-
-    /// Checks that the transaction may continue after one of its commands gave `reply`.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorCode::BadRequest`], with the command's error, if the transaction must be rolled back.
-    pub fn check_reply(self, reply: &Reply) -> Result<()> {
-        match (self, reply) {
-            (Atomicity::AllOrNothing, Reply::Error(error)) => {
-                Err(Error::new(ErrorCode::BadRequest, error.0.clone()))
-            }
-            _ => Ok(()),
         }
     }
 }

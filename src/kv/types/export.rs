@@ -96,14 +96,20 @@ pub fn invalid_cursor() -> Failure {
 impl PageQuery {
     /// Replies with a [`CollectionPage`] in JSON, or nil if the key is absent or a string.
     pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        let Some(page) = self.read(txn)? else { return Ok(Reply::Nil) };
+        txn.bulk(serde_json::to_vec(&page).map_err(|_| malformed())?.into())
+    }
+
+    /// Returns the page, or `None` if the key is absent or a string.
+    pub fn read(&self, txn: &mut Txn<'_>) -> Result<Option<CollectionPage>, Failure> {
         let key = &self.key;
-        let Some(meta) = txn.lookup(key)?.meta().cloned() else { return Ok(Reply::Nil) };
+        let Some(meta) = txn.lookup(key)?.meta().cloned() else { return Ok(None) };
         let (key_type, length) = (key_type(meta.value_type), meta.collection.map_or(0, |rows| rows.length));
         let decode = |text| postcard::from_bytes::<PageCursor>(&BASE64.decode(text).ok()?).ok();
         let cursor = self.cursor.as_ref().map(|text| decode(text).ok_or_else(invalid_cursor)).transpose()?;
         let mut page = PageBuilder { items: Vec::new(), bytes: 0, limit: self.limit.max(1) };
         let next = match key_type {
-            KeyType::String => return Ok(Reply::Nil),
+            KeyType::String => return Ok(None),
             KeyType::Hash | KeyType::Set => scan(txn, key, key_type, number(cursor)?, &mut page)?,
             KeyType::List => list(txn, key, number(cursor)?..length, meta.size, &mut page)?,
             KeyType::SortedSet => sorted_set::export(txn, key, cursor, &mut page)?,
@@ -111,8 +117,7 @@ impl PageQuery {
         };
         let next = next.map(|cursor| postcard::to_allocvec(&cursor)).transpose().map_err(|_| malformed())?;
         let cursor = next.map(|bytes| BASE64.encode(bytes));
-        let page = CollectionPage { key_type, version: meta.version, length, items: page.items, cursor };
-        txn.bulk(serde_json::to_vec(&page).map_err(|_| malformed())?.into())
+        Ok(Some(CollectionPage { key_type, version: meta.version, length, items: page.items, cursor }))
     }
 }
 

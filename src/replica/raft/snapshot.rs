@@ -159,9 +159,7 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
                 return Ok(ControlFlow::Break(()));
             }
             if !keys::is_local(row) {
-                let resolved = offer.view.value_log().resolve(row, value);
-                let resolved = resolved.or_else(|error| repaired_value(offer, row, value).ok_or(error))?;
-                verify_value(row, &resolved)?;
+                let resolved = resolve_row(&*offer.view, &*offer.state, row, value)?;
                 bytes += row.len() + resolved.len();
                 rows.push((ByteBuf::from(row), ByteBuf::from(resolved.into_owned())));
             }
@@ -173,18 +171,23 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
     Ok(seal(chunk))
 }
 
-fn verify_value(row: &[u8], value: &[u8]) -> Result<()> {
-    if !keys::holds_value(row) {
-        return Ok(());
+/// Returns the `stored` value of a row of `view`, verified and with any pointer into the value log followed. If the
+/// value is corrupt and has since been repaired in `state`, returns the repaired copy.
+///
+/// # Errors
+///
+/// Any error from reading the value log, or `Corrupt` if the value does not match its checksum.
+pub fn resolve_row<'a>(view: &dyn View, state: &dyn State, row: &[u8], stored: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+    let repaired = || {
+        let now = state.record_at(row).ok()??.into_row();
+        record::is_same_record(stored, &now).then_some(Cow::Owned(now))
+    };
+    let value = view.value_log().resolve(row, stored).or_else(|error| repaired().ok_or(error))?;
+    if keys::holds_value(row) {
+        let (meta, offset) = record::decode_meta(&value)?;
+        record::verify_checksum(&value, &meta, offset)?;
     }
-    let (meta, offset) = record::decode_meta(value)?;
-    record::verify_checksum(value, &meta, offset)
-}
-
-/// Returns the repaired copy of a value that is corrupt in the view, if it has been repaired since.
-fn repaired_value(offer: &Offer, row: &[u8], value: &[u8]) -> Option<Cow<'static, [u8]>> {
-    let now = offer.state.record_at(row).ok()??.into_row();
-    record::is_same_record(value, &now).then_some(Cow::Owned(now))
+    Ok(value)
 }
 
 /// Decodes a chunk.

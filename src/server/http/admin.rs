@@ -17,9 +17,8 @@ use serde::de::DeserializeOwned;
 /// example behind a mapped port, sends the request to another node, which relays it.
 const NODE: HeaderName = HeaderName::from_static("catstore-node");
 const MAX_BODY_BYTES: usize = 64 << 10;
-/// Maximum body size of an export request. The export position can contain the names of a consumer group and a
-/// consumer, in Base64.
-const MAX_EXPORT_RANGE_BYTES: usize = 1 << 20;
+/// A position in a backup can contain the names of a consumer group and a consumer, in Base64.
+const MAX_BACKUP_POSITION_BYTES: usize = 1 << 20;
 /// The web page. `NONCE` is a placeholder for the nonce of its content security policy.
 const PAGE: &str = include_str!("page.html");
 
@@ -37,13 +36,9 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
         AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
         AdminOperation::BeginBackup => AdminRequest::BeginBackup { group: call.query.required("group")? },
-        AdminOperation::ReadBackup => AdminRequest::ReadBackup {
-            id: number(call.rest)?,
-            after: call.query.bytes("after").unwrap_or_default(),
-        },
-        AdminOperation::ExportBackup => {
-            let (range, _reservation) = body::read(&mut call, MAX_EXPORT_RANGE_BYTES).await?;
-            AdminRequest::ExportBackup { id: number(call.rest)?, range: range.to_vec() }
+        AdminOperation::ReadBackup => {
+            let (position, _reservation) = body::read(&mut call, MAX_BACKUP_POSITION_BYTES).await?;
+            AdminRequest::ReadBackup { id: number(call.rest)?, position: position.to_vec() }
         }
         AdminOperation::EndBackup => AdminRequest::EndBackup { id: number(call.rest)? },
     };

@@ -1,4 +1,5 @@
-//! `POST /batch`: executes several operations on keys in the same slot as one transaction.
+//! Requests whose body is a transaction: `POST /batch`, with operations on keys in the same slot, and
+//! `POST /admin/load`, with which the CLI restores and imports keys.
 
 use super::call::Call;
 use super::params::{bad_request, check_content_type, parse_ttl};
@@ -10,7 +11,8 @@ use crate::kv::{
     Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
     check_value_size,
 };
-use crate::limits::{blocking, pools};
+use crate::kv::dump::load;
+use crate::limits::{Reservation, blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use tokio::time::timeout;
@@ -28,28 +30,12 @@ pub struct ParsedBatch {
     is_check: Vec<bool>,
 }
 
-/// Handles the request.
+/// Handles `POST /batch`.
 pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
-    let (bytes, mut reservation) = body::read(&mut call, MAX_BODY_BYTES).await?;
     let (options, max_value) = (call.options()?, call.node.router.max_value());
-    let permit = timeout(options.timeout, pools::BATCH_PARSERS.acquire(call.caller.tenant(), 1))
-        .await
-        .map_err(|_| {
-            Error::new(
-                ErrorCode::Overloaded,
-                "too many batches are waiting at this node; nothing was written",
-            )
-            .hint("send fewer batches concurrently")
-        })?;
-    // Parsing a large batch takes milliseconds, which would delay the other connections on this thread.
-    let parsed = blocking(move || {
-        let _permit = permit;
-        let batch = parse(&bytes, max_value)?;
-        reservation.grow(batch.is_check.len() * OPERATION_BYTES)?;
-        Ok((batch, reservation))
-    });
-    let (ParsedBatch { transaction, is_check }, _reservation) = parsed.await?;
+    let (ParsedBatch { transaction, is_check }, _reservation) =
+        parse_body(&mut call, move |body| parse(body, max_value).map(|batch| (batch.is_check.len(), batch))).await?;
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {
@@ -71,6 +57,42 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
             Err(Error::new(ErrorCode::ConditionFailed, detail).hint("nothing was written"))
         }
     }
+}
+
+/// Handles `POST /admin/load`.
+pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
+    let (id, options) = (call.unconditional_request_id("remove the header")?, call.options()?);
+    let (transaction, _reservation) = parse_body(&mut call, load::parse).await?;
+    if transaction.commands.is_empty() {
+        return Ok(HttpResponse::NoContent().finish());
+    }
+    match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
+        Outcome::Executed(_) => Ok(HttpResponse::NoContent().finish()),
+        Outcome::PreconditionFailed { .. } => {
+            Err(Error::new(ErrorCode::ConditionFailed, "its staging key expired or was deleted"))
+        }
+    }
+}
+
+/// Reads the body and parses it on another thread, because that can take milliseconds. `parse` also returns the
+/// number of operations, for which memory is reserved.
+async fn parse_body<T: Send + 'static>(
+    call: &mut Call<'_>,
+    parse: impl FnOnce(&[u8]) -> Result<(usize, T)> + Send + 'static,
+) -> Result<(T, Reservation)> {
+    let (body, mut reservation) = body::read(call, MAX_BODY_BYTES).await?;
+    let permit = timeout(call.timeout()?, pools::BATCH_PARSERS.acquire(call.caller.tenant(), 1)).await;
+    let permit = permit.map_err(|_| {
+        Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
+            .hint("send fewer batches concurrently")
+    })?;
+    blocking(move || {
+        let _permit = permit;
+        let (operations, parsed) = parse(&body)?;
+        reservation.grow(operations * OPERATION_BYTES)?;
+        Ok((parsed, reservation))
+    })
+    .await
 }
 
 /// Parses and validates the JSON body of a batch. Each value may be at most `max_value` bytes long.

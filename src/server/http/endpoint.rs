@@ -20,6 +20,7 @@ pub enum Operation {
     DeletePrefix,
     Watch,
     Batch,
+    Load,
     ShorthandGet,
     ShorthandPut,
     ShorthandPutFile,
@@ -50,7 +51,6 @@ pub enum AdminOperation {
     Drain,
     BeginBackup,
     ReadBackup,
-    ExportBackup,
     EndBackup,
 }
 
@@ -249,9 +249,9 @@ pub static ENDPOINTS: &[Endpoint] = &[
     unstable("POST", "/admin/rebalance", &[], Control, AdminOperation::Rebalance),
     unstable("POST", "/admin/drain", &[], Control, AdminOperation::Drain),
     unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),
-    unstable("GET", "/admin/backups/{id}", &["after"], Inspect, AdminOperation::ReadBackup),
-    unstable("POST", "/admin/backups/{id}", &[], Inspect, AdminOperation::ExportBackup),
+    unstable("POST", "/admin/backups/{id}", &[], Inspect, AdminOperation::ReadBackup),
     unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
+    on("POST", "/admin/load", &[], Write, "load", Op::Load),
 ];
 
 /// The placeholder endpoint for requests that match no row in the table.
@@ -406,7 +406,7 @@ mod tests {
             ("PUT", "/kv/a", (Op::Put, "a")),
             ("GET", "/master/", (Op::Admin(AdminOperation::MasterStatus), "")),
             ("POST", "/close/3", (Op::Admin(AdminOperation::Close), "3")),
-            ("GET", "/admin/backups/7", (Op::Admin(AdminOperation::ReadBackup), "7")),
+            ("POST", "/admin/backups/7", (Op::Admin(AdminOperation::ReadBackup), "7")),
             ("OPTIONS", "/put/A/x", (Op::OtherMethod, "/put/A/x")),
             ("HEAD", "/delete/A", (Op::OtherMethod, "/delete/A")),
         ] {

@@ -191,6 +191,7 @@ impl Handler {
             Operation::DeletePrefix => Box::pin(delete_prefix::execute(call)).await,
             Operation::Watch => Box::pin(watch::execute(call)).await,
             Operation::Batch => Box::pin(batch::execute(call)).await,
+            Operation::Load => Box::pin(batch::load(call)).await,
             Operation::ShorthandGet => Box::pin(shorthand::get(call)).await,
             Operation::ShorthandPut => Box::pin(shorthand::put(call)).await,
             Operation::ShorthandPutFile => Box::pin(shorthand::put_file(call)).await,

@@ -2,7 +2,7 @@
 
 use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::percent;
+use crate::percent;
 use mime_guess::mime;
 use std::path::Path;
 

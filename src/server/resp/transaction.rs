@@ -1,4 +1,4 @@
-//! `MULTI`, `EXEC`, `CATSTORE.COMMIT`, `DISCARD`, `WATCH` and `UNWATCH`.
+//! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
 //! `EXEC` sends the queued key commands to the router as one transaction, with the watched keys as its
 //! preconditions. Commands that operate on the whole keyspace cannot be part of a transaction, so they are
@@ -206,8 +206,8 @@ impl TransactionState {
     /// block changes the session or takes long to parse, and is left to [`TransactionState::control`].
     pub(super) fn take_plain(&mut self, session: &Session, control: Control) -> Option<PlainBlock> {
         let (queue, bytes) = (self.queue.as_ref()?, self.bytes());
-        let atomicity = self.atomicity(session, control)?;
-        if queue.commands.is_empty() || bytes > UNCHARGED_BYTES || self.check(session).is_err() {
+        let atomicity = self.atomicity(session);
+        if control != Control::Exec || queue.commands.is_empty() || bytes > UNCHARGED_BYTES || self.check(session).is_err() {
             return None;
         }
         let parse = |(spec, arguments): &(&Spec, Arguments)| match spec.handler {
@@ -221,16 +221,9 @@ impl TransactionState {
         Some(PlainBlock { replies: ExecReplies::new(&transaction, known), transaction, bytes })
     }
 
-    /// Returns the atomicity of the block that `control` executes, if it executes one.
-    fn atomicity(&self, session: &Session, control: Control) -> Option<Atomicity> {
-        match control {
-            Control::Exec if self.watched.is_empty() && session.node.view().split_transactions => {
-                Some(Atomicity::PerGroup)
-            }
-            Control::Exec => Some(Atomicity::Atomic),
-            Control::Commit => Some(Atomicity::AllOrNothing),
-            Control::Multi | Control::Discard | Control::Watch | Control::Unwatch => None,
-        }
+    fn atomicity(&self, session: &Session) -> Atomicity {
+        let may_split = self.watched.is_empty() && session.node.view().split_transactions;
+        if may_split { Atomicity::PerGroup } else { Atomicity::Atomic }
     }
 
     /// Checks that the queued commands may be executed.
@@ -256,9 +249,7 @@ impl TransactionState {
         match (control, self.is_open()) {
             (Control::Multi, _) => return self.open(),
             (Control::Watch, true) => return Err(CommandError::new("ERR WATCH inside MULTI is not allowed")),
-            (Control::Exec | Control::Commit, false) => {
-                return Err(CommandError::new("ERR EXEC without MULTI"));
-            }
+            (Control::Exec, false) => return Err(CommandError::new("ERR EXEC without MULTI")),
             (Control::Discard, false) => return Err(CommandError::new("ERR DISCARD without MULTI")),
             (Control::Watch, false) => {
                 let watched = self.watch(session, arguments).await;
@@ -266,10 +257,7 @@ impl TransactionState {
                 self.release_unused_memory();
                 watched?;
             }
-            (Control::Exec | Control::Commit, true) => {
-                let atomicity = self.atomicity(session, control).unwrap_or_default();
-                return std::mem::take(self).exec(session, atomicity).await;
-            }
+            (Control::Exec, true) => return std::mem::take(self).exec(session).await,
             (Control::Discard | Control::Unwatch, _) => *self = TransactionState::default(),
         }
         Ok(Reply::Ok)
@@ -310,8 +298,9 @@ impl TransactionState {
     }
 
     /// Executes the queued commands. If the transaction fails, commands such as `SELECT` have no effect either.
-    async fn exec(self, session: &mut Session, atomicity: Atomicity) -> CommandResult {
+    async fn exec(self, session: &mut Session) -> CommandResult {
         self.check(session)?;
+        let atomicity = self.atomicity(session);
         let (commands, mut updated) = (self.queue.unwrap_or_default().commands, session.clone());
         let transaction = Transaction {
             preconditions: preconditions_of(self.watched),
@@ -334,7 +323,6 @@ async fn execute_queued(
     queued: &[(&'static Spec, Arguments)],
     mut transaction: Transaction,
 ) -> Result<(ExecReplies, Result<Outcome>)> {
-    let atomicity = transaction.atomicity;
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
     let accesses =
         queued.iter().filter(|(spec, _)| is_keyspace(spec) || matches!(spec.handler, Handler::Data(_)));
@@ -373,7 +361,6 @@ async fn execute_queued(
             }
             _ => Some(commands::execute_locally(session, spec, arguments).await.unwrap_or_else(Reply::Error)),
         };
-        reply.iter().try_for_each(|reply| atomicity.check_reply(reply))?;
         reply_bytes += reply.as_ref().map_or(0, Reply::size);
         if reply_bytes > MAX_TRANSACTION_BYTES {
             return Err(too_many_bytes());

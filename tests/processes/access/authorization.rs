@@ -95,7 +95,6 @@ fn every_http_endpoint_enforces_its_role() {
 /// Comma-separated commands, in which `K` stands for a key.
 const READ_COMMANDS: &str = "\
     asking,client id,cluster info,command count,config get save,dbsize,discard,echo x,exec,exists app/a K,\
-    catstore.commit,\
     expiretime K,function flush,get K,getrange K 0 1,info,keys K*,latency latest,memory usage K,\
     mget app/a K,multi,pexpiretime K,ping,pttl K,randomkey,readonly,readwrite,role,scan 0 match K*,\
     script flush,select 1,strlen K,substr K 0 1,time,touch K,ttl K,type K,unwatch,wait 0 0,watch app/a K,\

@@ -219,7 +219,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("CLUSTER COMMAND CONFIG INFO LATENCY MEMORY ROLE WAIT", "the reply describes the server"),
     ("AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
     ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
-    ("CATSTORE.COMMIT DELEX", "Redis 7.0 does not have it"),
+    ("DELEX", "Redis 7.0 does not have it"),
 ];
 const KEYS: [&str; 6] = ["k0", "k1", "k2", "k3", "{t}4", "{t}5"];
 const HASH_KEYS: [&str; 3] = ["h0", "{t}h1", "{t}h2"];

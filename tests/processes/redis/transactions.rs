@@ -179,18 +179,3 @@ fn aborted_transaction_does_not_flush_the_database() {
     assert_eq!(replies, Value::Array(vec![Value::ok(), Value::ok(), bulk("x")]));
     assert_eq!(redis.pipeline(&["SELECT 0", "GET k"]), [Value::ok(), Value::Nil]);
 }
-
-#[test]
-fn commit_writes_nothing_if_a_command_fails() {
-    let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.master.port).unwrap();
-    redis.query("SET a old").unwrap();
-    // One command fails when it is evaluated, and the other when it is parsed.
-    for (command, error) in [("INCR a", "not an integer"), ("ZADD b nan x", "not a valid float")] {
-        let replies = redis.pipeline(&["MULTI", "SET a new", command, "CATSTORE.COMMIT", "GET a"]);
-        replies[3].assert_error(error);
-        assert_eq!(replies[4], bulk("old"));
-    }
-    let replies = redis.pipeline(&["MULTI", "SET a new", "GET a", "CATSTORE.COMMIT"]);
-    assert_eq!(replies[3], Value::Array(vec![Value::ok(), bulk("new")]));
-}

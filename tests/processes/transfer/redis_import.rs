@@ -158,6 +158,26 @@ fn fails_only_if_the_imported_keys_change() {
     accepted.assert_exit(0);
 }
 
+#[test]
+fn fails_if_a_change_is_undone_before_it_can_be_seen() {
+    let cluster = Cluster::start();
+    let (_server, address, mut source) = start_redis(&cluster.env);
+    source.pipeline(&(0..3000).map(|n| format!("RPUSH idle:{n} job")).collect::<Vec<_>>());
+    let stop = AtomicBool::new(false);
+    let output = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                source.transaction(&["LMOVE idle:0 active LEFT LEFT", "LMOVE active idle:0 LEFT LEFT"]);
+            }
+        });
+        let output = cluster.run(&["import", &url(&address)]);
+        stop.store(true, Ordering::Relaxed);
+        output
+    });
+    let stderr = output.assert_exit(4).stderr;
+    assert!(stderr.contains("Redis executed"), "{stderr}");
+}
+
 /// Starts a server that answers each command with the entry for its name, or with an error. Returns its URL.
 fn start_fake_redis(replies: Vec<(&'static str, &'static str)>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -37,8 +37,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A backup is rejected while this many backups and Raft snapshots are held.
 const MAX_OFFERS: usize = 8;
-/// Backups are not urgent, and small chunks interfere less with clients.
-const BACKUP_CHUNK_BYTES: usize = 64 << 10;
 /// The peer id that backups use when reading chunks.
 const BACKUP_PEER: u64 = 0;
 
@@ -351,8 +349,8 @@ impl<M: StateMachine> Replica<M> {
         self.inbox.post(Job::Unreachable(member));
     }
 
-    /// Reads the chunk that follows row `after` in the Raft snapshot or backup `id`. `peer` is the requesting
-    /// member, or 0 for a backup. Without `after`, the call only keeps the snapshot alive. Blocks.
+    /// Reads the chunk that follows row `after` in the Raft snapshot `id`. `peer` is the requesting member.
+    /// Without `after`, the call only keeps the snapshot alive. Blocks.
     ///
     /// # Errors
     ///
@@ -364,8 +362,7 @@ impl<M: StateMachine> Replica<M> {
         let offer = self.shared.offers.lock().get(&id).cloned().ok_or_else(|| {
             Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"))
         })?;
-        let bytes = if peer == BACKUP_PEER { BACKUP_CHUNK_BYTES } else { snapshot::CHUNK_BYTES };
-        snapshot::encode(&offer, after, bytes).inspect_err(|error| {
+        snapshot::encode(&offer, after, snapshot::CHUNK_BYTES).inspect_err(|error| {
             if is_fatal(error) {
                 self.shared.fail_if_live(&offer.state, error);
             }
@@ -387,7 +384,7 @@ impl<M: StateMachine> Replica<M> {
             .ok_or_else(|| Error::new(ErrorCode::NotFound, "this member does not have the requested row"))
     }
 
-    /// Retains the rows of `snapshot` so that they can be read with [`Replica::snapshot_chunk`]. `bytes` is their
+    /// Retains the rows of `snapshot` so that they can be read with [`Replica::backup_snapshot`]. `bytes` is their
     /// approximate size. They are released after a minute without reads, or when this member is not the leader.
     ///
     /// # Errors

@@ -72,8 +72,6 @@ pub(super) enum Handler {
 pub(super) enum Control {
     Multi,
     Exec,
-    /// Like `EXEC`, but writes nothing if any command fails.
-    Commit,
     Discard,
     Watch,
     Unwatch,
@@ -132,7 +130,6 @@ const fn has_flag(flags: &str, flag: &str) -> bool {
 }
 
 const TRANSACTION_COMMANDS: &[Spec] = &[
-    row("catstore.commit", 1, "noscript loading stale", NO_KEYS, Handler::Control(Control::Commit)),
     row("discard", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Discard)),
     row("exec", 1, "noscript loading stale", NO_KEYS, Handler::Control(Control::Exec)),
     row("multi", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Multi)),

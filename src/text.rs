@@ -1,4 +1,4 @@
-//! Formatting of keys, sizes, durations and tables for terminal output.
+//! Formatting of keys, sizes, durations and tables for messages and terminal output.
 
 use indicatif::{BinaryBytes, HumanDuration};
 use std::fmt::Write as _;

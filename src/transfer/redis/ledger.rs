@@ -1,9 +1,9 @@
 //! Detects changes to the source, by comparing two passes over its keys.
 //!
-//! If both passes read the same, the first one copied the state that the source had between them. The counters in
-//! `INFO` would be cheaper, but they cover every database and key, and many servers hide or lack them.
+//! Comparing misses a change that is undone in time, such as a job that moves back and forth between two lists. The
+//! count of writes in `INFO` reveals that too, but it covers every database and key, and many servers hide it.
 
-use super::source::Expiry;
+use crate::kv::dump::{Element, Piece};
 use crate::api::{Item, KeyType};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -11,13 +11,46 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 /// How far two readings of an expiry time may differ, because the source has a clock of its own.
 const CLOCK_TOLERANCE_MS: u64 = 2000;
 
+/// When a key expires, on this machine's clock. A TTL counts from some moment between its request and its reply.
+#[derive(Debug, Clone, Copy)]
+pub struct Expiry {
+    /// The lower bound, in milliseconds since the Unix epoch.
+    pub earliest: u64,
+    /// The upper bound.
+    pub latest: u64,
+}
+
+/// What `INFO` says about the writes that a server has executed. Expiry is not a write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteCount {
+    /// The number of writes that no snapshot contains.
+    writes: u64,
+    /// Whether every write is a client's change to the imported database. A replica also counts expired keys.
+    pub is_of_database: bool,
+}
+
+impl WriteCount {
+    pub fn parse(info: &str, database: u32) -> Option<WriteCount> {
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let mut databases = info.lines().filter_map(|line| Some(line.strip_prefix("db")?.split_once(":keys=")?.0));
+        Some(WriteCount {
+            writes: field("rdb_changes_since_last_save")?.parse().ok()?,
+            is_of_database: field("role") == Some("master") && databases.all(|name| name == database.to_string()),
+        })
+    }
+
+    /// Returns a lower bound on the number of writes since `earlier`.
+    pub fn since(self, earlier: WriteCount) -> u64 {
+        self.writes.saturating_sub(earlier.writes)
+    }
+}
+
 /// A hash of the contents of a key, which does not depend on how they were divided into pages.
 #[derive(Debug, Clone, Copy)]
 pub struct Digest {
     key_type: KeyType,
     sum: u64,
-    /// The number of items.
-    pub items: u64,
+    items: u64,
 }
 
 impl Digest {
@@ -27,16 +60,20 @@ impl Digest {
     }
 
     /// Adds the value of a string, or an item. Only the order of a list matters.
-    pub fn add(&mut self, item: impl Hash) {
+    fn add(&mut self, item: impl Hash) {
         let mut hasher = DefaultHasher::new();
         (self.key_type.as_str(), (self.key_type == KeyType::List).then_some(self.items), item)
             .hash(&mut hasher);
         (self.sum, self.items) = (self.sum.wrapping_add(hasher.finish()), self.items + 1);
     }
 
-    /// Adds items of a collection.
-    pub fn extend(&mut self, items: &[Item]) {
-        for item in items {
+    /// Adds a whole string, or items of a collection.
+    pub fn extend(&mut self, piece: &Piece) {
+        let items = match piece {
+            Piece::Bytes(value) => return self.add(value),
+            Piece::Items(items) => items,
+        };
+        for Element(item) in items {
             match item {
                 // The time of delivery is computed from an idle time, so it differs between readings.
                 Item::Pending { group, consumer, id, deliveries, .. } => {

@@ -1,10 +1,10 @@
-//! A pipelined connection to Redis or to a catstore node.
+//! A pipelined connection to Redis.
 //!
 //! The `redis` crate encodes the commands. Replies are read here, because the crate's parser has no limits and the
 //! server may be hostile. The socket is opened here too, so that TLS uses the same certificate handling as the other
 //! commands.
 
-use super::terminal::text;
+use crate::text;
 use crate::tls::CaBundle;
 use redis::{Cmd, Value};
 use rustls::{ClientConnection, StreamOwned};

@@ -4,21 +4,20 @@
 //! including hosted services, but it means that the copy is not a point-in-time snapshot. The keys are therefore
 //! read a second time, to check that they have not changed.
 
-mod ledger;
-mod source;
-
-use super::loader::{Loader, PendingCollection, Rejection};
-use super::options::{ClientArgs, arg_bytes, parse_database};
-use super::terminal::{output, progress, text};
+use crate::transfer::loader::{Incoming, Loader, Rejection};
+use crate::kv::dump::{KeyInfo, Piece};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
+use crate::cmd::terminal::{output, progress};
+use crate::text;
 use crate::api::slots::{DATABASE_COUNT, database_prefix, split_database};
-use crate::api::{Item, KeyType};
+use crate::api::KeyType;
 use crate::client::MAX_KEY_LEN;
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob;
 use indicatif::ProgressBar;
-use ledger::{Digest, Ledger};
-use source::{Contents, Expiry, Location, Quota, ReadError, SCAN_KEYS, Source};
+use crate::transfer::redis::ledger::{Digest, Expiry, Ledger};
+use crate::transfer::redis::source::{Location, Quota, ReadError, SCAN_KEYS, Source};
 use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
@@ -81,7 +80,7 @@ impl Args {
         })?;
         let mut source = Source::connect(&location, &self.source_ca)?;
         let client = if self.dry_run { None } else { Some(self.client.connect()?) };
-        let loader = client.as_ref().map(|client| Loader::new(client, &self.client)).transpose()?;
+        let loader = client.as_ref().map(Loader::new).transpose()?;
         source.notes(location.database)?.iter().for_each(|note| output::eprint_line(format!("note: {note}")));
         let (started, pattern) = (Instant::now(), self.pattern.as_deref().map(arg_bytes));
         let mut import = Import {
@@ -94,6 +93,7 @@ impl Args {
             failed: 0,
             has_hyperloglog: false,
         };
+        let writes_before = source.write_count(location.database)?;
         let result = import.read_all(&mut source);
         // Without a loader, another pass only reads.
         let (verb, count) = match import.loader.take() {
@@ -106,11 +106,36 @@ impl Args {
         result.map_err(|error| error.context("the import is incomplete"))?;
         let failed = format!("{} could not be imported", text::pluralize(import.failed, "key"));
         if !self.dry_run && !self.allow_changes {
-            let checked = import.check_unchanged(&mut source);
+            let checked = import.check_unchanged(&mut source).and_then(|()| {
+                let Some((before, after)) = writes_before.zip(source.write_count(location.database)?) else { return Ok(()) };
+                check_writes(after.since(before), pattern.is_none() && before.is_of_database && after.is_of_database)
+            });
             checked.map_err(|error| if import.failed > 0 { error.context(&failed) } else { error })?;
         }
         if import.failed > 0 { Err(Error::new(ErrorCode::Conflict, failed)) } else { printed }
     }
+}
+
+/// Fails if the source executed writes that `are_to_imported_keys`, although both passes read the same.
+fn check_writes(count: u64, are_to_imported_keys: bool) -> Result<()> {
+    let writes = text::pluralize(count, "write");
+    if count > 0 && are_to_imported_keys {
+        return Err(changed_error(&format!("Redis executed {writes}")));
+    }
+    if count > 0 {
+        output::eprint_line(format!(
+            "note: Redis executed {writes} during the import. The imported keys read the same twice, but if they \
+             were in use, the copy may lack or repeat data"
+        ));
+    }
+    Ok(())
+}
+
+fn changed_error(evidence: &str) -> Error {
+    let detail = format!("the source changed during the import, so the copy may lack or repeat data: {evidence}");
+    Error::new(ErrorCode::Conflict, detail).hint(
+        "stop the applications, delete the imported keys and import again, or accept this with --allow-changes",
+    )
 }
 
 /// Returns the error for an attempt to read a Redis snapshot file.
@@ -157,7 +182,7 @@ impl Import<'_> {
             names.retain(|name| self.check_name(name));
             for names in names.chunks(2 * SCAN_KEYS) {
                 for name in
-                    source.read_small(names, |name, contents, expiry| self.store(name, contents, expiry))?
+                    source.read_small(names, |name, key_type, piece, expiry| self.store(name, key_type, piece, expiry))?
                 {
                     self.copy_large(source, &name)?;
                 }
@@ -182,14 +207,7 @@ impl Import<'_> {
         }
         let example =
             self.ledger.example.as_ref().map(|name| format!(", such as \"{}\"", text::excerpt(name)));
-        let detail = format!(
-            "the source changed during the import, so the copy may lack or repeat data: {} changed{}",
-            text::pluralize(changes, "key"),
-            example.unwrap_or_default()
-        );
-        Err(Error::new(ErrorCode::Conflict, detail).hint(
-            "stop the applications, delete the imported keys and import again, or accept this with --allow-changes",
-        ))
+        Err(changed_error(&format!("{} changed{}", text::pluralize(changes, "key"), example.unwrap_or_default())))
     }
 
     /// Returns whether a key with this name was asked for and can be stored. If not, it is reported as failed.
@@ -208,52 +226,38 @@ impl Import<'_> {
         false
     }
 
-    fn key(&self, name: &[u8]) -> Vec<u8> {
-        [&self.prefix, name].concat()
+    fn begin(&self, name: &[u8], key_type: KeyType) -> (Incoming, Digest) {
+        // Redis can modify any string in place.
+        let info = KeyInfo { key: [&self.prefix, name].concat(), key_type, is_block_string: true, ..KeyInfo::default() };
+        (Incoming::new(info), Digest::new(key_type))
     }
 
-    fn store(&mut self, name: &[u8], contents: Contents, expiry: Option<Expiry>) -> Result<()> {
-        let key = self.key(name);
-        match contents {
-            Contents::String(value) => {
-                if value.starts_with(HYPERLOGLOG_MAGIC) && !std::mem::replace(&mut self.has_hyperloglog, true)
-                {
-                    let note = format!(
-                        "note: \"{}\" looks like a HyperLogLog; such keys are copied as plain strings, and catstore \
-                         has no PFADD or PFCOUNT",
-                        text::escape(name)
-                    );
-                    self.bar.suspend(|| output::eprint_line(note));
-                }
-                let mut digest = Digest::new(KeyType::String);
-                digest.add(&value);
-                let expires_at_ms = self.record(name, digest, expiry);
-                self.loader.as_mut().map_or(Ok(()), |loader| loader.put_string(key, value, expires_at_ms))
-            }
-            Contents::Collection(key_type, items) => {
-                let (mut pending, mut digest) =
-                    (PendingCollection::new(key, key_type), Digest::new(key_type));
-                digest.extend(&items);
-                self.extend(&mut pending, items)?;
-                let expires_at_ms = self.record(name, digest, expiry);
-                self.finish(pending, expires_at_ms)
-            }
-        }
+    fn add(&mut self, (value, digest): &mut (Incoming, Digest), piece: Piece) -> Result<()> {
+        digest.extend(&piece);
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.write(value, piece))
     }
 
-    /// Records that a key has been read completely. Returns the expiry time of its copy.
-    fn record(&mut self, name: &[u8], digest: Digest, expiry: Option<Expiry>) -> Option<u64> {
+    fn finish(&mut self, name: &[u8], (value, digest): (Incoming, Digest), expiry: Option<Expiry>) -> Result<()> {
         self.read += 1;
         self.ledger.read(name, digest, expiry);
-        expiry.map(|expiry| expiry.earliest)
+        let expires_at_ms = expiry.map(|expiry| expiry.earliest);
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(value, expires_at_ms))
     }
 
-    fn extend(&mut self, pending: &mut PendingCollection, items: Vec<Item>) -> Result<()> {
-        self.loader.as_mut().map_or(Ok(()), |loader| loader.extend(pending, items))
-    }
-
-    fn finish(&mut self, pending: PendingCollection, expires_at_ms: Option<u64>) -> Result<()> {
-        self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(pending, expires_at_ms))
+    /// Copies a key whose whole value is `piece`.
+    fn store(&mut self, name: &[u8], key_type: KeyType, piece: Piece, expiry: Option<Expiry>) -> Result<()> {
+        let is_hyperloglog = matches!(&piece, Piece::Bytes(value) if value.starts_with(HYPERLOGLOG_MAGIC));
+        if is_hyperloglog && !std::mem::replace(&mut self.has_hyperloglog, true) {
+            let note = format!(
+                "note: \"{}\" looks like a HyperLogLog; such keys are copied as plain strings, and catstore \
+                 has no PFADD or PFCOUNT",
+                text::escape(name)
+            );
+            self.bar.suspend(|| output::eprint_line(note));
+        }
+        let mut copy = self.begin(name, key_type);
+        self.add(&mut copy, piece)?;
+        self.finish(name, copy, expiry)
     }
 
     /// Copies a key that could not be read as part of a pipeline, retrying if it changes while it is being read.
@@ -279,27 +283,22 @@ impl Import<'_> {
         let key_type = source.key_type(name)?;
         if key_type == KeyType::String {
             let (value, expiry) = (source.read_string(name)?, source.expiry(name)?);
-            return Ok(self.store(name, Contents::String(value), expiry)?);
+            return Ok(self.store(name, key_type, Piece::Bytes(value.into()), expiry)?);
         }
-        let (mut pending, mut digest) =
-            (PendingCollection::new(self.key(name), key_type), Digest::new(key_type));
+        let (mut copy, mut count) = (self.begin(name, key_type), 0);
         let read = source.read_collection(name, key_type, &mut |items| {
-            digest.extend(&items);
-            let count = digest.items;
+            count += items.len();
             self.bar.set_message(format!("{}: {count} elements", text::escape(&name[..name.len().min(24)])));
-            self.extend(&mut pending, items)
+            self.add(&mut copy, Piece::items(items))
         });
         self.bar.set_message("");
         // A key without elements did not exist when they were read.
-        let read = read.and(if digest.items == 0 { Err(ReadError::Changed) } else { Ok(()) });
+        let read = read.and(if count == 0 { Err(ReadError::Changed) } else { Ok(()) });
         match read.and_then(|()| source.expiry(name)) {
-            Ok(expiry) => {
-                let expires_at_ms = self.record(name, digest, expiry);
-                Ok(self.finish(pending, expires_at_ms)?)
-            }
+            Ok(expiry) => Ok(self.finish(name, copy, expiry)?),
             Err(error) => {
-                if let Some(loader) = &mut self.loader {
-                    loader.abandon(pending);
+                if let Some(loader) = &self.loader {
+                    loader.abandon(copy.0);
                 }
                 Err(error)
             }

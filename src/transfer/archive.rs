@@ -7,11 +7,10 @@
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
 //! [`INDEX_NAME`]. An archive without it is incomplete.
 
-use super::terminal::text;
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
-use crate::node::percent::decode;
-use crate::server::http::DEFAULT_CONTENT_TYPE;
+use crate::percent::decode;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use std::cell::Cell;
@@ -392,18 +391,6 @@ pub fn corrupt_archive(reason: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("the archive is corrupt: {reason}"))
 }
 
-/// Returns the content type to use when restoring `entry`, or the default type if the entry has none.
-pub fn content_type(entry: &ArchiveEntry) -> String {
-    match entry.content_type.strip_prefix('\n') {
-        None if !entry.content_type.is_empty() => entry.content_type.clone(),
-        encoding => {
-            format!(
-                "{DEFAULT_CONTENT_TYPE}{}",
-                encoding.map(|encoding| format!("\n{encoding}")).unwrap_or_default()
-            )
-        }
-    }
-}
 
 /// Returns the file name for a key. A name that is too long is truncated, and `%~` and a hash of the key are
 /// inserted before `suffix`.

@@ -2,9 +2,11 @@
 
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::clock::wall_clock_ms;
-use crate::cmd::redis_connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
-use crate::cmd::terminal::text;
+use super::ledger::{Expiry, WriteCount};
+use super::connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
+use crate::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::Piece;
 use crate::tls::CaBundle;
 use percent_encoding::percent_decode_str;
 use redis::{Cmd, FromRedisValue, Value, cmd};
@@ -66,12 +68,6 @@ impl Location {
     }
 }
 
-/// The complete contents of a key.
-pub enum Contents {
-    String(Vec<u8>),
-    Collection(KeyType, Vec<Item>),
-}
-
 /// Why a key was not read.
 pub enum ReadError {
     /// The key no longer exists.
@@ -117,15 +113,6 @@ impl Quota {
         self.items_left = items_left.ok_or("the scan returned far more than Redis announced")?;
         if self.empty_pages > self.max_empty_pages { Err("the scan does not end".to_owned()) } else { Ok(()) }
     }
-}
-
-/// When a key expires, on this machine's clock. A TTL counts from some moment between its request and its reply.
-#[derive(Debug, Clone, Copy)]
-pub struct Expiry {
-    /// The lower bound, in milliseconds since the Unix epoch.
-    pub earliest: u64,
-    /// The upper bound.
-    pub latest: u64,
 }
 
 /// Receives the pages of a collection.
@@ -184,6 +171,12 @@ impl Source {
         Ok(notes)
     }
 
+    /// Returns the server's count of writes, if it reports one.
+    pub fn write_count(&mut self, database: u32) -> Result<Option<WriteCount>> {
+        let info: String = decode(self.call(&cmd("INFO"))?).unwrap_or_default();
+        Ok(WriteCount::parse(&info, database))
+    }
+
     /// Returns the number of keys in the database, if the server reports it.
     pub fn key_count(&mut self) -> Result<Option<u64>> {
         Ok(decode(self.call(&cmd("DBSIZE"))?).ok())
@@ -202,7 +195,7 @@ impl Source {
     pub fn read_small(
         &mut self,
         names: &[Vec<u8>],
-        mut visit: impl FnMut(&[u8], Contents, Option<Expiry>) -> Result<()>,
+        mut visit: impl FnMut(&[u8], KeyType, Piece, Option<Expiry>) -> Result<()>,
     ) -> Result<Vec<Vec<u8>>> {
         let mut types = Pipeline::default();
         names.iter().for_each(|name| types.push(cmd("TYPE").arg(name)));
@@ -231,15 +224,15 @@ impl Source {
             let contents = match key_type {
                 KeyType::String => {
                     let value = decode::<Vec<u8>>(reply).ok();
-                    value.filter(|value| value.len() < SMALL_STRING_BYTES).map(Contents::String)
+                    value.filter(|value| value.len() < SMALL_STRING_BYTES).map(|value| Piece::Bytes(value.into()))
                 }
                 _ => match decode_page(reply, key_type, 0, SMALL_COLLECTION_LEN) {
-                    Ok((0, items)) if !items.is_empty() => Some(Contents::Collection(key_type, items)),
+                    Ok((0, items)) if !items.is_empty() => Some(Piece::items(items)),
                     _ => None,
                 },
             };
             match (contents, decode_expiry(ttl, sent)) {
-                (Some(contents), Ok(expiry)) => visit(&name, contents, expiry)?,
+                (Some(contents), Ok(expiry)) => visit(&name, key_type, contents, expiry)?,
                 _ => remaining.push(name),
             }
         }

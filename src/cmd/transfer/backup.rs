@@ -1,0 +1,69 @@
+//! `catstore backup`: writes all keys to an archive.
+
+use crate::cmd::keys::get;
+use crate::cmd::options::{ClientArgs, arg_bytes};
+use crate::cmd::terminal::{output, progress, signals};
+use crate::error::{Error, ErrorCode, Result};
+use crate::system::lower_thread_priority;
+use crate::text;
+use crate::transfer::backup::Backup;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd as _;
+use std::path::{Path, PathBuf};
+
+/// Arguments of `catstore backup`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Archive to write; an existing file is replaced atomically. Omit it or use `-` for standard output
+    #[arg(value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Back up only keys with this prefix, in every database
+    #[arg(long, value_name = "PREFIX", default_value = "")]
+    prefix: OsString,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Args {
+    /// Writes the archive.
+    pub fn run(self) -> Result<()> {
+        let Some(path) = self.file.as_deref().filter(|path| *path != "-") else {
+            if output::is_terminal() {
+                return Err(Error::new(ErrorCode::Usage, "refusing to write an archive to a terminal")
+                    .hint("specify a file, or redirect the output"));
+            }
+            let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(write_error("standard output"))?;
+            return self.write(stdout.into(), false, "standard output").map(drop);
+        };
+        let (name, target) = (path.display().to_string(), std::path::absolute(path));
+        let target = target.and_then(|target| match std::fs::metadata(&target) {
+            Ok(existing) if !existing.is_file() => Err(io::Error::other("not a regular file")),
+            _ => Ok(target),
+        });
+        let target = target.map_err(write_error(&name))?;
+        let (file, temp_path) = get::create_sibling_temp_file(&target, 0o600).map_err(write_error(&name))?;
+        signals::remove_on_signal(&temp_path)?;
+        let file = self.write(file, true, &name)?;
+        file.sync_all().map_err(write_error(&name))?;
+        temp_path.persist(&target).map_err(|error| write_error(&name)(error.error))?;
+        let dir = File::open(target.parent().unwrap_or(&target));
+        dir.and_then(|dir| dir.sync_all()).map_err(write_error(&name))
+    }
+
+    fn write(&self, file: File, can_truncate: bool, name: &str) -> Result<File> {
+        let client = &self.client.connect_patiently()?;
+        lower_thread_priority();
+        let backup = Backup { client, prefix: arg_bytes(&self.prefix), name, progress: progress::bytes_bar };
+        let (file, index) = backup.write(file, can_truncate)?;
+        let (keys, bytes) = (text::pluralize(index.keys, "key"), text::format_bytes(index.bytes));
+        output::eprint_if_terminal(format!("{name}: {keys}, {bytes}"));
+        Ok(file)
+    }
+}
+
+fn write_error(name: &str) -> impl Fn(io::Error) -> Error {
+    get::write_error(Path::new(name))
+}
+

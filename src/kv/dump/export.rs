@@ -1,0 +1,213 @@
+//! Reads the keys of one group for a backup.
+//!
+//! The leader holds a snapshot, from which `catstore backup` pulls the keys in order. A backup is therefore consistent
+//! within a group. The only cost of a slow or abandoned backup is the disk space of values that are replaced in the
+//! meantime.
+
+use super::{KeyInfo, Piece};
+use crate::access::printable;
+use crate::api::BackupView;
+use crate::api::slots::slot;
+use crate::codec;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::eval::{Keyspace, Snapshot, inspect};
+use crate::kv::model::Key;
+use crate::kv::txn::is_expired;
+use crate::kv::types::export::{PageQuery, key_type};
+use crate::replica::Replica;
+use crate::replica::raft::snapshot::resolve_row;
+use crate::store::keys;
+use crate::store::record::{CHUNK_SIZE, Meta, Record, ValueType, decode_meta};
+use crate::store::state::try_scan;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+
+/// A call to [`read`] stops after examining this many keys or collecting this many bytes.
+const BATCH_KEYS: usize = 1024;
+const BATCH_BYTES: usize = 256 << 10;
+/// The maximum number of items in a piece.
+const PIECE_ITEMS: usize = 10_000;
+
+/// The keys that an export has yet to return.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ExportPosition {
+    prefix: Vec<u8>,
+    key: Vec<u8>,
+    within: WithinValue,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct WithinValue {
+    /// The number of pieces that have been returned.
+    pieces: u32,
+    /// The cursor of a collection.
+    cursor: Option<String>,
+}
+
+impl ExportPosition {
+    /// Returns the position before the stored keys that start with `prefix`.
+    pub fn start(prefix: Vec<u8>) -> ExportPosition {
+        ExportPosition { key: prefix.clone(), prefix, within: WithinValue::default() }
+    }
+}
+
+/// A piece, and the key that it belongs to.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ExportedPiece {
+    pub info: KeyInfo,
+    pub version: u64,
+    /// The time of the last write, in milliseconds since the Unix epoch.
+    pub modified: u64,
+    /// The expiry time on the group clock.
+    pub expires: Option<u64>,
+    /// The number of bytes in the whole string, or of elements in the whole collection.
+    pub length: u64,
+    /// The CRC-32 of the whole value, unless it is a block string or a collection.
+    pub checksum: Option<u32>,
+    pub piece: Piece,
+    /// Whether this piece completes the value.
+    pub is_last: bool,
+}
+
+/// The result of a call to [`read`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Export {
+    pub pieces: Vec<ExportedPiece>,
+    /// The position to pass to the next call, or `None` if the export is complete.
+    pub next: Option<ExportPosition>,
+}
+
+/// Holds `snapshot` as backup `id` until [`end`] is called, or until it has not been read for a minute. The caller
+/// fills in [`BackupView::node`].
+///
+/// # Errors
+///
+/// [`ErrorCode::Overloaded`] if too many backups are in progress, and
+/// [`ErrorCode::Migrating`] if the ownership of some of the group's slots is undecided.
+pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Result<BackupView> {
+    let published = &snapshot.published;
+    // The new owner of a frozen slot may already have accepted writes to it.
+    if published.awaits_slots() || published.migrations.has_frozen_slots() {
+        let detail = "slots of this group are being migrated or reassigned";
+        return Err(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment"));
+    }
+    let (slots, bytes) = (published.slots.assigned_slots(), published.counters.bytes);
+    replica.hold_backup(id, snapshot, bytes)?;
+    Ok(BackupView { node: String::new(), id, slots, clock: replica.clock(), bytes })
+}
+
+/// Returns the next pieces of backup `id`. Takes an encoded [`ExportPosition`] and returns an encoded [`Export`].
+/// This is a blocking call.
+///
+/// # Errors
+///
+/// [`ErrorCode::NotFound`] if the backup has expired, or any error that occurs while reading a value.
+pub fn read(replica: &Replica<Keyspace>, id: u64, position: &[u8]) -> Result<Vec<u8>> {
+    let position = postcard::from_bytes(position)
+        .map_err(|_| Error::new(ErrorCode::BadRequest, "invalid position in a backup"))?;
+    let snapshot = replica.backup_snapshot(id)?;
+    let export = read_batch(&snapshot, position).map_err(|error| replica.report_failure(&snapshot, &error))?;
+    codec::encode(&export)
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
+}
+
+fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
+    let ExportPosition { prefix, key: first, mut within } = position;
+    let (mut export, mut examined, mut bytes) = (Export::default(), 0, 0);
+    let published = &snapshot.published;
+    try_scan(
+        |visit| snapshot.view.scan(&keys::record(&first), keys::RECORDS.1, visit),
+        |row, stored| {
+            let Some(key) = keys::record_key(row).filter(|key| key.starts_with(&prefix)) else {
+                return Ok(ControlFlow::Break(()));
+            };
+            let meta = decode_meta(stored)?.0;
+            let mut is_done =
+                is_expired(&meta, published.counters.clock) || published.slots.owner(slot(key)).is_none();
+            examined += 1;
+            loop {
+                if examined > BATCH_KEYS || bytes >= BATCH_BYTES {
+                    let (prefix, key, within) = (prefix.clone(), key.to_vec(), within.clone());
+                    export.next = Some(ExportPosition { prefix, key, within });
+                    return Ok(ControlFlow::Break(()));
+                }
+                if !is_done {
+                    let (piece, is_last) = read_piece(snapshot, key, (row, stored), &meta, &mut within)
+                        .map_err(|error| error.context(&format!("cannot back up {}", printable(key))))?;
+                    bytes += key.len() + piece.size();
+                    export.pieces.push(describe(key, &meta, piece, is_last));
+                    is_done = is_last;
+                }
+                if is_done {
+                    within = WithinValue::default();
+                    return Ok(ControlFlow::Continue(()));
+                }
+            }
+        },
+    )?;
+    Ok(export)
+}
+
+/// Returns the piece at `within`, which is advanced, and whether it is the last one.
+fn read_piece(
+    snapshot: &Snapshot,
+    key: &[u8],
+    record: (&[u8], &[u8]),
+    meta: &Meta,
+    within: &mut WithinValue,
+) -> Result<(Piece, bool)> {
+    let number = within.pieces;
+    within.pieces = number.saturating_add(1);
+    let value_of = |(row, stored)| {
+        let resolved = resolve_row(&*snapshot.view, &*snapshot.state, row, stored)?;
+        Record::decode_unverified(resolved.into_owned()).map(|record| Piece::Bytes(record.into_value().into()))
+    };
+    let missing = || Error::new(ErrorCode::BadRequest, "the position is not within the value");
+    let stored_key = || Key::from_stored(key.to_vec().into());
+    match (meta.value_type, meta.chunks) {
+        (ValueType::String, None) => Ok((value_of(record)?, true)),
+        (ValueType::String, Some(layout)) => {
+            let row = keys::chunk(slot(key), layout.upload, number);
+            let stored = snapshot.view.get(&row)?.ok_or_else(missing)?;
+            let end = u64::from(within.pieces) * u64::from(layout.chunk_size);
+            Ok((value_of((&row, &stored))?, end >= meta.size))
+        }
+        (ValueType::BlockString, _) => {
+            let [start, end] =
+                [number, within.pieces].map(|pieces| meta.size.min(u64::from(pieces) * CHUNK_SIZE as u64));
+            let key = stored_key()?;
+            let bytes = inspect(snapshot, |txn| txn.lookup(&key).and_then(|entry| txn.read_range(&entry, start..end)))?;
+            Ok((Piece::Bytes(bytes), end == meta.size))
+        }
+        (ValueType::Hash | ValueType::List | ValueType::Set | ValueType::SortedSet | ValueType::Stream, _) => {
+            let query = PageQuery { key: stored_key()?, cursor: within.cursor.take(), limit: PIECE_ITEMS, with_state: true };
+            let page = inspect(snapshot, |txn| query.read(txn))?.ok_or_else(missing)?;
+            within.cursor = page.cursor;
+            Ok((Piece::items(page.items), within.cursor.is_none()))
+        }
+    }
+}
+
+fn describe(key: &[u8], meta: &Meta, piece: Piece, is_last: bool) -> ExportedPiece {
+    let info = KeyInfo {
+        key: key.to_vec(),
+        key_type: key_type(meta.value_type),
+        content_type: meta.content_type.clone(),
+        is_block_string: meta.value_type == ValueType::BlockString,
+    };
+    ExportedPiece {
+        info,
+        version: meta.version,
+        modified: meta.modified,
+        expires: meta.expires,
+        length: meta.collection.map_or(meta.size, |collection| collection.length),
+        checksum: meta.collection.is_none().then_some(meta.checksum),
+        piece,
+        is_last,
+    }
+}
+
+/// Releases backup `id`. Blocks until any files that were retained only for the backup have been deleted.
+pub fn end(replica: &Replica<Keyspace>, id: u64) {
+    replica.release_backup(id);
+}

@@ -1,0 +1,325 @@
+//! Writes the keys of a cluster to an archive while the cluster keeps serving.
+//!
+//! Each group is read from a point-in-time snapshot, but different groups are read at different times. A snapshot is
+//! lost with its leader. What was read from it is then discarded, so that an archive never mixes two snapshots.
+
+use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, PartNumber};
+use crate::api::slots::{DATABASE_COUNT, database_prefix, slot};
+use crate::api::{BackupView, CollectionPage, SlotSet};
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::clock::wall_clock_ms;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::export::{Export, ExportPosition, ExportedPiece};
+use crate::kv::dump::{Element, Piece};
+use crate::store::record::CHUNK_SIZE;
+use crate::{codec, text};
+use indicatif::ProgressBar;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Seek as _, SeekFrom, Write};
+use std::time::{Duration, Instant};
+use tempfile::SpooledTempFile;
+
+/// Maximum number of snapshots that are taken of one group. Each leader change requires another.
+const MAX_SNAPSHOTS: usize = 10;
+/// How long a group may be unable to take a snapshot.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+type Archive = ArchiveWriter<BufWriter<Output>>;
+
+/// A file writer that limits its impact on a cluster running on the same machine.
+///
+/// Every write is synced immediately, because one fsync of several gigabytes at the end would stall the Raft log of
+/// a worker on the same disk for seconds. After each write, the writer sleeps for as long as it took to produce and
+/// write that chunk, up to 50 ms.
+struct ThrottledFile {
+    file: File,
+    chunk_start: Instant,
+}
+
+impl ThrottledFile {
+    fn new(file: File) -> ThrottledFile {
+        ThrottledFile { file, chunk_start: Instant::now() }
+    }
+}
+
+impl Write for ThrottledFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write_all(bytes)?;
+        match self.file.sync_data() {
+            // Pipes do not support fsync.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+            synced => synced?,
+        }
+        std::thread::sleep(self.chunk_start.elapsed().min(Duration::from_millis(50)));
+        self.chunk_start = Instant::now();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The destination of an archive, from which the group that is being written can be removed again.
+///
+/// A file is truncated. A stream cannot be, so the group is held back in a temporary file, the *spool*, for as long
+/// as it fits.
+struct Output {
+    target: ThrottledFile,
+    can_truncate: bool,
+    /// The offset of the group in a file.
+    group_start: u64,
+    /// The spool, and the number of bytes that it may still take.
+    spool: Option<(ThrottledFile, u64)>,
+}
+
+impl Output {
+    fn begin_group(&mut self) -> io::Result<()> {
+        if self.can_truncate {
+            self.group_start = self.target.file.stream_position()?;
+            return Ok(());
+        }
+        // Half of the free space is left to others, such as a worker on this machine.
+        self.spool = tempfile::tempfile().ok().and_then(|file| {
+            let space = rustix::fs::fstatvfs(&file).ok()?;
+            Some((ThrottledFile::new(file), space.f_bavail.saturating_mul(space.f_frsize) / 2))
+        });
+        Ok(())
+    }
+
+    /// Removes the group. Returns `false` if part of it may already have been passed on.
+    fn discard_group(&mut self) -> io::Result<bool> {
+        if self.can_truncate {
+            self.target.file.seek(SeekFrom::Start(self.group_start))?;
+            self.target.file.set_len(self.group_start)?;
+        }
+        Ok(self.can_truncate || self.spool.take().is_some())
+    }
+
+    fn drain_spool(&mut self) -> io::Result<()> {
+        let Some((ThrottledFile { mut file, .. }, _)) = self.spool.take() else { return Ok(()) };
+        file.rewind()?;
+        io::copy(&mut BufReader::with_capacity(1 << 20, file), &mut self.target).map(drop)
+    }
+}
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Some((spool, room)) = self.spool.as_mut().filter(|(_, room)| *room >= bytes.len() as u64) {
+            *room -= bytes.len() as u64;
+            return spool.write(bytes).map_err(|error| io::Error::other(format!("in $TMPDIR: {error}")));
+        }
+        self.drain_spool()?;
+        self.target.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A backup that is about to be written.
+pub struct Backup<'a> {
+    pub client: &'a Client,
+    /// Only the keys with this prefix are written, in every database.
+    pub prefix: &'a [u8],
+    /// The name of the destination, for error messages.
+    pub name: &'a str,
+    /// Creates a progress bar from a label and a number of bytes.
+    pub progress: fn(&str, u64) -> ProgressBar,
+}
+
+impl Backup<'_> {
+    /// Writes all groups to `file`, which is a stream unless `can_truncate` is set.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Io`] if the file cannot be written, [`ErrorCode::Corrupt`] if a value is damaged, and the error of
+    /// a group that stays unavailable.
+    pub fn write(&self, file: File, can_truncate: bool) -> Result<(File, ArchiveIndex)> {
+        let write_error = |error| self.write_error(error);
+        let output = Output { target: ThrottledFile::new(file), can_truncate, group_start: 0, spool: None };
+        let mut archive = ArchiveWriter::new(BufWriter::with_capacity(1 << 20, output));
+        let (mut missing, mut snapshots) = (SlotSet::all(), 0);
+        while !missing.is_empty() {
+            let before = archive.index;
+            archive.writer.get_mut().begin_group().map_err(write_error)?;
+            let (group, snapshot) = self.take_snapshot(&missing)?;
+            snapshots += 1;
+            let written = self.write_group(group, &snapshot, &missing, &mut archive);
+            self.client.end_backup(&snapshot);
+            let flushed = archive.flush().map_err(write_error);
+            let output = archive.writer.get_mut();
+            match written {
+                Ok(slots) => {
+                    flushed.and_then(|()| output.drain_spool().map_err(write_error))?;
+                    (missing, snapshots) = (missing.difference(&slots), 0);
+                }
+                Err(error) if !is_transient(&error) || snapshots == MAX_SNAPSHOTS => return Err(error),
+                Err(error) => {
+                    flushed?;
+                    if !output.discard_group().map_err(write_error)? && archive.index != before {
+                        return Err(error.hint(
+                            "the group cannot be read again, because it did not fit into $TMPDIR; \
+                             write to a file, or set TMPDIR to a directory with more free space",
+                        ));
+                    }
+                    log::info!("retrying the backup of a group: {error}");
+                    archive.index = before;
+                    // This gives the group time to elect a leader.
+                    std::thread::sleep(RETRY_DELAY);
+                    self.client.cluster()?;
+                }
+            }
+        }
+        let index = archive.index;
+        let file = archive.finish(wall_clock_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.target.file));
+        Ok((file.map_err(write_error)?, index))
+    }
+
+    /// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
+    fn take_snapshot(&self, missing: &SlotSet) -> Result<(u32, BackupView)> {
+        let owner = || {
+            let owner = missing.spans().first().and_then(|span| self.client.cached_view().slots.owner(span.first));
+            owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))
+        };
+        owner()?;
+        // The client gives up early on a node that is stopping, although it may be restarted.
+        Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT).retry(is_transient, || {
+            let group = owner()?;
+            let snapshot = self.client.begin_backup(group).inspect_err(|_| drop(self.client.cluster()))?;
+            Ok((group, snapshot))
+        })
+    }
+
+    /// Writes the keys of `snapshot` that are in the `missing` slots. Returns the slots that were backed up.
+    fn write_group(&self, group: u32, snapshot: &BackupView, missing: &SlotSet, archive: &mut Archive) -> Result<SlotSet> {
+        // The intersection of the missing slots and those in the snapshot.
+        let slots = missing.difference(&missing.difference(&snapshot.slots));
+        if slots.is_empty() {
+            return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
+        }
+        let (bar, now) = ((self.progress)(&format!("group {group}"), snapshot.bytes), wall_clock_ms());
+        let mut value = ValueWriter::default();
+        // Without a prefix, a single pass covers all databases.
+        for database in 0..if self.prefix.is_empty() { 1 } else { DATABASE_COUNT } {
+            let mut next = Some(ExportPosition::start([&database_prefix(database), self.prefix].concat()));
+            while let Some(position) = next {
+                let export = self.fetch(snapshot, &position)?;
+                for piece in export.pieces {
+                    let is_live = piece.expires.is_none_or(|at| at > snapshot.clock);
+                    if is_live && slots.contains(slot(&piece.info.key)) {
+                        bar.inc(piece.piece.size() as u64);
+                        let expires_at_ms = piece.expires.map(|at| now.saturating_add(at - snapshot.clock));
+                        self.write_piece(&mut value, piece, expires_at_ms, archive)?;
+                    }
+                }
+                next = export.next;
+            }
+        }
+        Ok(slots)
+    }
+
+    fn fetch(&self, snapshot: &BackupView, position: &ExportPosition) -> Result<Export> {
+        let malformed = |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
+        let bytes = self.client.read_backup(snapshot, &codec::encode(position).map_err(malformed)?)?;
+        codec::decode(&bytes.into()).map_err(malformed)
+    }
+
+    /// Writes the next piece of `value`. After the last one, checks that the value is complete.
+    fn write_piece(&self, value: &mut ValueWriter, piece: ExportedPiece, expires_at_ms: Option<u64>, archive: &mut Archive) -> Result<()> {
+        let ExportedPiece { length, checksum, is_last, .. } = piece;
+        let entry = ArchiveEntry {
+            key: piece.info.key.clone(),
+            content_type: piece.info.content_type.clone(),
+            modified_secs: piece.modified / 1000,
+            expires_at_ms,
+            size: length,
+            part: None,
+            is_block_string: piece.info.is_block_string,
+        };
+        value.write(&entry, piece, archive).map_err(|error| self.write_error(error))?;
+        if is_last {
+            let written = std::mem::take(value);
+            if written.length != length || checksum.is_some_and(|checksum| checksum != written.crc.finalize()) {
+                let detail = format!("the value of {} is incomplete or corrupt", text::escape(&entry.key));
+                return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
+            }
+        }
+        Ok(())
+    }
+
+    fn write_error(&self, error: io::Error) -> Error {
+        Error::new(ErrorCode::Io, format!("cannot write {}", self.name)).cause(error)
+    }
+}
+
+/// Returns whether another snapshot may succeed. `NotFound` means that the node no longer has the previous one.
+fn is_transient(error: &Error) -> bool {
+    error.is_transient() || error.code() == ErrorCode::NotFound
+}
+
+/// Writes the pieces of one value to an archive.
+#[derive(Default)]
+struct ValueWriter {
+    pieces: u64,
+    /// The number of bytes or elements so far.
+    length: u64,
+    crc: crc32fast::Hasher,
+    /// A string whose checksum is not known in advance. The archive needs the checksum before the value.
+    held: Option<SpooledTempFile>,
+}
+
+impl ValueWriter {
+    fn write(&mut self, entry: &ArchiveEntry, exported: ExportedPiece, archive: &mut Archive) -> io::Result<()> {
+        let ExportedPiece { info, version, length, checksum, piece, is_last, .. } = exported;
+        self.pieces += 1;
+        let bytes = match piece {
+            Piece::Bytes(bytes) => bytes,
+            Piece::Items(items) => {
+                let items: Vec<_> = items.into_iter().map(|Element(item)| item).collect();
+                self.length += items.iter().filter(|item| item.is_element()).count() as u64;
+                let page = CollectionPage { key_type: info.key_type, version, length, items, cursor: None };
+                let json = serde_json::to_vec(&page)?;
+                let (size, part) = (json.len() as u64, Some(PartNumber { number: self.pieces, is_last }));
+                archive.begin_entry(&ArchiveEntry { size, part, ..entry.clone() }, crc32fast::hash(&json))?;
+                return archive.write_all(&json).and_then(|()| archive.end_entry(size));
+            }
+        };
+        self.length += bytes.len() as u64;
+        self.crc.update(&bytes);
+        if let Some(checksum) = checksum {
+            if self.pieces == 1 {
+                archive.begin_entry(entry, checksum)?;
+            }
+            archive.write_all(&bytes)?;
+        } else {
+            let held = self.held.get_or_insert_with(|| tempfile::spooled_tempfile(CHUNK_SIZE));
+            held.write_all(&bytes).map_err(|error| io::Error::other(format!("in $TMPDIR: {error}")))?;
+            if is_last {
+                archive.begin_entry(entry, self.crc.clone().finalize())?;
+                held.rewind().and_then(|()| io::copy(held, archive))?;
+            }
+        }
+        if is_last { archive.end_entry(self.length) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_that_outgrows_the_spool_is_passed_on_in_order() {
+        let file = || ThrottledFile::new(tempfile::tempfile().unwrap());
+        let mut output =
+            Output { target: file(), can_truncate: false, group_start: 0, spool: Some((file(), 3)) };
+        [b"ab", b"cd", b"ef"].iter().for_each(|bytes| output.write_all(*bytes).unwrap());
+        assert!(!output.discard_group().unwrap());
+        output.target.file.rewind().unwrap();
+        assert_eq!(io::read_to_string(output.target.file).unwrap(), "abcdef");
+    }
+}

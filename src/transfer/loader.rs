@@ -1,0 +1,321 @@
+//! Writes keys of any type and size into a cluster. A key is replaced completely or not at all.
+//!
+//! - Small keys that belong to the same group share a [load](crate::kv::dump::load), which is one transaction.
+//! - A larger key is built under a *staging key* in the same slot, and then renamed. The staging key has a TTL, so it
+//!   disappears if this process is killed.
+//!
+//! Every load has a request ID, so the client library can retry it without applying it twice.
+
+use crate::api::slots::slot;
+use crate::api::{Item, KeyType};
+use crate::client::{Client, MAX_KEY_LEN, PutOptions};
+use crate::clock::wall_clock_ms;
+use crate::codec;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Expiry;
+use crate::kv::dump::load::LoadStep;
+use crate::kv::dump::{Element, KeyInfo, MAX_ENTRY_FIELDS, Piece};
+use crate::store::record::CHUNK_SIZE;
+use std::collections::BTreeMap;
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::time::Duration;
+use tempfile::SpooledTempFile;
+
+/// A load is sent once its weight reaches this threshold. The weight of an element is its size in bytes plus
+/// [`ELEMENT_WEIGHT`], which limits a load to about 1,000 elements.
+const LOAD_WEIGHT: usize = 1 << 20;
+const ELEMENT_WEIGHT: usize = 1 << 10;
+/// No cluster stores a larger element. Sending it could exceed the size of a request, which looks like an outage.
+const MAX_ELEMENT_BYTES: usize = 5 << 20;
+/// The TTL of a staging key, which is renewed on every write.
+const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
+/// Maximum length of the suffix that is appended to a key to form its staging key.
+const MAX_STAGING_SUFFIX_LEN: usize = 48;
+/// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.
+const MAX_TTL_MS: i64 = i64::MAX / 2;
+
+/// A key that was not written, and why.
+#[derive(Debug)]
+pub struct Rejection {
+    /// The key in its stored form.
+    pub key: Vec<u8>,
+    pub reason: String,
+}
+
+/// A value that is being written. Pass it to [`Loader::finish`] or [`Loader::abandon`].
+pub struct Incoming {
+    info: KeyInfo,
+    /// The bytes of a string. How they are written depends on their number.
+    string: SpooledTempFile,
+    /// The encoded steps that have not been sent yet, and their weight.
+    steps: Vec<u8>,
+    weight: usize,
+    /// The staging key, once it has been created.
+    staging: Option<Vec<u8>>,
+    /// Once this is set, further pieces are ignored.
+    rejection: Option<String>,
+}
+
+impl Incoming {
+    pub fn new(info: KeyInfo) -> Incoming {
+        let string = tempfile::spooled_tempfile(CHUNK_SIZE);
+        let rejection =
+            (info.key.len() > MAX_KEY_LEN).then(|| format!("the key is longer than {MAX_KEY_LEN} bytes"));
+        Incoming { info, string, steps: Vec::new(), weight: 0, staging: None, rejection }
+    }
+
+    fn push(&mut self, step: &LoadStep, weight: usize) {
+        encode(step, &mut self.steps);
+        self.weight += weight;
+    }
+
+    /// Returns a load that applies the unsent steps to `key`.
+    fn take_load(&mut self, key: &[u8]) -> Vec<u8> {
+        let select = if self.staging.is_some() { LoadStep::Extend } else { LoadStep::Replace };
+        let mut load = Vec::new();
+        encode(&select(key.to_vec().into(), self.info.key_type), &mut load);
+        load.append(&mut self.steps);
+        self.weight = 0;
+        load
+    }
+}
+
+/// A complete key that waits for others to share its load.
+struct SmallKey {
+    key: Vec<u8>,
+    load: Vec<u8>,
+    expires_at_ms: Option<u64>,
+}
+
+#[derive(Default)]
+struct SmallKeys {
+    keys: Vec<SmallKey>,
+    weight: usize,
+}
+
+/// Writes keys to a cluster. Expiry times are on this machine's clock.
+///
+/// The methods fail only if loading cannot continue. Problems with individual keys are collected in
+/// [`Loader::rejections`].
+pub struct Loader<'a> {
+    client: &'a Client,
+    /// The buffered keys, by group.
+    buffered: BTreeMap<Option<u32>, SmallKeys>,
+    /// The number of keys that have been written.
+    pub written: u64,
+    /// The keys that could not be written. The caller removes those that it has reported.
+    pub rejections: Vec<Rejection>,
+}
+
+impl<'a> Loader<'a> {
+    /// Creates a loader, after checking that the client's token may write.
+    pub fn new(client: &'a Client) -> Result<Loader<'a>> {
+        client.load(None, &[])?;
+        Ok(Loader { client, buffered: BTreeMap::new(), written: 0, rejections: Vec::new() })
+    }
+
+    /// Adds the next piece to a value.
+    pub fn write(&mut self, value: &mut Incoming, piece: Piece) -> Result<()> {
+        let items = match piece {
+            Piece::Bytes(bytes) => return value.string.write_all(&bytes).map_err(spool_error),
+            Piece::Items(items) => items,
+        };
+        for Element(item) in items {
+            if value.weight >= LOAD_WEIGHT {
+                self.stage(value)?;
+            }
+            let has_too_many_fields = matches!(&item, Item::Entry { fields, .. } if fields.len() > MAX_ENTRY_FIELDS);
+            if has_too_many_fields || item.size() > MAX_ELEMENT_BYTES {
+                value.rejection.get_or_insert_with(|| "one of its elements is too large".to_owned());
+            }
+            if value.rejection.is_some() {
+                break;
+            }
+            let weight = weight(&item, &value.info.key);
+            value.push(&LoadStep::Item(Element(item)), weight);
+        }
+        Ok(())
+    }
+
+    /// Replaces the key of `value` with the pieces that were added.
+    pub fn finish(&mut self, mut value: Incoming, expires_at_ms: Option<u64>) -> Result<()> {
+        if value.info.key_type == KeyType::String && value.rejection.is_none() {
+            self.write_string(&mut value)?;
+        }
+        let (key, weight) = (value.info.key.clone(), value.weight);
+        match value.staging.clone() {
+            _ if value.rejection.is_some() => {}
+            // Writing it would only delete the existing key.
+            None if value.steps.is_empty() => value.rejection = Some("it has no elements".to_owned()),
+            None => return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight),
+            Some(staging) => {
+                let mut load = value.take_load(&staging);
+                encode(&LoadStep::RenameTo(key.clone().into()), &mut load);
+                encode(&LoadStep::Expire(expires_at_ms.map(expiry)), &mut load);
+                value.rejection = rejection(self.client.load(Some(&key), &load))?;
+            }
+        }
+        match value.rejection.take() {
+            None => self.written += 1,
+            Some(reason) => {
+                self.rejections.push(Rejection { key, reason });
+                self.abandon(value);
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards `value` and leaves its key as it was.
+    pub fn abandon(&self, value: Incoming) {
+        // Errors are ignored, because the staging key will expire anyway.
+        let _ = value.staging.map(|staging| self.client.delete(staging));
+    }
+
+    /// Writes all buffered keys.
+    pub fn flush(&mut self) -> Result<()> {
+        std::mem::take(&mut self.buffered).into_values().try_for_each(|small| self.write_small(&small.keys))
+    }
+
+    /// Turns the bytes of a string into a step if they are few, and otherwise writes them to the staging key.
+    fn write_string(&mut self, value: &mut Incoming) -> Result<()> {
+        let length = value.string.stream_position().map_err(spool_error)?;
+        value.string.rewind().map_err(spool_error)?;
+        let next_chunk = |value: &mut Incoming| {
+            let mut bytes = Vec::new();
+            let read = (&mut value.string).take(CHUNK_SIZE as u64).read_to_end(&mut bytes);
+            read.map(|_| bytes.into()).map_err(spool_error)
+        };
+        let content_type = std::mem::take(&mut value.info.content_type);
+        if length <= CHUNK_SIZE as u64 {
+            let step = LoadStep::String { value: next_chunk(value)?, content_type };
+            value.push(&step, length as usize);
+        } else if let (true, Ok(length)) = (value.info.is_block_string, u32::try_from(length)) {
+            for offset in (0..length).step_by(CHUNK_SIZE) {
+                let step = LoadStep::Blocks { offset, bytes: next_chunk(value)? };
+                value.push(&step, CHUNK_SIZE);
+                self.stage(value)?;
+            }
+        } else {
+            let staging = value.staging.insert(staging_key(&value.info.key));
+            // The TTL starts when the upload completes.
+            let options = PutOptions { content_type: Some(content_type), ttl: Some(STAGING_TTL), ..PutOptions::default() };
+            value.rejection = rejection(self.client.put_file(staging, &mut value.string, options).map(drop))?;
+        }
+        Ok(())
+    }
+
+    /// Applies the unsent steps of `value` to its staging key.
+    fn stage(&mut self, value: &mut Incoming) -> Result<()> {
+        let staging = value.staging.clone().unwrap_or_else(|| staging_key(&value.info.key));
+        let mut load = value.take_load(&staging);
+        encode(&LoadStep::Expire(Some(Expiry::In(STAGING_TTL.as_millis() as i64))), &mut load);
+        if value.rejection.is_none() {
+            value.rejection = rejection(self.client.load(Some(&staging), &load))?;
+            value.staging = Some(staging);
+        }
+        Ok(())
+    }
+
+    fn buffer(&mut self, key: SmallKey, weight: usize) -> Result<()> {
+        let small = self.buffered.entry(self.client.cached_view().slots.owner(slot(&key.key))).or_default();
+        small.weight += weight + 3 * key.key.len() + ELEMENT_WEIGHT;
+        small.keys.push(key);
+        if small.weight < LOAD_WEIGHT {
+            return Ok(());
+        }
+        let keys = std::mem::take(small).keys;
+        self.write_small(&keys)
+    }
+
+    /// Writes `keys` in one load. If it is rejected, each half is tried separately.
+    fn write_small(&mut self, keys: &[SmallKey]) -> Result<()> {
+        let Some(first) = keys.first() else { return Ok(()) };
+        let mut load = Vec::new();
+        for key in keys {
+            load.extend_from_slice(&key.load);
+            key.expires_at_ms.iter().for_each(|at| encode(&LoadStep::Expire(Some(expiry(*at))), &mut load));
+        }
+        let result = self.client.load(Some(&first.key), &load);
+        if result.as_ref().is_err_and(|error| error.code() == ErrorCode::CrossSlot) {
+            self.client.cluster()?;
+        }
+        match rejection(result)? {
+            None => self.written += keys.len() as u64,
+            Some(reason) if keys.len() == 1 => self.rejections.push(Rejection { key: first.key.clone(), reason }),
+            Some(_) => {
+                let (left, right) = keys.split_at(keys.len() / 2);
+                self.write_small(left)?;
+                self.write_small(right)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason if a write was rejected, and fails if other writes would fail too.
+fn rejection(result: Result<()>) -> Result<Option<String>> {
+    let Err(error) = result else { return Ok(None) };
+    let is_general = matches!(error.code(), ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io);
+    if is_general || error.is_transient() { Err(error) } else { Ok(Some(error.detail().to_owned())) }
+}
+
+fn encode(step: &LoadStep, load: &mut Vec<u8>) {
+    *load = codec::encode_into(step, std::mem::take(load)).expect("every step has a known length");
+}
+
+/// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one.
+fn expiry(expires_at_ms: u64) -> Expiry {
+    match i64::try_from(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)) {
+        Ok(ttl @ ..=MAX_TTL_MS) => Expiry::In(ttl),
+        _ => Expiry::At(expires_at_ms.try_into().unwrap_or(i64::MAX)),
+    }
+}
+
+fn weight(item: &Item, key: &[u8]) -> usize {
+    // Each item of a stream takes commands of its own, which repeat the key.
+    let (elements, commands) = match item {
+        Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => (1, 0),
+        Item::Entry { fields, .. } => (1 + fields.len() / 16, 1),
+        Item::Pending { .. } => (2, 2),
+        Item::Group { .. } | Item::Consumer { .. } | Item::StreamState { .. } => (1, 1),
+    };
+    item.size() + elements * ELEMENT_WEIGHT + commands * key.len()
+}
+
+/// Returns an unused key in the same slot and database as `key`. It starts with `key`, so that a token
+/// restricted to a key prefix is allowed to write it.
+fn staging_key(key: &[u8]) -> Vec<u8> {
+    let (stem, target) = (&key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)], slot(key));
+    let mut number = getrandom::u64().unwrap_or_else(|_| wall_clock_ms());
+    loop {
+        // Unless the stem has a hash tag, one in 16384 candidates hashes to the target slot.
+        let candidate = [stem, format!(".catstore-staging-{number:016x}").as_bytes()].concat();
+        if slot(&candidate) == target {
+            return candidate;
+        }
+        number = number.wrapping_add(1);
+    }
+}
+
+fn spool_error(error: io::Error) -> Error {
+    Error::new(ErrorCode::Io, "cannot keep a large value in a temporary file")
+        .cause(error)
+        .hint("set TMPDIR to a directory with more free space")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::slots::{database_prefix, split_database};
+
+    #[test]
+    fn staging_key_shares_the_slot_and_the_database_of_its_key() {
+        let late_tag = [&[b'x'; 4090][..], b"{tag}"].concat();
+        let in_database = [&database_prefix(3)[..], b"queue"].concat();
+        for key in [&b"queue"[..], b"{user}queue", b"a{}b", b"a{b", &late_tag, &in_database] {
+            let staging = staging_key(key);
+            assert!(slot(&staging) == slot(key) && staging.len() <= MAX_KEY_LEN);
+            assert_eq!(split_database(&staging).0, split_database(key).0);
+        }
+    }
+}

@@ -1,0 +1,16 @@
+//! Moves data into and out of a cluster. This code runs in the CLI.
+//!
+//! Keys travel as one logical stream, a [`crate::kv::dump::KeyInfo`] followed by [`crate::kv::dump::Piece`]s, between
+//! these sources and sinks:
+//!
+//! | Command | Source | Sink |
+//! |---|---|---|
+//! | `backup` | the snapshots of the groups | an [`archive`] |
+//! | `restore` | an [`archive`] | the [`loader`] |
+//! | `import` | a [`redis`] server | the [`loader`] |
+
+pub mod archive;
+pub mod backup;
+pub mod loader;
+pub mod redis;
+pub mod restore;
