@@ -4,13 +4,14 @@
 //! paused with Ctrl-S. To keep a node responsive, lines go through a bounded queue to a dedicated thread.
 //! Lines that do not fit in the queue are dropped and counted.
 
+use crate::backoff::Backoff;
 use log::Level;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const MAX_QUEUED_LINES: usize = 1024;
 /// How long [`flush`] waits for the queue to drain.
@@ -89,10 +90,9 @@ fn write_formatted(mut line: Vec<u8>) {
 
 /// Waits up to 100 ms for queued lines to be written.
 pub fn flush() {
-    let deadline = Instant::now() + FLUSH_TIMEOUT;
-    while QUEUED_LINES.load(Ordering::Relaxed) > 0 && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    Backoff::up_to(Duration::from_millis(2))
+        .within(FLUSH_TIMEOUT)
+        .wait_for(|| QUEUED_LINES.load(Ordering::Relaxed) == 0);
 }
 
 /// Like [`write()`], but for loggers. Each call must pass complete lines, which are not formatted again.

@@ -5,9 +5,8 @@ use crate::api::{
     RebalanceRequest, Verification, WorkerReport,
 };
 use crate::backoff::Backoff;
-use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::error::{Error, ErrorCode, Result};
 use crate::http::{NodeRequest, NodeResponse};
-use crate::kv::percent_encode;
 use crate::parallel::parallel_map;
 use crate::retry::MAX_ATTEMPT_TIMEOUT;
 use crate::routes::{METADATA_TIMEOUT, Target};

@@ -69,6 +69,11 @@ impl Backoff {
             }
         }
     }
+
+    /// Blocks until `is_done` returns `true` or the backoff ends, and returns its last result.
+    pub fn wait_for(self, mut is_done: impl FnMut() -> bool) -> bool {
+        self.poll(|| is_done().then_some(())).is_some()
+    }
 }
 
 impl Iterator for Backoff {

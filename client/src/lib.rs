@@ -106,6 +106,7 @@ pub use stat::KeyStat;
 pub use upload::ReadSeek;
 pub use watch::{Watch, WatchEvent, WatchEventKind, WatchOptions};
 
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::CaBundle;
 use parking_lot::Mutex;
@@ -126,7 +127,7 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// See [`ClientBuilder::cross_check`].
 const DEFAULT_CROSS_CHECK: Duration = Duration::from_millis(100);
-/// Delay between connection attempts while the node is still starting.
+/// Longest delay between connection attempts while the node is still starting.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A blocking client for one catstore cluster.
@@ -242,14 +243,10 @@ impl ClientBuilder {
             ));
         }
         let deadline = Instant::now() + client.timeout / 3;
-        loop {
-            match client.discover_routes(deadline, cross_check) {
-                Err(error) if error.code().is_unavailable() && Instant::now() < deadline => {
-                    std::thread::sleep(STARTUP_POLL_INTERVAL);
-                }
-                result => return result.map(|()| client),
-            }
-        }
+        let backoff = Backoff::up_to(STARTUP_POLL_INTERVAL).until(deadline);
+        backoff
+            .retry(|error| error.code().is_unavailable(), || client.discover_routes(deadline, cross_check))?;
+        Ok(client)
     }
 }
 

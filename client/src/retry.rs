@@ -10,6 +10,7 @@
 //!   have been applied. If no such reply arrives before the deadline, the request fails with
 //!   [`ErrorCode::UnknownOutcome`].
 
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use crate::http::{AttemptError, NodeRequest, NodeResponse};
 use crate::routes::{Candidates, Target};
@@ -19,10 +20,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::http::Method;
 
-/// The first backoff. Each subsequent one is twice as long.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+/// An attempt gets at least this much time, even if the deadline is closer.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(50);
 /// Upper bound on the backoff, unless the node requests a longer one.
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Timeout of the first attempt of an idempotent request. It doubles after each backoff, up to
 /// [`MAX_ATTEMPT_TIMEOUT`].
 const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -81,14 +82,6 @@ fn decide(code: ErrorCode, state: AttemptState) -> RetryAction {
     }
 }
 
-/// Returns an exponential backoff with jitter, between 50% and 100% of the nominal delay, so that clients do
-/// not retry in lockstep.
-pub(crate) fn backoff(backoff_count: u32) -> Duration {
-    let nominal = INITIAL_BACKOFF.saturating_mul(1 << backoff_count.min(16)).min(MAX_BACKOFF);
-    let jitter = getrandom::u32().map_or(0.5, |random| f64::from(random) / f64::from(u32::MAX));
-    nominal.mul_f64(0.5 + 0.5 * jitter)
-}
-
 impl Client {
     /// Executes a write with the same request ID on every attempt. A group that receives a duplicate replays
     /// its original reply.
@@ -122,7 +115,7 @@ impl Client {
             start,
             deadline: start + timeout,
             tried: Vec::new(),
-            backoff_count: 0,
+            backoff: Backoff::up_to(MAX_BACKOFF),
             unknown: None,
             cause: None,
         };
@@ -153,7 +146,7 @@ impl Client {
                 Ok(value) => {
                     self.record_attempt(&address, false);
                     if attempts.tried.len() > 1
-                        || attempts.backoff_count > 0
+                        || attempts.backoff.delays() > 0
                         || self.should_refresh_routes(epoch)
                     {
                         let _ = self.refresh_routes(Instant::now() + ROUTE_REFRESH_TIMEOUT);
@@ -186,7 +179,7 @@ struct Attempts {
     deadline: Instant,
     /// The nodes tried in the current round. Cleared once every candidate has been tried.
     tried: Vec<String>,
-    backoff_count: u32,
+    backoff: Backoff,
     /// The error of the latest attempt that may have been applied.
     unknown: Option<Error>,
     /// The most recent error other than `DeadlineExceeded`. The last attempt often starts too close to the
@@ -209,11 +202,11 @@ impl Attempts {
     /// Returns the timeout for the next attempt.
     fn next_timeout(&self, request: &NodeRequest<'_>) -> Duration {
         let limit = if request.is_idempotent {
-            INITIAL_ATTEMPT_TIMEOUT * (1 << self.backoff_count.min(2))
+            INITIAL_ATTEMPT_TIMEOUT * (1 << self.backoff.delays().min(2))
         } else {
             MAX_ATTEMPT_TIMEOUT
         };
-        limit.min(self.deadline.saturating_duration_since(Instant::now())).max(INITIAL_BACKOFF)
+        limit.min(self.deadline.saturating_duration_since(Instant::now())).max(MIN_ATTEMPT_TIMEOUT)
     }
 
     /// Records a failed attempt and returns the backoff before the next one, which is zero for an immediate
@@ -245,7 +238,7 @@ impl Attempts {
         let backoff = match action {
             RetryAction::GiveUp => return Err(self.final_error(failure.error)),
             RetryAction::NextNode => Duration::ZERO,
-            RetryAction::BackOff => backoff(self.backoff_count).max(failure.retry_after),
+            RetryAction::BackOff => self.backoff.next().unwrap_or_default().max(failure.retry_after),
         };
         let deadline = if code == ErrorCode::NoWorkers {
             self.deadline.min(self.start + NO_WORKERS_TIMEOUT)
@@ -255,11 +248,8 @@ impl Attempts {
         if Instant::now() + backoff >= deadline {
             return Err(self.final_error(failure.error));
         }
-        if !backoff.is_zero() {
-            self.backoff_count += 1;
-            if !state.any_left {
-                self.tried.clear();
-            }
+        if !backoff.is_zero() && !state.any_left {
+            self.tried.clear();
         }
         Ok(backoff)
     }
@@ -393,13 +383,6 @@ mod tests {
         for code in ErrorCode::ALL.into_iter().filter(|code| code.retry_advice() == RetryAdvice::Never) {
             assert_eq!(decide(code, MEMBERS_LEFT), RetryAction::GiveUp);
         }
-    }
-
-    #[test]
-    fn backoff_is_capped() {
-        assert!(
-            backoff(0) <= INITIAL_BACKOFF && backoff(40) <= MAX_BACKOFF && backoff(40) >= MAX_BACKOFF / 2
-        );
     }
 
     #[test]

@@ -2,11 +2,12 @@
 
 use crate::Client;
 use crate::api::{ChangedKey, WatchReset};
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::event_stream::{EventStream, RawEvent};
 use crate::http::{AttemptError, NodeRequest};
 use crate::kv::{percent_encode, validate_key};
-use crate::retry::{MAX_ATTEMPT_TIMEOUT, backoff};
+use crate::retry::{MAX_ATTEMPT_TIMEOUT, MAX_BACKOFF};
 use crate::routes::{METADATA_TIMEOUT, Target};
 use std::time::{Duration, Instant};
 use ureq::http::Method;
@@ -173,7 +174,7 @@ pub struct Watch<'a> {
     /// When the most recent stream was opened.
     opened_at: Option<Instant>,
     /// The number of consecutive streams that ended sooner than [`MIN_HEALTHY_STREAM`].
-    short_streams: u32,
+    short_stream_backoff: Backoff,
     /// Whether the connection was lost and has not been restored.
     is_interrupted: bool,
     on_connection_change: fn(bool),
@@ -206,7 +207,7 @@ impl<'a> Watch<'a> {
             pending: None,
             tried: Vec::new(),
             opened_at: None,
-            short_streams: 0,
+            short_stream_backoff: Backoff::up_to(MAX_BACKOFF),
             is_interrupted: false,
             on_connection_change: |_| {},
         };
@@ -221,7 +222,7 @@ impl<'a> Watch<'a> {
 
     /// Tries all known nodes in rounds until one opens a stream, the error is permanent, or `deadline` passes.
     fn connect(&mut self, deadline: Option<Instant>) -> Result<()> {
-        let (client, mut round) = (self.client, 0);
+        let (client, mut backoff) = (self.client, Backoff::up_to(MAX_BACKOFF));
         let result = 'rounds: loop {
             let mut nodes = client.candidates(Target::Any).addresses;
             nodes.extend(client.seeds.iter().cloned());
@@ -231,7 +232,7 @@ impl<'a> Watch<'a> {
                 if nodes[..index].contains(node) {
                     continue;
                 }
-                let timeout = (METADATA_TIMEOUT * (round.min(3) + 1)).min(MAX_ATTEMPT_TIMEOUT);
+                let timeout = (METADATA_TIMEOUT * (backoff.delays().min(3) + 1)).min(MAX_ATTEMPT_TIMEOUT);
                 self.tried.retain(|tried| tried != node);
                 self.tried.push(node.clone());
                 let opened = self.open(node, timeout);
@@ -243,16 +244,15 @@ impl<'a> Watch<'a> {
                     break 'rounds Err(error);
                 }
                 log::debug!("{node}: {error}");
-                if let Some(callback) = client.on_retry.as_ref().filter(|_| round > 0) {
+                if let Some(callback) = client.on_retry.as_ref().filter(|_| backoff.delays() > 0) {
                     callback(Some(&format!("{}; retrying", error.detail())));
                 }
             }
-            std::thread::sleep(backoff(round));
-            round = round.saturating_add(1);
+            backoff.sleep();
             // If the refresh fails, the cached topology may still work.
             let _ = client.refresh_routes(Instant::now() + METADATA_TIMEOUT);
         };
-        if let Some(callback) = client.on_retry.as_ref().filter(|_| round > 0) {
+        if let Some(callback) = client.on_retry.as_ref().filter(|_| backoff.delays() > 0) {
             callback(None);
         }
         result
@@ -276,10 +276,9 @@ impl<'a> Watch<'a> {
 
     fn reconnect(&mut self) -> Result<Option<WatchEvent>> {
         if self.opened_at.is_some_and(|opened| opened.elapsed() < MIN_HEALTHY_STREAM) {
-            std::thread::sleep(backoff(self.short_streams));
-            self.short_streams = self.short_streams.saturating_add(1);
+            self.short_stream_backoff.sleep();
         } else {
-            self.short_streams = 0;
+            self.short_stream_backoff = Backoff::up_to(MAX_BACKOFF);
         }
         match self.connect(None) {
             Err(error) if error.code() == ErrorCode::CursorExpired => Ok(Some(self.cursor_expired())),

@@ -1,8 +1,7 @@
 //! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
 use super::terminal::logging::LogFormat;
-use super::terminal::{output};
-use crate::text;
+use super::terminal::output;
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::client::{Client, ClientBuilder, parse_address};
 use crate::error::{Error, ErrorCode, Result};
@@ -10,6 +9,7 @@ use crate::node::{NodeOptions, NodeTls, Tokens};
 use crate::reload::Reloadable;
 use crate::server::http;
 use crate::system::default_row_cache_size;
+use crate::text;
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction};
 use std::ffi::OsStr;

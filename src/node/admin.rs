@@ -9,6 +9,7 @@ use super::{
 };
 use crate::access::{Caller, Role};
 use crate::api::{BackupView, ClusterView, WorkerReport};
+use crate::backoff::Backoff;
 use crate::cluster::messages::RecoveryReport;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::dump::export;
@@ -265,7 +266,7 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
         matches!(error.code(), ErrorCode::Overloaded | ErrorCode::Migrating)
             || error.code().retry_advice() == RetryAdvice::Never
     };
-    while Instant::now() < deadline {
+    for delay in Backoff::up_to(BACKUP_RETRY_DELAY).until(deadline) {
         match begin_backup(node, group, deadline).await {
             Err(error) if !is_final(&error) => {}
             result => return result,
@@ -278,7 +279,7 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
                 Err(_) => {}
             }
         }
-        tokio::time::sleep(BACKUP_RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now()))).await;
+        tokio::time::sleep(delay).await;
     }
     Err(no_leader(group))
 }

@@ -10,6 +10,7 @@
 use super::address::host_of;
 use super::options::NodeOptions;
 use super::{Event, Node, health, spawn_thread};
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::{stderr, system};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -19,7 +20,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The time limit for the entire shutdown.
@@ -31,7 +32,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSE_RESERVE: Duration = Duration::from_millis(1200);
 /// Draining ends after this many consecutive polls without an open connection. A connection that was just
 /// accepted may not be counted yet.
-const IDLE_POLLS: u32 = 10;
+const IDLE_POLLS: u32 = 16;
 /// How often the main thread checks the replica, the token file and the certificate.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ROUTER_TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -176,15 +177,9 @@ pub(super) fn transfer_leadership(node: &Node, timeout: Duration) {
     }
 }
 
-/// Polls `done` every 5 ms until `deadline`. Returns whether it became true.
-pub fn wait_until(deadline: Instant, mut done: impl FnMut() -> bool) -> bool {
-    while !done() {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        thread::sleep(Duration::from_millis(5));
-    }
-    true
+/// Blocks until `done` returns `true` or `deadline` passes. Returns whether it became true.
+pub fn wait_until(deadline: Instant, done: impl FnMut() -> bool) -> bool {
+    Backoff::up_to(Duration::from_millis(5)).until(deadline).wait_for(done)
 }
 
 /// The first SIGINT or SIGTERM starts a graceful shutdown, and the second exits immediately. SIGHUP is

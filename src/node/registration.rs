@@ -2,6 +2,7 @@
 
 use super::endpoints::Identification;
 use super::{Node, NodeInfo};
+use crate::backoff::Backoff;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
@@ -42,7 +43,7 @@ pub fn register_new(
     hint: &str,
 ) -> Result<RegisterReply> {
     use ErrorCode::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
-    let deadline = Instant::now() + FIRST_REGISTRATION_TIMEOUT;
+    let mut backoff = Backoff::up_to(RETRY_DELAY).within(FIRST_REGISTRATION_TIMEOUT);
     let mut logged_at: Option<Instant> = None;
     loop {
         let last_error =
@@ -59,7 +60,7 @@ pub fn register_new(
             // All rejections result in the same exit code.
             return Err(Error::new(ErrorCode::Conflict, last_error.to_string()));
         }
-        if Instant::now() > deadline {
+        if !backoff.sleep() {
             let (seconds, masters) = (FIRST_REGISTRATION_TIMEOUT.as_secs(), configured.join(", "));
             let detail =
                 format!("cannot register with a master within {seconds} s; tried {masters} ({last_error})");
@@ -69,7 +70,6 @@ pub fn register_new(
             log::warn!("waiting for a master: {last_error}");
             logged_at = Some(Instant::now());
         }
-        std::thread::sleep(RETRY_DELAY);
     }
 }
 

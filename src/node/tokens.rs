@@ -3,10 +3,10 @@
 //! Each line is `ROLE TOKEN [PREFIX]`. A long alphanumeric token on its own has the `admin` role, and a line
 //! that starts with `#` is a comment. The prefix is percent-encoded and applies in every Redis database.
 
-use crate::percent;
 use crate::access::{Caller, Role};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
+use crate::percent;
 use crate::reload::Reloadable;
 use std::collections::HashMap;
 use std::path::Path;

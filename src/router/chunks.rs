@@ -7,6 +7,7 @@
 use super::Router;
 use super::endpoints::{ReadChunk, ReadChunkRequest};
 use crate::access::{Caller, Tenant, printable};
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ChunkedValue;
 use crate::kv::chunks::read_chunk;
@@ -184,7 +185,7 @@ impl Router {
         let chunk_size = u64::from(value.layout.chunk_size);
         let chunk_length = value.size.saturating_sub(u64::from(number) * chunk_size).min(chunk_size);
         let range = Some(range).filter(|range| *range != (0..chunk_length as usize));
-        let give_up_at = Instant::now() + REPAIR_TIMEOUT;
+        let mut backoff = Backoff::up_to(REPAIR_POLL_INTERVAL).within(REPAIR_TIMEOUT);
         loop {
             let permit = match unbuffered_for {
                 Some(tenant) => Some(pools::UNBUFFERED_READS.acquire(tenant, 1).await),
@@ -197,8 +198,8 @@ impl Router {
                     .map_err(|error| replica.report_failure(&snapshot, &error))
             });
             match read.await {
-                Err(error) if error.code().is_data_in_transit() && Instant::now() < give_up_at => {
-                    tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+                Err(error) if error.code().is_data_in_transit() => {
+                    tokio::time::sleep(backoff.next().ok_or(error)?).await;
                 }
                 result => return result,
             }

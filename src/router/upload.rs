@@ -7,6 +7,7 @@
 use super::{Options, Router};
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl, UploadCommand, UploadId,
@@ -18,7 +19,7 @@ use crate::system::random_u64;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use std::pin::{Pin, pin};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Maximum number of in-flight chunks per value. The leader accepts twice as many out of order.
 const CHUNKS_IN_FLIGHT: usize = 8;
@@ -193,7 +194,7 @@ impl Router {
     /// Writes one chunk. Retries while the group is overloaded, because the client cannot send a single chunk
     /// again.
     async fn write_chunk(&self, caller: &Caller, command: UploadCommand, options: Options) -> Result<()> {
-        let give_up_at = Instant::now() + OVERLOAD_TIMEOUT;
+        let mut backoff = Backoff::up_to(OVERLOAD_BACKOFF).within(OVERLOAD_TIMEOUT);
         loop {
             let result = self.upload_step(caller, command.clone(), options).await;
             // A chunk misses its deadline when it waits too long in the leader's queue.
@@ -203,8 +204,8 @@ impl Router {
                 _ => error,
             });
             match result {
-                Err(error) if error.code() == ErrorCode::Overloaded && Instant::now() < give_up_at => {
-                    tokio::time::sleep(OVERLOAD_BACKOFF).await;
+                Err(error) if error.code() == ErrorCode::Overloaded => {
+                    tokio::time::sleep(backoff.next().ok_or(error)?).await;
                 }
                 result => return result.map(drop),
             }

@@ -9,12 +9,13 @@ use super::fs_util;
 use super::leveldb::{LevelDbContext, LevelDbState};
 use super::state::{GenerationBuilder, Generations, State, WriteBatch};
 use super::value_log::ValueLogWriter;
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::spawn;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How often to check whether a generation still has readers.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -107,15 +108,14 @@ impl LevelDbGenerations {
     pub fn close(self, timeout: Duration) -> Result<()> {
         let LevelDbGenerations { dir, live, context, .. } = self;
         drop(live);
-        let started = Instant::now();
         // Every open generation holds a reference to the directory lock.
-        while Arc::strong_count(&context.lock) > 1 {
-            if started.elapsed() > timeout {
-                let detail = format!("{} still has readers after {timeout:?}", dir.display());
-                return Err(Error::new(ErrorCode::StorageFailure, detail)
-                    .hint("stop this process before reusing the data directory"));
-            }
-            std::thread::sleep(READER_POLL_INTERVAL.min(timeout));
+        if !Backoff::up_to(READER_POLL_INTERVAL)
+            .within(timeout)
+            .wait_for(|| Arc::strong_count(&context.lock) == 1)
+        {
+            let detail = format!("{} still has readers after {timeout:?}", dir.display());
+            return Err(Error::new(ErrorCode::StorageFailure, detail)
+                .hint("stop this process before reusing the data directory"));
         }
         Ok(())
     }

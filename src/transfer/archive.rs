@@ -7,10 +7,10 @@
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
 //! [`INDEX_NAME`]. An archive without it is incomplete.
 
-use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::percent::decode;
+use crate::text;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use std::cell::Cell;
@@ -390,7 +390,6 @@ impl Read for EntryReader<'_> {
 pub fn corrupt_archive(reason: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("the archive is corrupt: {reason}"))
 }
-
 
 /// Returns the file name for a key. A name that is too long is truncated, and `%~` and a hash of the key are
 /// inserted before `suffix`.

@@ -176,14 +176,16 @@ impl Backup<'_> {
             }
         }
         let index = archive.index;
-        let file = archive.finish(wall_clock_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.target.file));
+        let file =
+            archive.finish(wall_clock_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.target.file));
         Ok((file.map_err(write_error)?, index))
     }
 
     /// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
     fn take_snapshot(&self, missing: &SlotSet) -> Result<(u32, BackupView)> {
         let owner = || {
-            let owner = missing.spans().first().and_then(|span| self.client.cached_view().slots.owner(span.first));
+            let owner =
+                missing.spans().first().and_then(|span| self.client.cached_view().slots.owner(span.first));
             owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))
         };
         owner()?;
@@ -196,7 +198,13 @@ impl Backup<'_> {
     }
 
     /// Writes the keys of `snapshot` that are in the `missing` slots. Returns the slots that were backed up.
-    fn write_group(&self, group: u32, snapshot: &BackupView, missing: &SlotSet, archive: &mut Archive) -> Result<SlotSet> {
+    fn write_group(
+        &self,
+        group: u32,
+        snapshot: &BackupView,
+        missing: &SlotSet,
+        archive: &mut Archive,
+    ) -> Result<SlotSet> {
         // The intersection of the missing slots and those in the snapshot.
         let slots = missing.difference(&missing.difference(&snapshot.slots));
         if slots.is_empty() {
@@ -224,13 +232,20 @@ impl Backup<'_> {
     }
 
     fn fetch(&self, snapshot: &BackupView, position: &ExportPosition) -> Result<Export> {
-        let malformed = |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
+        let malformed =
+            |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
         let bytes = self.client.read_backup(snapshot, &codec::encode(position).map_err(malformed)?)?;
         codec::decode(&bytes.into()).map_err(malformed)
     }
 
     /// Writes the next piece of `value`. After the last one, checks that the value is complete.
-    fn write_piece(&self, value: &mut ValueWriter, piece: ExportedPiece, expires_at_ms: Option<u64>, archive: &mut Archive) -> Result<()> {
+    fn write_piece(
+        &self,
+        value: &mut ValueWriter,
+        piece: ExportedPiece,
+        expires_at_ms: Option<u64>,
+        archive: &mut Archive,
+    ) -> Result<()> {
         let ExportedPiece { length, checksum, is_last, .. } = piece;
         let entry = ArchiveEntry {
             key: piece.info.key.clone(),
@@ -244,7 +259,8 @@ impl Backup<'_> {
         value.write(&entry, piece, archive).map_err(|error| self.write_error(error))?;
         if is_last {
             let written = std::mem::take(value);
-            if written.length != length || checksum.is_some_and(|checksum| checksum != written.crc.finalize()) {
+            if written.length != length || checksum.is_some_and(|checksum| checksum != written.crc.finalize())
+            {
                 let detail = format!("the value of {} is incomplete or corrupt", text::escape(&entry.key));
                 return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
             }
@@ -274,7 +290,12 @@ struct ValueWriter {
 }
 
 impl ValueWriter {
-    fn write(&mut self, entry: &ArchiveEntry, exported: ExportedPiece, archive: &mut Archive) -> io::Result<()> {
+    fn write(
+        &mut self,
+        entry: &ArchiveEntry,
+        exported: ExportedPiece,
+        archive: &mut Archive,
+    ) -> io::Result<()> {
         let ExportedPiece { info, version, length, checksum, piece, is_last, .. } = exported;
         self.pieces += 1;
         let bytes = match piece {

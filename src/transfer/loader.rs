@@ -124,7 +124,8 @@ impl<'a> Loader<'a> {
             if value.weight >= LOAD_WEIGHT {
                 self.stage(value)?;
             }
-            let has_too_many_fields = matches!(&item, Item::Entry { fields, .. } if fields.len() > MAX_ENTRY_FIELDS);
+            let has_too_many_fields =
+                matches!(&item, Item::Entry { fields, .. } if fields.len() > MAX_ENTRY_FIELDS);
             if has_too_many_fields || item.size() > MAX_ELEMENT_BYTES {
                 value.rejection.get_or_insert_with(|| "one of its elements is too large".to_owned());
             }
@@ -198,7 +199,11 @@ impl<'a> Loader<'a> {
         } else {
             let staging = value.staging.insert(staging_key(&value.info.key));
             // The TTL starts when the upload completes.
-            let options = PutOptions { content_type: Some(content_type), ttl: Some(STAGING_TTL), ..PutOptions::default() };
+            let options = PutOptions {
+                content_type: Some(content_type),
+                ttl: Some(STAGING_TTL),
+                ..PutOptions::default()
+            };
             value.rejection = rejection(self.client.put_file(staging, &mut value.string, options).map(drop))?;
         }
         Ok(())
@@ -241,7 +246,9 @@ impl<'a> Loader<'a> {
         }
         match rejection(result)? {
             None => self.written += keys.len() as u64,
-            Some(reason) if keys.len() == 1 => self.rejections.push(Rejection { key: first.key.clone(), reason }),
+            Some(reason) if keys.len() == 1 => {
+                self.rejections.push(Rejection { key: first.key.clone(), reason })
+            }
             Some(_) => {
                 let (left, right) = keys.split_at(keys.len() / 2);
                 self.write_small(left)?;

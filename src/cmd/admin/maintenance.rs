@@ -5,8 +5,8 @@ use crate::api::{ClusterView, Problem, PromoteReply};
 use crate::client::{Client, parse_address};
 use crate::cmd::options::{AuthArgs, ClientArgs, connect};
 use crate::cmd::terminal::{output, progress};
-use crate::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::text;
 use serde::Serialize;
 use std::collections::BTreeSet;
 

@@ -4,8 +4,8 @@
 use crate::api::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
-use crate::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::text;
 
 /// Arguments of `catstore rebalance`.
 #[derive(Debug, clap::Args)]

@@ -2,13 +2,14 @@
 //! so any master can provide the status.
 
 use crate::api::{GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus};
+use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
-use crate::text::{self, or_dash};
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
+use crate::text::{self, or_dash};
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Interval between requests to a master that is still waiting for the first heartbeats.
 const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,9 +38,8 @@ impl Args {
         let client = self.client.connect_patiently()?;
         if !self.watch {
             let mut status = fetch(&client)?;
-            let deadline = Instant::now() + WARM_UP_TIMEOUT;
-            while awaits_heartbeats(&status) && Instant::now() < deadline {
-                std::thread::sleep(WARM_UP_POLL_INTERVAL);
+            let mut backoff = Backoff::up_to(WARM_UP_POLL_INTERVAL).within(WARM_UP_TIMEOUT);
+            while awaits_heartbeats(&status) && backoff.sleep() {
                 status = fetch(&client)?;
             }
             let written = if self.json {

@@ -1,9 +1,9 @@
 //! `catstore delete --prefix PREFIX`: deletes all keys that start with a prefix.
 
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
-use crate::cmd::terminal::{output};
-use crate::text;
+use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
+use crate::text;
 use std::ffi::OsStr;
 
 /// Prints the keys that [`delete`] would delete, one per line.

@@ -2,9 +2,9 @@
 
 use crate::api::{KeyType, ListedKey};
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
-use crate::cmd::terminal::{output};
-use crate::text;
+use crate::cmd::terminal::output;
 use crate::error::Result;
+use crate::text;
 use serde_json::json;
 use std::ffi::OsString;
 use std::num::NonZeroUsize;

@@ -3,9 +3,9 @@
 use super::get::key_not_found;
 use crate::api::JsonBytes;
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
-use crate::cmd::terminal::{output};
-use crate::text;
+use crate::cmd::terminal::output;
 use crate::error::Result;
+use crate::text;
 use serde_json::json;
 use std::ffi::OsString;
 use time::OffsetDateTime;

@@ -2,10 +2,10 @@
 
 use crate::client::{WatchEvent, WatchEventKind, WatchOptions};
 use crate::cmd::options::{ClientArgs, DatabaseArgs};
-use crate::cmd::terminal::{output};
-use crate::text;
+use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
+use crate::text;
 use serde_json::json;
 use std::ffi::OsString;
 

@@ -1,12 +1,13 @@
 //! `catstore demo`: runs a cluster in a temporary directory and stores two sample values. The nodes are child
 //! processes that exit with the demo.
 
+use crate::backoff::Backoff;
 use crate::client::{Client, PutOptions};
 use crate::cmd::admin::status;
 use crate::cmd::terminal::{output, signals};
-use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shell_quote;
+use crate::text;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use std::io::{self, BufRead, BufReader};
 use std::net::TcpListener;
@@ -14,7 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The value of key `B`.
 const SAMPLE_IMAGE: &[u8] = include_bytes!("../../../examples/cat.jpg");
@@ -80,13 +81,11 @@ impl Args {
         put_and_get(&client, "A", b"happy", "text/plain; charset=utf-8")?;
         put_and_get(&client, "B", SAMPLE_IMAGE, "image/jpeg")?;
         // Wait for the next heartbeats to report the voters and key counts to the master.
-        let (deadline, voters) =
-            (Instant::now() + STATUS_TIMEOUT, usize::from((self.workers - 1) / 2 * 2 + 1));
-        let mut status = status::fetch(&client)?;
-        while Instant::now() < deadline
-            && !status.groups.iter().all(|group| group.voters.len() >= voters && group.keys >= Some(2))
+        let mut backoff = Backoff::up_to(POLL_INTERVAL).within(STATUS_TIMEOUT);
+        let (voters, mut status) = (usize::from((self.workers - 1) / 2 * 2 + 1), status::fetch(&client)?);
+        while !status.groups.iter().all(|group| group.voters.len() >= voters && group.keys >= Some(2))
+            && backoff.sleep()
         {
-            std::thread::sleep(POLL_INTERVAL);
             status = status::fetch(&client)?;
         }
         output::write(format!("\n{}", status::render(&status)).as_bytes())?;

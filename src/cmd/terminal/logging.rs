@@ -1,8 +1,8 @@
 //! Logger setup and log formats.
 
-use crate::text;
 use crate::error::Error;
 use crate::stderr::{self, NonBlockingWriter};
+use crate::text;
 use log::Level;
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};

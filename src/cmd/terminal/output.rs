@@ -2,10 +2,10 @@
 //!
 //! A closed standard output (`catstore list | head`) is not a failure. The command stops without a message.
 
-use crate::text;
 use crate::api::Problem;
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
+use crate::text;
 use std::fmt;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};

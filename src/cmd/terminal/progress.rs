@@ -1,9 +1,9 @@
 //! Progress bars and polling for long-running operations.
 
-use super::{output};
-use crate::text;
+use super::output;
 use crate::api::{MigrationPhase, MigrationStatus, MigrationTask};
 use crate::error::{Result, RetryAdvice};
+use crate::text;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::{Duration, Instant};
 

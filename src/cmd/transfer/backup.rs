@@ -66,4 +66,3 @@ impl Args {
 fn write_error(name: &str) -> impl Fn(io::Error) -> Error {
     get::write_error(Path::new(name))
 }
-

@@ -4,20 +4,20 @@
 //! including hosted services, but it means that the copy is not a point-in-time snapshot. The keys are therefore
 //! read a second time, to check that they have not changed.
 
-use crate::transfer::loader::{Incoming, Loader, Rejection};
-use crate::kv::dump::{KeyInfo, Piece};
-use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
-use crate::cmd::terminal::{output, progress};
-use crate::text;
-use crate::api::slots::{DATABASE_COUNT, database_prefix, split_database};
 use crate::api::KeyType;
+use crate::api::slots::{DATABASE_COUNT, database_prefix, split_database};
 use crate::client::MAX_KEY_LEN;
 use crate::clock::wall_clock_ms;
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
+use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::{KeyInfo, Piece};
 use crate::kv::glob;
-use indicatif::ProgressBar;
+use crate::text;
+use crate::transfer::loader::{Incoming, Loader, Rejection};
 use crate::transfer::redis::ledger::{Digest, Expiry, Ledger};
 use crate::transfer::redis::source::{Location, Quota, ReadError, SCAN_KEYS, Source};
+use indicatif::ProgressBar;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
@@ -107,8 +107,13 @@ impl Args {
         let failed = format!("{} could not be imported", text::pluralize(import.failed, "key"));
         if !self.dry_run && !self.allow_changes {
             let checked = import.check_unchanged(&mut source).and_then(|()| {
-                let Some((before, after)) = writes_before.zip(source.write_count(location.database)?) else { return Ok(()) };
-                check_writes(after.since(before), pattern.is_none() && before.is_of_database && after.is_of_database)
+                let Some((before, after)) = writes_before.zip(source.write_count(location.database)?) else {
+                    return Ok(());
+                };
+                check_writes(
+                    after.since(before),
+                    pattern.is_none() && before.is_of_database && after.is_of_database,
+                )
             });
             checked.map_err(|error| if import.failed > 0 { error.context(&failed) } else { error })?;
         }
@@ -132,7 +137,8 @@ fn check_writes(count: u64, are_to_imported_keys: bool) -> Result<()> {
 }
 
 fn changed_error(evidence: &str) -> Error {
-    let detail = format!("the source changed during the import, so the copy may lack or repeat data: {evidence}");
+    let detail =
+        format!("the source changed during the import, so the copy may lack or repeat data: {evidence}");
     Error::new(ErrorCode::Conflict, detail).hint(
         "stop the applications, delete the imported keys and import again, or accept this with --allow-changes",
     )
@@ -181,9 +187,9 @@ impl Import<'_> {
             quota.charge(count).map_err(|reason| Error::new(ErrorCode::Io, reason))?;
             names.retain(|name| self.check_name(name));
             for names in names.chunks(2 * SCAN_KEYS) {
-                for name in
-                    source.read_small(names, |name, key_type, piece, expiry| self.store(name, key_type, piece, expiry))?
-                {
+                for name in source.read_small(names, |name, key_type, piece, expiry| {
+                    self.store(name, key_type, piece, expiry)
+                })? {
                     self.copy_large(source, &name)?;
                 }
             }
@@ -207,7 +213,11 @@ impl Import<'_> {
         }
         let example =
             self.ledger.example.as_ref().map(|name| format!(", such as \"{}\"", text::excerpt(name)));
-        Err(changed_error(&format!("{} changed{}", text::pluralize(changes, "key"), example.unwrap_or_default())))
+        Err(changed_error(&format!(
+            "{} changed{}",
+            text::pluralize(changes, "key"),
+            example.unwrap_or_default()
+        )))
     }
 
     /// Returns whether a key with this name was asked for and can be stored. If not, it is reported as failed.
@@ -228,7 +238,12 @@ impl Import<'_> {
 
     fn begin(&self, name: &[u8], key_type: KeyType) -> (Incoming, Digest) {
         // Redis can modify any string in place.
-        let info = KeyInfo { key: [&self.prefix, name].concat(), key_type, is_block_string: true, ..KeyInfo::default() };
+        let info = KeyInfo {
+            key: [&self.prefix, name].concat(),
+            key_type,
+            is_block_string: true,
+            ..KeyInfo::default()
+        };
         (Incoming::new(info), Digest::new(key_type))
     }
 
@@ -237,7 +252,12 @@ impl Import<'_> {
         self.loader.as_mut().map_or(Ok(()), |loader| loader.write(value, piece))
     }
 
-    fn finish(&mut self, name: &[u8], (value, digest): (Incoming, Digest), expiry: Option<Expiry>) -> Result<()> {
+    fn finish(
+        &mut self,
+        name: &[u8],
+        (value, digest): (Incoming, Digest),
+        expiry: Option<Expiry>,
+    ) -> Result<()> {
         self.read += 1;
         self.ledger.read(name, digest, expiry);
         let expires_at_ms = expiry.map(|expiry| expiry.earliest);

@@ -49,11 +49,15 @@ impl Args {
             return Err(import::rdb_error());
         }
         let report = |Rejection { key, reason }: &Rejection| {
-            bar.suspend(|| output::eprint_line(format!("cannot restore \"{}\": {reason}", text::excerpt(key))));
+            bar.suspend(|| {
+                output::eprint_line(format!("cannot restore \"{}\": {reason}", text::excerpt(key)))
+            });
         };
         let Restored { index, expired, rejected } = match self.dry_run {
             true => Restored { index: verify(reader, length)?, ..Restored::default() },
-            false => restore(&self.client.connect_patiently()?, (reader, length), arg_bytes(&self.into), report)?,
+            false => {
+                restore(&self.client.connect_patiently()?, (reader, length), arg_bytes(&self.into), report)?
+            }
         };
         bar.finish_and_clear();
         if rejected > 0 {

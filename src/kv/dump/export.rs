@@ -106,7 +106,8 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, position: &[u8]) -> Result<Vec
     let position = postcard::from_bytes(position)
         .map_err(|_| Error::new(ErrorCode::BadRequest, "invalid position in a backup"))?;
     let snapshot = replica.backup_snapshot(id)?;
-    let export = read_batch(&snapshot, position).map_err(|error| replica.report_failure(&snapshot, &error))?;
+    let export =
+        read_batch(&snapshot, position).map_err(|error| replica.report_failure(&snapshot, &error))?;
     codec::encode(&export)
         .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
 }
@@ -160,7 +161,8 @@ fn read_piece(
     within.pieces = number.saturating_add(1);
     let value_of = |(row, stored)| {
         let resolved = resolve_row(&*snapshot.view, &*snapshot.state, row, stored)?;
-        Record::decode_unverified(resolved.into_owned()).map(|record| Piece::Bytes(record.into_value().into()))
+        Record::decode_unverified(resolved.into_owned())
+            .map(|record| Piece::Bytes(record.into_value().into()))
     };
     let missing = || Error::new(ErrorCode::BadRequest, "the position is not within the value");
     let stored_key = || Key::from_stored(key.to_vec().into());
@@ -176,11 +178,21 @@ fn read_piece(
             let [start, end] =
                 [number, within.pieces].map(|pieces| meta.size.min(u64::from(pieces) * CHUNK_SIZE as u64));
             let key = stored_key()?;
-            let bytes = inspect(snapshot, |txn| txn.lookup(&key).and_then(|entry| txn.read_range(&entry, start..end)))?;
+            let bytes = inspect(snapshot, |txn| {
+                txn.lookup(&key).and_then(|entry| txn.read_range(&entry, start..end))
+            })?;
             Ok((Piece::Bytes(bytes), end == meta.size))
         }
-        (ValueType::Hash | ValueType::List | ValueType::Set | ValueType::SortedSet | ValueType::Stream, _) => {
-            let query = PageQuery { key: stored_key()?, cursor: within.cursor.take(), limit: PIECE_ITEMS, with_state: true };
+        (
+            ValueType::Hash | ValueType::List | ValueType::Set | ValueType::SortedSet | ValueType::Stream,
+            _,
+        ) => {
+            let query = PageQuery {
+                key: stored_key()?,
+                cursor: within.cursor.take(),
+                limit: PIECE_ITEMS,
+                with_state: true,
+            };
             let page = inspect(snapshot, |txn| query.read(txn))?.ok_or_else(missing)?;
             within.cursor = page.cursor;
             Ok((Piece::items(page.items), within.cursor.is_none()))

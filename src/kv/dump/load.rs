@@ -16,7 +16,9 @@ use crate::kv::types::key::{ExpireFlags, KeyCommand};
 use crate::kv::types::list::{End, ListCommand};
 use crate::kv::types::set::SetCommand;
 use crate::kv::types::sorted_set::{AddOptions, SortedSetCommand};
-use crate::kv::types::stream::{Claim, DeliveryTime, GroupAction, NewId, StreamCommand, StreamId, Threshold, Trim};
+use crate::kv::types::stream::{
+    Claim, DeliveryTime, GroupAction, NewId, StreamCommand, StreamId, Threshold, Trim,
+};
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::ttl::Expiry;
 use crate::store::record::CHUNK_SIZE;
@@ -37,9 +39,15 @@ pub enum LoadStep {
     /// Continues a value. The load fails unless the key exists.
     Extend(Blob, KeyType),
     /// Sets a whole string.
-    String { value: Blob, content_type: String },
+    String {
+        value: Blob,
+        content_type: String,
+    },
     /// Sets a range of a block string.
-    Blocks { offset: u32, bytes: Blob },
+    Blocks {
+        offset: u32,
+        bytes: Blob,
+    },
     /// Adds to a collection.
     Item(Element),
     RenameTo(Blob),
@@ -97,10 +105,14 @@ impl Builder {
             }
             (LoadStep::Extend(key, key_type), _) => {
                 let key = Key::from_stored(key)?;
-                self.transaction.preconditions.push(Precondition { key: key.clone(), expected: Expected::Exists });
+                self.transaction
+                    .preconditions
+                    .push(Precondition { key: key.clone(), expected: Expected::Exists });
                 self.target = Some((key, key_type));
             }
-            (LoadStep::String { value, content_type }, Some((key, KeyType::String))) if value.len() <= CHUNK_SIZE => {
+            (LoadStep::String { value, content_type }, Some((key, KeyType::String)))
+                if value.len() <= CHUNK_SIZE =>
+            {
                 check_content_type(&content_type)?;
                 self.push(StringCommand::Set(Set { content_type, ..Set::new(key, value) }));
             }
@@ -128,7 +140,12 @@ impl Builder {
         match (key_type, item) {
             (KeyType::List, Item::Value(value)) => match previous {
                 Some(Command::List(ListCommand::Push { elements, .. })) => elements.push(blob(value)),
-                _ => self.push(ListCommand::Push { key, end: End::Right, elements: vec![blob(value)], only_if_exists: false }),
+                _ => self.push(ListCommand::Push {
+                    key,
+                    end: End::Right,
+                    elements: vec![blob(value)],
+                    only_if_exists: false,
+                }),
             },
             (KeyType::Set, Item::Value(value)) => match previous {
                 Some(Command::Set(SetCommand::Add { members, .. })) => members.push(blob(value)),
@@ -142,10 +159,17 @@ impl Builder {
                 }
             }
             (KeyType::SortedSet, Item::Scored { member, score }) => {
-                let score = parse_double(score.as_bytes()).ok_or_else(|| invalid("a score is not a valid float"))?;
+                let score =
+                    parse_double(score.as_bytes()).ok_or_else(|| invalid("a score is not a valid float"))?;
                 match previous {
-                    Some(Command::SortedSet(SortedSetCommand::Add { members, .. })) => members.push((score, blob(member))),
-                    _ => self.push(SortedSetCommand::Add { key, options: AddOptions::default(), members: vec![(score, blob(member))] }),
+                    Some(Command::SortedSet(SortedSetCommand::Add { members, .. })) => {
+                        members.push((score, blob(member)))
+                    }
+                    _ => self.push(SortedSetCommand::Add {
+                        key,
+                        options: AddOptions::default(),
+                        members: vec![(score, blob(member))],
+                    }),
                 }
             }
             (KeyType::Stream, item) => self.add_stream_item(key, item)?,
@@ -157,7 +181,8 @@ impl Builder {
     fn add_stream_item(&mut self, key: Key, item: Item) -> Result<()> {
         let command = match item {
             Item::Entry { id, fields } if !fields.is_empty() => {
-                let fields = fields.into_iter().flat_map(|(field, value)| [blob(field), blob(value)]).collect();
+                let fields =
+                    fields.into_iter().flat_map(|(field, value)| [blob(field), blob(value)]).collect();
                 StreamCommand::Add { key, id: NewId::Exact(parse_id(&id)?), fields, create: true, trim: None }
             }
             Item::Group { group, last_delivered_id, entries_read } => {
@@ -190,9 +215,16 @@ impl Builder {
                 let last_id = parse_id(&last_id)?;
                 // Redis can report a greatest deleted ID above the last ID, which `XSETID` would reject.
                 let max_deleted = parse_id(&max_deleted_id)?.min(last_id);
-                StreamCommand::SetId { key, last_id, entries_added: Some(entries_added.min(MAX_COUNTER)), max_deleted }
+                StreamCommand::SetId {
+                    key,
+                    last_id,
+                    entries_added: Some(entries_added.min(MAX_COUNTER)),
+                    max_deleted,
+                }
             }
-            Item::Entry { .. } | Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => return Err(wrong_type()),
+            Item::Entry { .. } | Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => {
+                return Err(wrong_type());
+            }
         };
         self.push(command);
         Ok(())
@@ -208,7 +240,10 @@ impl Builder {
         if std::mem::take(&mut self.has_placeholders)
             && let Some((key, _)) = self.target.clone()
         {
-            self.push(StreamCommand::Trim(key.clone(), Trim { threshold: Threshold::MaxLength(0), limit: None }));
+            self.push(StreamCommand::Trim(
+                key.clone(),
+                Trim { threshold: Threshold::MaxLength(0), limit: None },
+            ));
             let (last_id, max_deleted) = (StreamId::MIN, StreamId::MIN);
             self.push(StreamCommand::SetId { key, last_id, entries_added: None, max_deleted });
         }
@@ -276,9 +311,12 @@ mod tests {
 
     #[test]
     fn greatest_deleted_id_does_not_exceed_the_last_id() {
-        let state = Item::StreamState { last_id: "9-0".into(), entries_added: 1, max_deleted_id: "10-0".into() };
+        let state =
+            Item::StreamState { last_id: "9-0".into(), entries_added: 1, max_deleted_id: "10-0".into() };
         let last = parse_items(KeyType::Stream, vec![state]).unwrap().commands.pop();
-        assert!(matches!(last, Some(Command::Stream(StreamCommand::SetId { max_deleted, .. })) if max_deleted.ms == 9));
+        assert!(
+            matches!(last, Some(Command::Stream(StreamCommand::SetId { max_deleted, .. })) if max_deleted.ms == 9)
+        );
     }
 
     proptest! {

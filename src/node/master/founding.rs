@@ -6,13 +6,14 @@
 //! instance ID then withdraws, and joins the cluster of the other.
 
 use crate::api::ClusterView;
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::endpoints::{Identification, Standing};
 use crate::node::{Node, address};
 use crate::parallel::parallel_map;
 use std::error::Error as _;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for nodes that are starting.
@@ -35,7 +36,7 @@ enum Decision {
 /// Returns the masters to join, or no addresses if this master may create a cluster. Blocks.
 pub fn masters_to_join(node: &Node, addresses: &[String]) -> Result<Vec<String>> {
     let instance_id = node.info().map_or(0, |info| info.instance_id);
-    let (deadline, mut creator) = (Instant::now() + DECISION_TIMEOUT, None);
+    let (mut backoff, mut creator) = (Backoff::up_to(POLL_INTERVAL).within(DECISION_TIMEOUT), None);
     loop {
         let replies = parallel_map(addresses, |address| node.peers.identify(address, IDENTIFY_TIMEOUT));
         let answers: Vec<_> = addresses.iter().map(String::as_str).zip(replies).collect();
@@ -56,12 +57,11 @@ pub fn masters_to_join(node: &Node, addresses: &[String]) -> Result<Vec<String>>
                 creator.insert(address).clone()
             }
         };
-        if Instant::now() > deadline || node.is_stopping() {
+        if node.is_stopping() || !backoff.sleep() {
             let detail =
                 format!("cannot tell whether a cluster exists: {awaited} is starting or does not respond");
             return Err(Error::new(ErrorCode::Unreachable, detail).hint("check that node, then retry"));
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

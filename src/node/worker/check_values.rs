@@ -2,6 +2,7 @@
 
 use crate::api::VerificationStats;
 use crate::api::slots::slot;
+use crate::backoff::Backoff;
 use crate::error::Result;
 use crate::kv::Keyspace;
 use crate::replica::Replica;
@@ -11,7 +12,7 @@ use crate::store::{inspect, keys};
 use crate::system::lower_thread_priority;
 use parking_lot::Mutex;
 use std::ops::ControlFlow;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The number of keys listed per snapshot. Holding a snapshot for long would delay value-log GC and shutdown.
 const PAGE_ROWS: usize = 2000;
@@ -75,16 +76,14 @@ fn read_repaired(
     row: &[u8],
     stats: &Mutex<VerificationStats>,
 ) -> Result<Option<Record>> {
-    let (started, mut waited) = (Instant::now(), false);
+    let mut backoff = Backoff::up_to(REPAIR_POLL_INTERVAL).within(REPAIR_TIMEOUT);
     loop {
         // Bypass the snapshot's view, because a repair changes the row without a log entry.
         let read = replica.snapshot()?.state.record_at(row);
         let is_repairing = read.as_ref().is_err_and(|error| error.code().is_data_in_transit());
-        if !is_repairing || started.elapsed() > REPAIR_TIMEOUT {
-            stats.lock().repaired += u64::from(waited && matches!(read, Ok(Some(_))));
+        if !is_repairing || !backoff.sleep() {
+            stats.lock().repaired += u64::from(backoff.delays() > 0 && matches!(read, Ok(Some(_))));
             return read;
         }
-        waited = true;
-        std::thread::sleep(REPAIR_POLL_INTERVAL);
     }
 }

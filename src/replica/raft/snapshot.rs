@@ -177,7 +177,12 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
 /// # Errors
 ///
 /// Any error from reading the value log, or `Corrupt` if the value does not match its checksum.
-pub fn resolve_row<'a>(view: &dyn View, state: &dyn State, row: &[u8], stored: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+pub fn resolve_row<'a>(
+    view: &dyn View,
+    state: &dyn State,
+    row: &[u8],
+    stored: &'a [u8],
+) -> Result<Cow<'a, [u8]>> {
     let repaired = || {
         let now = state.record_at(row).ok()??.into_row();
         record::is_same_record(stored, &now).then_some(Cow::Owned(now))

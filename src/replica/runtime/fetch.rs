@@ -3,6 +3,7 @@
 
 use super::transport::PeerTransport;
 use crate::api::SnapshotProgress;
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::raft::snapshot::{self, Chunk, Fetch, SnapshotName};
 use crate::store::state::GenerationBuilder;
@@ -89,19 +90,16 @@ fn read_chunk(
     transport: &dyn PeerTransport,
     stop: &dyn Fn() -> bool,
 ) -> Result<Chunk> {
-    let start = Instant::now();
+    let mut backoff = Backoff::up_to(RETRY_INTERVAL).within(RETRY_TIMEOUT);
     while !stop() {
         match transport
             .fetch_snapshot_chunk(from, name.id, Some(after))
             .and_then(|chunk| snapshot::decode(&chunk))
         {
             Ok(chunk) => return Ok(chunk),
-            Err(error) if error.code() == ErrorCode::NotFound || start.elapsed() > RETRY_TIMEOUT => {
-                return Err(error);
-            }
+            Err(error) if error.code() == ErrorCode::NotFound || !backoff.sleep() => return Err(error),
             Err(error) => log::warn!("cannot fetch a snapshot chunk, retrying: {error}"),
         }
-        sleep(RETRY_INTERVAL);
     }
     Err(Error::new(
         ErrorCode::Unreachable,

@@ -7,11 +7,11 @@ use super::{body, respond};
 use crate::access::printable;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::load;
 use crate::kv::{
     Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
     check_value_size,
 };
-use crate::kv::dump::load;
 use crate::limits::{Reservation, blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
@@ -35,7 +35,8 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
     let (options, max_value) = (call.options()?, call.node.router.max_value());
     let (ParsedBatch { transaction, is_check }, _reservation) =
-        parse_body(&mut call, move |body| parse(body, max_value).map(|batch| (batch.is_check.len(), batch))).await?;
+        parse_body(&mut call, move |body| parse(body, max_value).map(|batch| (batch.is_check.len(), batch)))
+            .await?;
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {

@@ -5,7 +5,7 @@ use crate::access::Caller;
 use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
-use crate::node::{Node};
+use crate::node::Node;
 use crate::percent;
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use actix_web::HttpRequest;

@@ -12,7 +12,7 @@ use crate::api::GroupView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, Reply};
 use crate::limits::blocking;
-use crate::node::{Node};
+use crate::node::Node;
 use crate::percent;
 use actix_web::HttpResponse;
 use bytes::Bytes;

@@ -207,7 +207,11 @@ impl TransactionState {
     pub(super) fn take_plain(&mut self, session: &Session, control: Control) -> Option<PlainBlock> {
         let (queue, bytes) = (self.queue.as_ref()?, self.bytes());
         let atomicity = self.atomicity(session);
-        if control != Control::Exec || queue.commands.is_empty() || bytes > UNCHARGED_BYTES || self.check(session).is_err() {
+        if control != Control::Exec
+            || queue.commands.is_empty()
+            || bytes > UNCHARGED_BYTES
+            || self.check(session).is_err()
+        {
             return None;
         }
         let parse = |(spec, arguments): &(&Spec, Arguments)| match spec.handler {

@@ -15,6 +15,7 @@ use super::bloom::BloomFilter;
 use super::state::{DiskUsage, InlineKey, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys, page_cache};
+use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::{lower_thread_priority, memory_limit, scale_to_memory, spawn};
@@ -61,8 +62,7 @@ const MEMORY_PER_OPEN_TABLE: usize = 768 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
 
-/// Initial delay between flush attempts. It doubles up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
+/// Longest delay before a failed operation is retried.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a blocking thread retries when the process is out of file descriptors.
 const FD_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -560,7 +560,7 @@ impl State for LevelDbState {
         // All earlier writes are either in tables or in the memtable that belongs to the newest log.
         let logs = files_with(&self.dir, &["log"]);
         let log = logs.map_err(|cause| fs_util::io_error("read", &self.dir, cause))?.pop();
-        let (started, mut backoff) = (Instant::now(), INITIAL_BACKOFF);
+        let mut backoff = Backoff::up_to(MAX_BACKOFF).within(FLUSH_TIMEOUT);
         loop {
             // Compacting an empty range writes the memtable to a synced table and records it in a synced
             // manifest, but does not report failure. LevelDB rejects all writes after such a failure, so a
@@ -575,13 +575,11 @@ impl State for LevelDbState {
             if log.as_ref().is_none_or(|log| matches!(log.try_exists(), Ok(false))) {
                 return Ok(());
             }
-            if started.elapsed() > FLUSH_TIMEOUT {
+            if !backoff.sleep() {
                 let detail = format!("timed out flushing the LevelDB memtable in {}", self.dir.display());
                 return Err(Error::new(ErrorCode::StorageFailure, detail)
                     .hint("check the disk, then restart the node"));
             }
-            std::thread::sleep(backoff);
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 

@@ -14,6 +14,7 @@ mod tests;
 
 use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
+use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -21,7 +22,7 @@ use smallvec::SmallVec;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use table::{Change, Direction, Sequence, Table, TableCursor};
 
 /// How long a compaction waits for views that predate the last drain. Replicas renew their views
@@ -181,12 +182,10 @@ impl State for Memtable {
             return;
         }
         // A view from before the drain would prevent compaction from dropping the rows that the drain deleted.
-        let (replaced_base, started) = (self.draining.lock().clone(), Instant::now());
-        while replaced_base.as_ref().is_some_and(|base| base.strong_count() > 0)
-            && started.elapsed() < OLD_VIEW_TIMEOUT
-        {
-            std::thread::sleep(OLD_VIEW_POLL_INTERVAL);
-        }
+        let replaced_base = self.draining.lock().clone();
+        Backoff::up_to(OLD_VIEW_POLL_INTERVAL)
+            .within(OLD_VIEW_TIMEOUT)
+            .wait_for(|| replaced_base.as_ref().is_none_or(|base| base.strong_count() == 0));
         self.state.compact(from, to);
     }
 

@@ -80,11 +80,6 @@ impl Pipeline {
         command.write_packed_command(&mut self.bytes);
         self.commands += 1;
     }
-
-    /// Returns the number of commands.
-    pub fn commands(&self) -> usize {
-        self.commands
-    }
 }
 
 /// A connection that speaks RESP2. It must not be used after an I/O error.

@@ -3,8 +3,8 @@
 //! Comparing misses a change that is undone in time, such as a job that moves back and forth between two lists. The
 //! count of writes in `INFO` reveals that too, but it covers every database and key, and many servers hide it.
 
-use crate::kv::dump::{Element, Piece};
 use crate::api::{Item, KeyType};
+use crate::kv::dump::{Element, Piece};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
@@ -32,10 +32,12 @@ pub struct WriteCount {
 impl WriteCount {
     pub fn parse(info: &str, database: u32) -> Option<WriteCount> {
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        let mut databases = info.lines().filter_map(|line| Some(line.strip_prefix("db")?.split_once(":keys=")?.0));
+        let mut databases =
+            info.lines().filter_map(|line| Some(line.strip_prefix("db")?.split_once(":keys=")?.0));
         Some(WriteCount {
             writes: field("rdb_changes_since_last_save")?.parse().ok()?,
-            is_of_database: field("role") == Some("master") && databases.all(|name| name == database.to_string()),
+            is_of_database: field("role") == Some("master")
+                && databases.all(|name| name == database.to_string()),
         })
     }
 

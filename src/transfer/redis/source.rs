@@ -1,12 +1,12 @@
 //! Reads keys from a Redis server, without trusting it: a read takes bounded memory, and must make progress.
 
+use super::connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
+use super::ledger::{Expiry, WriteCount};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::clock::wall_clock_ms;
-use super::ledger::{Expiry, WriteCount};
-use super::connection::{Connection, Pipeline, REPLY_TOO_LARGE, error_text};
-use crate::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::Piece;
+use crate::text;
 use crate::tls::CaBundle;
 use percent_encoding::percent_decode_str;
 use redis::{Cmd, FromRedisValue, Value, cmd};
@@ -224,7 +224,9 @@ impl Source {
             let contents = match key_type {
                 KeyType::String => {
                     let value = decode::<Vec<u8>>(reply).ok();
-                    value.filter(|value| value.len() < SMALL_STRING_BYTES).map(|value| Piece::Bytes(value.into()))
+                    value
+                        .filter(|value| value.len() < SMALL_STRING_BYTES)
+                        .map(|value| Piece::Bytes(value.into()))
                 }
                 _ => match decode_page(reply, key_type, 0, SMALL_COLLECTION_LEN) {
                     Ok((0, items)) if !items.is_empty() => Some(Piece::items(items)),

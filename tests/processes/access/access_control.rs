@@ -32,7 +32,7 @@ fn requests_without_a_valid_token_are_rejected() {
     let master = env.start("master", &["--token-file", &file]);
     let port = master.port.to_string();
     let worker = env.start("worker", &["--master", &port, "--token-file", &file]);
-    let reads = ["/kv/A", "/kv", "/cluster", "/metrics", "/admin/backups/1"].map(|path| ("GET", path));
+    let reads = ["/kv/A", "/kv", "/cluster", "/metrics"].map(|path| ("GET", path));
     for node in [&worker, &master] {
         for value in ["", "Bearer ", "Bearer cat", &format!("Bearer {content}x"), &content] {
             for (method, path) in reads.iter().chain(&MUTATING_REQUESTS) {

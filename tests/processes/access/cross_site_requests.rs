@@ -41,7 +41,7 @@ const REQUESTS: [(&str, &str); 15] = [
     ("POST", "/verify/0"),
     ("GET", "/verify/0"),
     ("POST", "/admin/backups?group=0"),
-    ("GET", "/admin/backups/1"),
+    ("POST", "/admin/load"),
     ("POST", "/admin/drain"),
 ];
 
@@ -90,8 +90,8 @@ fn other_clients_and_the_nodes_own_page_can_write() {
 #[test]
 fn dns_rebinding_cannot_read_admin_endpoints() {
     let cluster = Cluster::start();
-    for path in ["/admin/backups/1", "/verify/0"] {
-        cluster.worker.request("GET", path, &[("Host", "evil.example")], None).assert_status(403);
+    for (method, path) in [("POST", "/admin/backups/1"), ("GET", "/verify/0")] {
+        cluster.worker.request(method, path, &[("Host", "evil.example")], None).assert_status(403);
     }
 }
 

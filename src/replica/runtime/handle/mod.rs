@@ -6,6 +6,7 @@ use super::inbox::{Inbox, Job, LogReader};
 use super::shared::{ReplicaStats, Shared};
 use super::transport::PeerTransport;
 use crate::api::SnapshotProgress;
+use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
 use crate::error::{Error, ErrorCode, Result};
@@ -139,6 +140,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns the error that stopped the replica, or `NoQuorum` if the deadline passes.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
+        let mut backoff = Backoff::up_to(READY_POLL_INTERVAL).until(deadline);
         loop {
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
             let is_sole_voter = || {
@@ -148,12 +150,11 @@ impl<M: StateMachine> Replica<M> {
             if self.shared.started.load(Ordering::Acquire) && (self.has_lease() || !is_sole_voter()) {
                 return Ok(());
             }
-            if Instant::now() >= deadline {
+            if !backoff.sleep() {
                 return Err(
                     Error::new(ErrorCode::NoQuorum, "the group has no leader yet").hint("retry later")
                 );
             }
-            std::thread::sleep(READY_POLL_INTERVAL);
         }
     }
 

@@ -194,7 +194,12 @@ fn any_endpoint(rng: &mut Rng, port: u16, token: Token) -> Option<Request> {
     let headers = [("Authorization", &token.bearer()[..])];
     let reply = Session::with_timeout(port, TIMEOUT).send("GET", "/openapi.json", &headers, None).ok()?;
     let document = Some(reply).filter(|reply| reply.status == 200)?.json();
-    let mut endpoints = vec![("post", "/admin/drain"), ("get", "/admin/backups/0"), ("options", "/kv")];
+    let mut endpoints = vec![
+        ("post", "/admin/drain"),
+        ("post", "/admin/backups/0"),
+        ("post", "/admin/load"),
+        ("options", "/kv"),
+    ];
     for (path, methods) in document["paths"].as_object().unwrap() {
         endpoints.extend(methods.as_object().unwrap().keys().map(|method| (&method[..], &path[..])));
     }
