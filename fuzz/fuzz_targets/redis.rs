@@ -10,9 +10,10 @@ fn parse(bytes: &[u8], chunk_size: usize) -> (Vec<Arguments>, bool) {
     for chunk in bytes.chunks(chunk_size) {
         parser.buffer.extend_from_slice(chunk);
         loop {
-            match parser.next(false) {
-                Ok(Some(request)) => requests.push(request),
-                Ok(None) => break,
+            let mut arguments = Arguments::new();
+            match parser.next(false, &mut arguments) {
+                Ok(true) => requests.push(arguments),
+                Ok(false) => break,
                 Err(_) => return (requests, true),
             }
         }

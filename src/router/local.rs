@@ -8,7 +8,6 @@ use super::Router;
 use super::compile::needs_compiler;
 use super::dispatcher::result_size;
 use crate::access::{Role, Tenant};
-use crate::api::slots::SLOT_COUNT;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request,
@@ -208,13 +207,11 @@ pub(super) fn read_now(replica: &Replica<Keyspace>, request: &Request) -> Option
 pub(super) fn owns_all_keys(replica: &Replica<Keyspace>, request: &Request) -> bool {
     let Ok(snapshot) = replica.snapshot() else { return false };
     let slots = &snapshot.published.slots;
-    let owns_all_slots =
-        matches!(slots.ranges(), [range] if (range.first, range.last) == (0, SLOT_COUNT - 1));
     let is_owned = |transaction: &Transaction| {
         let mut needed = transaction.slots();
         slots.owner(needed.next().unwrap_or(0)).is_some() && needed.all(|slot| slots.owner(slot).is_some())
     };
-    owns_all_slots || request.transactions.iter().all(is_owned)
+    slots.has_sole_owner() || request.transactions.iter().all(is_owned)
 }
 
 pub(super) fn starts_with_read(request: &Request) -> bool {

@@ -243,6 +243,19 @@ pub fn record(key: &[u8]) -> Vec<u8> {
     with_prefix(RECORD, &[key])
 }
 
+/// The key of a row. A short one is stored inline, which saves an allocation, and a cache miss in hash tables.
+pub type RowKey = smallvec::SmallVec<[u8; 32]>;
+
+/// Like [`record`], for the path of a request.
+pub fn record_inline(key: &[u8]) -> RowKey {
+    let mut row = [RECORD; 32];
+    match row.get_mut(1..=key.len()) {
+        Some(rest) => rest.copy_from_slice(key),
+        None => return record(key).into(),
+    }
+    RowKey::from_buf_and_len(row, 1 + key.len())
+}
+
 /// Extracts the user key from a record row.
 pub fn record_key(row: &[u8]) -> Option<&[u8]> {
     row.strip_prefix(&[RECORD])

@@ -34,9 +34,6 @@ impl WriteBatch {
     }
 }
 
-/// A row key for in-memory hash tables. Short keys are stored inline, which saves a cache miss per lookup.
-pub(super) type InlineKey = smallvec::SmallVec<[u8; 32]>;
-
 /// The callback that a scan invokes with each row's key and value. Returning `Break` ends the scan.
 pub type Visitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 

@@ -105,6 +105,12 @@ impl SlotTable {
         self.ranges.get(after).filter(|range| range.first <= slot).map(|range| range.group)
     }
 
+    /// Returns whether one group owns all slots.
+    #[inline]
+    pub fn has_sole_owner(&self) -> bool {
+        matches!(self.ranges[..], [SlotRange { first: 0, last, .. }] if last == SLOT_COUNT - 1)
+    }
+
     /// Returns the slots that `group` owns.
     pub fn slots_of(&self, group: u32) -> SlotSet {
         let owned = self.ranges.iter().filter(|range| range.group == group);

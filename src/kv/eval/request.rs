@@ -7,6 +7,7 @@ use crate::kv::model::{
 };
 use crate::kv::script::Script;
 use crate::kv::types::command::Command;
+use crate::kv::types::string::StringCommand;
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
@@ -205,11 +206,18 @@ impl Transaction {
             let detail = "a command on the whole group cannot be combined with other commands";
             return Err(Error::new(ErrorCode::BadRequest, detail));
         }
-        if let [Command::Internal(_)] = self.commands[..] {
-            return Ok(());
+        match self.commands[..] {
+            [Command::Internal(_)] => return Ok(()),
+            // The most common request is within every limit.
+            [Command::String(StringCommand::Get(_))] if self.preconditions.is_empty() => return Ok(()),
+            _ => {}
         }
-        self.commands.iter().try_for_each(|command| check_value_size(command.value_size(), max_value))?;
-        if self.commands.len().max(self.keys().count()) > MAX_TRANSACTION_KEYS {
+        let mut keys = self.preconditions.len();
+        for command in &self.commands {
+            check_value_size(command.value_size(), max_value)?;
+            keys += command.keys().len();
+        }
+        if self.commands.len().max(keys) > MAX_TRANSACTION_KEYS {
             return Err(too_many_keys());
         }
         if self.size() > MAX_TRANSACTION_BYTES {

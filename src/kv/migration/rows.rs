@@ -1,7 +1,6 @@
 //! Importing and purging the rows of migrating slots. Derived rows and counts are not migrated. Instead, they are
 //! updated as each row is imported or purged.
 
-use crate::api::slots::slot;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::model::Failure;
@@ -51,7 +50,7 @@ impl Txn<'_> {
             if let Some(key) = keys::record_key(row) {
                 meta.expires = meta.expires.map(to_local_time);
                 let old = self.load(row)?.map(|stored| stored.meta);
-                self.update_indexes(key, slot(key), old.as_ref(), Some(&meta))?;
+                self.update_indexes(key, old.as_ref(), Some(&meta))?;
             }
             return match meta.chunks {
                 Some(_) => self.put(row, record::encode(&meta, &[])),
@@ -80,7 +79,7 @@ impl Txn<'_> {
     pub fn purge_row(&mut self, row: &[u8]) -> Result<(), Failure> {
         if let Some(key) = keys::record_key(row) {
             let stored = self.load(row)?;
-            return stored.map_or(Ok(()), |stored| self.remove_record(key, slot(key), &stored.meta, None));
+            return stored.map_or(Ok(()), |stored| self.remove_record(key, &stored.meta, None));
         }
         let Some(value) = self.get(row)?.filter(|_| keys::decode_session(row).is_none()) else {
             return Ok(());

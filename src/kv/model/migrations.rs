@@ -181,6 +181,13 @@ impl Migrations {
         self.outgoing_in(OutPhase::Frozen).is_some_and(|out| out.slots.contains(slot))
     }
 
+    /// Returns `true` if any slot is frozen or has its changes recorded.
+    pub fn is_giving_up_slots(&self) -> bool {
+        self.outgoing
+            .as_ref()
+            .is_some_and(|out| matches!(out.phase, OutPhase::Transferring | OutPhase::Frozen))
+    }
+
     /// Returns `true` if any slot is frozen.
     pub fn has_frozen_slots(&self) -> bool {
         self.outgoing_in(OutPhase::Frozen).is_some()

@@ -82,13 +82,12 @@ impl Txn<'_> {
 
     fn expire_key(&mut self, row: &[u8]) -> Result<(), Failure> {
         let Some((time, key)) = keys::decode_expiry(row) else { return Ok(()) };
-        let slot = slot(key);
-        if !self.serves(slot) {
+        if !self.serves(slot(key)) {
             return Ok(());
         }
         match self.load(&keys::record(key))? {
             Some(stored) if stored.meta.expires == Some(time) => {
-                self.delete_record(key, slot, &stored.meta, Change::Expired)
+                self.delete_record(key, &stored.meta, Change::Expired)
             }
             _ => self.delete_row(row),
         }

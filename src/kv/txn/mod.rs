@@ -268,9 +268,12 @@ impl<'a> Txn<'a> {
         self.slots().owner(slot).is_some() && !self.migrations().is_slot_frozen(slot)
     }
 
-    /// Checks that the caller may use `key` and that the group serves it, and returns the key's slot.
-    pub fn check_access(&mut self, key: &Key) -> Result<u16, Failure> {
+    /// Checks that the caller may use `key` and that the group serves it.
+    pub fn check_access(&mut self, key: &Key) -> Result<(), Failure> {
         self.caller.check_key(key)?;
+        if self.slots().has_sole_owner() && !self.migrations().is_giving_up_slots() {
+            return Ok(());
+        }
         let slot = key.slot();
         if self.slots().owner(slot).is_none() {
             return Err(Failure::NotOwner(slot));
@@ -284,7 +287,7 @@ impl<'a> Txn<'a> {
                 throttle(self, slot)?;
             }
         }
-        Ok(slot)
+        Ok(())
     }
 
     /// Returns whether the transaction accessed a key in a slot whose changes are being recorded for a migration.

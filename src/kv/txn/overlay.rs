@@ -8,12 +8,10 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
 use crate::kv::model::{Bucket, KeyCount};
-use smallvec::SmallVec;
+use crate::store::keys::RowKey;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
-
-type RowKey = SmallVec<[u8; 32]>;
 
 /// A larger value is shared rather than copied until its transaction commits, so that reading it back is cheap.
 pub const MAX_COPIED_VALUE_BYTES: usize = 4096;

@@ -5,14 +5,14 @@ use super::chunks::Garbage;
 use super::overlay::{Contents, MAX_COPIED_VALUE_BYTES};
 use super::{Txn, blocks};
 use crate::api::Condition;
-use crate::api::slots::split_database;
+use crate::api::slots::{slot, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{
     ChunkedValue, CommandError, Failure, Key, KeyCount, Reply, Value, ValueData, check_value_size,
 };
-use crate::store::keys;
+use crate::store::keys::{self, RowKey};
 use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
 use bytes::{Buf as _, Bytes};
 use std::ops::Range;
@@ -36,8 +36,7 @@ enum Body {
 #[derive(Debug, Clone)]
 pub struct KeyEntry<'k> {
     key: &'k Key,
-    slot: u16,
-    row: Vec<u8>,
+    row: RowKey,
     /// The record, even if it has expired.
     stored: Option<Stored>,
     expired: bool,
@@ -81,7 +80,7 @@ impl KeyEntry<'_> {
     }
 
     pub fn slot(&self) -> u16 {
-        self.slot
+        self.key.slot()
     }
 
     /// Whether the key exists and is not a string.
@@ -121,15 +120,15 @@ pub fn is_expired(meta: &Meta, clock: u64) -> bool {
 impl Txn<'_> {
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
     pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
-        let slot = self.check_access(key)?;
-        let row = keys::record(key);
+        self.check_access(key)?;
+        let row = keys::record_inline(key);
         let stored = self.load(&row)?;
         let is_expired_at = |clock| stored.as_ref().is_some_and(|stored| is_expired(&stored.meta, clock));
         let expired = is_expired_at(self.now());
         if expired && !is_expired_at(self.logged_clock()) {
             self.environment.saw_unlogged_expiry.set(true);
         }
-        Ok(KeyEntry { key, slot, row, stored, expired })
+        Ok(KeyEntry { key, row, stored, expired })
     }
 
     /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
@@ -217,7 +216,7 @@ impl Txn<'_> {
         let chunk_size = u64::from(layout.chunk_size);
         let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
         for number in range.start / chunk_size..range.end.div_ceil(chunk_size) {
-            let chunk = self.load_row_value(&keys::chunk(entry.slot, layout.upload, number as u32))?;
+            let chunk = self.load_row_value(&keys::chunk(entry.slot(), layout.upload, number as u32))?;
             let within =
                 |offset: u64| offset.saturating_sub(number * chunk_size).min(chunk.len() as u64) as usize;
             bytes.extend_from_slice(&chunk[within(range.start)..within(range.end)]);
@@ -227,8 +226,8 @@ impl Txn<'_> {
 
     /// Reads the value of a key that a listing has found, without an access check and even if it has expired.
     pub fn read_listed(&self, key: &Key) -> Result<Blob, Failure> {
-        let row = keys::record(key);
-        self.read_value(&KeyEntry { key, slot: key.slot(), stored: self.load(&row)?, row, expired: false })
+        let row = keys::record_inline(key);
+        self.read_value(&KeyEntry { key, stored: self.load(&row)?, row, expired: false })
     }
 
     /// Whether the key exists and has the value `expected`.
@@ -255,8 +254,9 @@ impl Txn<'_> {
             let value = self.read_body(&meta, body)?;
             return Ok(self.describe(meta, ValueData::Inline(value)));
         };
-        let pin = self.environment.applied.pins.pin(entry.slot, layout.upload, self.counters().version)?;
-        let value = ChunkedValue { slot: entry.slot, layout, size: meta.size, pin: Some(pin), lease: None };
+        let slot = entry.key.slot();
+        let pin = self.environment.applied.pins.pin(slot, layout.upload, self.counters().version)?;
+        let value = ChunkedValue { slot, layout, size: meta.size, pin: Some(pin), lease: None };
         // Chunks are streamed, so the first chunked value may be of any size. Further values are charged to the
         // budget, to bound the length of the reply.
         if std::mem::replace(&mut self.has_chunked_reply, true) {
@@ -294,7 +294,7 @@ impl Txn<'_> {
         for (number, chunk) in (0..).zip(value.chunks(CHUNK_SIZE)) {
             let meta = Meta { checksum: checksum(chunk), ..Meta::default() };
             self.put_value(
-                &keys::chunk(entry.slot, layout.upload, number),
+                &keys::chunk(entry.slot(), layout.upload, number),
                 &meta,
                 Blob(value.0.slice_ref(chunk)),
             )?;
@@ -344,9 +344,9 @@ impl Txn<'_> {
             // Within a slot, chunks and members can change owner without being rewritten.
             Some(Stored { meta, body })
                 if (meta.chunks.is_some() || meta.collection.is_some())
-                    && source.slot == destination.slot =>
+                    && source.slot() == destination.slot() =>
             {
-                self.remove_record(source.key, source.slot, &meta, Some(Change::RenamedFrom))?;
+                self.remove_record(source.key, &meta, Some(Change::RenamedFrom))?;
                 self.replace(destination, meta, body, Change::RenamedTo).map(drop)
             }
             _ => {
@@ -364,7 +364,7 @@ impl Txn<'_> {
     ) -> Result<(), Failure> {
         let Some(Stored { meta, body }) = source.live().cloned() else { return Ok(()) };
         if let Some(collection) = meta.collection {
-            let collection = Some(self.copy_members(source.slot, collection, destination.slot)?);
+            let collection = Some(self.copy_members(source.slot(), collection, destination.slot())?);
             return self.replace(destination, Meta { collection, ..meta }, body, change).map(drop);
         }
         if meta.chunks.is_none() {
@@ -380,44 +380,27 @@ impl Txn<'_> {
     /// Deletes a key. Returns whether it existed.
     pub fn delete(&mut self, entry: &KeyEntry<'_>, change: Change) -> Result<bool, Failure> {
         if let Some(meta) = entry.stored_meta() {
-            self.delete_record(
-                entry.key,
-                entry.slot,
-                meta,
-                if entry.expired { Change::Expired } else { change },
-            )?;
+            self.delete_record(entry.key, meta, if entry.expired { Change::Expired } else { change })?;
         }
         Ok(entry.exists())
     }
 
     /// Deletes a record and releases its chunks or members.
-    pub fn delete_record(
-        &mut self,
-        key: &[u8],
-        slot: u16,
-        meta: &Meta,
-        change: Change,
-    ) -> Result<(), Failure> {
+    pub fn delete_record(&mut self, key: &[u8], meta: &Meta, change: Change) -> Result<(), Failure> {
         self.next_version();
-        self.release_chunks(slot, meta)?;
+        self.release_chunks(key, meta)?;
         if let Some(collection) = meta.collection {
-            self.release_members(slot, collection)?;
+            self.release_members(slot(key), collection)?;
         }
-        self.remove_record(key, slot, meta, Some(change))
+        self.remove_record(key, meta, Some(change))
     }
 
     /// Deletes a record, but not its chunks or members.
-    pub fn remove_record(
-        &mut self,
-        key: &[u8],
-        slot: u16,
-        meta: &Meta,
-        change: Option<Change>,
-    ) -> Result<(), Failure> {
+    pub fn remove_record(&mut self, key: &[u8], meta: &Meta, change: Option<Change>) -> Result<(), Failure> {
         if let Some(deletions) = self.deletions.as_mut().filter(|_| change.is_some()) {
             deletions.record(key, meta.version);
         }
-        self.update_indexes(key, slot, Some(meta), None)?;
+        self.update_indexes(key, Some(meta), None)?;
         // A rename within a slot allocates its version afterwards.
         let (value_type, version) = (meta.value_type, self.counters().version.max(meta.version + 1));
         let change =
@@ -435,14 +418,14 @@ impl Txn<'_> {
     ) -> Result<u64, Failure> {
         (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
         if let Some(old) = entry.stored_meta().filter(|old| old.chunks != meta.chunks) {
-            self.release_chunks(entry.slot, old)?;
+            self.release_chunks(entry.key, old)?;
         }
         if let Some(old) = entry.stored_meta().and_then(|old| old.collection)
             && meta.collection.is_none_or(|new| new.id != old.id)
         {
-            self.release_members(entry.slot, old)?;
+            self.release_members(entry.slot(), old)?;
         }
-        self.update_indexes(entry.key, entry.slot, entry.stored_meta(), Some(&meta))?;
+        self.update_indexes(entry.key, entry.stored_meta(), Some(&meta))?;
         let header = record::encode(&meta, &[]);
         let assembled;
         let contents = match &body {
@@ -474,19 +457,18 @@ impl Txn<'_> {
     }
 
     /// Marks the chunks of a record as garbage. The caller must have just allocated a version.
-    fn release_chunks(&mut self, slot: u16, meta: &Meta) -> Result<(), Failure> {
+    fn release_chunks(&mut self, key: &[u8], meta: &Meta) -> Result<(), Failure> {
         let Some(layout) = meta.chunks else { return Ok(()) };
         let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);
         let unreferenced_since = self.counters().version;
         let garbage = Garbage { unreferenced_since, end, bytes: meta.size, ..Garbage::default() };
-        garbage.create(self, slot, layout.upload)
+        garbage.create(self, slot(key), layout.upload)
     }
 
     /// Updates the counts and the expiry index for a record that changes from `old` to `new`.
     pub fn update_indexes(
         &mut self,
         key: &[u8],
-        slot: u16,
         old: Option<&Meta>,
         new: Option<&Meta>,
     ) -> Result<(), Failure> {
@@ -501,7 +483,7 @@ impl Txn<'_> {
         counters.expiring = counters.expiring.saturating_add_signed(delta.expiring);
         counters.bytes = (counters.bytes + bytes(new)).saturating_sub(bytes(old));
         if delta != KeyCount::default() {
-            self.overlay.count_deltas.push(((slot, split_database(key).0), delta));
+            self.overlay.count_deltas.push(((slot(key), split_database(key).0), delta));
         }
         if expires(old) != expires(new) {
             if let Some(time) = expires(old) {

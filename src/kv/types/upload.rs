@@ -112,7 +112,8 @@ impl UploadCommand {
 
 /// Returns the slot of `key`, and the state of the upload if it exists.
 fn find(txn: &mut Txn<'_>, key: &Key, id: UploadId) -> Result<(u16, Option<Upload>), Failure> {
-    let slot = txn.check_access(key)?;
+    txn.check_access(key)?;
+    let slot = key.slot();
     let upload = txn.get(&keys::upload(slot, &id.0))?.map(|row| Upload::decode(&row)).transpose()?;
     Ok((slot, upload))
 }

@@ -193,7 +193,7 @@ impl Tolerance {
     pub fn limit(self, live: u64) -> u64 {
         match self {
             Tolerance::Zero => 0,
-            Tolerance::Low => live + live / 4 + (4 << 20),
+            Tolerance::Low => live + live / 4 + MIN_TRIM_BYTES,
             Tolerance::High => 2 * live + (64 << 20),
         }
     }

@@ -124,9 +124,17 @@ pub(super) fn write_line(out: &mut Vec<u8>, kind: u8, text: &str) {
 
 /// Writes an integer, or the length of a string or an aggregate.
 pub(super) fn write_number(out: &mut Vec<u8>, kind: u8, number: i64) {
-    out.push(kind);
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-    out.extend_from_slice(b"\r\n");
+    let digit = |unit: i64| b'0' + (number / unit % 10) as u8;
+    match number {
+        0..10 => out.extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
+        10..100 => out.extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
+        100..1000 => out.extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n']),
+        _ => {
+            out.push(kind);
+            out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+            out.extend_from_slice(b"\r\n");
+        }
+    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ const MAX_ARGUMENTS: i64 = 1 << 17;
 /// hold on to the memory.
 const MAX_RETAINED_BYTES: usize = 64 << 10;
 /// Maximum capacity of the argument list that is retained between requests.
-const MAX_RETAINED_ARGUMENTS: usize = 64;
+pub const MAX_RETAINED_ARGUMENTS: usize = 64;
 /// Maximum length of an inline command or a length header, in bytes.
 const MAX_LINE_BYTES: usize = 64 << 10;
 /// Maximum number and length of arguments before the client has authenticated.
@@ -48,32 +48,33 @@ impl Parser {
         self.buffer.len() + self.arguments.capacity() * size_of::<Range<usize>>()
     }
 
-    /// Returns the next complete request, if any. Stricter limits apply while the client is `anonymous`.
+    /// Appends the arguments of the next request to `arguments`, which must be empty. Returns `false` if no request is
+    /// complete. Stricter limits apply while the client is `anonymous`.
     ///
     /// # Errors
     ///
     /// A description of the protocol error. The connection must then be closed.
-    pub fn next(&mut self, anonymous: bool) -> Result<Option<Arguments>, String> {
+    pub fn next(&mut self, anonymous: bool, arguments: &mut Arguments) -> Result<bool, String> {
         let (max_arguments, max_length) =
             if anonymous { ANONYMOUS_LIMITS } else { (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64) };
         loop {
             if self.missing == 0 {
                 match self.buffer.first() {
-                    None => return Ok(None),
+                    None => return Ok(false),
                     Some(b'*') => {}
                     Some(_) => match self.line("inline request")? {
-                        None => return Ok(None),
+                        None => return Ok(false),
                         Some(line) => {
-                            let arguments = inline(&self.buffer[line])?;
+                            *arguments = inline(&self.buffer[line])?;
                             self.buffer.advance(std::mem::take(&mut self.position));
                             if arguments.is_empty() {
                                 continue;
                             }
-                            return Ok(Some(arguments));
+                            return Ok(true);
                         }
                     },
                 }
-                let Some((_, count)) = self.header("mbulk count string")? else { return Ok(None) };
+                let Some((_, count)) = self.header("mbulk count string")? else { return Ok(false) };
                 match count {
                     Some(count) if count <= 0 => {
                         self.buffer.advance(std::mem::take(&mut self.position));
@@ -93,7 +94,7 @@ impl Parser {
             }
             while self.missing > 0 {
                 let begin = self.position;
-                let Some((first, length)) = self.header("bulk count string")? else { return Ok(None) };
+                let Some((first, length)) = self.header("bulk count string")? else { return Ok(false) };
                 if first != b'$' {
                     return Err(format!("expected '$', got '{}'", char::from(first).escape_default()));
                 }
@@ -113,7 +114,7 @@ impl Parser {
                 if self.buffer.len() < end + 2 {
                     self.buffer.reserve((end + 2 - self.buffer.len()).min(1 << 20));
                     self.position = begin;
-                    return Ok(None);
+                    return Ok(false);
                 }
                 if self.buffer[end..end + 2] != *b"\r\n" {
                     return Err("bulk string is longer than its declared length".into());
@@ -123,12 +124,13 @@ impl Parser {
                 self.missing -= 1;
             }
             let request = self.buffer.split_to(std::mem::take(&mut self.position)).freeze();
-            let arguments = self.arguments.drain(..).map(|argument| request.slice(argument)).collect();
+            arguments.extend(self.arguments.iter().map(|argument| request.slice(argument.clone())));
+            self.arguments.clear();
             self.arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
             if request.len() > MAX_RETAINED_BYTES && self.buffer.len() < request.len() {
                 (self.buffer, self.arguments) = (BytesMut::from(&self.buffer[..]), Vec::new());
             }
-            return Ok(Some(arguments));
+            return Ok(true);
         }
     }
 
@@ -238,11 +240,10 @@ mod tests {
         for piece in bytes.chunks(piece) {
             parser.buffer.extend_from_slice(piece);
             loop {
-                match parser.next(false) {
-                    Ok(None) => break,
-                    Ok(Some(arguments)) => {
-                        requests.push(arguments.iter().map(|argument| argument.to_vec()).collect())
-                    }
+                let mut arguments = Arguments::new();
+                match parser.next(false, &mut arguments) {
+                    Ok(false) => break,
+                    Ok(true) => requests.push(arguments.iter().map(|argument| argument.to_vec()).collect()),
                     Err(error) => return (requests, Some(error)),
                 }
             }
@@ -291,7 +292,7 @@ mod tests {
             (b"*2\r\n$16385\r\n", "unauthenticated bulk length"),
         ] {
             let mut parser = Parser::new(bytes.into());
-            assert_eq!(parser.next(true).unwrap_err(), error);
+            assert_eq!(parser.next(true, &mut Arguments::new()).unwrap_err(), error);
         }
     }
 

@@ -12,12 +12,13 @@ mod overrides;
 
 use self::long_rows::{RawKeys, is_short, root_key};
 use super::bloom::BloomFilter;
-use super::state::{DiskUsage, InlineKey, State, View, Visitor, WriteBatch, is_successor};
+use super::state::{DiskUsage, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys, page_cache};
 use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
+use crate::store::keys::RowKey;
 use crate::system::{lower_thread_priority, memory_limit, scale_to_memory, spawn};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
@@ -112,8 +113,8 @@ impl db_key::Key for RawKey<'_> {
 #[derive(Clone)]
 struct RowWeighter;
 
-impl Weighter<InlineKey, Bytes> for RowWeighter {
-    fn weight(&self, row: &InlineKey, value: &Bytes) -> u64 {
+impl Weighter<RowKey, Bytes> for RowWeighter {
+    fn weight(&self, row: &RowKey, value: &Bytes) -> u64 {
         (row.len() + value.len()) as u64 + 128
     }
 }
@@ -133,7 +134,7 @@ pub struct LevelDbContext {
 pub struct LevelDbState {
     database: Database<RawKey<'static>>,
     /// Recently read or written rows. A hit avoids reading and checksumming a block.
-    cache: RowCache<InlineKey, Bytes, RowWeighter, RandomState>,
+    cache: RowCache<RowKey, Bytes, RowWeighter, RandomState>,
     /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
     dir: PathBuf,
@@ -507,7 +508,7 @@ impl State for LevelDbState {
         }
         // Another thread may be reading the same row from the disk, and a probe must not wait for it.
         let timeout = page_cache::is_probing().then_some(Duration::ZERO);
-        match self.cache.get_value_or_guard(&InlineKey::from_slice(row), timeout) {
+        match self.cache.get_value_or_guard(&RowKey::from_slice(row), timeout) {
             GuardResult::Value(value) => Ok(Some(value)),
             GuardResult::Timeout => Ok(self.read(row, None)?.map(Bytes::from)),
             GuardResult::Guard(guard) => {
@@ -538,7 +539,7 @@ impl State for LevelDbState {
         self.changed_bytes.fetch_add(batch.changes.iter().map(size).sum::<usize>() as u64, Ordering::Relaxed);
         self.put(&batch, false)?;
         for (row, value) in batch.changes {
-            let row = InlineKey::from_slice(&row);
+            let row = RowKey::from_slice(&row);
             match value {
                 // A row that was just written is likely to be accessed again soon.
                 Some(value) => {
@@ -870,7 +871,7 @@ mod tests {
         let state = LevelDbState::open(&dir.path().join("db"), true, &context).unwrap();
         for length in [1, 1 << 20] {
             let GuardResult::Guard(guard) =
-                state.cache.get_value_or_guard(&InlineKey::from_slice(&b"a"[..]), None)
+                state.cache.get_value_or_guard(&RowKey::from_slice(&b"a"[..]), None)
             else {
                 panic!("the row is already cached")
             };

@@ -4,7 +4,8 @@
 //! by scans, incrementally, and only for the rows that share their first byte with the scanned range: a scan
 //! of the expiry rows does not sort the records.
 
-use crate::store::state::{InlineKey, WriteBatch};
+use crate::store::keys::RowKey;
+use crate::store::state::WriteBatch;
 use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 use std::collections::hash_map::Entry;
@@ -67,7 +68,7 @@ struct Version {
 
 #[derive(Default)]
 struct Rows {
-    latest: HashMap<InlineKey, Version>,
+    latest: HashMap<RowKey, Version>,
     superseded: Vec<Version>,
     /// The keys, grouped by their first byte, in insertion order.
     keys: Vec<Vec<Span>>,
@@ -84,7 +85,7 @@ impl Rows {
         self.size += row.len() + value.map_or(0, <[u8]>::len);
         let value = value.map(|value| Span::append(&mut self.buffer, value));
         let mut version = Version { sequence: self.sequence, value, previous: None };
-        match self.latest.entry(InlineKey::from_slice(row)) {
+        match self.latest.entry(RowKey::from_slice(row)) {
             Entry::Occupied(mut entry) => {
                 version.previous = Some(self.superseded.len() as u32);
                 self.superseded.push(entry.insert(version));
@@ -115,7 +116,7 @@ fn partition_of(row: &[u8]) -> usize {
 
 #[derive(Default)]
 struct OrderedIndex {
-    rows: BTreeSet<InlineKey>,
+    rows: BTreeSet<RowKey>,
     /// How many of each partition's [`Rows::keys`] are in `rows`.
     indexed: BTreeMap<usize, usize>,
 }
@@ -187,10 +188,10 @@ impl Table {
                     break;
                 }
                 let end = count.min(*indexed + MAX_ROWS_PER_LOCK);
-                let keys: Vec<InlineKey> = {
+                let keys: Vec<RowKey> = {
                     let rows = self.rows.read();
                     let spans = &rows.keys[partition][*indexed..end];
-                    spans.iter().map(|key| InlineKey::from_slice(key.of(&rows.buffer))).collect()
+                    spans.iter().map(|key| RowKey::from_slice(key.of(&rows.buffer))).collect()
                 };
                 index.rows.extend(keys);
                 *indexed = end;
@@ -211,7 +212,7 @@ pub(super) struct TableCursor<'a> {
     to: &'a [u8],
     direction: Direction,
     /// The last key that was examined.
-    resume_after: Option<InlineKey>,
+    resume_after: Option<RowKey>,
     exhausted: bool,
     page_rows: usize,
     page: Vec<(Span, Option<Span>)>,

@@ -71,14 +71,12 @@ impl Write for PacedSocket {
 #[derive(Default)]
 pub struct Pipeline {
     bytes: Vec<u8>,
-    commands: usize,
 }
 
 impl Pipeline {
     /// Appends a command.
     pub fn push(&mut self, command: &Cmd) {
         command.write_packed_command(&mut self.bytes);
-        self.commands += 1;
     }
 }
 

@@ -9,7 +9,7 @@ use self::pubsub::{SubscriptionChange, next_delivery};
 use super::clients::ListedClient;
 use super::commands::{self, Args, Control, Handler, Spec, excerpt};
 use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
-use super::parser::Arguments;
+use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
@@ -58,6 +58,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
         transaction: TransactionState::default(),
         pipeline: Pipeline::default(),
         requests: 0,
+        last_command: None,
         subscriber: None,
     };
     match client.run(&node).await {
@@ -74,6 +75,8 @@ struct Client {
     pipeline: Pipeline,
     /// The number of requests so far.
     requests: u64,
+    /// Saves a lookup if the next request has the same command.
+    last_command: Option<&'static Spec>,
     /// Set while the client has subscriptions.
     subscriber: Option<Box<Subscriber>>,
 }
@@ -178,10 +181,11 @@ impl Client {
         if self.subscriber.is_some() {
             Box::pin(self.deliver_messages()).await?;
         }
-        let before = self.requests;
+        let (before, mut arguments) = (self.requests, Arguments::new());
         while !self.session.closing {
-            match self.transport.parser.next(self.session.caller.is_none() && self.session.token.is_empty()) {
-                Ok(Some(arguments)) => {
+            let is_anonymous = self.session.caller.is_none() && self.session.token.is_empty();
+            match self.transport.parser.next(is_anonymous, &mut arguments) {
+                Ok(true) => {
                     // The token may have changed while the previous request was executing.
                     if self.requests != before && self.pipeline.is_empty() {
                         self.refresh_caller();
@@ -192,8 +196,10 @@ impl Client {
                         self.session.reply_mode = ReplyMode::On;
                     }
                     if let Some(request) = self.enqueue(&arguments) {
-                        Box::pin(self.handle(request, arguments, mode)).await?;
+                        Box::pin(self.handle(request, std::mem::take(&mut arguments), mode)).await?;
                     }
+                    arguments.clear();
+                    arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
                     if mode != ReplyMode::On || self.pipeline.is_full(self.transport.pending_request_bytes) {
                         self.execute_pipeline(mode == ReplyMode::On).await?;
                     }
@@ -202,8 +208,8 @@ impl Client {
                     }
                 }
                 // More input may arrive while waiting for the client to read the replies.
-                Ok(None) if !self.pipeline.is_empty() => self.execute_pipeline(true).await?,
-                Ok(None) => break,
+                Ok(false) if !self.pipeline.is_empty() => self.execute_pipeline(true).await?,
+                Ok(false) => break,
                 Err(message) => {
                     self.execute_pipeline(true).await?;
                     self.fail(&format!("ERR Protocol error: {message}"));
@@ -328,7 +334,10 @@ impl Client {
 
     /// Finds the command of a request, and checks that the client may send it.
     fn look_up(&mut self, arguments: &Arguments, size: usize) -> Result<&'static Spec, CommandError> {
-        let spec = commands::find(&arguments[0]);
+        let repeated =
+            self.last_command.filter(|spec| spec.name.as_bytes().eq_ignore_ascii_case(&arguments[0]));
+        let spec = repeated.or_else(|| commands::find(&arguments[0]));
+        self.last_command = spec;
         if self.session.caller.is_none() && !spec.is_some_and(|spec| spec.allows_anonymous) {
             return Err(NO_AUTH);
         }

@@ -36,6 +36,8 @@ pub(super) struct Pipeline {
     transactions: Vec<Transaction>,
     has_messages: bool,
     has_exec: bool,
+    /// The number of transactions that the next pipeline is likely to have.
+    expected_len: usize,
 }
 
 impl Pipeline {
@@ -57,8 +59,9 @@ impl Pipeline {
 
     pub(super) fn push_transaction(&mut self, transaction: Transaction, slot: Slot) {
         self.has_exec |= matches!(slot, Slot::Exec(_));
-        // Most pipelines have one request.
-        self.transactions.reserve_exact(usize::from(self.transactions.is_empty()));
+        if self.transactions.is_empty() {
+            self.transactions.reserve_exact(self.expected_len.max(1));
+        }
         self.transactions.push(transaction);
         self.slots.push_back(slot);
     }
@@ -91,7 +94,7 @@ impl Client {
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let (router, transactions) = (&session.node.router, std::mem::take(&mut pipeline.transactions));
         let has_messages = std::mem::take(&mut pipeline.has_messages);
-        pipeline.has_exec = false;
+        (pipeline.has_exec, pipeline.expected_len) = (false, transactions.len().min(IDLE_CAPACITY));
         if !transport.charge_input() {
             for slot in pipeline.slots.drain(..).filter(|_| send_replies) {
                 match slot {
