@@ -294,14 +294,14 @@ fn known_crash_inputs_are_handled_safely() {
 
 /// Asserts that each attack is aborted promptly with `limit` in its error, even though the script catches errors.
 fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
-    for (token_id, attack) in (0..).zip(attacks) {
+    for (prefix, attack) in (0..).zip(attacks) {
         let source =
-            format!("--!optimize 2\nredis.call('set', 'k', 1) xpcall(function() {attack} end, type)");
+            format!("--!optimize 2\nredis.call('set', '{prefix}k', 1) xpcall(function() {attack} end, type)");
         let started = Instant::now();
-        let result = eval_as(&mut group, Caller::new(Role::Write, format!("{token_id}").into()), &source);
+        let result = eval_as(&mut group, Caller::new(Role::Write, format!("{prefix}").into()), &source);
         assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
         assert!(started.elapsed() < Duration::from_secs(3), "{attack:.200} took {:?}", started.elapsed());
-        assert_eq!(group.value("k"), None, "{attack:.200}");
+        assert_eq!(group.value(&format!("{prefix}k")), None, "{attack:.200}");
     }
 }
 

@@ -423,7 +423,11 @@ mod tests {
         for endpoint in ENDPOINTS {
             let path = endpoint.path;
             assert_eq!(path.starts_with("/admin/"), !endpoint.is_documented(), "{path}");
-            assert!(endpoint.is_documented() || endpoint.role == Role::Admin, "{path}");
+            // Loading needs no more than the permission to write each of the keys.
+            assert!(
+                endpoint.is_documented() || endpoint.role == Role::Admin || path == "/admin/load",
+                "{path}"
+            );
             assert!(!endpoint.methods.contains("HEAD") || !endpoint.modifies(), "{path}");
         }
     }
