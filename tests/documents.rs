@@ -16,11 +16,11 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(Path::new(ROOT).join(path)).unwrap()
 }
 
-/// Returns the Markdown files in the repository root and in `docs/`.
+/// Returns the Markdown files in the repository root and under `docs/`.
 fn documents() -> Vec<PathBuf> {
-    [PathBuf::from(ROOT), Path::new(ROOT).join("docs")]
+    ["", "docs", "docs/architecture", "docs/decisions"]
         .iter()
-        .flat_map(|dir| fs::read_dir(dir).unwrap())
+        .flat_map(|dir| fs::read_dir(Path::new(ROOT).join(dir)).unwrap())
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect()
