@@ -1,6 +1,7 @@
 """Fills in the placeholders of page.md, which have the form `{{name}}`."""
 
 import functools
+import math
 import re
 import sys
 from pathlib import Path
@@ -13,7 +14,8 @@ from .system import GIB, KIB, MIB
 
 TEMPLATES = Path(__file__).parent
 THROUGHPUT_SECTIONS = "strings", "connections", "replicas", "collections", "mixed"
-DURABLE_PEERS = "Redis", "Kvrocks", "etcd", "cp"
+REDIS_PEERS = "Redis", "Redis 8", "Valkey"
+DURABLE_PEERS = *REDIS_PEERS, "Kvrocks", "etcd", "cp"
 # Smaller differences are within the noise of a shared machine.
 THROUGHPUT_LOSS, COST_LOSS = 0.95, 1.5
 # If the single-threaded load generator uses more than this fraction of a CPU, it may be the bottleneck.
@@ -51,20 +53,24 @@ def _pair(case, columns, field, unit=1):
     return " / ".join(_value(case, column, field, unit) or "-" for column in columns)
 
 
+def _fastest_redis(case):
+    return min(REDIS_PEERS, key=lambda peer: case.ratio(peer) or math.inf)
+
+
 def _main_table(results):
-    peers = ["Redis everysec", "Kvrocks", "etcd"]
+    others = ["Redis everysec", "Kvrocks", "etcd"]
     rows = [
-        [case.title, _throughput(case, "catstore"), _throughput(case, "Redis"), _ratio(case, "Redis")]
-        + [_throughput(case, peer) for peer in peers]
+        [case.title, _throughput(case, "catstore"), _ratio(case, _fastest_redis(case))]
+        + [_throughput(case, peer) for peer in (*REDIS_PEERS, *others)]
         for case in results.cases(*THROUGHPUT_SECTIONS)
         if case.cause
     ]
-    header = ["Requests/s", "catstore", "Redis `always`", "Ratio", "Redis `everysec` (less durable)", *peers[1:]]
+    header = ["Requests/s", "catstore", "Ratio", *REDIS_PEERS, "Redis `everysec` (less durable)", *others[1:]]
     return _table(header, rows)
 
 
 def _cost_table(results):
-    servers = ["catstore", "Redis", "Kvrocks", "etcd"]
+    servers = ["catstore", *REDIS_PEERS, "Kvrocks", "etcd"]
     cases = results.headlines()
     rows = [[case.title, _pair(case, servers, "cpu_us"), _pair(case, servers, "p99_ms")] for case in cases]
     return _table([" / ".join(servers), "Server CPU per request (µs)", "p99 latency (ms)"], rows)

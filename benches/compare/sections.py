@@ -8,18 +8,19 @@ import time
 from dataclasses import replace
 
 from . import resp
-from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis
+from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
 from .workloads import JobQueue, Mix, PerWorker, RedisBenchmark, get_or_set, string_command, text_value
 
 VALUE_SIZES = {"100 B": 100, "1 KiB": KIB, "10 KiB": 10 * KIB, "60 KiB": 60 * KIB}
 # About the size of a record in YCSB.
 RECORD_SIZE = KIB
+REDIS_SERVERS = Redis, Redis8, Valkey
 
 
 def _start_redis_servers(runner):
     """Returns the servers to measure for each kind of command. Reads do not depend on Redis's fsync policy."""
-    durable = [runner.start(kind) for kind in (Catstore, Redis, Kvrocks)]
+    durable = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS, Kvrocks)]
     return {"GET": durable, "SET": [*durable, runner.start(Redis, fsync="everysec")]}
 
 
@@ -57,9 +58,10 @@ def connections(runner):
 
 def replicas(runner):
     """Three replicas, accessed through the leader, a follower or a master."""
-    catstore, etcd, redis = runner.start(Catstore, replicas=3), runner.start(Etcd, members=3), runner.start(Redis)
+    catstore, etcd = runner.start(Catstore, replicas=3), runner.start(Etcd, members=3)
+    singles = [runner.start(kind) for kind in REDIS_SERVERS]
     data = Dataset(runner.settings.keys, 100)
-    runner.load([catstore, redis], data)
+    runner.load([catstore, *singles], data)
     routes = {
         "3 replicas": [catstore, etcd],
         "3 replicas, through a follower": [catstore.view(role="follower"), etcd.view(role="follower")],
@@ -68,7 +70,7 @@ def replicas(runner):
     for route, servers in routes.items():
         for name, cause in ("GET", "reads"), ("SET", "replication"):
             cause = cause if servers[0].role == "leader" else "forwarding"
-            runner.compare(f"{name} 100 B, {route}", cause, get_or_set(name, data, [*servers, redis]))
+            runner.compare(f"{name} 100 B, {route}", cause, get_or_set(name, data, [*servers, *singles]))
 
 
 def collections(runner):

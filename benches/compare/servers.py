@@ -247,6 +247,22 @@ class Redis(Standalone):
         self.options = f'--appendonly yes --appendfsync {fsync} --save ""'
 
 
+class Redis8(Redis):
+    program = str(ROOT / "target/redis-8/bin/redis-server")
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.name = self.label = "Redis 8"
+
+
+class Valkey(Redis):
+    program = str(ROOT / "target/valkey/bin/valkey-server")
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.name = self.label = "Valkey"
+
+
 class Kvrocks(Standalone):
     program = KVROCKS
     name = label = "Kvrocks"
