@@ -22,7 +22,7 @@ impl Backoff {
         Backoff { longest, deadline: None, count: 0 }
     }
 
-    /// Ends the backoff before the first delay that would reach `deadline`.
+    /// Ends the backoff at `deadline`. The last delay is shortened, so that the last attempt takes place then.
     pub fn until(self, deadline: Instant) -> Backoff {
         Backoff { deadline: Some(deadline), ..self }
     }
@@ -84,7 +84,11 @@ impl Iterator for Backoff {
         let jitter = getrandom::u32().map_or(0.5, |random| f64::from(random) / f64::from(u32::MAX));
         let delay = nominal.mul_f64(0.5 + 0.5 * jitter);
         self.count = self.count.saturating_add(1);
-        self.deadline.is_none_or(|deadline| Instant::now() + delay < deadline).then_some(delay)
+        match self.deadline {
+            None => Some(delay),
+            Some(deadline) => Some(delay.min(deadline.saturating_duration_since(Instant::now())))
+                .filter(|_| Instant::now() < deadline),
+        }
     }
 }
 
