@@ -74,8 +74,10 @@ fn keys_of(request: &Request) -> impl Iterator<Item = (&[u8], bool)> {
     let keys = request.transactions.iter().flat_map(|transaction| {
         let guarded = transaction.preconditions.iter().map(|precondition| (&precondition.key[..], false));
         let of_commands = transaction.commands.iter().flat_map(|command| {
-            let reads_value =
-                matches!(command, Command::String(StringCommand::Get(_) | StringCommand::GetMany(_)));
+            let reads_value = matches!(
+                command,
+                Command::String(StringCommand::Get(_) | StringCommand::Fetch(_) | StringCommand::GetMany(_))
+            );
             command.keys().into_iter().map(move |key| (&key[..], reads_value))
         });
         guarded.chain(of_commands)

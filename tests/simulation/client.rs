@@ -270,7 +270,7 @@ impl Client {
             }
             130..=144 => {
                 return Task::new(
-                    Transaction::single(StringCommand::Get(generator.key())),
+                    Transaction::single(StringCommand::Fetch(generator.key())),
                     Purpose::StaleRead,
                 );
             }

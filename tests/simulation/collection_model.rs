@@ -398,12 +398,12 @@ impl Collections {
                 let bytes = &self.get(key).bytes;
                 Reply::Bytes(bytes[index_range(*start, *end, bytes.len())].to_vec().into())
             }
-            (StringCommand::Get(key), Reply::Value(found)) => {
+            (StringCommand::Fetch(key), Reply::Value(found)) => {
                 return ensure(
                     matches!(&found.data, ValueData::Inline(found) if **found == *self.get(key).bytes),
                 );
             }
-            (StringCommand::Get(key), _) => self.get(key).bytes.is_empty().then_some(Reply::Nil)?,
+            (StringCommand::Fetch(key), _) => self.get(key).bytes.is_empty().then_some(Reply::Nil)?,
             (other, _) => unreachable!("{other:?} is not modeled"),
         };
         ensure(*reply == expected)

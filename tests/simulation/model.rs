@@ -274,7 +274,7 @@ impl Model {
 
     fn check_string_command(&mut self, command: &StringCommand, reply: &Reply, invoked: u64) -> Check {
         match command {
-            StringCommand::Get(key) => self.key(key).observe(reply),
+            StringCommand::Fetch(key) => self.key(key).observe(reply),
             StringCommand::GetMany(keys) => self.check_each(keys, reply, KeyState::observe),
             StringCommand::GetDelete(key) => {
                 self.key(key).observe(reply)?;

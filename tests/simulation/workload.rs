@@ -89,7 +89,7 @@ impl<'a> Generator<'a> {
             0..=2 => StringCommand::GetMany(self.keys(2)).into(),
             3 => KeyCommand::Exists(self.keys(1)).into(),
             4 => KeyCommand::Stat(self.key()).into(),
-            _ => StringCommand::Get(self.key()).into(),
+            _ => StringCommand::Fetch(self.key()).into(),
         }
     }
 

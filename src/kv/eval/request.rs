@@ -189,9 +189,16 @@ impl Transaction {
         self.id.is_some() || self.commands.iter().all(Command::is_idempotent)
     }
 
-    /// Returns the encoded size in bytes.
+    /// Returns the encoded size in bytes. For a plain `GET` or `SET`, it is an upper bound that is cheaper to compute.
     pub fn size(&self) -> usize {
-        postcard::experimental::serialized_size(self).unwrap_or_default()
+        const MAX_FRAMING_BYTES: usize = 64;
+        match (&self.commands[..], &self.preconditions[..], &self.id) {
+            ([Command::String(StringCommand::Get(key))], [], None) => MAX_FRAMING_BYTES + key.len(),
+            ([Command::String(StringCommand::Set(set))], [], None) if set.if_value.is_none() => {
+                MAX_FRAMING_BYTES + set.key.len() + set.value.len() + set.content_type.len()
+            }
+            _ => postcard::experimental::serialized_size(self).unwrap_or_default(),
+        }
     }
 
     /// Checks the limits that do not depend on stored data. The leader checks them again, with its own
@@ -206,11 +213,8 @@ impl Transaction {
             let detail = "a command on the whole group cannot be combined with other commands";
             return Err(Error::new(ErrorCode::BadRequest, detail));
         }
-        match self.commands[..] {
-            [Command::Internal(_)] => return Ok(()),
-            // The most common request is within every limit.
-            [Command::String(StringCommand::Get(_))] if self.preconditions.is_empty() => return Ok(()),
-            _ => {}
+        if let [Command::Internal(_)] = self.commands[..] {
+            return Ok(());
         }
         let mut keys = self.preconditions.len();
         for command in &self.commands {

@@ -198,7 +198,9 @@ impl Outcome {
     /// [`Reply::ConditionFailed`].
     pub fn into_reply(self) -> Reply {
         match self {
-            Outcome::Executed(replies) => replies.into_iter().next().unwrap_or(Reply::Nil),
+            Outcome::Executed(mut replies) => {
+                replies.first_mut().map_or(Reply::Nil, |reply| std::mem::replace(reply, Reply::Nil))
+            }
             Outcome::PreconditionFailed { current, .. } => Reply::ConditionFailed { current },
         }
     }

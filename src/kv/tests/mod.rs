@@ -193,7 +193,7 @@ fn pipeline(transactions: impl IntoIterator<Item = Transaction>) -> Request {
 }
 
 fn get(name: &str) -> Command {
-    StringCommand::Get(key(name)).into()
+    StringCommand::Fetch(key(name)).into()
 }
 
 fn set(name: &str, value: impl Into<Blob>) -> Command {

@@ -119,6 +119,7 @@ pub fn is_expired(meta: &Meta, clock: u64) -> bool {
 
 impl Txn<'_> {
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
+    #[inline]
     pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
         self.check_access(key)?;
         let row = keys::record_inline(key);
@@ -132,6 +133,7 @@ impl Txn<'_> {
     }
 
     /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
+    #[inline]
     pub fn lookup_string<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
         let entry = self.lookup(key)?;
         if entry.is_other_than_string() { Err(CommandError::WRONG_TYPE.into()) } else { Ok(entry) }
@@ -233,6 +235,20 @@ impl Txn<'_> {
     /// Whether the key exists and has the value `expected`.
     pub fn value_equals(&self, entry: &KeyEntry<'_>, expected: &[u8]) -> Result<bool, Failure> {
         Ok(entry.exists() && entry.size() == expected.len() as u64 && *self.read_value(entry)? == *expected)
+    }
+
+    /// Like [`Txn::value_reply`], but omits the metadata if the value is stored in one piece.
+    #[inline]
+    pub fn bytes_reply(&mut self, entry: KeyEntry<'_>) -> Result<Reply, Failure> {
+        match entry.stored {
+            Some(Stored { meta: ref meta @ Meta { chunks: None, collection: None, .. }, body })
+                if !entry.expired =>
+            {
+                self.charge_reply(meta.size)?;
+                self.read_body(meta, body).map(Reply::Bytes)
+            }
+            _ => self.value_reply(entry),
+        }
     }
 
     /// Returns the value of a key as a reply, or nil. A chunked value is pinned instead of read.

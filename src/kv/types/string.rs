@@ -17,13 +17,13 @@ use std::ops::Range;
 /// A command on string values.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum StringCommand {
-    /// `GET`. Replies with [`Reply::Value`] or nil.
+    /// `GET`. Replies with bytes or nil, or like `Fetch` if the value is large.
     Get(Key),
     /// `MGET`. Replies with an array of [`Reply::Value`] or nil.
     GetMany(Vec<Key>),
-    /// `GETDEL`. Replies like `Get`.
+    /// `GETDEL`. Replies like `Fetch`.
     GetDelete(Key),
-    /// `GETEX`. Replies like `Get`.
+    /// `GETEX`. Replies like `Fetch`.
     GetExpire {
         key: Key,
         /// The new TTL. As in Redis, an invalid one is reported only if the key holds a string.
@@ -37,7 +37,7 @@ pub enum StringCommand {
         /// The offset of the last byte.
         end: i64,
     },
-    /// HTTP `GET` with a range. Replies like `Get`, except that only the requested bytes are returned if the string
+    /// HTTP `GET` with a range. Replies like `Fetch`, except that only the requested bytes are returned if the string
     /// is stored as blocks.
     GetPart {
         key: Key,
@@ -86,6 +86,8 @@ pub enum StringCommand {
         /// The bytes to write.
         value: Blob,
     },
+    /// HTTP `GET`. Replies with [`Reply::Value`], which includes the metadata, or nil.
+    Fetch(Key),
 }
 
 /// Stores a value. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`], unless `get` is set.
@@ -102,7 +104,7 @@ pub struct Set {
     pub condition: Condition,
     /// The value that the key must have (`IFEQ`).
     pub if_value: Option<Blob>,
-    /// Whether to reply with the previous value, like [`StringCommand::Get`].
+    /// Whether to reply with the previous value, like [`StringCommand::Fetch`].
     pub get: bool,
 }
 
@@ -126,6 +128,7 @@ impl StringCommand {
     pub(crate) fn keys(&self) -> Keys<'_> {
         match self {
             Self::Get(key)
+            | Self::Fetch(key)
             | Self::GetDelete(key)
             | Self::GetExpire { key, .. }
             | Self::GetRange { key, .. }
@@ -145,6 +148,7 @@ impl StringCommand {
     pub(crate) fn is_read(&self) -> bool {
         match self {
             Self::Get(_)
+            | Self::Fetch(_)
             | Self::GetMany(_)
             | Self::GetRange { .. }
             | Self::GetPart { .. }
@@ -194,6 +198,7 @@ impl StringCommand {
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Self::Get(key) => get(txn, key),
+            Self::Fetch(key) => txn.lookup_string(key).and_then(|entry| txn.value_reply(entry)),
             Self::GetMany(keys) => {
                 keys.iter().map(|key| get_if_string(txn, key)).collect::<Result<_, _>>().map(Reply::Array)
             }
@@ -216,7 +221,7 @@ impl StringCommand {
 
 fn get(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let entry = txn.lookup_string(key)?;
-    txn.value_reply(entry)
+    txn.bytes_reply(entry)
 }
 
 fn get_if_string(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {

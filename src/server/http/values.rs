@@ -68,7 +68,7 @@ async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -
         Method::HEAD => Transaction::single(KeyCommand::Stat(key.clone())),
         _ => Transaction::single(match offsets {
             Some((start, end)) => StringCommand::GetPart { key: key.clone(), start, end },
-            None => StringCommand::Get(key.clone()),
+            None => StringCommand::Fetch(key.clone()),
         }),
     };
     let options = call.options()?.stale(stale);

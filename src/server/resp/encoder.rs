@@ -105,14 +105,29 @@ impl Encoder {
     }
 }
 
+/// Writes one of the most common replies without an [`Encoder`]. Returns `false` if `reply` needs one.
+pub(super) fn write_simple(out: &mut Vec<u8>, reply: &Reply) -> bool {
+    match reply {
+        Reply::Ok | Reply::Stored { .. } => out.extend_from_slice(b"+OK\r\n"),
+        Reply::Integer(integer) => write_number(out, b':', *integer),
+        Reply::Bytes(bytes) if bytes.len() <= MAX_COPIED_BYTES => copy_bulk(out, bytes),
+        _ => return false,
+    }
+    true
+}
+
 fn write_bulk(out: &mut Vec<u8>, bytes: Bytes) -> Option<Step> {
     if bytes.len() > MAX_COPIED_BYTES {
         return Some(Step::Bulk(bytes));
     }
-    write_number(out, b'$', bytes.len() as i64);
-    out.extend_from_slice(&bytes);
-    out.extend_from_slice(b"\r\n");
+    copy_bulk(out, &bytes);
     None
+}
+
+fn copy_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+    write_number(out, b'$', bytes.len() as i64);
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Writes a status or an error, which cannot contain line breaks.

@@ -5,7 +5,7 @@
 //! node's memory budgets. A client that still does not read once the input buffer is full is disconnected by the
 //! TCP user timeout.
 
-use super::encoder::{Encoder, Step, write_line, write_number};
+use super::encoder::{Encoder, Step, write_line, write_number, write_simple};
 use super::parser::Parser;
 use crate::access::{Caller, Tenant};
 use crate::kv::{ChunkedValue, Reply};
@@ -130,6 +130,12 @@ impl Transport {
     /// Buffers an error reply, regardless of backpressure.
     pub(super) fn write_error(&mut self, text: &str) {
         write_line(&mut self.output, b'-', text);
+    }
+
+    /// Buffers `reply` if it is short and there is room. Otherwise returns `false`, and the caller must use
+    /// [`Transport::write_reply`].
+    pub(super) fn try_write_reply(&mut self, reply: &Reply) -> bool {
+        self.unsent() < OUTPUT_HIGH_WATER && write_simple(&mut self.output, reply)
     }
 
     /// Encodes `reply`, waiting for the client whenever too much output is unsent.

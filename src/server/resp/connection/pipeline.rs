@@ -144,7 +144,7 @@ impl Client {
                     session.node.metrics.record(std::mem::take(&mut run), "redis", previous, elapsed);
                 }
                 run += 1;
-                if send_replies {
+                if send_replies && !transport.try_write_reply(&reply) {
                     transport.write_reply(reply, session.resp3, Some(caller)).await?;
                 }
             }
