@@ -8,3 +8,4 @@ mod extreme_requests;
 mod huge_collections;
 mod memory_bounds;
 mod resource_exhaustion;
+mod stalled_clients;

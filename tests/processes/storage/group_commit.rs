@@ -1,6 +1,7 @@
 //! Every write waits for an fsync of the Raft log, and concurrent writes share fsyncs. The test counts fsyncs
 //! instead of measuring time.
 
+use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Cluster, Session, counter};
 
 #[test]
@@ -29,4 +30,19 @@ fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
     });
     let used = fsyncs() - before;
     assert!(used < 1920.0 * 0.7, "{used} fsyncs for 1920 writes: too little batching");
+}
+
+#[test]
+fn transactions_and_messages_in_a_pipeline_share_fsyncs() {
+    let cluster = Cluster::start();
+    let fsyncs = || counter(&cluster.worker.get("/metrics").text(), "catstore_raft_log_fsyncs_total");
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    for commands in [&["MULTI", "INCR a", "INCR b", "EXEC"][..], &["INCR c", "PUBLISH news hello"]] {
+        let before = fsyncs();
+        let replies = redis.pipeline(&commands.repeat(500));
+        assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))), "{replies:?}");
+        let used = fsyncs() - before;
+        assert!(used < 100.0, "{used} fsyncs for 500 times {commands:?}");
+    }
+    assert_eq!(redis.pipeline(&["INCR a", "INCR b", "INCR c"]), [501, 501, 501].map(Value::Integer));
 }
