@@ -55,7 +55,7 @@ pub enum LoadStep {
     Expire(Option<Expiry>),
 }
 
-/// Parses a load. Returns the number of its elements, and its transaction.
+/// Parses a load. Returns the number of its elements or of its commands, whichever is greater, and its transaction.
 ///
 /// # Errors
 ///
@@ -70,13 +70,13 @@ pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
             LoadStep::Item(Element(Item::Entry { fields, .. })) => 1 + fields.len(),
             _ => 1,
         };
-        if elements > MAX_ELEMENTS {
+        builder.add(step)?;
+        if elements > MAX_ELEMENTS || builder.transaction.commands.len() > MAX_TRANSACTION_KEYS {
             return Err(too_many_keys());
         }
-        builder.add(step)?;
     }
     builder.remove_placeholders();
-    Ok((elements, builder.transaction))
+    Ok((elements.max(builder.transaction.commands.len()), builder.transaction))
 }
 
 struct Builder {
@@ -254,10 +254,14 @@ impl Builder {
     }
 }
 
-/// Checks that a content type and its optional second line can be sent as HTTP headers.
+/// Checks that a content type and its optional second line can be sent as HTTP headers. An archive cannot
+/// represent an empty second line.
 fn check_content_type(text: &str) -> Result<()> {
     let is_printable = |line: &str| line.bytes().all(|byte| (b' '..=b'~').contains(&byte));
-    match text.len() <= MAX_CONTENT_TYPE_BYTES && text.splitn(2, '\n').all(is_printable) {
+    match text.len() <= MAX_CONTENT_TYPE_BYTES
+        && !text.ends_with('\n')
+        && text.splitn(2, '\n').all(is_printable)
+    {
         true => Ok(()),
         false => Err(invalid("invalid content type")),
     }
@@ -307,6 +311,12 @@ mod tests {
         ] {
             assert!(parse_items(key_type, items).is_err(), "{key_type}");
         }
+    }
+
+    #[test]
+    fn content_type_must_survive_a_backup() {
+        assert!(["", "a", "a\ngzip", "\ngzip"].iter().all(|text| check_content_type(text).is_ok()));
+        assert!(["\n", "a\n", "a\nb\nc", "a\r"].iter().all(|text| check_content_type(text).is_err()));
     }
 
     #[test]
