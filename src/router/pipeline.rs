@@ -108,6 +108,11 @@ impl Router {
         }
     }
 
+    /// Returns the group that `transaction` would be sent to now.
+    pub fn group_of(&self, transaction: &Transaction) -> Option<u32> {
+        self.host.view().slots.owner(transaction.slots().next().unwrap_or(0))
+    }
+
     /// Performs the leader's checks that do not depend on stored data, so that an invalid transaction is rejected
     /// before it consumes memory or bandwidth.
     pub(super) fn check_transaction(&self, caller: &Caller, transaction: &Transaction) -> Result<()> {
@@ -179,7 +184,15 @@ impl Pipeline<'_> {
                 }
             }
             let count = self.request.transactions.len();
-            if count <= self.options.limits.transactions && owns_all_keys(&replica, &self.request) {
+            // The protocol adapters limit the size of a single command. Anything larger must not reach the queue.
+            let is_valid = |transaction: &Transaction| {
+                transaction.commands.len() + transaction.preconditions.len() == 1
+                    || router.check_transaction(&self.request.caller, transaction).is_ok()
+            };
+            if count <= self.options.limits.transactions
+                && self.request.transactions.iter().all(is_valid)
+                && owns_all_keys(&replica, &self.request)
+            {
                 let transactions = std::mem::take(&mut self.request.transactions);
                 let request =
                     Arc::new(Request { transactions, caller: self.request.caller.clone(), ..self.request });

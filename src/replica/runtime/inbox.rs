@@ -3,8 +3,10 @@
 //! their messages.
 
 use super::shared::Shared;
+use crate::access::Tenant;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
+use crate::limits::is_within_share;
 use crate::replica::machine::{RequestClass, Snapshot, StateMachine};
 use crate::replica::raft::queue::{QueueLimits, overloaded};
 use crate::store::gc::Relocation;
@@ -44,9 +46,9 @@ pub struct LogReader<M: StateMachine> {
 pub struct Submissions<M: StateMachine> {
     pub requests: Vec<Submitted<M>>,
     pub log_readers: Vec<LogReader<M>>,
-    /// Counted separately, so that large requests cannot crowd out small ones.
     small_bytes: usize,
-    large_bytes: usize,
+    /// The size of each large request. They are counted separately, so that they cannot crowd out small ones.
+    large: Vec<(Tenant, usize)>,
     limits: QueueLimits,
     /// Whether the next request must wake the thread.
     pub wake: bool,
@@ -60,28 +62,38 @@ impl<M: StateMachine> Submissions<M> {
             requests: Vec::new(),
             log_readers: Vec::new(),
             small_bytes: 0,
-            large_bytes: 0,
+            large: Vec::new(),
             limits,
             wake: false,
             closed: false,
         }
     }
 
-    fn reserve(&mut self, bytes: usize) -> Result<()> {
-        let (used, limit) = match bytes <= self.limits.small_request_bytes {
-            true => (&mut self.small_bytes, self.limits.max_light_bytes),
-            false => (&mut self.large_bytes, self.limits.max_heavy_bytes),
+    fn reserve(&mut self, tenant: Tenant, bytes: usize) -> Result<()> {
+        let is_small = bytes <= self.limits.small_request_bytes;
+        let fits = if is_small {
+            self.small_bytes == 0 || self.small_bytes + bytes <= self.limits.max_light_bytes
+        } else {
+            let total: usize = self.large.iter().map(|(_, bytes)| bytes).sum();
+            let own = self.large.iter().filter(|(owner, _)| *owner == tenant).map(|(_, bytes)| bytes).sum();
+            total == 0
+                || is_within_share(tenant, own, bytes, self.limits.max_heavy_bytes.saturating_sub(total))
         };
-        if self.requests.len() >= self.limits.max_requests || *used > 0 && *used + bytes > limit {
+        if !fits || self.requests.len() >= self.limits.max_requests {
             return Err(overloaded("writes are waiting for the disk"));
         }
-        *used += bytes;
+        if is_small {
+            self.small_bytes += bytes;
+        } else {
+            self.large.push((tenant, bytes));
+        }
         Ok(())
     }
 
     /// Moves all requests into `empty` by swapping the buffers, so that its allocation is reused.
     pub fn take_into(&mut self, empty: &mut Vec<Submitted<M>>) {
-        (self.small_bytes, self.large_bytes) = (0, 0);
+        self.small_bytes = 0;
+        self.large.clear();
         std::mem::swap(&mut self.requests, empty);
     }
 }
@@ -158,7 +170,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         if submissions.closed {
             return Err(self.shared.closed_error());
         }
-        submissions.reserve(class.bytes)?;
+        submissions.reserve(class.tenant, class.bytes)?;
         submissions.requests.push(Submitted { request, class, deadline, responder });
         Ok((receiver, std::mem::take(&mut submissions.wake).then(|| Doorbell(&self.jobs))))
     }
@@ -239,4 +251,18 @@ fn reserve(used: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result<()
         return Err(overloaded(what));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access::{Caller, Role};
+
+    #[test]
+    fn one_tenant_cannot_fill_the_inbox_with_large_requests() {
+        let tenant = |prefix: &str| Caller::new(Role::Write, prefix.to_owned().into()).tenant();
+        let mut submissions = Submissions::<crate::kv::Keyspace>::new(QueueLimits::default());
+        while submissions.reserve(tenant("a"), 1 << 20).is_ok() {}
+        assert!(submissions.reserve(tenant("b"), 1 << 20).is_ok());
+    }
 }
