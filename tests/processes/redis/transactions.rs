@@ -179,3 +179,19 @@ fn aborted_transaction_does_not_flush_the_database() {
     assert_eq!(replies, Value::Array(vec![Value::ok(), Value::ok(), bulk("x")]));
     assert_eq!(redis.pipeline(&["SELECT 0", "GET k"]), [Value::ok(), Value::Nil]);
 }
+
+#[test]
+fn messages_of_pipelined_transactions_stay_in_order_across_groups() {
+    let env = TestEnv::new();
+    let nodes = start_two_groups(&env, &[]);
+    let [mut publisher, mut subscriber] = [(); 2].map(|()| Redis::connect(nodes[1].port).unwrap());
+    subscriber.query("SUBSCRIBE news").unwrap();
+    let block = |number| {
+        ["MULTI".into(), format!("SET key{number} 1"), format!("PUBLISH news {number}"), "EXEC".into()]
+    };
+    publisher.pipeline(&(0..40).flat_map(block).collect::<Vec<String>>());
+    for number in 0..40 {
+        let message = [bulk("message"), bulk("news"), bulk(&number.to_string())];
+        assert_eq!(subscriber.read().unwrap(), Value::Array(message.into()));
+    }
+}

@@ -265,7 +265,7 @@ impl Client {
             _ => return Some(Request::Local(spec)),
         };
         let size = size + transaction.script_bytes();
-        if !self.pipeline.accepts(&transaction) {
+        if !self.pipeline.accepts(&transaction, &self.session.node.router) {
             return Some(Request::NextPipeline(Box::new((transaction, slot))));
         }
         self.transport.pending_request_bytes += size;

@@ -5,8 +5,8 @@
 
 use super::{Client, NO_MEMORY};
 use crate::error::Result;
-use crate::kv::{Message, Outcome, Reply, Transaction};
-use crate::router::{MAX_RETRIED_PIPELINE_LEN, Options};
+use crate::kv::{Command, Message, Outcome, Reply, Transaction};
+use crate::router::{MAX_RETRIED_PIPELINE_LEN, Options, Router};
 use crate::server::resp::errors::{from_error, status_of};
 use crate::server::resp::transaction::{COMMAND_TIMEOUT, ExecReplies};
 use std::collections::VecDeque;
@@ -52,9 +52,19 @@ impl Pipeline {
     }
 
     /// Returns whether `transaction` may join. Its own messages are sent when it commits, and must not overtake the
-    /// messages that are waiting here.
-    pub(super) fn accepts(&self, transaction: &Transaction) -> bool {
-        !self.has_messages || !transaction.may_publish()
+    /// messages that are waiting here, or those of a transaction for another group.
+    pub(super) fn accepts(&self, transaction: &Transaction, router: &Router) -> bool {
+        if !transaction.may_publish() {
+            return true;
+        }
+        // Few scripts publish, so scripts for different groups still run concurrently.
+        let is_script = |transaction: &Transaction| matches!(transaction.commands[..], [Command::Script(_)]);
+        let is_ordered_after = |previous: &Transaction| {
+            is_script(previous) && is_script(transaction)
+                || router.group_of(previous) == router.group_of(transaction)
+        };
+        !self.has_messages
+            && self.transactions.iter().rfind(|previous| previous.may_publish()).is_none_or(is_ordered_after)
     }
 
     pub(super) fn push_transaction(&mut self, transaction: Transaction, slot: Slot) {
