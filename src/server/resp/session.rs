@@ -16,6 +16,8 @@ pub(super) enum ReplyMode {
     Off,
     /// Omit the reply to the next command.
     SkipNext,
+    /// Omit the reply to the current command.
+    Skipping,
 }
 
 /// A client's identity and settings.

@@ -193,10 +193,13 @@ impl Client {
                     self.requests += 1;
                     let mode = self.session.reply_mode;
                     if mode == ReplyMode::SkipNext {
-                        self.session.reply_mode = ReplyMode::On;
+                        self.session.reply_mode = ReplyMode::Skipping;
                     }
                     if let Some(request) = self.enqueue(&arguments) {
-                        Box::pin(self.handle(request, std::mem::take(&mut arguments), mode)).await?;
+                        Box::pin(self.handle(request, std::mem::take(&mut arguments))).await?;
+                    }
+                    if self.session.reply_mode == ReplyMode::Skipping {
+                        self.session.reply_mode = ReplyMode::On;
                     }
                     arguments.clear();
                     arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
@@ -274,7 +277,7 @@ impl Client {
     }
 
     /// Executes the pipeline, and then a request that could not join it.
-    async fn handle(&mut self, request: Request, arguments: Arguments, mode: ReplyMode) -> io::Result<()> {
+    async fn handle(&mut self, request: Request, arguments: Arguments) -> io::Result<()> {
         if !self.pipeline.is_empty() {
             self.execute_pipeline(true).await?;
             self.session.check_token_unchanged()?;
@@ -321,7 +324,7 @@ impl Client {
         let reply = reply.unwrap_or_else(Reply::Error);
         self.session.node.metrics.record(1, "redis", status_of(&reply), started.elapsed());
         // `CLIENT REPLY OFF` and `SKIP` get no reply themselves, whereas `ON` does.
-        if mode != ReplyMode::SkipNext && self.session.reply_mode == ReplyMode::On {
+        if self.session.reply_mode == ReplyMode::On {
             self.transport.pending_reply_bytes = reply.size();
             self.transport.write_reply(reply, self.session.resp3, self.session.caller.as_ref()).await?;
             self.transport.pending_reply_bytes = 0;
