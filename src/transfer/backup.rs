@@ -189,8 +189,9 @@ impl Backup<'_> {
             owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))
         };
         owner()?;
-        // The client gives up early on a node that is stopping, although it may be restarted.
-        Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT).retry(is_transient, || {
+        // The client gives up early on a node that is stopping, although it may be restarted. An attempt that has used
+        // nearly all of the time is not repeated.
+        Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT * 9 / 10).retry(is_transient, || {
             let group = owner()?;
             let snapshot = self.client.begin_backup(group).inspect_err(|_| drop(self.client.cluster()))?;
             Ok((group, snapshot))
