@@ -18,6 +18,7 @@ use crate::kv::dump::{Element, KeyInfo, MAX_ENTRY_FIELDS, Piece};
 use crate::store::record::CHUNK_SIZE;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, Write as _};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tempfile::SpooledTempFile;
 
@@ -27,6 +28,8 @@ const LOAD_WEIGHT: usize = 1 << 20;
 const ELEMENT_WEIGHT: usize = 1 << 10;
 /// No cluster stores a larger element. Sending it could exceed the size of a request, which looks like an outage.
 const MAX_ELEMENT_BYTES: usize = 5 << 20;
+/// Without a temporary directory, as in a read-only container, strings up to Redis's limit are kept in memory.
+const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// The TTL of a staging key, which is renewed on every write.
 const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
 /// Maximum length of the suffix that is appended to a key to form its staging key.
@@ -58,7 +61,8 @@ pub struct Incoming {
 
 impl Incoming {
     pub fn new(info: KeyInfo) -> Incoming {
-        let string = tempfile::spooled_tempfile(CHUNK_SIZE);
+        static HAS_TEMP_DIR: LazyLock<bool> = LazyLock::new(|| tempfile::tempfile().is_ok());
+        let string = tempfile::spooled_tempfile(if *HAS_TEMP_DIR { CHUNK_SIZE } else { MAX_UNSPOOLED_BYTES });
         let rejection =
             (info.key.len() > MAX_KEY_LEN).then(|| format!("the key is longer than {MAX_KEY_LEN} bytes"));
         Incoming { info, string, steps: Vec::new(), weight: 0, staging: None, rejection }
@@ -262,8 +266,13 @@ impl<'a> Loader<'a> {
 /// Returns the reason if a write was rejected, and fails if other writes would fail too.
 fn rejection(result: Result<()>) -> Result<Option<String>> {
     let Err(error) = result else { return Ok(None) };
-    let is_general = matches!(error.code(), ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io);
-    if is_general || error.is_transient() { Err(error) } else { Ok(Some(error.detail().to_owned())) }
+    match error.code() {
+        ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io => Err(error),
+        _ if error.is_transient() => Err(error),
+        ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(error.to_string())),
+        // Other hints are advice on the request, which the user did not write.
+        _ => Ok(Some(error.detail().to_owned())),
+    }
 }
 
 fn encode(step: &LoadStep, load: &mut Vec<u8>) {
