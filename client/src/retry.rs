@@ -223,7 +223,9 @@ impl Attempts {
         } else if request.is_write && code == ErrorCode::UnknownOutcome {
             self.unknown = Some(failure.error.clone());
         }
-        if code != ErrorCode::DeadlineExceeded {
+        // That one member is down explains less than that its group has no quorum.
+        let has_no_quorum = self.cause.as_ref().is_some_and(|cause| cause.code() == ErrorCode::NoQuorum);
+        if code != ErrorCode::DeadlineExceeded && !(code == ErrorCode::Unreachable && has_no_quorum) {
             self.cause = Some(failure.error.clone());
         }
         let has_untried =
