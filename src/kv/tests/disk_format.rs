@@ -126,7 +126,10 @@ fn keyspace() -> Vec<String> {
         transcript.redis(0, line);
     }
     transcript.redis(5, "SET database five");
-    transcript.record("A request ID", &pipeline([with_id("order", [set("once", "paid"), get("once")])]));
+    transcript.record(
+        "A request ID",
+        &pipeline([with_id("order", [set("once", "paid"), StringCommand::Get(key("once")).into()])]),
+    );
 
     let upload = |name| UploadId::new(Tenant(258), b"chunked", name);
     let chunk = |name, number| UploadCommand::put_chunk(key("chunked"), upload(name), number, "part".into());

@@ -295,8 +295,9 @@ fn known_crash_inputs_are_handled_safely() {
 /// Asserts that each attack is aborted promptly with `limit` in its error, even though the script catches errors.
 fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
     for (prefix, attack) in (0..).zip(attacks) {
-        let source =
-            format!("--!optimize 2\nredis.call('set', '{prefix}k', 1) xpcall(function() {attack} end, type)");
+        let source = format!(
+            "--!optimize 2\nlocal prefix = '{prefix}' redis.call('set', prefix .. 'k', 1) xpcall(function() {attack} end, type)"
+        );
         let started = Instant::now();
         let result = eval_as(&mut group, Caller::new(Role::Write, format!("{prefix}").into()), &source);
         assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
@@ -375,8 +376,8 @@ fn every_large_allocation_is_stopped() {
             "local t = {} for i = 1, 1e9 do t[i] = ('x'):rep(1e5) .. i end",
             "local t = {} for i = 1, 1e9 do t[i] = redis.call('echo', ('x'):rep(1e6) .. i) end",
             "loadstring(('x = 1 '):rep(1e6))",
-            "redis.pcall('set', 'k', ('x'):rep(2e7))",
-            "for i = 1, 100 do redis.pcall('set', 'k' .. i, ('x'):rep(1e6)) end",
+            "redis.pcall('set', prefix .. 'k', ('x'):rep(2e7))",
+            "for i = 1, 100 do redis.pcall('set', prefix .. i, ('x'):rep(1e6)) end",
             "local a, t = ('0'):rep(8e6), {} for i = 1, 7000 do t[i] = a end math.max(unpack(t))",
             &format!("{tree} cmsgpack.pack(t)"),
             "local t = {} for i = 1, 99 do t[i] = ('x'):rep(2e5) end cjson.encode(t)",
