@@ -90,7 +90,7 @@ impl History {
     }
 
     /// Returns the number of recorded operations.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.events.lock().expect("lock the history").len()
     }
 

@@ -94,6 +94,7 @@ pub struct TestEnv {
 
 impl TestEnv {
     /// Creates an empty environment.
+    #[expect(clippy::new_without_default, reason = "it creates directories")]
     pub fn new() -> TestEnv {
         let dir = tempfile::Builder::new()
             .prefix("catstore-test-")

@@ -215,6 +215,10 @@ impl<M: StateMachine> FairQueue<M> {
         self.lanes.iter().map(|lane| lane.len).sum()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Whether [`FairQueue::fill`] would find a request.
     pub fn is_ready(&self) -> bool {
         self.lanes.iter().any(|lane| lane.ready_flows().next().is_some())

@@ -127,6 +127,7 @@ pub enum Job<S, B> {
 }
 
 type Responded<M> = oneshot::Receiver<Result<<M as StateMachine>::Response>>;
+type Accepted<'a, M, S, B> = (Responded<M>, Option<Doorbell<'a, S, B>>);
 
 /// Wakes the replica thread when it is dropped.
 pub struct Doorbell<'a, S, B>(&'a Sender<Job<S, B>>);
@@ -162,7 +163,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         &self,
         request: Arc<M::Request>,
         deadline: Instant,
-    ) -> Result<(Responded<M>, Option<Doorbell<'_, S, B>>)> {
+    ) -> Result<Accepted<'_, M, S, B>> {
         self.shared.check_open()?;
         let class = M::classify(&request);
         let (responder, receiver) = oneshot::channel();

@@ -408,7 +408,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether no request or read is pending.
     #[cfg(feature = "internals")]
     pub fn is_idle(&self) -> bool {
-        self.in_flight.is_none() && self.queue.len() == 0 && self.reads.is_empty()
+        self.in_flight.is_none() && self.queue.is_empty() && self.reads.is_empty()
     }
 
     /// Starts a linearizable read. [`Outputs::reads`] reports when it may proceed.
