@@ -32,7 +32,7 @@
 //!
 //! # Handling errors
 //!
-//! Every [`Error`](error::Error) has an [`ErrorCode`](error::ErrorCode) to match on. The client retries
+//! Every [`Error`] has an [`ErrorCode`] to match on. The client retries
 //! transient failures until its timeout, and a retried write is never applied twice.
 //!
 //! A failed write has had no effect, with one exception: [`UnknownOutcome`](error::ErrorCode::UnknownOutcome)

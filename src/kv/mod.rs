@@ -16,7 +16,7 @@
 //!
 //! # Terms
 //!
-//! - **Record**: the header row of a key, which holds its metadata and a value of up to [`CHUNK_SIZE`] bytes.
+//! - **Record**: the header row of a key, which holds its metadata and a value of up to 1 MiB.
 //! - **Chunk**: a row that holds a piece of a larger value.
 //! - **Batch**: the transactions that are evaluated into one log entry.
 //! - **Group clock**: the time in milliseconds that TTLs are measured in. It is stored in each entry.

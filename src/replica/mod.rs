@@ -1,11 +1,11 @@
 //! One member of a Raft group, generic over its [`StateMachine`].
 //!
 //! A write is passed to [`Replica::submit`] and waits in a fair queue. Once the leader has applied its entire
-//! log, the [`member`] evaluates a batch of requests, proposes their effects as one entry, and releases the
+//! log, the member evaluates a batch of requests, proposes their effects as one entry, and releases the
 //! responses when that entry is applied. A read runs on the caller's thread against the published
 //! [`Snapshot`].
 //!
-//! [`member`] and [`core`] use no threads, clocks or sockets, so the simulator runs them unchanged. Nothing
+//! The modules in [`raft`] use no threads, clocks or sockets, so the simulator runs them unchanged. Nothing
 //! is acknowledged before a majority has synced it and the leader has applied it. Any disk error stops the
 //! member.
 //!

@@ -272,6 +272,7 @@ pub fn chunk(slot: u16, upload: u64, number: u32) -> Vec<u8> {
 }
 
 /// Decodes a chunk row into (slot, upload).
+#[cfg(feature = "internals")]
 pub fn decode_chunk(row: &[u8]) -> Option<(u16, u64)> {
     let (slot, rest) = row.strip_prefix(&[CHUNK])?.split_first_chunk::<2>()?;
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))

@@ -380,6 +380,7 @@ impl Record {
     }
 
     /// Returns the value. Meaningful only for an inline record.
+    #[cfg(feature = "internals")]
     pub fn value(&self) -> &[u8] {
         &self.row[self.offset..]
     }

@@ -179,7 +179,7 @@ pub trait State: Send + Sync {
         self.record_at(&keys::record(key))
     }
 
-    /// Like [`State::record`], but takes the row key of a record or chunk.
+    /// Reads a record or a chunk by its row key.
     fn record_at(&self, row: &[u8]) -> Result<Option<Record>> {
         let Some(found) = self.get(row)? else { return Ok(None) };
         let record = Record::decode(found)?;

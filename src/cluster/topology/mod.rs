@@ -433,7 +433,7 @@ impl Topology {
     }
 
     /// Builds the routing view. Leaders and voters are set only for single-member groups; use
-    /// [`ClusterView::apply_reports`] to fill in the others.
+    /// [`super::reports::apply_reports`] to fill in the others.
     pub fn view(&self) -> ClusterView {
         let mut groups: BTreeMap<u32, GroupView> = BTreeMap::new();
         for (index, worker) in &self.workers {

@@ -21,8 +21,8 @@ pub struct Request {
     /// A soft limit on the total size of the replies, in bytes. Execution stops after the transaction that exceeds
     /// it.
     pub reply_target_bytes: usize,
-    /// Whether the sender is out of memory for replies. A write whose reply would exceed [`UNCHARGED_BYTES`] is
-    /// then rolled back, because its reply cannot be dropped after the commit.
+    /// Whether the sender is out of memory for replies. A write whose reply would exceed
+    /// [`crate::limits::UNCHARGED_BYTES`] is then rolled back, because its reply cannot be dropped after the commit.
     pub small_replies_only: bool,
     /// Whether a replica may answer reads from its local state, no matter how stale that state is.
     pub stale: bool,

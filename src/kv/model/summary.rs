@@ -34,7 +34,7 @@ pub struct ListEntry {
     pub modified: u64,
     /// The content type, without the content encoding.
     pub content_type: String,
-    /// The value, if it was requested and is a string of at most [`CHUNK_SIZE`] bytes that is not chunked.
+    /// The value, if it was requested and is a string of at most `CHUNK_SIZE` bytes that is not chunked.
     pub value: Option<Blob>,
 }
 

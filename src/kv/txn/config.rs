@@ -105,7 +105,7 @@ pub struct ScriptConfig {
     /// Whether the time limit is measured with the system's clock. Otherwise it is derived from the number of
     /// executed steps, which is deterministic.
     pub real_time: bool,
-    /// Whether scripts are compiled in a child process; see [`COMPILER_SUBCOMMAND`]. Otherwise they are compiled in
+    /// Whether scripts are compiled in a child process. Otherwise they are compiled in
     /// this process and without limits, which is deterministic, but safe only for trusted scripts.
     pub isolates_compiler: bool,
 }

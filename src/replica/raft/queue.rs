@@ -215,6 +215,7 @@ impl<M: StateMachine> FairQueue<M> {
         self.lanes.iter().map(|lane| lane.len).sum()
     }
 
+    #[cfg(feature = "internals")]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
