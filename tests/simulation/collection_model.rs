@@ -398,12 +398,15 @@ impl Collections {
                 let bytes = &self.get(key).bytes;
                 Reply::Bytes(bytes[index_range(*start, *end, bytes.len())].to_vec().into())
             }
-            (StringCommand::Fetch(key), Reply::Value(found)) => {
+            (StringCommand::Get(key), Reply::Value(found)) => {
                 return ensure(
                     matches!(&found.data, ValueData::Inline(found) if **found == *self.get(key).bytes),
                 );
             }
-            (StringCommand::Fetch(key), _) => self.get(key).bytes.is_empty().then_some(Reply::Nil)?,
+            (StringCommand::Get(key), _) => match &self.get(key).bytes {
+                bytes if bytes.is_empty() => Reply::Nil,
+                bytes => Reply::Bytes(bytes.to_vec().into()),
+            },
             (other, _) => unreachable!("{other:?} is not modeled"),
         };
         ensure(*reply == expected)
