@@ -173,7 +173,7 @@ pub struct Watch<'a> {
     tried: Vec<String>,
     /// When the most recent stream was opened.
     opened_at: Option<Instant>,
-    /// The number of consecutive streams that ended sooner than [`MIN_HEALTHY_STREAM`].
+    /// Grows with each consecutive stream that ends sooner than [`MIN_HEALTHY_STREAM`].
     short_stream_backoff: Backoff,
     /// Whether the connection was lost and has not been restored.
     is_interrupted: bool,
