@@ -81,7 +81,7 @@ pub struct Monitor {
     /// Bytes deleted since the index was last examined, and by how much the data shrank in that time.
     deleted: u64,
     shrunk: u64,
-    /// Bytes changed since the index was last examined with a low tolerance, or `None` if it never was.
+    /// Bytes changed since the index was last examined with at most a medium tolerance, or `None` if it never was.
     changed: Option<u64>,
     /// Bytes deleted since the index was last compacted unconditionally, or `None` if it never was.
     deleted_since_forced: Option<u64>,
@@ -150,14 +150,14 @@ impl Monitor {
             Pressure::Full if reaches(self.deleted_since_forced, MIN_CHURN_BYTES) => Some(Tolerance::Zero),
             Pressure::Full if reaches(self.changed, MIN_CHURN_BYTES) => Some(Tolerance::Low),
             Pressure::NearlyFull if reaches(self.changed, threshold) => Some(Tolerance::Low),
-            _ if self.is_quiet() && reaches(self.changed, threshold) => Some(Tolerance::Low),
+            _ if self.is_quiet() && reaches(self.changed, threshold) => Some(Tolerance::Medium),
             // LevelDB's own compactions keep up with overwrites as long as writes continue.
             _ if self.deleted.max(self.shrunk) >= threshold => Some(Tolerance::High),
             _ => None,
         };
         let tolerance = wanted.into_iter().chain(self.pending.take()).min()?;
         (self.deleted, self.shrunk) = (0, 0);
-        if tolerance <= Tolerance::Low {
+        if tolerance <= Tolerance::Medium {
             self.changed = Some(0);
         }
         if tolerance == Tolerance::Zero {
@@ -182,8 +182,10 @@ impl Monitor {
 pub enum Tolerance {
     /// Always compact.
     Zero,
-    /// For a replica that is quiet or short of space.
+    /// For a replica that is short of space.
     Low,
+    /// For a quiet replica with enough space.
+    Medium,
     /// For a busy replica with enough space.
     High,
 }
@@ -193,7 +195,8 @@ impl Tolerance {
     pub fn limit(self, live: u64) -> u64 {
         match self {
             Tolerance::Zero => 0,
-            Tolerance::Low => live + live / 4 + MIN_TRIM_BYTES,
+            Tolerance::Low => live + live / 4 + (4 << 20),
+            Tolerance::Medium => live + live / 4 + (16 << 20),
             Tolerance::High => 2 * live + (64 << 20),
         }
     }
@@ -220,7 +223,7 @@ mod tests {
         for written in [100 * MIB, 100 * MIB, 0, 0] {
             assert_eq!(step(written), (false, None));
         }
-        assert_eq!(step(0), (true, Some(Tolerance::Low)));
+        assert_eq!(step(0), (true, Some(Tolerance::Medium)));
         assert_eq!(step(0), (false, None));
     }
 
