@@ -364,19 +364,6 @@ fn environment(snapshot: &Snapshot) -> Environment<'_> {
 }
 
 #[test]
-fn read_that_writes_fails_and_changes_nothing() {
-    let group = Group::new();
-    let snapshot = group.snapshot();
-    let (environment, state) = (environment(&snapshot), GroupState::of(&snapshot.published));
-    let (caller, budget, mut overlay) = (Caller::admin(), Budget::internal(), Overlay::default());
-    let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
-    assert!(txn.without_writes(|txn| get("a").execute(txn)).is_ok());
-    let result = txn.without_writes(|txn| set("a", "1").execute(txn));
-    assert!(matches!(result, Err(Failure::Abort(error)) if error.code() == ErrorCode::Internal));
-    assert!(!overlay.has_pending());
-}
-
-#[test]
 fn expiry_is_reported_only_once_it_is_logged() {
     let mut group = Group::new();
     group.run(set_expiring("a", 100));

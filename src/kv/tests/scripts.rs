@@ -1,6 +1,7 @@
 //! Tests for script semantics, the Lua libraries, and attacks on the sandbox.
 
 use super::*;
+use crate::kv::txn::ScriptHandler;
 use crate::server::resp::execute_script_call;
 use std::time::{Duration, Instant};
 
@@ -56,6 +57,19 @@ fn check(cases: &[(&str, &str)]) {
     let failures: Vec<_> =
         failures.map(|(source, _, actual)| format!("{source:.200} => {actual:.200}")).collect();
     assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// The handler ignores that the script is read-only, like a write that `is_read` has forgotten.
+#[test]
+fn read_that_writes_fails_and_changes_nothing() {
+    let handler: ScriptHandler = |txn, _, _| set("a", "1").execute(txn);
+    let scripts = ScriptConfig { handler: Some(handler), ..ScriptConfig::default() };
+    let mut group = Group::with_config(Config { scripts, ..Config::default() });
+    let script = Script::new(b"return redis.call('get', 'a')").unwrap();
+    let read = Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], true)));
+    let result = group.submit(&Request::single(Caller::admin(), Transaction::single(read))).results.remove(0);
+    assert_eq!(result.unwrap_err().code(), ErrorCode::Internal);
+    assert_eq!(group.value("a"), None);
 }
 
 #[test]
