@@ -28,6 +28,7 @@ pub const ELECTION_TICKS: usize = 10;
 const FOLLOWER_JITTER_TICKS: usize = ELECTION_TICKS / 2;
 /// The heartbeat interval, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
+pub const HEARTBEAT_MS: u64 = HEARTBEAT_TICKS as u64 * TICK_MS;
 /// How long a member keeps its promise not to vote.
 pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
 /// The lease duration: the promise minus a margin for clock drift of up to 5%.
@@ -298,6 +299,14 @@ impl<L: RaftLog> Core<L> {
         context.extend_from_slice(&number.to_be_bytes());
         self.node.read_index(context);
         Some(number)
+    }
+
+    /// Returns heartbeats that only reset the election timers of the peers. This member must be the leader.
+    pub fn bare_heartbeats(&self) -> Vec<Message> {
+        let (from, term) = (self.id(), self.term());
+        let peers = self.node.raft.prs().iter().map(|(id, _)| *id).filter(|id| *id != from);
+        let msg_type = MessageType::MsgHeartbeat;
+        peers.map(|to| Message { msg_type, from, to, term, ..Message::default() }).collect()
     }
 
     /// Returns the pending work, if any.

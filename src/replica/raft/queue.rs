@@ -6,8 +6,8 @@
 //! the lanes in priority order, except that a lane that contributed no request to the previous batch goes first.
 //! Expensive requests therefore delay a cheap one by about two entries, however many of them are queued.
 //!
-//! The member sends no heartbeat while it evaluates. A slow request is therefore followed by a *cooldown*, during
-//! which the heavy lane skips that request's flow and all requests that run client code.
+//! The member does not renew its lease while it evaluates. A slow request is therefore followed by a *cooldown*,
+//! during which the heavy lane skips that request's flow and all requests that run client code.
 
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};

@@ -11,11 +11,12 @@ use crate::replica::machine::{
     BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
 };
 use crate::replica::raft::clock::GroupTime;
-use crate::replica::raft::core::TICK_MS;
+use crate::replica::raft::core::{Core, HEARTBEAT_MS, TICK_MS};
 use crate::replica::raft::outputs::MemberHost;
 use crate::replica::raft::queue::{Cutoff, Queued};
 use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
 use crate::store::state::Generations;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 /// The minimum time before its deadline at which a queued request is rejected. The queue is checked once per
@@ -32,8 +33,43 @@ pub(super) struct InFlight<R> {
 /// Evaluation is timed by the wall clock up to this many microseconds, and by CPU time beyond it, so that a busy
 /// machine does not make valid transactions fail. Reading the CPU time takes a system call.
 const WALL_TIME_US: u64 = 20_000;
-/// Time spent waiting for the CPU or the disk still delays heartbeats, so it also counts, divided by this factor.
+/// Time spent waiting for the CPU or the disk still delays other writes, so it also counts, divided by this factor.
 const WAIT_DISCOUNT: u64 = 3;
+
+/// Times the evaluation of a batch, and sends heartbeats if it is slow. No tick runs in the meantime, and on a busy
+/// machine a request can outlast an election timeout before its budget is spent.
+struct Stopwatch<'a, 'h, L: RaftLog> {
+    host: &'a RefCell<&'h mut dyn MemberHost>,
+    core: &'a Core<L>,
+    start_us: u64,
+    cpu_start_us: u64,
+    next_heartbeat_us: Cell<u64>,
+}
+
+impl<'a, 'h, L: RaftLog> Stopwatch<'a, 'h, L> {
+    fn start(host: &'a RefCell<&'h mut dyn MemberHost>, core: &'a Core<L>) -> Self {
+        let (start_us, cpu_start_us) = (host.borrow().now_us(), host.borrow().cpu_time_us());
+        Stopwatch { host, core, start_us, cpu_start_us, next_heartbeat_us: Cell::new(WALL_TIME_US) }
+    }
+
+    fn wall_us(&self) -> u64 {
+        let elapsed = self.host.borrow().now_us().saturating_sub(self.start_us);
+        if elapsed > self.next_heartbeat_us.get() {
+            self.next_heartbeat_us.set(elapsed + HEARTBEAT_MS * 1000);
+            self.host.borrow_mut().send(self.core.bare_heartbeats());
+        }
+        elapsed
+    }
+
+    /// Returns the time that counts against the budgets.
+    fn charged_us(&self) -> u64 {
+        let cpu_us = || self.host.borrow().cpu_time_us() - self.cpu_start_us;
+        match self.wall_us() {
+            elapsed @ ..=WALL_TIME_US => elapsed,
+            elapsed => cpu_us().max(elapsed / WAIT_DISCOUNT).max(WALL_TIME_US),
+        }
+    }
+}
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Queues a request. Its response or rejection appears under `ticket` in the outputs of a later
@@ -95,10 +131,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// # Errors
     ///
     /// A storage failure. The member must not be used again.
-    pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &dyn MemberHost) -> Result<()> {
-        let time = self.time(now, wall_clock);
+    pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
+        let (time, host) = (self.time(now, wall_clock), RefCell::new(host));
         let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
-        let cutoff = Cutoff { now, margin, is_cancelled: &|ticket| host.is_cancelled(ticket) };
+        let cutoff = Cutoff { now, margin, is_cancelled: &|ticket| host.borrow().is_cancelled(ticket) };
         if std::mem::take(&mut self.expiry_check_due) {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
@@ -118,20 +154,18 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
         }
-        let (snapshot, start, cpu_start) = (self.snapshot()?, host.now_us(), host.cpu_time_us());
-        let elapsed_us = &|| match host.now_us().saturating_sub(start) {
-            elapsed @ ..=WALL_TIME_US => elapsed,
-            elapsed => (host.cpu_time_us() - cpu_start).max(elapsed / WAIT_DISCOUNT).max(WALL_TIME_US),
-        };
+        let snapshot = self.snapshot()?;
+        let stopwatch = Stopwatch::start(&host, &self.core);
+        let (elapsed_us, wall_us) = (&|| stopwatch.charged_us(), &|| stopwatch.wall_us());
         let context = BatchContext { term: self.core.term(), time, space: self.space, elapsed_us };
         let mut batch = self.machine.begin_batch(&*snapshot.view, context);
-        let wall_us = &|| host.now_us().saturating_sub(start);
         let responses = self.queue.fill(&mut batch, &cutoff, wall_us, &mut self.outputs.responses);
         let proposal = batch.finish().map_err(|error| self.root_cause(error))?;
+        let evaluation_ms = wall_us() / 1000;
         if let Some(responses) = responses {
             self.propose(now, proposal, responses);
             // Exclude the evaluation time from the commit latency.
-            self.in_flight.iter_mut().for_each(|entry| entry.proposed_at += wall_us() / 1000);
+            self.in_flight.iter_mut().for_each(|entry| entry.proposed_at += evaluation_ms);
         }
         Ok(())
     }

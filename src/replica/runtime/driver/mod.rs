@@ -14,7 +14,7 @@ use crate::clock::{now_ms, wall_clock_ms};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine, Ticket};
-use crate::replica::raft::core::{Status, TICK_MS};
+use crate::replica::raft::core::{ELECTION_TICKS, Status, TICK_MS};
 use crate::replica::raft::envelope;
 use crate::replica::raft::member::Member;
 use crate::replica::raft::outputs::{MemberHost, Outputs};
@@ -43,6 +43,8 @@ const LINGER_MAX_REQUESTS: usize = 1024;
 const THROTTLE_POLL: Duration = Duration::from_millis(2);
 /// Bounds the time between two steps while jobs keep arriving.
 const MAX_JOBS_PER_STEP: usize = 16384;
+/// A step that takes half of an election timeout is logged.
+const SLOW_STEP_MS: u64 = ELECTION_TICKS as u64 * TICK_MS / 2;
 const TICKS_PER_SPACE_CHECK: u64 = 10;
 
 /// The dependencies of the replica thread.
@@ -380,8 +382,13 @@ where
             started_at: self.started_at,
             commit: self.member.core().commit(),
         };
-        self.member.evaluate(now, wall_clock, &host)?;
+        self.member.evaluate(now, wall_clock, &mut host)?;
+        let evaluated_at = now_ms();
         let outputs = self.member.run(now, &mut host)?;
+        let (evaluation, rest) = (evaluated_at - now, now_ms() - evaluated_at);
+        if evaluation + rest >= SLOW_STEP_MS {
+            log::warn!("slow step: {evaluation} ms to evaluate, {rest} ms to sync the log and apply entries");
+        }
         shared.watchdog.step_completed(self.member.core().log().sync_count());
         if !outputs.responses.is_empty() {
             let arrived = shared.submissions.lock().requests.len();

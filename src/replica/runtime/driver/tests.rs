@@ -116,7 +116,7 @@ fn restart_with_a_wrong_wall_clock_keeps_the_group_clock() {
         let mut member: Member<TestMachine, _, _> = Member::open(config, (), log, generations).unwrap();
         member.submit(0, 1, put("A").into(), Default::default(), u64::MAX);
         while !member.is_idle() {
-            member.evaluate(0, wall_clock, &NoopHost).unwrap();
+            member.evaluate(0, wall_clock, &mut NoopHost).unwrap();
             member.run(0, &mut NoopHost).unwrap();
         }
         member.machine().time().clock
@@ -138,7 +138,7 @@ fn queued_requests_share_an_entry_and_a_sync() {
     });
     let mut commands = 0;
     for entries in 1..=2 {
-        member.evaluate(0, 1, &NoopHost).unwrap();
+        member.evaluate(0, 1, &mut NoopHost).unwrap();
         let outputs = member.run(0, &mut NoopHost).unwrap();
         commands += outputs.commands;
         assert_eq!((outputs.entries, member.core().log().sync_count() - before), (1, entries));
