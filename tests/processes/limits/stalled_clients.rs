@@ -22,16 +22,15 @@ fn redis_requests() -> Vec<Vec<u8>> {
     let large = "x".repeat(MIB);
     let long_script = format!("return 1 --{}", &large[..250_000]);
     let publisher = "local s = ('x'):rep(4e6) for i = 1, 8 do redis.call('publish', 't/news', s) end";
-    let publishers = vec![encode(&[&["EVAL", publisher, "0"]]).repeat(2); 4];
-    let others = vec![
+    vec![
         encode(&[&["GET", "t/value"], &["LRANGE", "t/list", "0", "-1"]]).repeat(1000),
         [encode(&[&["MULTI"]]), encode(&[&["SET", "t/queued", &large]]).repeat(7)].concat(),
         encode(&[&["MULTI"], &["INCR", "t/n"], &["LRANGE", "t/list", "0", "-1"], &["EXEC"]]).repeat(20),
         encode(&[&["XREAD", "BLOCK", "0", "STREAMS", "t/stream", "$"]]).repeat(20),
         encode(&[&["SUBSCRIBE", "t/news"]]),
+        encode(&[&["EVAL", publisher, "0"]]).repeat(2),
         encode(&[&["EVAL", &long_script, "0"], &["EVAL", "return ('x'):rep(3e7)", "0"]]).repeat(4),
-    ];
-    [others, publishers].concat()
+    ]
 }
 
 /// Sends as much of `bytes` as the node accepts. It may reject requests, stop reading or disconnect.
