@@ -48,5 +48,5 @@ pub mod internals {
         )*};
     }
 
-    expose!(access, cluster, codec, kv, limits, replica, router, rpc, node, server, store);
+    expose!(access, cluster, codec, kv, limits, percent, replica, router, rpc, node, server, store);
 }

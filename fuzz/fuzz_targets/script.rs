@@ -2,15 +2,15 @@
 //! virtual machine, and may call commands. Nothing may crash this process or cause an internal error.
 #![no_main]
 
-#[allow(dead_code, unused_imports)]
-
-use catstore::internals::access::Caller;
-use catstore_client::api::slots::SlotTable;
-use catstore_client::error::ErrorCode;
-use catstore::internals::kv::{self, Command, Keyspace, Request, Transaction, Script, ScriptCommand, ScriptConfig};
-use catstore::internals::replica::{BatchContext, Effort, Evaluator as _, StateMachine as _};
+use catstore::internals::access::{Caller, Tenant};
+use catstore::internals::kv::{
+    self, Command, Keyspace, Request, Script, ScriptCommand, ScriptConfig, Transaction,
+};
+use catstore::internals::replica::{BatchContext, Effort, Evaluator as _, GroupTime, StateMachine as _};
 use catstore::internals::server::resp::execute_script_call;
 use catstore::internals::store::state::{Generations as _, State};
+use catstore_client::api::slots::SlotTable;
+use catstore_client::error::ErrorCode;
 use libfuzzer_sys::fuzz_target;
 use std::sync::{Arc, LazyLock};
 
@@ -28,8 +28,8 @@ fn run(script: Script) {
     let (mut keyspace, view) = (Keyspace::load(&**STATE, &config).unwrap(), STATE.view().unwrap());
     let command = ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into()], false);
     let request = Request::single(Caller::admin(), Transaction::single(Command::Script(Box::new(command))));
-    let context =
-        BatchContext { term: 1, clock: 1, wall_clock: 1, space: Default::default(), elapsed_us: &|| 0 };
+    let time = GroupTime { clock: 1, wall_offset: 0 };
+    let context = BatchContext { term: 1, time, space: Default::default(), elapsed_us: &|| 0 };
     let response = keyspace.begin_batch(&*view, context).evaluate(&request, Effort::Full).unwrap();
     if let Err(error) = response.into_reply() {
         assert_ne!(error.code(), ErrorCode::Internal, "{error}");
@@ -41,7 +41,7 @@ fuzz_target!(
         if std::env::args().nth(1).as_deref() == Some(kv::COMPILER_SUBCOMMAND) {
             std::process::exit(kv::run_compiler().is_err().into());
         }
-        assert_eq!(Script::new(b"return 1").unwrap().compile(None).unwrap(), None, "the compiler must work");
+        assert_eq!(Script::new(b"return 1").unwrap().compile(Tenant::ADMIN).unwrap(), None, "the compiler must work");
     },
     |source: &[u8]| {
         if let Ok(script) = Script::new(source) {
