@@ -92,7 +92,7 @@ fn extreme_requests_do_not_disturb_the_group() {
     let mut rng = Rng::from_env();
     let seconds =
         std::env::var("CATSTORE_EXTREME_SECONDS").map_or(DEFAULT_SECONDS, |text| text.parse().unwrap());
-    // The output of a build is otherwise written back during the test, which can stall every fsync for seconds.
+    // Otherwise the output of a build may be written back during the test, and compete with the nodes for the disk.
     assert!(std::process::Command::new("sync").status().unwrap().success());
     // If cgroups are unavailable, peak memory usage is still checked below.
     let cgroups = [(); 3].map(|()| Cgroup::new("memory"));
