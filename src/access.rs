@@ -56,6 +56,11 @@ impl Caller {
         &self.prefix
     }
 
+    /// Returns whether the caller is limited to a prefix. Such a caller is not trusted, and gets strict budgets.
+    pub fn is_restricted(&self) -> bool {
+        !self.prefix.is_empty()
+    }
+
     pub fn tenant(&self) -> Tenant {
         self.tenant
     }

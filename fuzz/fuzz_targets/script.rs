@@ -24,13 +24,13 @@ fn run(script: Script) {
     let mut config = kv::Config::default();
     config.scripts =
         ScriptConfig { handler: Some(execute_script_call), real_time: true, isolates_compiler: true };
-    config.full.time_us = 100_000;
+    config.long = kv::Limits { time_us: 100_000, ..config.strict };
     let (mut keyspace, view) = (Keyspace::load(&**STATE, &config).unwrap(), STATE.view().unwrap());
     let command = ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into()], false);
     let request = Request::single(Caller::admin(), Transaction::single(Command::Script(Box::new(command))));
     let time = GroupTime { clock: 1, wall_offset: 0 };
-    let context = BatchContext { term: 1, time, space: Default::default(), elapsed_us: &|| 0 };
-    let response = keyspace.begin_batch(&*view, context).evaluate(&request, Effort::Full).unwrap();
+    let context = BatchContext::at(1, time);
+    let response = keyspace.begin_batch(&*view, context).evaluate(&request, Effort::Long).unwrap();
     if let Err(error) = response.into_reply() {
         assert_ne!(error.code(), ErrorCode::Internal, "{error}");
     }

@@ -5,10 +5,11 @@ use super::terminal::output;
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::client::{Client, ClientBuilder, parse_address};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::TransactionLimits;
 use crate::node::{NodeOptions, NodeTls, Tokens};
 use crate::reload::Reloadable;
 use crate::server::http;
-use crate::system::default_row_cache_size;
+use crate::system::{default_row_cache_size, memory_limit};
 use crate::text;
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction};
@@ -112,6 +113,14 @@ pub struct NodeArgs {
     /// Size of the row cache [default: 1/8 of the machine's or cgroup's memory, at most 4GiB]
     #[arg(long, value_name = "BYTES", env = "CATSTORE_CACHE", value_parser = parse_size)]
     pub cache: Option<usize>,
+    /// Maximum size of a transaction or script: its request, its writes, its reply and its memory. Use the same
+    /// value on every node [default: 1/16 of the machine's or cgroup's memory, at most 256MiB]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MAX_TRANSACTION_SIZE", value_parser = parse_size)]
+    pub max_transaction_size: Option<usize>,
+    /// Stop a transaction or script that runs for this long. Other writes to its group wait for it
+    #[arg(long, value_name = "DURATION", env = "CATSTORE_MAX_TRANSACTION_TIME", default_value = "10s")]
+    #[arg(value_parser = parse_duration)]
+    pub max_transaction_time: Duration,
     /// Log format; json writes one object per line to standard error
     #[arg(long, value_name = "text|json", env = "CATSTORE_LOG_FORMAT", default_value = "text")]
     #[arg(hide_possible_values = true)]
@@ -210,7 +219,22 @@ impl NodeArgs {
             no_scripts: self.no_scripts,
             threads: self.threads.map(usize::from),
             cache: self.cache.unwrap_or_else(default_row_cache_size),
+            transactions: self.transaction_limits()?,
         })
+    }
+
+    fn transaction_limits(&self) -> Result<TransactionLimits> {
+        let (min, max) = (TransactionLimits::MIN_BYTES, TransactionLimits::MAX_BYTES);
+        let default = || (memory_limit() as u64 / 16).clamp(min, TransactionLimits::default().bytes);
+        let bytes = self.max_transaction_size.map_or_else(default, |bytes| bytes as u64);
+        let usage = |detail| Err(Error::new(ErrorCode::Usage, detail));
+        if !(min..=max).contains(&bytes) {
+            return usage("--max-transaction-size must be between 16MiB and 1GiB");
+        }
+        if !(1..=3600).contains(&self.max_transaction_time.as_secs()) {
+            return usage("--max-transaction-time must be between 1s and 1h");
+        }
+        Ok(TransactionLimits { bytes, time: self.max_transaction_time })
     }
 }
 

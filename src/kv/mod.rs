@@ -18,6 +18,7 @@
 //!
 //! - **Record**: the header row of a key, which holds its metadata and a value of up to 1 MiB.
 //! - **Chunk**: a row that holds a piece of a larger value.
+//! - **Page**: a row that holds a node of the tree of a list, sorted set or stream.
 //! - **Batch**: the transactions that are evaluated into one log entry.
 //! - **Group clock**: the time in milliseconds that TTLs are measured in. It is stored in each entry.
 //! - **Session**: the last request, and its reply, of a client that sends request IDs.
@@ -34,26 +35,29 @@ mod model;
 mod script;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod txn;
 pub mod types;
 
 pub use eval::{
     Atomicity, Batch, Expected, Keyspace, Precondition, Publications, ReadBudget, ReadProgress, Request,
-    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read,
+    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled,
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 pub use model::number::{self, format_double, parse_double, parse_double_leniently, parse_integer};
 pub use model::{
-    ChunkLease, ChunkPin, ChunkedValue, CommandError, Counters, DatabaseCounts, Failure, GroupCounts, Head,
-    Key, KeyCount, Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_TRANSACTION_BYTES,
-    MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, Message, Outcome, Page, Reply, Value, ValueData, check_channel,
-    check_value_size, glob, too_many_bytes, too_many_keys,
+    ChunkedValue, CommandError, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount, Keys,
+    ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_VALUE_SIZE, Message, Outcome, Page, Pin,
+    PinGuard, PinLease, Reply, RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData,
+    check_channel, check_value_size, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
+pub use tree::Sizes as TreeSizes;
 pub use txn::chunks::{self, UploadId};
 pub use txn::hashed::{self, ScanOptions};
 pub use txn::{
     Config, Limits, Published, ScriptConfig, ScriptHandler, ScriptScope, Txn, collection, head, sessions,
+    verify,
 };
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};

@@ -23,7 +23,7 @@ pools! {
     /// Kept apart from requests, so that unread replies cannot keep a node from reading.
     REPLIES: Bytes(256 << 20), "unsent replies";
     /// These can stay idle indefinitely, unlike requests.
-    TRANSACTIONS: Bytes(128 << 20), "open transactions and watched keys";
+    TRANSACTIONS: Bytes(512 << 20), "open transactions and watched keys";
     /// Enough for 50,000 commands that each wait on a key of their own.
     WAITERS: Bytes(64 << 20), "blocked commands";
     SUBSCRIPTIONS: Bytes(64 << 20), "subscriptions";
@@ -39,6 +39,10 @@ pools! {
     /// Kept apart from [`LISTINGS`], so that two nodes that are both serving a listing cannot deadlock.
     PAGE_READS: Items(4), "pages being listed";
     LARGE_READS: Items(4), "large reads in progress";
+    /// Each keeps a snapshot, and with it the write buffers of that moment.
+    STREAMED_REPLIES: Items(64), "replies being streamed";
+    /// Kept apart from [`LARGE_READS`], so that a reply that has begun is not held up by new ones.
+    PIECE_READS: Items(4), "pieces of replies being read";
     UNBUFFERED_READS: Fixed(8), "chunk reads without reply memory";
     PREFETCHES: Items(16), "requests waiting for the disk";
     BATCH_PARSERS: Items(4), "batches being parsed";

@@ -84,6 +84,7 @@ struct Scrape {
     forwarded_requests: u64,
     forwarded_requests_in_flight: u64,
     disk_waits: u64,
+    rows_read: u64,
     request_body_bytes: u64,
     body_bytes_held: u64,
     watchers: u64,
@@ -98,7 +99,7 @@ struct Scrape {
 impl Scrape {
     fn take(node: &Node) -> Scrape {
         let replica = node.store().stats().map(|_| node.stats());
-        let lag_ms = node.replica().ok().and_then(|replica| replica.stale_snapshot().ok()?.1);
+        let (snapshot, lag_ms) = node.replica().and_then(|replica| replica.stale_snapshot()).ok().unzip();
         let router = node.router.stats();
         let routes = node.metrics.routes.lock().clone();
         Scrape {
@@ -108,13 +109,14 @@ impl Scrape {
             forwarded_requests: router.forwards,
             forwarded_requests_in_flight: router.pending_forwards as u64,
             disk_waits: router.disk_waits,
+            rows_read: snapshot.map_or(0, |snapshot| snapshot.published.rows_read.load(Relaxed)),
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
             body_bytes_held: (pools::REQUESTS.held() + pools::UPLOADS.held()) as u64,
             watchers: router.watchers as u64,
             watch_events: node.metrics.watch_events.load(Relaxed),
             watch_resets: node.metrics.watch_resets.load(Relaxed),
             resident_bytes: resident_bytes(),
-            replication_lag: lag_ms.map(Duration::from_millis),
+            replication_lag: lag_ms.flatten().map(Duration::from_millis),
             replica,
         }
     }
@@ -157,6 +159,7 @@ impl Collector for Scrape {
         let counters = [
             ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
             ("catstore_disk_waits", "Requests whose keys were prefetched from the disk.", self.disk_waits),
+            ("catstore_rows_read", "Rows that read-only requests have visited.", self.rows_read),
             (
                 "catstore_request_body_bytes",
                 "Bytes received in HTTP request bodies.",

@@ -122,8 +122,10 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHan
         real_time: true,
         isolates_compiler: true,
     };
+    let long = kv::Limits::long(options.node.transactions);
     let config = move |dir: &DataDir| kv::Config {
         max_value,
+        long,
         scripts,
         promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
         ..kv::Config::default()
@@ -305,7 +307,7 @@ impl Node {
         });
         let max_value = state.as_worker().map_or(u64::MAX, |worker| worker.max_value);
         Arc::new(Node {
-            router: Router::new(state.clone(), peers.client().clone(), max_value),
+            router: Router::new(state.clone(), peers.client().clone(), max_value, options.transactions),
             metrics: Metrics::default(),
             tokens: options.tokens.clone(),
             allows_scripts: !options.no_scripts,

@@ -5,6 +5,7 @@ use super::tls::NodeTls;
 use super::tokens::TokenFile;
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::TransactionLimits;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub struct NodeOptions {
     /// Rejects Lua scripts, whether they come from this node's own clients or are forwarded to it as a group's
     /// leader.
     pub no_scripts: bool,
+    /// The size and the duration that a transaction may have.
+    pub transactions: TransactionLimits,
 }
 
 /// The options of a master.
@@ -165,6 +168,7 @@ mod tests {
             threads: None,
             cache: 0,
             no_scripts: false,
+            transactions: TransactionLimits::default(),
         }
     }
 

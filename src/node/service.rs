@@ -13,19 +13,22 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{GaugeGuard, blocking};
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest};
 use crate::store::identity;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
 
 impl Node {
     /// Serves a connection from another node until it closes.
     ///
     /// `stream` must start at the first byte of the RPC handshake. `admit` runs once the peer has
-    /// authenticated, and can reject the connection.
-    pub async fn serve_rpc(
+    /// authenticated, and can reject the connection. `reregister` attaches the stream to the current runtime.
+    pub async fn serve_rpc<T: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self: &Arc<Self>,
-        stream: impl AsyncRead + AsyncWrite + Unpin,
+        stream: T,
+        reregister: fn(&mut T) -> io::Result<()>,
         remote: Option<SocketAddr>,
         admit: impl FnOnce(&Peer) -> Result<()>,
     ) {
@@ -34,7 +37,25 @@ impl Node {
             draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
             admit(peer)
         };
-        match rpc::serve(stream, &Service(self), admit).await {
+        let served = match rpc::accept(stream, &Service(self), admit).await {
+            // A network thread can be held up by a client, and a late heartbeat causes an election.
+            Ok(mut accepted) if accepted.channel() == Channel::RaftControl => {
+                let (node, (_running, stopped)) = (Arc::clone(self), oneshot::channel::<()>());
+                let task = self.peers.client().spawn(async move {
+                    reregister(accepted.stream())
+                        .map_err(|error| Error::new(ErrorCode::Io, error.to_string()))?;
+                    let service = RaftService(Service(&node));
+                    tokio::select! {
+                        served = accepted.serve(&service) => served,
+                        _ = stopped => Ok(()),
+                    }
+                });
+                task.await.unwrap_or(Ok(()))
+            }
+            Ok(accepted) => accepted.serve(&Service(self)).await,
+            Err(error) => Err(error),
+        };
+        match served {
             Err(error) if error.code() == ErrorCode::Unauthorized => self.failed_logins.record("RPC", remote),
             Err(error) => log::debug!("closed a peer connection: {error}"),
             Ok(()) => {}
@@ -46,7 +67,7 @@ impl Node {
 /// other channels stay open until the listener stops, because completing the in-flight requests may require Raft
 /// traffic.
 fn is_drained(channel: Channel) -> bool {
-    matches!(channel, Channel::Forward | Channel::Control)
+    matches!(channel, Channel::Forward | Channel::ForwardLarge | Channel::Control)
 }
 
 struct Service<'a>(&'a Arc<Node>);
@@ -74,19 +95,20 @@ impl rpc::Service for Service<'_> {
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
+    fn min_deadline(&self) -> Option<Instant> {
+        self.0.router.min_deadline()
+    }
+
     async fn handle(&self, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
         let node = self.0;
         match request.method {
             Method::Execute
             | Method::ReadChunk
-            | Method::ReleaseChunks
+            | Method::ReadPiece
+            | Method::ReleasePins
             | Method::Cursor
             | Method::PubSub
             | Method::Changes => node.router.serve(request).await,
-            Method::RaftControl => {
-                receive_raft(node, peer, &request.decode::<RaftControl>()?)?;
-                Ok(RpcReply::new::<RaftControl>(&()))
-            }
             Method::RaftAppend => {
                 receive_raft(node, peer, &request.decode::<RaftAppend>()?)?;
                 Ok(RpcReply::new::<RaftAppend>(&()))
@@ -107,6 +129,28 @@ impl rpc::Service for Service<'_> {
                 .await
             }
         }
+    }
+}
+
+/// Serves [`Channel::RaftControl`].
+struct RaftService<'a>(Service<'a>);
+
+impl rpc::Service for RaftService<'_> {
+    fn cluster(&self) -> Option<String> {
+        self.0.cluster()
+    }
+
+    fn authenticate(&self, token: Option<&str>) -> Result<()> {
+        self.0.authenticate(token)
+    }
+
+    async fn stopping(&self, channel: Channel) {
+        self.0.stopping(channel).await;
+    }
+
+    async fn handle(&self, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
+        receive_raft(self.0.0, peer, &request.decode::<RaftControl>()?)?;
+        Ok(RpcReply::new::<RaftControl>(&()))
     }
 }
 

@@ -20,7 +20,7 @@ const PAYLOAD_FORMAT: u8 = 3;
 const COMMAND_BYTES: usize = 1 << 10;
 
 /// The state machine that the masters replicate.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct TopologyMachine {
     position: Position,
     clock: u64,
@@ -87,7 +87,7 @@ impl Evaluator<TopologyMachine> for TopologyBatch<'_> {
         let topology = encode_topology(&self.topology)?;
         let mut payload = begin_payload(PAYLOAD_FORMAT, self.clock, topology.len());
         payload.extend_from_slice(&topology);
-        Ok(Proposal { payload, must_log: true })
+        Ok(Proposal { payload, must_log: true, ..Proposal::default() })
     }
 }
 
@@ -108,6 +108,10 @@ impl StateMachine for TopologyMachine {
 
     fn position(&self) -> Position {
         self.position
+    }
+
+    fn fork(&mut self) -> TopologyMachine {
+        self.clone()
     }
 
     fn classify(_command: &TopologyCommand) -> RequestClass {

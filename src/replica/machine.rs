@@ -17,6 +17,10 @@ use crate::store::state::{State, View, WriteBatch};
 use crate::store::value_log::ValuePointer;
 use bytes::Bytes;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// The size of the format byte and the clock.
+const PAYLOAD_HEADER_BYTES: usize = 9;
 
 /// Identifies a waiting caller. Chosen by the host.
 pub type Ticket = u64;
@@ -85,6 +89,8 @@ pub struct RequestClass {
     /// Whether the request runs a client's code. Such requests are scheduled separately from the rest of their
     /// tenant's.
     pub runs_code: bool,
+    /// Whether the caller is not trusted, so that its slow requests are followed by a pause.
+    pub restricted: bool,
     /// Whether the request comes from the cluster itself and takes priority over clients.
     pub internal: bool,
 }
@@ -98,17 +104,32 @@ pub struct BatchContext<'a> {
     pub time: GroupTime,
     /// A copy of the disk admission state. The member charges the final payload to the original.
     pub space: DiskAdmission,
+    /// The least [`StateMachine::max_effect_bytes`] of the members.
+    pub max_effect_bytes: u64,
     /// Returns the microseconds since the batch began. Constant in the simulator.
     pub elapsed_us: &'a dyn Fn() -> u64,
+    /// Set once the result of a long transaction is no longer needed. `elapsed_us` then exceeds any limit.
+    pub cancelled: Option<&'a Arc<AtomicBool>>,
+}
+
+#[cfg(feature = "internals")]
+impl BatchContext<'_> {
+    /// Returns a context without limits, in which no time passes.
+    pub fn at(term: u64, time: GroupTime) -> Self {
+        let space = DiskAdmission::default();
+        BatchContext { term, time, space, max_effect_bytes: u64::MAX, elapsed_us: &|| 0, cancelled: None }
+    }
 }
 
 /// How much work the evaluation of a request may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effort {
-    /// A small budget. A request that exceeds it is evaluated again later with [`Effort::Full`].
+    /// A small budget. A request that exceeds it is evaluated again later with [`Effort::Heavy`].
     Light,
-    /// The regular budget. A request that exceeds it fails.
-    Full,
+    /// As much as the member's thread can spare. A request that exceeds it is evaluated again with [`Effort::Long`].
+    Heavy,
+    /// The final budget, for a request that has a batch and a thread to itself. A request that exceeds it fails.
+    Long,
 }
 
 /// The effects of an evaluated batch.
@@ -119,6 +140,22 @@ pub struct Proposal {
     /// Whether the responses depend on `payload` being committed. If not, a leader with a valid lease skips
     /// the log.
     pub must_log: bool,
+    /// The offsets at which the body of `payload` is divided among several entries. Each part must be a valid body.
+    /// Only the result of [`Effort::Long`] may have any.
+    pub cuts: Vec<usize>,
+}
+
+impl Proposal {
+    pub fn part_count(&self) -> usize {
+        self.cuts.len() + 1
+    }
+
+    /// Returns the payload of the part at `index`.
+    pub fn part(&self, index: usize) -> Vec<u8> {
+        let (header, body) = self.payload.split_at(PAYLOAD_HEADER_BYTES);
+        let start = index.checked_sub(1).map_or(0, |previous| self.cuts[previous]);
+        [header, &body[start..self.cuts.get(index).copied().unwrap_or(body.len())]].concat()
+    }
 }
 
 /// The callers that a batch can respond to, including callers whose requests were parked earlier.
@@ -141,7 +178,7 @@ impl<R> Callers<'_, R> {
 /// Evaluates the requests of one batch, each seeing the effects of those before it.
 pub trait Evaluator<M: StateMachine> {
     /// Evaluates a request. Returns `None`, and changes nothing, if it is too expensive for
-    /// [`Effort::Light`]. Must return a response for [`Effort::Full`].
+    /// `effort`. Must return a response for [`Effort::Long`].
     fn evaluate(&mut self, request: &M::Request, effort: Effort) -> Option<M::Response>;
 
     /// Like [`Evaluator::evaluate`], but may *park* the request, which leaves its response to a later call, and
@@ -211,7 +248,8 @@ pub trait StateMachine: Send + Sized + 'static {
     /// leader-local hints in `self`.
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Self::Batch<'a>;
 
-    /// Applies a committed entry deterministically. An empty payload only advances the position.
+    /// Applies a committed entry deterministically. An empty payload only advances the position. The
+    /// parts of a transaction are all applied at the position of the last one, to the rows as they were before the first.
     ///
     /// # Errors
     ///
@@ -243,6 +281,17 @@ pub trait StateMachine: Send + Sized + 'static {
     /// The approximate size of the stored data, in bytes.
     fn size_of_state(&self) -> u64 {
         0
+    }
+
+    /// Returns a copy for another thread. The leader-local hints move to the copy.
+    fn fork(&mut self) -> Self;
+
+    /// Takes the hints back from a copy that has evaluated a batch.
+    fn join(&mut self, _fork: Self) {}
+
+    /// The size of the largest effects that this member is prepared to apply, in bytes.
+    fn max_effect_bytes(&self) -> u64 {
+        u64::MAX
     }
 
     /// Takes over local state from `former`, which this instance replaces after a Raft snapshot was

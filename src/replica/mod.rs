@@ -85,8 +85,9 @@ pub use machine::{
 pub use raft::clock::GroupTime;
 pub use raft::core::RaftRole;
 pub use raft::history::HistoryLimits;
+pub use raft::member::BUSY_GRACE_MS;
 pub use raft::space::DiskAdmission;
 pub use runtime::digest::{self, Digest};
 pub use runtime::handle::{Leader, Replica, ReplicaOptions};
-pub use runtime::shared::ReplicaStats;
+pub use runtime::shared::{HeldSnapshot, ReplicaStats};
 pub use runtime::transport::PeerTransport;

@@ -40,7 +40,7 @@ struct Effects {
     writes: BTreeMap<String, Option<Vec<u8>>>,
 }
 
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub(super) struct TestMachine {
     position: Position,
     clock: u64,
@@ -134,6 +134,10 @@ impl StateMachine for TestMachine {
         self.background.clone()
     }
 
+    fn fork(&mut self) -> TestMachine {
+        self.clone()
+    }
+
     fn publish(&self) -> Counters {
         self.counters
     }
@@ -185,6 +189,10 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
     fn finish(self) -> Result<Proposal> {
         let payload =
             postcard::to_extend(&self.effects, begin_payload(FORMAT, self.context.time.clock, 0)).unwrap();
-        Ok(Proposal { payload, must_log: self.effects.clear || !self.effects.writes.is_empty() })
+        Ok(Proposal {
+            payload,
+            must_log: self.effects.clear || !self.effects.writes.is_empty(),
+            cuts: Vec::new(),
+        })
     }
 }

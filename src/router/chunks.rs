@@ -9,8 +9,8 @@ use super::endpoints::{ReadChunk, ReadChunkRequest};
 use crate::access::{Caller, Tenant, printable};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::ChunkedValue;
 use crate::kv::chunks::read_chunk;
+use crate::kv::{ChunkedValue, Pin};
 use crate::limits::{Reservation, blocking, pools};
 use crate::rpc::CallError;
 use crate::store::record::CHUNK_SIZE;
@@ -136,7 +136,9 @@ impl Router {
         if range.is_empty() || range.end > CHUNK_SIZE {
             return Err(Error::new(ErrorCode::BadRequest, "the range is outside the chunk"));
         }
-        value.lease = self.leases.lock().renew(lease, self.now());
+        // If the request was relayed, the chunks are on the leader.
+        value.pin.lease =
+            self.leases.lock().renew(lease, self.now()).first().and_then(|pin| pin.lease.clone());
         self.read_range(Arc::new(value), number, range, tenant).await
     }
 
@@ -154,8 +156,8 @@ impl Router {
             range.end = range.end.min(range.start + PIECE_BYTES);
         }
         let length = range.len();
-        let bytes = if let Some(lease) = &value.lease {
-            let value = ChunkedValue { pin: None, lease: None, ..*value };
+        let bytes = if let Some(lease) = &value.pin.lease {
+            let value = ChunkedValue { pin: Pin::default(), ..*value };
             let request = ReadChunkRequest { lease: lease.id, tenant, value, number, range };
             let deadline = Instant::now() + REMOTE_READ_TIMEOUT;
             match self.client.call::<ReadChunk>(&lease.address, &request, deadline).await {

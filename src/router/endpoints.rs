@@ -2,7 +2,7 @@
 
 use crate::access::Tenant;
 use crate::codec::Blob;
-use crate::kv::{ChunkedValue, Request, Response};
+use crate::kv::{ChunkedValue, Key, Reply, Request, Response, Selection};
 use crate::rpc::{Channel, Endpoint, Method};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -25,7 +25,7 @@ pub(super) enum ExecuteResponse {
         response: Response,
         /// The member that executed the request, if it was relayed.
         leader: Option<u32>,
-        /// The lease that pins the chunked values of the response, if it has any.
+        /// The lease that holds the pins of the response, if it has any.
         lease: Option<u64>,
     },
     NotLeader {
@@ -50,6 +50,35 @@ impl Endpoint for ExecuteBlocking {
     type Response = ExecuteResponse;
 }
 
+/// Like [`Execute`], but for a request that takes long to send.
+pub(super) struct ExecuteLarge;
+
+impl Endpoint for ExecuteLarge {
+    const METHOD: Method = Method::Execute;
+    const CHANNEL: Channel = Channel::ForwardLarge;
+    type Request = ExecuteRequest;
+    type Response = ExecuteResponse;
+}
+
+/// Reads the next piece of a streamed reply from an earlier [`ExecuteResponse`], and renews its lease. Also returns
+/// what remains of the selection.
+pub(super) struct ReadPiece;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ReadPieceRequest {
+    pub lease: u64,
+    pub tenant: Tenant,
+    pub key: Key,
+    pub selection: Selection,
+}
+
+impl Endpoint for ReadPiece {
+    const METHOD: Method = Method::ReadPiece;
+    const CHANNEL: Channel = Channel::Bulk;
+    type Request = ReadPieceRequest;
+    type Response = (Reply, Selection);
+}
+
 /// Reads part of one chunk of a value from an earlier [`ExecuteResponse`], and renews its lease.
 pub(super) struct ReadChunk;
 
@@ -71,10 +100,10 @@ impl Endpoint for ReadChunk {
 }
 
 /// Ends a lease. It is sent as a notification; if it is lost, the lease expires.
-pub(super) struct ReleaseChunks;
+pub(super) struct ReleasePins;
 
-impl Endpoint for ReleaseChunks {
-    const METHOD: Method = Method::ReleaseChunks;
+impl Endpoint for ReleasePins {
+    const METHOD: Method = Method::ReleasePins;
     const CHANNEL: Channel = Channel::Control;
     type Request = u64;
     type Response = ();

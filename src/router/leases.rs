@@ -1,12 +1,12 @@
-//! Keeps chunked values readable for the node that forwarded a request.
+//! Keeps chunked values and streamed replies readable for the node that forwarded a request.
 //!
-//! Evaluation pins a chunked value, but a pin cannot cross the network. The serving node therefore keeps the pins
-//! of a response under a *lease*. The forwarding node releases the lease when it drops the last of those values. If
+//! Evaluation pins their rows, but a pin cannot cross the network. The serving node therefore keeps the pins
+//! of a response under a *lease*. The forwarding node releases the lease when it drops the last of those pins. If
 //! it never does, the lease expires. Chunks can still be read afterwards, unless their value has been replaced.
 
 use super::Router;
-use super::endpoints::ReleaseChunks;
-use crate::kv::{ChunkLease, ChunkedValue, Response};
+use super::endpoints::ReleasePins;
+use crate::kv::{Pin, PinLease, Response};
 use crate::rpc;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,19 +21,19 @@ const MAX_LEASED_VALUES: usize = 100_000;
 #[derive(Default)]
 pub(super) struct Leases {
     /// IDs increase, so the first lease is the oldest.
-    by_id: BTreeMap<u64, PinLease>,
+    by_id: BTreeMap<u64, Granted>,
     next_id: u64,
     values: usize,
 }
 
-struct PinLease {
+struct Granted {
     /// Keeps the values pinned. If the request was relayed, this keeps the lease on the leader alive instead.
-    values: Vec<ChunkedValue>,
+    values: Arc<[Pin]>,
     expires: Duration,
 }
 
 impl Leases {
-    fn grant(&mut self, values: Vec<ChunkedValue>, now: Duration) -> u64 {
+    fn grant(&mut self, values: Vec<Pin>, now: Duration) -> u64 {
         while self.values + values.len() > MAX_LEASED_VALUES
             && let Some(oldest) = self.by_id.keys().next().copied()
         {
@@ -45,15 +45,15 @@ impl Leases {
         }
         self.next_id += 1;
         self.values += values.len();
-        self.by_id.insert(self.next_id, PinLease { values, expires: now + LEASE_TTL });
+        self.by_id.insert(self.next_id, Granted { values: values.into(), expires: now + LEASE_TTL });
         self.next_id
     }
 
-    /// Extends a lease. If the request was relayed, returns the corresponding lease on the leader.
-    pub(super) fn renew(&mut self, id: u64, now: Duration) -> Option<ChunkLease> {
-        let lease = self.by_id.get_mut(&id)?;
+    /// Extends a lease, and returns its pins. There are none if it has expired.
+    pub(super) fn renew(&mut self, id: u64, now: Duration) -> Arc<[Pin]> {
+        let Some(lease) = self.by_id.get_mut(&id) else { return Arc::default() };
         lease.expires = now + LEASE_TTL;
-        lease.values.first()?.lease.clone()
+        Arc::clone(&lease.values)
     }
 
     pub(super) fn release(&mut self, id: u64) {
@@ -71,35 +71,28 @@ impl Leases {
 /// A guard that releases a lease on another node when dropped.
 struct HeldLease {
     client: rpc::Client,
-    lease: ChunkLease,
+    lease: PinLease,
 }
 
 impl Drop for HeldLease {
     fn drop(&mut self) {
-        self.client.notify::<ReleaseChunks>(&self.lease.address, &self.lease.id, None);
+        self.client.notify::<ReleasePins>(&self.lease.address, &self.lease.id, None);
     }
 }
 
 impl Router {
-    /// Keeps the chunked values of a response pinned after it has been sent. Returns `None` if there are
+    /// Keeps the pins of a response after it has been sent. Returns `None` if there are
     /// none.
     pub(super) fn grant_lease(&self, response: &mut Response) -> Option<u64> {
         let mut values = Vec::new();
-        for_each_chunked(response, |value| values.push(value.clone()));
+        response.for_each_pin(|pin, _| values.push(pin.clone()));
         (!values.is_empty()).then(|| self.leases.lock().grant(values, self.now()))
     }
 
-    /// Ties the chunked values of a response from `address` to the lease `id`.
+    /// Ties the pins of a response from `address` to the lease `id`.
     pub(super) fn adopt_lease(&self, address: &str, id: u64, response: &mut Response) {
-        let lease = ChunkLease { address: address.to_owned(), id };
+        let lease = PinLease { address: address.to_owned(), id };
         let held = Arc::new(HeldLease { client: self.client.clone(), lease: lease.clone() });
-        for_each_chunked(response, |value| {
-            value.lease = Some(lease.clone());
-            value.pin = Some(held.clone());
-        });
+        response.for_each_pin(|pin, _| *pin = Pin { guard: Some(held.clone()), lease: Some(lease.clone()) });
     }
-}
-
-fn for_each_chunked(response: &mut Response, mut visit: impl FnMut(&mut ChunkedValue)) {
-    response.results.iter_mut().flatten().for_each(|outcome| outcome.for_each_chunked(&mut visit));
 }

@@ -7,6 +7,7 @@
 use super::Router;
 use super::compile::needs_compiler;
 use super::dispatcher::result_size;
+use super::pieces::pin_snapshot;
 use crate::access::{Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
@@ -15,7 +16,9 @@ use crate::kv::{
 };
 use crate::limits::{GaugeGuard, Reservation, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::Replica;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// A pipeline of read-only scripts releases its thread after running for this long.
@@ -27,6 +30,16 @@ enum Clock {
     Current,
     /// That of the last applied entry. This is linearizable if cleanup has run since the request arrived.
     Logged,
+}
+
+/// Stops a large read when its caller has gone.
+#[derive(Default)]
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 impl Router {
@@ -77,6 +90,7 @@ impl Router {
         let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
         let mut committed = replica.submit(request, deadline).await?;
         if !committed.publications.messages.is_empty() {
+            let _slow = GaugeGuard::new(&self.slow_operations);
             Box::pin(self.publish_committed(&mut committed)).await;
         }
         if !response.results.is_empty() {
@@ -96,7 +110,8 @@ impl Router {
         loop {
             let mut response = Response::default();
             let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
-            let mut progress = read(replica, &snapshot, request, &mut response, ReadBudget::Small, clock)?;
+            let mut progress =
+                read(replica, &snapshot, request, &mut response, ReadBudget::Small, clock, None)?;
             drop(snapshot);
             if progress == ReadProgress::OutOfBudget && response.results.is_empty() {
                 (response, progress) = self.read_large(replica, Arc::clone(request), clock, deadline).await?;
@@ -123,16 +138,20 @@ impl Router {
     ) -> Result<(Response, ReadProgress)> {
         let budget = ReadBudget::escalated(&request);
         let permit = self.admit_large_read(&request, deadline).await?;
+        let (_slow, cancellation) = (GaugeGuard::new(&self.slow_operations), CancelOnDrop::default());
+        let deadline = self.min_deadline().map_or(deadline, |extended| extended.max(deadline));
         // Snapshots pin storage, so this one is taken only after the wait.
         let mut response = Response::default();
         let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
-        let replica = Arc::clone(replica);
+        let (replica, cancelled) = (Arc::clone(replica), Arc::clone(&cancellation.0));
         let work = move || {
             let (_permit, started) = (permit, Instant::now());
             loop {
-                let progress = read(&replica, &snapshot, &request, &mut response, budget, clock)?;
+                let progress =
+                    read(&replica, &snapshot, &request, &mut response, budget, clock, Some(&cancelled))?;
                 let has_more = progress == ReadProgress::OutOfBudget && budget == ReadBudget::Script;
                 if !has_more || started.elapsed() >= SCRIPT_TURN {
+                    pin_snapshot(&replica, &snapshot, request.caller.tenant(), &mut response)?;
                     return Ok((response, progress));
                 }
             }
@@ -141,24 +160,30 @@ impl Router {
     }
 
     /// Waits until the caller's reply budget has room, and then acquires a permit.
-    async fn admit_large_read(&self, request: &Request, deadline: Instant) -> Result<Reservation> {
+    async fn admit_large_read(&self, request: &Request, mut deadline: Instant) -> Result<Reservation> {
         let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
         let is_page = matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))));
-        let admit = async {
-            let tenant = request.caller.tenant();
-            let pool = match ReadBudget::escalated(request) {
-                ReadBudget::Script => &pools::SCRIPT_THREADS,
-                ReadBudget::Small | ReadBudget::Large if is_page => {
-                    return pools::PAGE_READS.acquire(tenant, 1).await;
-                }
-                ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
-            };
-            drop(pools::REPLIES.acquire(tenant, 1).await);
-            pool.acquire(tenant, 1).await
+        let tenant = request.caller.tenant();
+        let overloaded =
+            || Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress");
+        let pool = match ReadBudget::escalated(request) {
+            ReadBudget::Script => &pools::SCRIPT_THREADS,
+            ReadBudget::Small | ReadBudget::Large if is_page => &pools::PAGE_READS,
+            ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
         };
-        let permit = tokio::time::timeout_at(deadline.into(), admit).await;
-        permit
-            .map_err(|_| Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress"))
+        if !is_page {
+            let room = tokio::time::timeout_at(deadline.into(), pools::REPLIES.acquire(tenant, 1));
+            drop(room.await.map_err(|_| overloaded())?);
+        }
+        let mut permit = pin!(pool.acquire(tenant, 1));
+        loop {
+            if let Ok(permit) = tokio::time::timeout_at(deadline.into(), &mut permit).await {
+                return Ok(permit);
+            }
+            // The reads ahead of this one end within the time limit.
+            deadline =
+                self.min_deadline().filter(|_| !request.caller.is_restricted()).ok_or_else(overloaded)?;
+        }
     }
 }
 
@@ -198,7 +223,7 @@ pub(super) fn read_now(replica: &Replica<Keyspace>, request: &Request) -> Option
     let snapshot = replica.leased_snapshot().ok()??;
     let mut response =
         Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
-    read(replica, &snapshot, request, &mut response, ReadBudget::Small, Clock::Current).ok()?;
+    read(replica, &snapshot, request, &mut response, ReadBudget::Small, Clock::Current, None).ok()?;
     charge_response(request.caller.tenant(), &mut response, true).ok()?;
     Some(response.results).filter(|results| !results.is_empty())
 }
@@ -247,10 +272,13 @@ fn read(
     response: &mut Response,
     budget: ReadBudget,
     clock: Clock,
+    cancelled: Option<&Arc<AtomicBool>>,
 ) -> Result<ReadProgress> {
     let clock = if clock == Clock::Current { replica.clock() } else { 0 };
     let started = Instant::now();
-    let elapsed_us = &|| started.elapsed().as_micros() as u64;
-    let progress = kv::read(snapshot, request, response, clock, budget, elapsed_us);
+    let is_cancelled = || cancelled.is_some_and(|cancelled| cancelled.load(Ordering::Relaxed));
+    let elapsed_us = &|| if is_cancelled() { u64::MAX } else { started.elapsed().as_micros() as u64 };
+    let progress =
+        kv::read_until_cancelled(snapshot, request, response, clock, budget, (elapsed_us, cancelled));
     progress.map_err(|error| replica.report_failure(snapshot, &error))
 }

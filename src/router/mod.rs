@@ -13,7 +13,7 @@
 //! index, and relays the request only if the sender cannot reach the leader itself.
 //!
 //! Large values are not part of a transaction. They are written with [`Router::upload`] and read with
-//! [`Router::open_chunks`], one chunk at a time.
+//! [`Router::open_chunks`], one chunk at a time. The rest of a large reply is read with [`Router::next_piece`].
 
 mod blocking;
 mod chunks;
@@ -27,6 +27,7 @@ mod keyspace;
 mod leases;
 mod local;
 mod merge;
+mod pieces;
 mod pipeline;
 mod prefetch;
 mod pubsub;
@@ -51,12 +52,13 @@ pub use routes::{LocalMember, PeerHints, Routes};
 pub use upload::Put;
 pub use watch::{WatchOptions, Watcher};
 
+use crate::access::Caller;
 use crate::api::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::Keyspace;
 use crate::kv::changes::CursorKey;
+use crate::kv::{Keyspace, RequestLimits, TransactionLimits};
 use crate::limits::pools;
-use crate::replica::{Leader, Replica};
+use crate::replica::{BUSY_GRACE_MS, Leader, Replica};
 use crate::rpc;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -67,6 +69,9 @@ use std::time::{Duration, Instant};
 
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
+
+/// See [`Router::max_reply_bytes`].
+const STRICT_REPLY_BYTES: usize = 64 << 20;
 
 /// The node that a [`Router`] runs in.
 pub trait Host: Send + Sync + 'static {
@@ -149,6 +154,7 @@ pub struct Router {
     client: rpc::Client,
     /// Maximum size of a value in bytes. The leader applies its own limit as well.
     max_value: u64,
+    limits: TransactionLimits,
     started: Instant,
     hints: PeerHints,
     script_threads: script_threads::ScriptThreads,
@@ -160,11 +166,18 @@ pub struct Router {
     forwards: AtomicU64,
     disk_waits: AtomicU64,
     submitting: AtomicU64,
+    /// The number of large reads and deliveries of messages that are in progress.
+    slow_operations: AtomicU64,
 }
 
 impl Router {
     /// Creates the router of `host`, which reaches other nodes through `client`.
-    pub fn new(host: Arc<dyn Host>, client: rpc::Client, max_value: u64) -> Arc<Router> {
+    pub fn new(
+        host: Arc<dyn Host>,
+        client: rpc::Client,
+        max_value: u64,
+        limits: TransactionLimits,
+    ) -> Arc<Router> {
         // The standard library seeds its hasher from the operating system.
         let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
@@ -173,6 +186,8 @@ impl Router {
             started: Instant::now(),
             hints: PeerHints::default(),
             max_value,
+            limits,
+            slow_operations: AtomicU64::new(0),
             script_threads: script_threads::ScriptThreads::default(),
             leases: Mutex::default(),
             cursors: Mutex::default(),
@@ -185,7 +200,7 @@ impl Router {
         })
     }
 
-    /// Releases the chunks that other nodes have stopped reading. Call it about once a second.
+    /// Releases the pins that other nodes no longer use. Call it about once a second.
     pub fn tick(&self) {
         self.leases.lock().expire(self.now());
     }
@@ -204,6 +219,26 @@ impl Router {
     /// Returns the maximum size of a value in bytes.
     pub fn max_value(&self) -> u64 {
         self.max_value
+    }
+
+    /// Returns the limits on the transactions of `caller`. The leader applies its own as well.
+    pub fn request_limits(&self, caller: &Caller) -> RequestLimits {
+        RequestLimits::of(caller, self.max_value, self.limits.bytes)
+    }
+
+    /// Returns the size of the largest reply that this node assembles for `caller` from the replies of several groups.
+    pub fn max_reply_bytes(&self, caller: &Caller) -> usize {
+        if caller.is_restricted() { STRICT_REPLY_BYTES } else { self.limits.bytes as usize }
+    }
+
+    /// Returns the time before which no request that this node executes should time out, because the node is busy with
+    /// an expensive one.
+    pub fn min_deadline(&self) -> Option<Instant> {
+        let replica = self.host.replica()?.ok()?;
+        if self.slow_operations.load(Ordering::Relaxed) > 0 && !replica.is_stalled() {
+            return Some(Instant::now() + Duration::from_millis(BUSY_GRACE_MS));
+        }
+        replica.min_deadline()
     }
 
     /// Returns the groups that own slots. The set is never empty.

@@ -4,7 +4,8 @@
 //! exception: a [`Dispatcher`] is built only for what remains after that, and this module performs its attempts.
 
 use super::dispatcher::{
-    Action, Attempt, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits, result_size,
+    Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
+    REPLY_MARGIN, result_size,
 };
 use super::errors::{moved, unexpected_reply};
 use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
@@ -92,10 +93,15 @@ impl Router {
         transactions: Vec<Transaction>,
         options: Options,
     ) -> Pipeline<'_> {
+        let gathered_bytes = self.max_reply_bytes(caller);
         let (caller, reply_target_bytes) = (caller.clone(), PortionLimits::default().reply_bytes);
         Pipeline {
             router: self,
-            options: DispatchOptions { stale: options.stale, ..DispatchOptions::new(options.timeout) },
+            options: DispatchOptions {
+                stale: options.stale,
+                gathered_bytes,
+                ..DispatchOptions::new(options.timeout)
+            },
             request: Request {
                 reply_target_bytes,
                 stale: options.stale,
@@ -122,7 +128,7 @@ impl Router {
         if !caller.prefix().is_empty() {
             transaction.keys().try_for_each(|key| caller.check_key(key))?;
         }
-        transaction.check_limits(self.max_value)
+        transaction.check_limits(&self.request_limits(caller))
     }
 
     /// Performs one attempt, and charges the memory budget for its replies.
@@ -213,6 +219,11 @@ impl Pipeline<'_> {
     /// Leaves it to a dispatcher to make sense of the result of a direct attempt.
     fn fall_back(&mut self, request: Arc<Request>, result: Result<Response>, deadline: Instant) {
         let (router, is_read_only) = (self.router, request.is_read_only());
+        let deadline = if was_extended(result.is_ok(), deadline) {
+            Instant::now() + self.options.timeout
+        } else {
+            deadline
+        };
         let Request { caller, transactions, .. } = Arc::unwrap_or_clone(request);
         let result = result.and_then(|mut response| {
             charge_response(caller.tenant(), &mut response, is_read_only)?;
@@ -249,15 +260,20 @@ impl Pipeline<'_> {
             match action {
                 Action::Send(mut attempts) if attempts.len() == 1 => {
                     let attempt = attempts.remove(0);
-                    let id = attempt.id;
+                    let (id, deadline) = (attempt.id, Instant::now() + attempt.timeout);
                     let (result, reservation) = router.perform(attempt, &view).await;
-                    dispatcher.complete(id, result);
+                    complete(router, dispatcher, id, result, deadline);
                     self.reservations.extend(reservation);
                 }
                 Action::Send(attempts) => {
-                    let perform = async |attempt: Attempt| (attempt.id, router.perform(attempt, &view).await);
-                    for (id, (result, reservation)) in join_all(attempts.into_iter().map(perform)).await {
-                        dispatcher.complete(id, result);
+                    let started = Instant::now();
+                    let perform = async |attempt: Attempt| {
+                        (attempt.id, started + attempt.timeout, router.perform(attempt, &view).await)
+                    };
+                    for (id, deadline, (result, reservation)) in
+                        join_all(attempts.into_iter().map(perform)).await
+                    {
+                        complete(router, dispatcher, id, result, deadline);
                         self.reservations.extend(reservation);
                     }
                 }
@@ -293,6 +309,24 @@ impl Pipeline<'_> {
     fn lag_ms(&self) -> Option<u64> {
         self.dispatcher.as_deref().map_or(Some(0), Dispatcher::lag_ms)
     }
+}
+
+/// Returns whether an attempt has outlasted its deadline only because the leader was busy.
+fn was_extended(has_response: bool, deadline: Instant) -> bool {
+    has_response && Instant::now() + REPLY_MARGIN > deadline
+}
+
+fn complete(
+    router: &Router,
+    dispatcher: &mut Dispatcher,
+    id: AttemptId,
+    result: AttemptResult,
+    deadline: Instant,
+) {
+    if was_extended(matches!(result, AttemptResult::Executed { .. }), deadline) {
+        dispatcher.restart_timeout(router.now());
+    }
+    dispatcher.complete(id, result);
 }
 
 /// Returns whether `results` need no reservation.

@@ -2,12 +2,15 @@
 
 use super::Router;
 use super::dispatcher::AttemptResult;
-use super::endpoints::{Execute, ExecuteBlocking, ExecuteRequest, ExecuteResponse};
+use super::endpoints::{Execute, ExecuteBlocking, ExecuteLarge, ExecuteRequest, ExecuteResponse};
 use crate::error::ErrorCode;
-use crate::kv::Request;
+use crate::kv::{Request, Transaction};
 use crate::rpc::CallError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
+
+/// A larger request is not sent on the connection that other requests share.
+const MAX_SHARED_BYTES: usize = 4 << 20;
 
 impl Router {
     /// Executes `request` on the member of `group` at `address`.
@@ -20,8 +23,10 @@ impl Router {
         deadline: Instant,
     ) -> AttemptResult {
         self.forwards.fetch_add(1, Ordering::Relaxed);
+        let is_large = request.transactions.iter().map(Transaction::size).sum::<usize>() > MAX_SHARED_BYTES;
         let request = ExecuteRequest { group, relay, request };
         let result = match request.request.as_blocking() {
+            _ if is_large => self.client.call::<ExecuteLarge>(address, &request, deadline).await,
             Some(_) => self.client.call::<ExecuteBlocking>(address, &request, deadline).await,
             None => self.client.call::<Execute>(address, &request, deadline).await,
         };

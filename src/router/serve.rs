@@ -1,21 +1,23 @@
 //! Serves the requests of other nodes' routers.
 
 use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
-use super::endpoints::{Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReleaseChunks};
+use super::endpoints::{
+    Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReadPiece, ReleasePins,
+};
 use super::errors::moved;
 use super::local::charge_response;
 use super::routes::address_of;
 use super::{Router, leadership};
 use crate::access::Role;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Command, Request};
+use crate::kv::{Command, Request, RequestLimits, TransactionLimits};
 use crate::limits::{UNCHARGED_BYTES, pools};
 use crate::replica::Leader;
 use crate::rpc::{self, Method};
 use std::time::Instant;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReleaseChunks`, `LookUpCursor`, `PubSub` or `Changes`.
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `PubSub` or `Changes`.
     ///
     /// # Errors
     ///
@@ -29,9 +31,16 @@ impl Router {
                 let (bytes, reservation) = Box::pin(self.serve_chunk(request.decode::<ReadChunk>()?)).await?;
                 Ok(rpc::RpcReply::new::<ReadChunk>(&bytes.into()).holding(reservation))
             }
-            Method::ReleaseChunks => {
-                self.leases.lock().release(request.decode::<ReleaseChunks>()?);
-                Ok(rpc::RpcReply::new::<ReleaseChunks>(&()))
+            Method::ReadPiece => {
+                let request = request.decode::<ReadPiece>()?;
+                let mut memory = pools::REPLIES.empty(request.tenant);
+                let piece = Box::pin(self.serve_piece(request)).await?;
+                memory.set_unchecked(piece.0.size());
+                Ok(rpc::RpcReply::new::<ReadPiece>(&piece).holding(memory))
+            }
+            Method::ReleasePins => {
+                self.leases.lock().release(request.decode::<ReleasePins>()?);
+                Ok(rpc::RpcReply::new::<ReleasePins>(&()))
             }
             Method::Cursor => Ok(rpc::RpcReply::new::<LookUpCursor>(
                 &self.look_up_cursor(&request.decode::<LookUpCursor>()?)?,
@@ -48,7 +57,7 @@ impl Router {
         let (tenant, is_read_only) = (request.caller.tenant(), request.is_read_only());
         let _request_memory = if frame.size() > UNCHARGED_BYTES {
             let mut reservation = pools::REQUESTS.empty(tenant);
-            reservation.grow(frame.size())?;
+            reservation.grow_or_overdraw(frame.size())?;
             Some(reservation)
         } else {
             None
@@ -132,9 +141,12 @@ fn check_forwarded(request: &mut Request) -> Result<()> {
         if transaction.commands.iter().any(|command| matches!(command, Command::Internal(_))) {
             request.caller.check_role(Role::Admin)?;
         }
-        // The sender cannot know this node's `max_value`. Evaluation applies it to each transaction
-        // separately.
-        transaction.check_limits(u64::MAX)?;
+        // The sender cannot know this node's settings. Evaluation applies them to each transaction separately.
+        transaction.check_limits(&RequestLimits::of(
+            &request.caller,
+            u64::MAX,
+            TransactionLimits::MAX_BYTES,
+        ))?;
     }
     Ok(())
 }
@@ -147,7 +159,7 @@ mod tests {
 
     #[test]
     fn forwarded_requests_are_not_trusted() {
-        let writer = Caller::new(Role::Write, "".into());
+        let writer = Caller::new(Role::Write, "k".into());
         let check = |caller: &Caller, transactions: Vec<Transaction>| {
             let mut request =
                 Request { transactions, ..Request::single(caller.clone(), Transaction::default()) };

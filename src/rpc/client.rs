@@ -18,6 +18,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
 /// Maximum time between connection attempts on a Raft channel.
@@ -128,6 +129,11 @@ impl Client {
         Client { shared: Arc::clone(&self.shared), sends_cluster: false }
     }
 
+    /// Runs `task` on the thread of the connections that do not belong to a calling thread.
+    pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        self.shared.background.spawn(task)
+    }
+
     /// Sets this node's cluster ID. All subsequent requests carry it, and are rejected by nodes of other clusters.
     pub fn set_cluster(&self, cluster: &str) {
         self.update_identity(|identity| identity.cluster = Some(cluster.to_owned()));
@@ -161,11 +167,8 @@ impl Client {
         request: &E::Request,
         deadline: Instant,
     ) -> Result<E::Response, CallError> {
-        let placement = if matches!(E::CHANNEL, Channel::Forward | Channel::Wait) {
-            Placement::CallingThread
-        } else {
-            Placement::Background
-        };
+        let placement =
+            if E::CHANNEL.is_forwarding() { Placement::CallingThread } else { Placement::Background };
         self.call_on::<E>(placement, address, request, deadline).await
     }
 

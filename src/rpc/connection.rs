@@ -28,6 +28,9 @@ const MAX_QUEUED_NOTIFICATION_BYTES: usize = 48 << 20;
 /// Requests stay in the queue, where they can be withdrawn, while this much output is waiting for the socket.
 const MAX_BACKLOG_BYTES: usize = 128 << 10;
 
+/// Transferring a frame of this size does not count toward the deadlines of forwarded requests.
+const LARGE_FRAME_BYTES: usize = 4 << 20;
+
 const TICK: Duration = Duration::from_millis(100);
 /// A connection is retired after this many ticks without input while a response is expected. Ticks are counted
 /// instead of time, so that a pause of this process is not mistaken for a peer failure.
@@ -348,6 +351,8 @@ struct Driver<'a> {
     idle_ticks: u32,
     /// Whether the peer has rejected a notification since its last keepalive.
     rejected: bool,
+    /// The time of the last tick, with the bytes of output that had been written and of input that were unread.
+    last_tick: (Instant, u64, usize),
 }
 
 impl<'a> Driver<'a> {
@@ -362,6 +367,7 @@ impl<'a> Driver<'a> {
             silent_ticks: 0,
             idle_ticks: 0,
             rejected: false,
+            last_tick: (last_received, 0, 0),
         }
     }
 
@@ -410,6 +416,15 @@ impl<'a> Driver<'a> {
             Kind::Failure => Err(CallError::Remote(frame.error()?)),
             Kind::Abandoned => Err(CallError::NoReply(frame.error()?.context(&connection.address))),
             Kind::KeepAlive => {
+                if frame.timeout_ms > 0 {
+                    let extended = Instant::now() + Duration::from_millis(frame.timeout_ms.into());
+                    connection
+                        .state
+                        .lock()
+                        .calls
+                        .values_mut()
+                        .for_each(|call| call.deadline = call.deadline.max(extended));
+                }
                 if !std::mem::take(&mut self.rejected) {
                     connection.observe(Ok(()));
                 }
@@ -430,6 +445,13 @@ impl<'a> Driver<'a> {
     }
 
     fn tick(&mut self) {
+        let (now, written, unread) = (Instant::now(), self.wire.written(), self.wire.unread());
+        let before = std::mem::replace(&mut self.last_tick, (now, written, unread));
+        let is_sending = written != before.1 && self.wire.backlog() >= LARGE_FRAME_BYTES;
+        let is_receiving = unread != before.2 && unread >= LARGE_FRAME_BYTES;
+        if self.connection.channel.is_forwarding() && (is_sending || is_receiving) {
+            self.connection.state.lock().calls.values_mut().for_each(|call| call.deadline += now - before.0);
+        }
         let has_calls = !self.connection.state.lock().calls.is_empty();
         if self.awaits_input || has_calls || self.wire.backlog() > 0 {
             self.silent_ticks = self.silent_ticks.saturating_add(1);

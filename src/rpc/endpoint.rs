@@ -34,7 +34,12 @@ pub enum Channel {
     Wait,
     /// Pub/sub messages. All threads share the connection, so messages arrive in order.
     PubSub,
+    /// Forwarded requests that are so large that they would delay others.
+    ForwardLarge,
 }
+
+/// Leaves room for the encoding of the largest request or reply that an operator can allow.
+const MAX_TRANSACTION_BYTES: usize = 2 << 30;
 
 impl Channel {
     /// Returns the maximum size of an encoded request.
@@ -44,6 +49,7 @@ impl Channel {
             Channel::RaftAppend => 64 << 20,
             Channel::Forward | Channel::Wait | Channel::PubSub => 12 << 20,
             Channel::Bulk => 32 << 20,
+            Channel::ForwardLarge => MAX_TRANSACTION_BYTES,
         }
     }
 
@@ -51,9 +57,14 @@ impl Channel {
     pub const fn max_reply_bytes(self) -> usize {
         match self {
             Channel::RaftControl | Channel::RaftAppend => 1 << 20,
-            Channel::Forward | Channel::Wait => 80 << 20,
+            Channel::Forward | Channel::ForwardLarge | Channel::Wait => MAX_TRANSACTION_BYTES,
             Channel::Bulk | Channel::Control | Channel::PubSub => 32 << 20,
         }
+    }
+
+    /// Returns whether the channel carries the requests of clients.
+    pub const fn is_forwarding(self) -> bool {
+        matches!(self, Channel::Forward | Channel::ForwardLarge | Channel::Wait)
     }
 
     /// Returns the maximum number of calls that are queued or in flight on one connection.
@@ -85,8 +96,8 @@ pub enum Method {
     Execute,
     /// Reads part of a large value.
     ReadChunk,
-    /// Releases a large value that was pinned for reading.
-    ReleaseChunks,
+    /// Releases the rows that were pinned for a reply.
+    ReleasePins,
     /// Resolves a scan cursor.
     Cursor,
     /// Runs an administrative operation.
@@ -107,6 +118,8 @@ pub enum Method {
     PubSub,
     /// Reads committed changes for watchers.
     Changes,
+    /// Reads the next piece of a streamed reply.
+    ReadPiece,
 }
 
 impl Method {
@@ -120,7 +133,7 @@ impl Method {
         Method::Migrate,
         Method::Execute,
         Method::ReadChunk,
-        Method::ReleaseChunks,
+        Method::ReleasePins,
         Method::Cursor,
         Method::Admin,
         Method::Register,
@@ -131,6 +144,7 @@ impl Method {
         Method::Ready,
         Method::PubSub,
         Method::Changes,
+        Method::ReadPiece,
     ];
 }
 

@@ -29,7 +29,7 @@ pub enum Kind {
     /// The server ignores all calls after `id`, and closes the connection once it has answered the earlier ones.
     /// The body is the reason, an [`Error`].
     Goodbye,
-    /// The server is receiving or executing requests.
+    /// The server is receiving or executing requests. No call in flight should time out within `timeout_ms`.
     KeepAlive,
     /// A request. IDs start at 1 and increase.
     Call,

@@ -23,6 +23,9 @@
 //! expects one and receives nothing for a second *retires* the connection: calls in flight keep waiting for their
 //! replies, because the peer may only be slow, but new calls use a new connection. After a partition, traffic
 //! therefore resumes without waiting for TCP's retransmission backoff.
+//!
+//! The deadlines of forwarded requests are extended while the server reports that it is busy, and while a large frame
+//! is being transferred on their connection.
 
 mod client;
 mod connect;
@@ -37,7 +40,7 @@ pub use client::Client;
 pub use connection::Observer;
 pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
 pub use handshake::{PROTOCOL_VERSION, is_rpc};
-pub use serve::{Peer, RpcReply, RpcRequest, Service, serve};
+pub use serve::{Accepted, Peer, RpcReply, RpcRequest, Service, accept};
 
 #[cfg(test)]
 mod tests;

@@ -75,6 +75,11 @@ pub trait Service {
     /// Completes when connections on `channel` should stop taking requests.
     fn stopping(&self, channel: Channel) -> impl Future<Output = ()>;
 
+    /// Returns the time before which no forwarded request should time out, if this node is slow for a good reason.
+    fn min_deadline(&self) -> Option<Instant> {
+        None
+    }
+
     /// Handles a call or a notification. The returned futures are first polled in the order in which the requests
     /// arrived. A future is dropped if the client cancels the call or disconnects.
     fn handle(&self, peer: &Peer, request: RpcRequest) -> impl Future<Output = Result<RpcReply>>;
@@ -158,7 +163,18 @@ impl RpcReply {
     }
 }
 
-/// Serves a connection for which [`is_rpc`](super::is_rpc) returned `true`, on the calling task, until it closes.
+/// A connection whose handshake has succeeded.
+pub struct Accepted<T> {
+    wire: Wire<T>,
+    peer: Peer,
+    token: Option<String>,
+}
+
+fn failed(error: io::Error) -> Error {
+    unreachable("the calling node", error)
+}
+
+/// Performs the handshake on a connection for which [`is_rpc`](super::is_rpc) returned `true`.
 ///
 /// `admit` is called once the client has authenticated, and may still reject it.
 ///
@@ -166,16 +182,16 @@ impl RpcReply {
 ///
 /// The reason why the handshake was rejected, or [`ErrorCode::Unreachable`] if the connection failed or the client
 /// violated the protocol.
-pub async fn serve<S: Service>(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    service: &S,
+pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
+    stream: T,
+    service: &impl Service,
     admit: impl FnOnce(&Peer) -> Result<()>,
-) -> Result<()> {
-    let failed = |error| unreachable("the calling node", error);
-    let opening = timeout(HANDSHAKE_TIMEOUT, read_hello(&mut stream)).await;
+) -> Result<Accepted<T>> {
+    let opening = timeout(HANDSHAKE_TIMEOUT, read_hello(stream)).await;
     let (mut wire, hello) = opening.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(failed)?;
     wire.push_raw(PREAMBLE);
-    let accepted = accept(service, &hello).and_then(|(peer, token)| admit(&peer).map(|()| (peer, token)));
+    let accepted =
+        check_hello(service, &hello).and_then(|(peer, token)| admit(&peer).map(|()| (peer, token)));
     let (peer, token) = match accepted {
         Ok(accepted) => accepted,
         Err(error) => {
@@ -186,26 +202,46 @@ pub async fn serve<S: Service>(
     };
     wire.push(Frame::new(Kind::Welcome, 0, Bytes::new()));
     wire.set_max_body_bytes(peer.channel.max_request_bytes());
+    Ok(Accepted { wire, peer, token })
+}
 
-    let mut session = PeerSession::new(wire, service, &peer, token, |request| service.handle(&peer, request));
-    let mut stopping = pin!(service.stopping(peer.channel).fuse());
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let served = poll_fn(|cx| {
-        if stopping.as_mut().poll(cx).is_ready() {
-            session.send_goodbye(&stopping_error());
-        }
-        while ticks.poll_tick(cx).is_ready() {
-            session.tick()?;
-        }
-        session.poll(cx)
-    });
-    match served.await {
-        Ok(()) => linger(&mut session.wire).await,
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-        Err(error) => return Err(failed(error)),
+impl<T: AsyncRead + AsyncWrite + Unpin> Accepted<T> {
+    pub fn channel(&self) -> Channel {
+        self.peer.channel
     }
-    Ok(())
+
+    pub fn stream(&mut self) -> &mut T {
+        self.wire.stream()
+    }
+
+    /// Serves the connection on the calling task, until it closes.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Unreachable`] if the connection failed or the client violated the protocol.
+    pub async fn serve(self, service: &impl Service) -> Result<()> {
+        let Accepted { wire, peer, token } = self;
+        let mut session =
+            PeerSession::new(wire, service, &peer, token, |request| service.handle(&peer, request));
+        let mut stopping = pin!(service.stopping(peer.channel).fuse());
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let served = poll_fn(|cx| {
+            if stopping.as_mut().poll(cx).is_ready() {
+                session.send_goodbye(&stopping_error());
+            }
+            while ticks.poll_tick(cx).is_ready() {
+                session.tick()?;
+            }
+            session.poll(cx)
+        });
+        match served.await {
+            Ok(()) => linger(&mut session.wire).await,
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
+            Err(error) => return Err(failed(error)),
+        }
+        Ok(())
+    }
 }
 
 async fn read_hello<T: AsyncRead + AsyncWrite + Unpin>(mut stream: T) -> io::Result<(Wire<T>, Frame)> {
@@ -223,7 +259,7 @@ async fn read_hello<T: AsyncRead + AsyncWrite + Unpin>(mut stream: T) -> io::Res
 }
 
 /// Checks a `Hello` frame. Returns the client and its token.
-fn accept(service: &impl Service, frame: &Frame) -> Result<(Peer, Option<String>)> {
+fn check_hello(service: &impl Service, frame: &Frame) -> Result<(Peer, Option<String>)> {
     if frame.id != PROTOCOL_VERSION {
         // The client is not authenticated, so the error does not reveal the release.
         let detail = format!("this node uses node protocol {PROTOCOL_VERSION}, not {}", frame.id);
@@ -484,7 +520,12 @@ where
         if self.wire.take_progress() || !self.in_flight.is_empty() {
             self.active_at = self.ticks;
             if self.wire.backlog() == 0 {
-                self.wire.push(Frame::new(Kind::KeepAlive, 0, Bytes::new()));
+                let min_deadline = self.service.min_deadline().filter(|_| self.peer.channel.is_forwarding());
+                // The next keepalive must arrive in time too.
+                let timeout = min_deadline
+                    .map(|deadline| deadline.saturating_duration_since(Instant::now()) + 3 * TICK);
+                let timeout_ms = timeout.map_or(0, |timeout| timeout.as_millis() as u32);
+                self.wire.push(Frame { timeout_ms, ..Frame::new(Kind::KeepAlive, 0, Bytes::new()) });
             }
         } else if self.ticks - self.active_at >= IDLE_TICKS {
             self.send_goodbye(&Error::new(ErrorCode::Unreachable, "the connection was idle for too long"));

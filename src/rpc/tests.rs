@@ -4,7 +4,7 @@ use super::frame::{Frame, Kind};
 use super::handshake::{Hello, PREAMBLE, PROTOCOL_VERSION};
 use super::wire::Wire;
 use super::{
-    CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, RpcReply, RpcRequest, Service, serve,
+    CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, RpcReply, RpcRequest, Service, accept,
 };
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
@@ -106,7 +106,10 @@ fn run(test: impl AsyncFnOnce(&Server, &Client)) {
             loop {
                 let (stream, server) = (listener.accept().await.unwrap().0, Rc::clone(&shared));
                 stream.set_nodelay(true).unwrap();
-                let task = spawn_local(async move { serve(stream, &*server, |_| Ok(())).await });
+                let task =
+                    spawn_local(
+                        async move { accept(stream, &*server, |_| Ok(())).await?.serve(&*server).await },
+                    );
                 shared.connections.borrow_mut().push(task);
             }
         });

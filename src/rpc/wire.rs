@@ -47,6 +47,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         std::mem::take(&mut self.reader.decoder_mut().progressed)
     }
 
+    /// Returns the number of bytes that have arrived of the next frames.
+    pub fn unread(&self) -> usize {
+        self.reader.read_buffer().len()
+    }
+
     /// Reads the next frame. The end of the stream is an [`io::ErrorKind::UnexpectedEof`] error.
     pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Frame>> {
         let closed = || Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed"));

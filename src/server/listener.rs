@@ -305,7 +305,8 @@ where
                 // the node drains them separately.
                 drop(counted);
                 let admit = |_: &rpc::Peer| connection.admit_peer();
-                Box::pin(self.node.serve_rpc(socket, Some(connection.address), admit)).await;
+                Box::pin(self.node.serve_rpc(socket, Socket::reregister, Some(connection.address), admit))
+                    .await;
             }
         }
         Ok(())

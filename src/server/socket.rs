@@ -2,13 +2,16 @@
 
 use super::admission::OpenConnection;
 use futures_util::task::AtomicWaker;
-use std::cell::Cell;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
-use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
 
 /// Maximum number of bytes to read in one step between requests. actix parses every request that it has read, and
 /// allocates several KiB for each, so small steps keep a connection within its fixed memory allowance.
@@ -17,9 +20,21 @@ const HEAD_STEP: usize = 1 << 10;
 const BODY_STEP: usize = 16 << 10;
 
 /// A bidirectional byte stream.
-pub trait Duplex: AsyncRead + AsyncWrite {}
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
+    fn tcp(&mut self) -> &mut TcpStream;
+}
 
-impl<T: AsyncRead + AsyncWrite> Duplex for T {}
+impl Duplex for TcpStream {
+    fn tcp(&mut self) -> &mut TcpStream {
+        self
+    }
+}
+
+impl Duplex for TlsStream<TcpStream> {
+    fn tcp(&mut self) -> &mut TcpStream {
+        self.get_mut().0
+    }
+}
 
 /// The stream that a protocol adapter reads and writes. TLS buffers output, so writes must be flushed.
 pub struct Socket {
@@ -27,7 +42,7 @@ pub struct Socket {
     /// The connection's entry in the admission table.
     pub connection: Arc<OpenConnection>,
     /// Set for HTTP only. The other protocols limit their own buffers.
-    pub read_ahead: Option<Rc<ReadAhead>>,
+    pub read_ahead: Option<Arc<ReadAhead>>,
     write_blocked: bool,
 }
 
@@ -40,7 +55,18 @@ impl Socket {
     /// Limits reading with a [`ReadAhead`], and pauses it while the client is not accepting output. HTTP needs
     /// this because actix buffers an unlimited number of pipelined requests and bodyless responses.
     pub fn with_backpressure(self) -> Socket {
-        Socket { read_ahead: Some(Rc::default()), ..self }
+        Socket { read_ahead: Some(Arc::default()), ..self }
+    }
+
+    pub fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.stream.tcp().poll_read_ready(context).map(drop)
+    }
+
+    /// Makes the runtime of the calling task, instead of the previous one, wait for the socket's events.
+    pub fn reregister(&mut self) -> io::Result<()> {
+        let tcp = self.stream.tcp();
+        *tcp = TcpStream::from_std(tcp.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
     }
 }
 
@@ -58,7 +84,7 @@ impl AsyncRead for Socket {
                 let read = pin!(stream.as_mut().take(allowance as u64)).poll_read(cx, to);
                 read_ahead.consume(to.filled().len() - before);
                 if read.is_ready() && to.filled().len() == before {
-                    read_ahead.at_end.set(true);
+                    read_ahead.at_end.store(true, Relaxed);
                 }
                 read
             }
@@ -105,22 +131,22 @@ impl AsyncWrite for Socket {
 #[derive(Default)]
 pub struct ReadAhead {
     /// Bytes that may still be read.
-    allowance: Cell<usize>,
-    serving: Cell<bool>,
-    at_end: Cell<bool>,
+    allowance: AtomicUsize,
+    serving: AtomicBool,
+    at_end: AtomicBool,
     paused: AtomicWaker,
 }
 
 /// Marks a request as being served until this guard is dropped.
-pub struct ServingGuard(Rc<ReadAhead>);
+pub struct ServingGuard(Arc<ReadAhead>);
 
 impl ReadAhead {
     /// Starts serving a request whose body has `content_length` bytes.
-    pub fn begin_request(self: &Rc<ReadAhead>, content_length: usize) -> ServingGuard {
-        self.serving.set(true);
+    pub fn begin_request(self: &Arc<ReadAhead>, content_length: usize) -> ServingGuard {
+        self.serving.store(true, Relaxed);
         // Allow one extra byte, so that the socket is still polled and a connection reset is detected.
         self.allow(content_length.saturating_add(1));
-        ServingGuard(Rc::clone(self))
+        ServingGuard(Arc::clone(self))
     }
 
     /// Allows the next piece of a body of unknown length to be read.
@@ -131,16 +157,16 @@ impl ReadAhead {
     /// Returns whether the client has closed its side of the connection. actix does not report this to a response
     /// body.
     pub fn is_at_end(&self) -> bool {
-        self.at_end.get()
+        self.at_end.load(Relaxed)
     }
 
     /// Polls for the number of bytes that may be read now, which is always at least one.
     fn poll_allowance(&self, context: &Context<'_>) -> Poll<usize> {
-        match self.allowance.get() {
+        match self.allowance.load(Relaxed) {
             0 => self.paused.register(context.waker()),
             allowance => return Poll::Ready(allowance),
         }
-        if !self.serving.get() {
+        if !self.serving.load(Relaxed) {
             self.allow(HEAD_STEP);
         }
         Poll::Pending
@@ -148,20 +174,20 @@ impl ReadAhead {
 
     /// Records that `bytes` of the allowance were read.
     fn consume(&self, bytes: usize) {
-        self.allowance.set(self.allowance.get() - bytes);
+        self.allowance.store(self.allowance.load(Relaxed) - bytes, Relaxed);
     }
 
     fn allow(&self, bytes: usize) {
-        self.allowance.set(bytes);
+        self.allowance.store(bytes, Relaxed);
         self.paused.wake();
     }
 }
 
 impl Drop for ServingGuard {
     fn drop(&mut self) {
-        self.0.serving.set(false);
+        self.0.serving.store(false, Relaxed);
         // Keep a larger allowance if there is one, so that actix can read and discard the rest of a rejected
         // body.
-        self.0.allow(self.0.allowance.get().max(HEAD_STEP));
+        self.0.allow(self.0.allowance.load(Relaxed).max(HEAD_STEP));
     }
 }

@@ -16,15 +16,18 @@
 //! | record | `02`, user key | a [record](super::record) |
 //! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
 //! | upload | `04`, slot u16, 16-byte name | an upload in progress |
-//! | garbage | `05`, slot u16, upload u64 | marks an upload's chunks, or a collection's rows, for deletion |
+//! | garbage | `05`, slot u16, ID u64, part u64 | marks an upload's chunks, or rows of a collection, for deletion |
 //! | session | `07`, 16-byte ID | the session's last request |
 //! | expiry | `08`, milliseconds u64, user key | empty |
 //! | session age | `0a`, clock u64, session ID | empty |
 //! | outbox | `0b`, sequence number u64 | the row that changed |
-//! | member | `0c`, slot u16, collection u64, subkey | a record that holds an element of a collection |
-//! | member index | `0d`, slot u16, collection u64, subkey | a small value that the data type defines |
+//! | fence | `0c` | empty; keeps scans of the preceding kinds from running into deleted elements |
+//! | member | `0d`, slot u16, table u64, subkey | a record that holds the value of a hash field |
+//! | member index | `0e`, slot u16, table u64, subkey | a small value that the data type defines |
+//! | page | `0f`, slot u16, tree u64, number u48 | a page of a tree |
+//! | overflow | `10`, slot u16, tree u64, number u48 | a record that holds a large element of a tree |
 //!
-//! An empty subkey marks the start of a large collection.
+//! A table of members ends with a [`guard`].
 //!
 //! Records sort by user key, so a key prefix maps to a contiguous range of rows. [`ROW_KINDS`] defines how
 //! each kind of row is treated. All ranges in this module are half-open: `from <= row < to`.
@@ -42,8 +45,11 @@ const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
-const MEMBER: u8 = 12;
-const MEMBER_INDEX: u8 = 13;
+const FENCE: u8 = 12;
+const MEMBER: u8 = 13;
+const MEMBER_INDEX: u8 = 14;
+const PAGE: u8 = 15;
+const OVERFLOW: u8 = 16;
 /// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
 const UPLOAD_COUNT: u8 = b'u';
@@ -57,6 +63,8 @@ pub const SLOTS_ROW: [u8; 2] = [META, b's'];
 pub const TOPOLOGY_ROW: [u8; 2] = [META, b'd'];
 /// The row that holds the group's migrations.
 pub const MIGRATIONS_ROW: [u8; 2] = [META, b'v'];
+/// An empty row that always exists in a keyspace.
+pub const FENCE_ROW: [u8; 1] = [FENCE];
 /// A local row, written with fsync after a flush to verify that LevelDB still accepts writes.
 pub const FLUSH_ROW: [u8; 2] = [META, b'm'];
 
@@ -150,7 +158,7 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 19] = [
+pub static ROW_KINDS: [RowKind; 22] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
@@ -172,11 +180,11 @@ pub static ROW_KINDS: [RowKind; 19] = [
     RowKind { slot: SlotSource::UserKey, ..RowKind::group("expiry", prefixed!(EXPIRY)) },
     RowKind { kept_on_clear: true, ..RowKind::group("session age", prefixed!(SESSION_AGE)) },
     RowKind::group("outbox", prefixed!(OUTBOX)),
+    RowKind { kept_on_clear: true, ..RowKind::group("fence", prefixed!(FENCE)) },
     RowKind::data("member", prefixed!(MEMBER), SlotSource::RowKey),
-    RowKind {
-        holds_value: false,
-        ..RowKind::data("member index", prefixed!(MEMBER_INDEX), SlotSource::RowKey)
-    },
+    RowKind::slotted("member index", prefixed!(MEMBER_INDEX), SlotSource::RowKey),
+    RowKind::slotted("page", prefixed!(PAGE), SlotSource::RowKey),
+    RowKind::data("overflow", prefixed!(OVERFLOW), SlotSource::RowKey),
 ];
 
 /// Selects kinds of rows, for example `|kind| kind.migrates`.
@@ -278,19 +286,16 @@ pub fn decode_chunk(row: &[u8]) -> Option<(u16, u64)> {
     Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
-/// The two kinds of rows that make up a collection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The two kinds of rows that hold the members of a collection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Space {
     /// Rows in the record format, whose values have a checksum and may be in the value log.
-    Values = 0,
+    Values,
     /// Rows with a small, plain value.
-    Index = 1,
+    Index,
 }
 
 impl Space {
-    /// Both spaces, in key order.
-    pub const ALL: [Space; 2] = [Space::Values, Space::Index];
-
     fn prefix(self) -> u8 {
         match self {
             Space::Values => MEMBER,
@@ -299,21 +304,54 @@ impl Space {
     }
 }
 
-/// The number of bytes that precede the subkey in a collection's row.
+/// The number of bytes that precede the subkey in a member's row.
 pub const MEMBER_PREFIX_LEN: usize = 1 + 2 + 8;
 
-/// Returns the row for `subkey` in collection `id`.
+/// Returns the row for `subkey`, which must not be empty, in table `id`.
 pub fn member(space: Space, slot: u16, id: u64, subkey: &[u8]) -> Vec<u8> {
     with_prefix(space.prefix(), &[&slot.to_be_bytes(), &id.to_be_bytes(), subkey])
 }
 
-/// Decodes a collection's row into (space, slot, collection ID, subkey).
-pub fn decode_member(row: &[u8]) -> Option<(Space, u16, u64, &[u8])> {
+/// Returns the row that follows all members of table `id`: the empty subkey of the next ID.
+pub fn guard(space: Space, slot: u16, id: u64) -> Vec<u8> {
+    member(space, slot, id.saturating_add(1), &[])
+}
+
+/// Returns the range of the members of table `id` from the subkey `from` on. It ends at the guard.
+pub fn table_range(space: Space, slot: u16, id: u64, from: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    (member(space, slot, id, from.max(&[0])), guard(space, slot, id))
+}
+
+/// Decodes the row of a member into (space, slot, table ID). Returns `None` for a guard.
+pub fn decode_member(row: &[u8]) -> Option<(Space, u16, u64)> {
     let (prefix, rest) = row.split_first()?;
-    let space = Space::ALL.into_iter().find(|space| space.prefix() == *prefix)?;
+    let space = [Space::Values, Space::Index].into_iter().find(|space| space.prefix() == *prefix)?;
     let (slot, rest) = rest.split_first_chunk::<2>()?;
-    let (id, subkey) = rest.split_first_chunk::<8>()?;
-    Some((space, u16::from_be_bytes(*slot), u64::from_be_bytes(*id), subkey))
+    let (id, _) = rest.split_first_chunk::<8>().filter(|(_, subkey)| !subkey.is_empty())?;
+    Some((space, u16::from_be_bytes(*slot), u64::from_be_bytes(*id)))
+}
+
+/// Returns the row of a page of tree `id`.
+pub fn page(slot: u16, id: u64, number: u64) -> RowKey {
+    tree_row(PAGE, slot, id, number)
+}
+
+/// Returns the row of a large element of tree `id`.
+pub fn overflow(slot: u16, id: u64, number: u64) -> RowKey {
+    tree_row(OVERFLOW, slot, id, number)
+}
+
+fn tree_row(kind: u8, slot: u16, id: u64, number: u64) -> RowKey {
+    let mut row = [kind; 32];
+    row[1..3].copy_from_slice(&slot.to_be_bytes());
+    row[3..11].copy_from_slice(&id.to_be_bytes());
+    row[11..17].copy_from_slice(&number.to_be_bytes()[2..]);
+    RowKey::from_buf_and_len(row, 17)
+}
+
+/// Returns whether `row` is a member, a guard, a page or an overflow row.
+pub fn is_part_of_collection(row: &[u8]) -> bool {
+    matches!(row, [MEMBER | MEMBER_INDEX | PAGE | OVERFLOW, ..])
 }
 
 /// Returns the row of an upload in progress. The client chooses `name`.
@@ -346,15 +384,16 @@ pub fn is_upload(row: &[u8]) -> bool {
     row.first() == Some(&UPLOAD)
 }
 
-/// Returns the row that marks an upload's chunks for deletion.
-pub fn garbage(slot: u16, upload: u64) -> Vec<u8> {
-    with_prefix(GARBAGE, &[&slot.to_be_bytes(), &upload.to_be_bytes()])
+/// Returns a row that marks the rows of an upload, a table or a tree for deletion. `part` distinguishes the garbage
+/// rows of one tree.
+pub fn garbage(slot: u16, id: u64, part: u64) -> Vec<u8> {
+    with_prefix(GARBAGE, &[&slot.to_be_bytes(), &id.to_be_bytes(), &part.to_be_bytes()])
 }
 
-/// Decodes a garbage row into (slot, upload).
+/// Decodes a garbage row into (slot, ID).
 pub fn decode_garbage(row: &[u8]) -> Option<(u16, u64)> {
-    let (slot, upload) = row.strip_prefix(&[GARBAGE])?.split_first_chunk::<2>()?;
-    Some((u16::from_be_bytes(*slot), u64::from_be_bytes(upload.try_into().ok()?)))
+    let (slot, rest) = row.strip_prefix(&[GARBAGE])?.split_first_chunk::<2>()?;
+    Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
 /// Extracts the slot from a row whose kind has [`SlotSource::RowKey`], such as a chunk.
@@ -486,7 +525,7 @@ mod tests {
         assert_eq!(records_with_prefix(&[0xff, 0xff]), (vec![0x02, 0xff, 0xff], vec![0x03]));
         assert_eq!(chunk(259, 258, 5), [0x03, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 5]);
         assert_eq!(upload(259, b"0123456789abcdef"), b"\x04\x01\x030123456789abcdef");
-        assert_eq!(garbage(259, 258), [0x05, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(garbage(259, 258, 7), [0x05, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 7]);
         let session_id = *b"0123456789abcdef";
         assert_eq!(session(&session_id), b"\x070123456789abcdef");
         assert_eq!(expiry(258, b"k"), [0x08, 0, 0, 0, 0, 0, 0, 1, 2, 0x6b]);
@@ -495,14 +534,14 @@ mod tests {
         assert_eq!(session_age(258, &session_id), b"\x0a\0\0\0\0\0\0\x01\x020123456789abcdef");
         assert_eq!(session_ages_until(u64::MAX), (vec![0x0a], vec![0x0b]));
         assert_eq!(outbox(258), [0x0b, 0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(member(Space::Values, 259, 258, b"a"), [0x0c, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0x61]);
-        assert_eq!(member(Space::Index, 259, 258, b""), [0x0d, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
+        assert_eq!(member(Space::Values, 259, 258, b"a"), [0x0d, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0x61]);
+        assert_eq!(member(Space::Index, 259, 258, b""), [0x0e, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(session_count(258), [0x01, 0x72, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(upload_count(258), [0x01, 0x75, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(cleanup_cursor(UPLOADS), [0x01, 0x77, 0x04]);
         assert_eq!(decode_applied(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
         assert!(decode_applied(&[0; 15]).is_err());
-        for row in [chunk(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7)] {
+        for row in [chunk(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7, 0)] {
             assert_eq!(decode_slot(&row), Some(259));
         }
         assert_eq!((decode_slot(&record(b"AB")), decode_slot(&session(&session_id))), (None, None));
@@ -525,13 +564,16 @@ mod tests {
             record(b"k"),
             chunk(259, 1, 2),
             upload(259, &id),
-            garbage(259, 1),
+            garbage(259, 1, 0),
             session(&id),
             expiry(1, b"k"),
             session_age(1, &id),
             outbox(1),
+            FENCE_ROW.to_vec(),
             member(Space::Values, 259, 1, b"a"),
             member(Space::Index, 259, 1, b"a"),
+            page(259, 1, 2).to_vec(),
+            overflow(259, 1, 2).to_vec(),
         ];
         assert_eq!(rows.len(), ROW_KINDS.len());
         for (row, kind) in rows.iter().zip(&ROW_KINDS) {
@@ -543,8 +585,8 @@ mod tests {
             };
             assert_eq!(slot_of(row), slot, "{}", kind.name);
         }
-        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[12], &[14])]);
-        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..]), (&[12], &[14])]);
+        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[13], &[17])]);
+        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..]), (&[13], &[17])]);
     }
 
     #[test]
@@ -578,7 +620,7 @@ mod tests {
             prop_assert_eq!(decode_session_age(&session_age(time, &session)), Some((time, session)));
             prop_assert_eq!(decode_session(&super::session(&session)), Some(session));
             prop_assert_eq!(decode_outbox(&outbox(time)), Some(time));
-            prop_assert_eq!(decode_garbage(&garbage(slot, time)), Some((slot, time)));
+            prop_assert_eq!(decode_garbage(&garbage(slot, time, 0)), Some((slot, time)));
         }
 
         #[test]

@@ -98,20 +98,27 @@ pub struct ChunkLayout {
     pub chunk_size: u32,
 }
 
-/// Identifies and counts the rows of a collection.
+/// The totals of a collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectionMeta {
-    /// The ID embedded in the collection's row keys. It is unique within a slot, or 0 if the collection has never
-    /// had any rows.
-    pub id: u64,
     /// The number of elements.
     pub length: u64,
-    /// The number of rows in each [`keys::Space`].
-    pub rows: [u64; 2],
-    /// The total size of the subkeys and values of all rows, in bytes.
+    /// The total size of the stored names and values, in bytes.
     pub bytes: u64,
-    /// The number of rows that have ever been inserted.
-    pub inserted: u64,
+}
+
+impl keys::Space {
+    /// Returns the size of the value that a row of this space holds or points to.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if a record is malformed.
+    pub fn value_size(self, contents: &[u8]) -> Result<u64> {
+        match self {
+            keys::Space::Values => Ok(decode_meta(contents)?.0.size),
+            keys::Space::Index => Ok(contents.len() as u64),
+        }
+    }
 }
 
 /// The metadata of a record.

@@ -133,6 +133,11 @@ pub trait State: Send + Sync {
         self.write(&batch)
     }
 
+    /// Like [`State::write_owned`], for a batch of any size. It may take seconds, during which readers are not blocked.
+    fn write_large(&self, batch: WriteBatch) -> Result<()> {
+        self.write_owned(batch)
+    }
+
     /// Returns how many full write buffers are waiting for a background write to finish. The writer should pause
     /// before this reaches [`MAX_WRITE_BACKLOG`].
     fn write_backlog(&self) -> usize {
@@ -210,8 +215,11 @@ pub trait View: Send + Sync {
     /// Visits rows like [`State::scan`]. The visitor runs without any lock held.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
-    /// Visits the same rows as [`View::scan`], in descending order.
-    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
+    /// Like [`View::scan`], for a range that ends at a *guard*: a row that is written no later than any row of the
+    /// range, and exists for as long as they do. Such a scan never steps over deleted rows outside of its range.
+    fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.scan(from, guard, visit)
+    }
 
     /// Returns the keys of up to `limit` rows with `from <= row < to`.
     fn scan_keys(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Vec<u8>>> {

@@ -1,6 +1,7 @@
 //! Implements injected bugs from outside the production code, by withholding disk writes and by tampering
 //! with Raft messages and migration steps.
 
+use crate::collection_rows;
 use crate::injected_bugs::Bug;
 use crate::keys;
 use crate::world::World;
@@ -10,9 +11,13 @@ use catstore::internals::kv::{
     self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction,
     TransferPosition as Position, Txn,
 };
-use catstore::internals::store::keys::{RECORDS, chunk, decode_member, record_key};
-use catstore::internals::store::log::{LogWrite, RaftLog};
+use catstore::internals::replica::raft::member::{Member, Part};
+use catstore::internals::replica::{Effect, StateMachine};
+use catstore::internals::store::doubles::MemoryGenerations;
+use catstore::internals::store::keys::{RECORDS, chunk, is_part_of_collection, record_key};
+use catstore::internals::store::log::{LogWrite, RaftLog, SegmentLog};
 use catstore::internals::store::record::decode_meta;
+use catstore::internals::store::state::{State, WriteBatch};
 use catstore_client::api::slots::{SLOT_COUNT, slot};
 use catstore_client::api::{SlotSet, SlotSpan};
 use raft::eraftpb::{ConfState, Message, MessageType};
@@ -81,6 +86,30 @@ pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
     }
 }
 
+/// Drops some of the changes that an entry makes to the rows of collections.
+pub fn tamper_with_rows(bug: Bug, state: &dyn State, rows: &mut WriteBatch) {
+    rows.changes.retain(|(row, value)| match (bug, value) {
+        (Bug::MembersLeaked, None) => !collection_rows::is_dropped(state, row),
+        (Bug::PageLeaked, None) => !collection_rows::is_page(row),
+        (Bug::StaleCount, Some(value)) => !collection_rows::only_changes_counts(state, row, value),
+        _ => true,
+    });
+}
+
+/// [`Bug::PartAppliedEarly`]: writes the rows of the last committed entry if it is a part that is waiting for the rest.
+pub fn apply_part_early<M: StateMachine>(
+    member: &Member<M, SegmentLog, MemoryGenerations>,
+    config: &M::Config,
+) -> Option<()> {
+    let (commit, state) = (member.core().commit(), member.state());
+    let entry = member.core().log().entries(commit, commit + 1, u64::MAX).ok()?.pop()?;
+    Part::of(&entry).filter(|part| !part.is_last() && member.has_applied_committed())?;
+    let mut machine = M::load(&*state, config).ok()?;
+    let applied = machine.apply(&*state, machine.position(), &entry.data.to_vec().into()).ok()?;
+    let Effect::Write(rows) = applied.effect else { return None };
+    state.write(&rows).ok()
+}
+
 /// [`Bug::ScriptWriteLost`]: executes a command issued by a script, but turns `SET` into a no-op.
 pub fn call_without_sets(
     txn: &mut Txn<'_>,
@@ -100,7 +129,7 @@ pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, 
     match bug {
         Bug::OutboxTailDropped if catching_up => drop(import.rows.pop()),
         Bug::MemberChangesNotMigrated if catching_up => {
-            import.rows.retain(|migrated| decode_member(&migrated.row).is_none())
+            import.rows.retain(|migrated| !is_part_of_collection(&migrated.row))
         }
         Bug::VersionRestarts => import.last = import.last.map(|_| 0),
         Bug::LateChunk if catching_up => import.rows.extend(sent.iter().cloned()),

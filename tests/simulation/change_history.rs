@@ -4,12 +4,11 @@
 //! reads. Every write to a record in a slot that the group owns is a change.
 
 use crate::watch_feed::RetentionGuarantee;
+use catstore::internals::kv::Published;
 use catstore::internals::kv::changes::{ChangeKind, KeyChange};
-use catstore::internals::kv::{Keyspace, Published};
-use catstore::internals::replica::{Applied, Effect, Payload, Position, StateMachine};
+use catstore::internals::replica::Effect;
 use catstore::internals::store::keys::record_key;
 use catstore::internals::store::record::{Meta, ValueType, checksum, decode_meta};
-use catstore::internals::store::state::State;
 use catstore_client::api::slots::slot;
 use std::collections::BTreeMap;
 
@@ -61,25 +60,12 @@ pub struct ChangeHistory {
 }
 
 impl ChangeHistory {
-    /// Applies an entry to `keyspace`, and records its effect unless another member has applied it already.
-    pub fn apply(
-        &mut self,
-        group: u32,
-        keyspace: &mut Keyspace,
-        state: &dyn State,
-        at: Position,
-        payload: &Payload,
-    ) -> catstore_client::error::Result<Applied> {
-        let before = (at.index > self.group(group).applied).then(|| keyspace.publish());
-        let applied = keyspace.apply(state, at, payload)?;
-        if let Some(before) = before {
-            self.record(group, at.index, &before, &applied.effect);
-        }
-        Ok(applied)
-    }
-
-    fn record(&mut self, group: u32, index: u64, before: &Published, effect: &Effect) {
+    /// Records the effect of an entry on the state `before`, unless another member has applied it already.
+    pub fn record(&mut self, group: u32, index: u64, before: &Published, effect: &Effect) {
         let log = self.groups.entry(group).or_default();
+        if index <= log.applied {
+            return;
+        }
         log.applied = index;
         if !before.slots.assigned_slots().is_empty() {
             log.last_index_with_slots = index;

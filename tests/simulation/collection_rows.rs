@@ -1,48 +1,47 @@
 //! Inspects the rows of collections to check invariants that replies do not reveal, and to track coverage.
 
+use catstore::internals::kv::verify::{check_parts, count_leaked_rows, layout_of};
 use catstore::internals::kv::{Command, Key, Keyspace, ListCommand, Request, SortedSetCommand};
 use catstore::internals::replica::StateMachine;
-use catstore::internals::store::inspect::check_parts;
-use catstore::internals::store::keys::{self, decode_garbage, decode_member, record_key};
+use catstore::internals::store::keys::{self, decode_member, record_key};
 use catstore::internals::store::record::{ValueType, decode_meta};
 use catstore::internals::store::state::{State, View, WriteBatch};
-use catstore_client::api::slots::slot;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-/// Checks that each collection's row count matches its header, and that other member rows are marked as garbage.
+/// Runs the checks of `catstore verify`: each collection matches its header, and other rows are marked as garbage.
 pub fn check(state: &dyn State) -> Result<(), String> {
-    let (mut counted, mut found, mut garbage) =
-        (BTreeMap::new(), BTreeMap::<_, [u64; 2]>::new(), BTreeSet::new());
     let mut names = Vec::new();
-    let scanned = state.scan(keys::ALL.0, keys::ALL.1, &mut |row, value| {
-        if let Some((space, slot, id, _)) = decode_member(row) {
-            found.entry((slot, id)).or_default()[space as usize] += 1;
-        } else if let (Some(key), Ok((meta, _))) = (record_key(row), decode_meta(value)) {
-            let header = meta.collection.filter(|header| header.rows != [0, 0]);
-            counted.extend(header.map(|header| ((slot(key), header.id), header.rows)));
-        }
-        garbage.extend(decode_garbage(row));
+    let scanned = state.scan(keys::RECORDS.0, keys::RECORDS.1, &mut |row, _| {
         names.extend(record_key(row).map(<[u8]>::to_vec));
         ControlFlow::Continue(())
     });
-    // `catstore verify` must never raise a false alarm.
-    let verified = scanned.and_then(|()| {
+    let leaked = scanned.and_then(|()| {
         let view = state.view()?;
-        names.iter().try_for_each(|key| check_parts(&*view, key, &|| Ok(())))
+        names.iter().try_for_each(|key| check_parts(&*view, key, &|| Ok(())))?;
+        count_leaked_rows(&*view, &|_| true, &|| Ok(()))
     });
-    verified.map_err(|error| error.to_string())?;
-    found.retain(|collection, _| !garbage.contains(collection));
-    match counted == found {
-        true => Ok(()),
-        false => Err(format!("collection headers record {counted:?} rows, but the scan found {found:?}")),
+    match leaked.map_err(|error| error.to_string())? {
+        0 => Ok(()),
+        leaked => Err(format!("{leaked} rows belong to no collection")),
     }
 }
 
 /// Returns whether `row` is a member of a collection that is marked for background deletion.
 pub fn is_dropped(state: &dyn State, row: &[u8]) -> bool {
     decode_member(row)
-        .is_some_and(|(_, slot, id, _)| matches!(state.get(&keys::garbage(slot, id)), Ok(Some(_))))
+        .is_some_and(|(_, slot, id)| matches!(state.get(&keys::garbage(slot, id, 0)), Ok(Some(_))))
+}
+
+pub fn is_page(row: &[u8]) -> bool {
+    keys::kind_of(row).is_some_and(|kind| kind.name == "page")
+}
+
+/// Returns whether writing `value` to `row` changes no more than the counts in a branch page.
+pub fn only_changes_counts(state: &dyn State, row: &[u8], value: &[u8]) -> bool {
+    // A page begins with its level and its number of cells.
+    let has_same_shape = |old: Vec<u8>| old.len() == value.len() && old[..3] == value[..3];
+    is_page(row) && value[0] > 0 && state.get(row).ok().flatten().is_some_and(has_same_shape)
 }
 
 /// Returns a key that could serve `request`, if the request is a blocking pop.
@@ -73,7 +72,11 @@ pub fn events(
         match value {
             Some(header) if is_header => {
                 let (meta, _) = decode_meta(header).ok()?;
-                meta.collection.filter(|header| header.rows != [0, 0])?;
+                let layout = layout_of(header)?;
+                if layout.tables.iter().count() > 1 {
+                    return Some("members moving to a new table");
+                }
+                (layout.root.id != 0 || layout.tables.iter().count() > 0).then_some(())?;
                 Some(match meta.value_type {
                     ValueType::Hash => "hash has rows",
                     ValueType::List => "list has rows",
@@ -83,7 +86,9 @@ pub fn events(
                     _ => "block string has rows",
                 })
             }
+            Some(page) if is_page(row) && page[0] > 0 => Some("tree has three levels"),
             _ if !is_internal => None,
+            None if is_page(row) => is_served(row).then_some("pages deleted in the background"),
             Some(_) => decode_member(row).map(|_| "collection elements imported"),
             None if is_header => is_served(row).then_some("collection expired"),
             None => (is_dropped(state, row) && is_served(row))

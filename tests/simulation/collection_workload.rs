@@ -55,7 +55,7 @@ impl Generator<'_> {
 
     /// Returns the arguments that add a few elements or, if the budget allows it, occasionally many.
     fn elements(&mut self, kind: Kind) -> String {
-        let is_bulk = self.sys.keyspace_config.full.rows > 10 * BULK_MEMBERS && self.sys.one_in(12);
+        let is_bulk = self.sys.keyspace_config.long.rows > 10 * BULK_MEMBERS && self.sys.one_in(12);
         let count = if is_bulk { BULK_MEMBERS } else { self.sys.between(1, 3) };
         let mut element = |number: u64| {
             let member = if is_bulk { format!("member{number}") } else { self.member() };
@@ -127,7 +127,7 @@ impl Generator<'_> {
         let (member, number) = (self.member(), self.sys.between(0, 8));
         match (kind, self.sys.one_in(2)) {
             (Kind::Queue, _) | (Kind::List, true) => format!("LPOP {key}"),
-            (Kind::List, false) => format!("LTRIM {key} 1 {number}"),
+            (Kind::List, false) => format!("LTRIM {key} 1 {}", number * number),
             (Kind::Hash, _) => format!("HDEL {key} {member}"),
             (Kind::Set, true) => format!("SPOP {key}"),
             (Kind::Set, false) => format!("SMOVE {key} {other} {member}"),

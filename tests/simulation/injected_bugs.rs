@@ -89,10 +89,18 @@ pub enum Bug {
     ScriptWriteLost,
     /// A new leader ignores how far the group clock is behind the wall clock.
     WallOffsetForgotten,
+    /// A part of a long transaction is applied as soon as it is committed.
+    PartAppliedEarly,
+    /// The feed includes the parts of a transaction that was never completed.
+    WatchDiscardedParts,
+    /// The counts in a branch page are not updated.
+    StaleCount,
+    /// The pages that a tree no longer refers to are not deleted.
+    PageLeaked,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 41] = [
+const BUGS: [(Bug, &str); 45] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -134,6 +142,10 @@ const BUGS: [(Bug, &str); 41] = [
     (Bug::MembersLeaked, ""),
     (Bug::ScriptWriteLost, ""),
     (Bug::WallOffsetForgotten, ""),
+    (Bug::PartAppliedEarly, ""),
+    (Bug::WatchDiscardedParts, ""),
+    (Bug::StaleCount, ""),
+    (Bug::PageLeaked, ""),
 ];
 
 /// Maximum number of seeds to try per bug.

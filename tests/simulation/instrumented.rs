@@ -1,6 +1,7 @@
 //! A wrapper around the production keyspace that records which transactions commit. It also implements the injected
 //! bugs that affect evaluation.
 
+use crate::bug_hooks;
 use crate::change_history::ChangeHistory;
 use crate::collection_rows;
 use crate::injected_bugs::Bug;
@@ -9,7 +10,7 @@ use catstore::internals::kv::{
 };
 use catstore::internals::replica::{
     Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Position, Proposal,
-    RequestClass, StateMachine, Ticket,
+    RequestClass, StateMachine, Ticket, parse_payload,
 };
 use catstore::internals::store::keys::MIGRATIONS_ROW;
 use catstore::internals::store::state::{self, State, View, Visitor};
@@ -118,7 +119,7 @@ impl TaggedRequest {
     fn evaluated(&self, response: &Response) -> Evaluated {
         let executed = |(transaction, result): (&Transaction, &Result<Outcome>)| {
             let (pipeline, mut outcome) = (self.pipeline?, result.clone().ok()?);
-            outcome.for_each_chunked(&mut |value| value.pin = None);
+            outcome.for_each_pin(&mut |pin, _| *pin = kv::Pin::default());
             Some((pipeline, Transaction { wait: None, ..transaction.clone() }, outcome))
         };
         self.request.transactions.iter().zip(&response.results).filter_map(executed).collect()
@@ -133,7 +134,7 @@ pub struct InstrumentedConfig {
     pub bug: Bug,
 }
 
-/// The state machine of simulated workers. It appends a batch ID to each payload.
+/// The state machine of simulated workers. It appends a batch ID to each payload, or [`NOT_LAST`] to a part.
 pub struct Instrumented {
     keyspace: Keyspace,
     config: InstrumentedConfig,
@@ -143,7 +144,11 @@ pub struct Instrumented {
     unfrozen: Option<Keyspace>,
     /// The requests that the keyspace has parked.
     parked: BTreeMap<Ticket, TaggedRequest>,
+    /// The state before the transaction whose parts are being applied, and the rows of those parts.
+    parts: Option<(Published, state::WriteBatch)>,
 }
+
+const NOT_LAST: [u8; 8] = [0; 8];
 
 impl StateMachine for Instrumented {
     type Config = InstrumentedConfig;
@@ -160,6 +165,7 @@ impl StateMachine for Instrumented {
             outdated_view: None,
             unfrozen: None,
             parked: BTreeMap::new(),
+            parts: None,
         })
     }
 
@@ -168,7 +174,7 @@ impl StateMachine for Instrumented {
     }
 
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
-        let Instrumented { keyspace, config, outdated_view, unfrozen, parked } = self;
+        let Instrumented { keyspace, config, outdated_view, unfrozen, parked, .. } = self;
         // Waiters that a write has signaled may be deferred to the next batch. In that case
         // `next_parked_deadline` returns 0.
         if config.bug == Bug::None
@@ -196,44 +202,34 @@ impl StateMachine for Instrumented {
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
-        let Some((body, id)) = payload.bytes.split_last_chunk() else {
-            self.outdated_view = None;
-            return self.config.journal.lock().changes.apply(
-                self.config.group,
-                &mut self.keyspace,
-                state,
-                at,
-                payload,
-            );
-        };
-        let mut journal = self.config.journal.lock();
-        let evaluated = journal.proposed.remove(&u64::from_le_bytes(*id));
+        let (InstrumentedConfig { group, journal, bug, .. }, parts) = (&self.config, self.parts.take());
+        let (before, mut earlier_rows) =
+            parts.unwrap_or_else(|| (self.keyspace.publish(), Default::default()));
+        let id = payload.bytes.last_chunk::<8>().copied();
+        let bytes = payload.bytes.slice(..payload.bytes.len().saturating_sub(NOT_LAST.len()));
+        let mut applied = self.keyspace.apply(state, at, &Payload { bytes, pointer: payload.pointer })?;
+        let (mut journal, mut effect) = (journal.lock(), applied.effect.clone());
+        if let (Effect::Write(all), Effect::Write(rows)) = (&mut effect, &mut applied.effect) {
+            bug_hooks::tamper_with_rows(*bug, state, rows);
+            if id == Some(NOT_LAST) {
+                earlier_rows.changes.append(&mut all.changes);
+                self.parts = Some((before, earlier_rows));
+                return Ok(applied);
+            }
+            journal.events.extend(earlier_rows.changes.first().map(|_| "transaction spans entries"));
+            all.changes.splice(..0, earlier_rows.changes);
+        }
+        journal.changes.record(*group, at.index, &before, &effect);
         // Known only to the first member that applies the entry.
-        let is_internal = evaluated.as_ref().map(Vec::is_empty);
-        let evaluated = evaluated.unwrap_or_default();
-        let is_outdated = self.config.bug == Bug::EvaluateBeforeApply
-            && !evaluated.is_empty()
-            && at.index.is_multiple_of(16);
+        let evaluated = id.and_then(|id| journal.proposed.remove(&u64::from_le_bytes(id)));
+        if let (Effect::Write(rows), Some(evaluated)) = (&effect, &evaluated) {
+            journal.events.extend(collection_rows::events(state, &self.keyspace, rows, evaluated.is_empty()));
+        }
+        let evaluated = evaluated.filter(|evaluated| !evaluated.is_empty());
+        let is_outdated =
+            *bug == Bug::EvaluateBeforeApply && evaluated.is_some() && at.index.is_multiple_of(16);
         self.outdated_view = is_outdated.then(|| state.view()).transpose()?;
-        if !evaluated.is_empty() {
-            journal.committed.insert((self.config.group, at.index), evaluated);
-        }
-        let mut applied = journal.changes.apply(
-            self.config.group,
-            &mut self.keyspace,
-            state,
-            at,
-            &Payload { bytes: payload.bytes.slice(..body.len()), pointer: payload.pointer },
-        )?;
-        if let Effect::Write(rows) = &mut applied.effect {
-            if let Some(is_internal) = is_internal {
-                journal.events.extend(collection_rows::events(state, &self.keyspace, rows, is_internal));
-            }
-            if self.config.bug == Bug::MembersLeaked {
-                rows.changes
-                    .retain(|(row, value)| value.is_some() || !collection_rows::is_dropped(state, row));
-            }
-        }
+        journal.committed.extend(evaluated.map(|evaluated| ((*group, at.index), evaluated)));
         Ok(applied)
     }
 
@@ -258,6 +254,21 @@ impl StateMachine for Instrumented {
     fn time(&self) -> GroupTime {
         let time = self.keyspace.time();
         if self.config.bug == Bug::WallOffsetForgotten { GroupTime { wall_offset: 0, ..time } } else { time }
+    }
+
+    fn fork(&mut self) -> Instrumented {
+        let (keyspace, config, parked) =
+            (self.keyspace.fork(), self.config.clone(), std::mem::take(&mut self.parked));
+        Instrumented { keyspace, config, outdated_view: None, unfrozen: None, parked, parts: None }
+    }
+
+    fn join(&mut self, fork: Instrumented) {
+        self.keyspace.join(fork.keyspace);
+        self.parked = fork.parked;
+    }
+
+    fn max_effect_bytes(&self) -> u64 {
+        self.keyspace.max_effect_bytes()
     }
 
     fn size_of_state(&self) -> u64 {
@@ -353,6 +364,15 @@ impl Evaluator<Instrumented> for Batch<'_> {
         let mut journal = self.journal.lock();
         journal.sequence += 1;
         let id = journal.sequence;
+        if proposal.part_count() > 1 {
+            let body = parse_payload(&proposal.payload, proposal.payload[0])?.1.len();
+            let header = proposal.payload.len() - body;
+            for (number, cut) in proposal.cuts.iter_mut().enumerate() {
+                let at = header + *cut + number * NOT_LAST.len();
+                proposal.payload.splice(at..at, NOT_LAST);
+                *cut += (number + 1) * NOT_LAST.len();
+            }
+        }
         proposal.payload.extend(id.to_le_bytes());
         if proposal.must_log {
             journal.proposed.insert(id, self.evaluated);

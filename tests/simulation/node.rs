@@ -12,7 +12,7 @@ use catstore::internals::cluster::membership::raft_id;
 use catstore::internals::replica::digest;
 use catstore::internals::replica::raft::core::{Status, TICK_MS};
 use catstore::internals::replica::raft::envelope::{self, Gate, Sender};
-use catstore::internals::replica::raft::member::Member;
+use catstore::internals::replica::raft::member::{Member, Part, Task};
 use catstore::internals::replica::raft::outputs::{FlushTask, MemberConfig, MemberHost, Outputs};
 use catstore::internals::replica::raft::queue::QueueLimits;
 use catstore::internals::replica::raft::snapshot::Offer;
@@ -24,13 +24,16 @@ use catstore::internals::store::log::{LogWrite, RaftLog, SegmentLog};
 use catstore::internals::store::state::WriteBatch;
 use catstore_client::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
-use raft::eraftpb::{ConfState, EntryType, Message, MessageType};
+use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 /// The true time at the start of a run, in Unix milliseconds.
 const EPOCH_MS: i64 = 1_700_000_000_000;
+
+/// A leader that has sent a part of a transaction loses power once in this many times.
+const POWER_LOSS_AFTER_PART: u64 = 600;
 
 /// A state machine that the simulator can host.
 pub trait SimMachine: StateMachine {
@@ -366,10 +369,11 @@ impl<M: SimMachine> Node<M> {
         };
         let (now, wall_ms) = (self.clock.ms(sys.now), self.clock.wall_ms(sys.now));
         let before = bug_hooks::log_metadata(process.member.core().log());
-        let last_index = process.member.core().last_index();
+        // The clock of a long transaction is from an earlier round.
+        let (last_index, is_long) = (process.member.core().last_index(), process.member.is_busy());
         let done = catch_crash(|| process.round(now, wall_ms, &mut recorder));
         let core = process.member.core();
-        if sys.has_exact_clocks && self.group != envelope::MASTERS && core.is_leader() {
+        if sys.has_exact_clocks && self.group != envelope::MASTERS && core.is_leader() && !is_long {
             let proposed = last_index + 1..=core.last_index();
             sys.evaluated_at.extend(proposed.map(|index| ((self.group, index, core.term()), wall_ms)));
         }
@@ -390,6 +394,9 @@ impl<M: SimMachine> Node<M> {
         }
         match done {
             Ok((outputs, snapshot)) if !self.disk.fault_triggered() => {
+                if let Some(process) = self.process.as_ref().filter(|_| sys.bug == Bug::PartAppliedEarly) {
+                    bug_hooks::apply_part_early(&process.member, &M::config(sys, self.group));
+                }
                 self.compare_entries(sys);
                 self.compare_rows(sys);
                 if let Some(process) = &self.process {
@@ -417,7 +424,14 @@ impl<M: SimMachine> Node<M> {
         let first = process.applied.max(log.truncated().0) + 1;
         let entries =
             if first <= applied { log.entries(first, applied + 1, u64::MAX) } else { Ok(Vec::new()) };
-        for entry in entries.unwrap_or_default() {
+        let entries = entries.unwrap_or_default();
+        let is_discarded = |pair: &[Entry]| {
+            pair[0].term != pair[1].term && Part::of(&pair[0]).is_some_and(|part| !part.is_last())
+        };
+        if entries.windows(2).any(is_discarded) {
+            sys.count("parts discarded");
+        }
+        for entry in entries {
             if let (EntryType::EntryNormal, Some(format)) = (entry.get_entry_type(), entry.data.first())
                 && let Ok((clock, _)) = parse_payload(&entry.data, *format)
             {
@@ -520,6 +534,11 @@ impl<M: SimMachine> Node<M> {
         if outputs.installed {
             sys.count("snapshot installed");
         }
+        for task in outputs.tasks {
+            let max_duration = if sys.faults_enabled && sys.one_in(300) { 1500 * MS } else { MS };
+            let duration = sys.between(0, max_duration);
+            self.after(sys, duration, |node, sys| node.run_task(sys, task));
+        }
         if let Some(fetch) = outputs.fetch {
             self.start_transfer(sys, fetch);
         }
@@ -544,11 +563,22 @@ impl<M: SimMachine> Node<M> {
         }
     }
 
+    fn run_task(&mut self, sys: &mut System, task: Task) {
+        let run = || {
+            task.run(&|| 0);
+            Ok(())
+        };
+        match catch_crash(run) {
+            Ok(()) => self.job(sys, |_, _| Ok(())),
+            Err(error) => self.handle_error(sys, "run a task", &error),
+        }
+    }
+
     /// Flushes the state and runs value-log GC.
     fn flush(&mut self, sys: &mut System, FlushTask { state, index }: FlushTask) {
         sys.count("state flushed");
         let Some(process) = &mut self.process else { return };
-        let rows = process.member.state();
+        let (rows, is_applying) = (process.member.state(), process.member.is_applying());
         let options = gc::GcOptions {
             first_segment: process.member.core().log().first_segment(),
             install_count: rows.value_log().install_count(),
@@ -565,7 +595,7 @@ impl<M: SimMachine> Node<M> {
             }
             process.member.relocate(&values)
         };
-        let done = flushed.and_then(|()| gc::collect(&*rows, options, &mut relocate, &|| false));
+        let done = flushed.and_then(|()| gc::collect(&*rows, options, &mut relocate, &|| is_applying));
         match done {
             Ok(_) => self.job(sys, move |process, now| process.member.flushed(now, index)),
             Err(error) => self.handle_error(sys, "flush", &error),
@@ -577,8 +607,9 @@ impl<M: SimMachine> Node<M> {
         let Some(process) = &self.process else { return };
         let (sender, commit) = (process.sender.clone(), process.member.core().commit());
         let mut envelopes: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
-        let mut voted = false;
+        let (mut voted, mut sent_a_part) = (false, false);
         for message in messages {
+            sent_a_part |= message.entries.last().and_then(Part::of).is_some_and(|part| !part.is_last());
             voted |= message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject;
             envelopes.entry(message.to).or_default().extend(message.write_to_bytes().ok());
         }
@@ -599,7 +630,8 @@ impl<M: SimMachine> Node<M> {
                 at::<M>(sys, to, offset + delay, move |node, sys| node.job(sys, deliver));
             }
         }
-        if voted && sys.faults_enabled && sys.one_in(sys.power_loss_after_vote) {
+        let odds = if voted { sys.power_loss_after_vote } else { POWER_LOSS_AFTER_PART };
+        if (voted || sent_a_part) && sys.faults_enabled && sys.one_in(odds) {
             let delay = offset + sys.between(0, MS);
             self.after(sys, delay, |node, sys| node.stop_and_restart(sys, StopKind::PowerLoss));
         }

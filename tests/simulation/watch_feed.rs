@@ -135,6 +135,10 @@ impl Feed<'_> {
         if bug == Bug::WatchUncommitted && read.is_some() && query.from.index <= log.last_index() {
             read = Some(log.read_detached(query.from.index, log.last_index() + 1, u64::MAX));
         }
+        let applied = published.counters.index;
+        if bug == Bug::WatchDiscardedParts && read.is_some() && query.from.index <= applied {
+            read = Some(log.read_detached(query.from.index, applied + 1, u64::MAX));
+        }
         let mut entries = read.map(LogRead::finish).transpose()?;
         // The production code does not expect the batch ID that `Instrumented` appends, so strip it.
         for (_, payload) in entries.iter_mut().flatten() {

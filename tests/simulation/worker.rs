@@ -14,7 +14,7 @@ use catstore::internals::kv::{
     self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
     StringCommand, Transaction, ValueData,
 };
-use catstore::internals::replica::{BatchContext, DiskAdmission, Effort, Evaluator, RaftRole, StateMachine};
+use catstore::internals::replica::{BatchContext, Effort, Evaluator, RaftRole, StateMachine};
 use catstore::internals::server::SCRIPT_HANDLER;
 use catstore::internals::store::record::checksum;
 use catstore_client::error::{Error, ErrorCode, Result};
@@ -59,19 +59,29 @@ pub fn random_config(sys: &mut System) -> kv::Config {
     if sys.one_in(4) {
         return defaults;
     }
-    // Any single value fits within the full budget.
+    // Any single value fits within the final budget.
     let mut limits = |rows: (u64, u64), min_bytes: u64| Limits {
         rows: sys.between(rows.0, rows.1),
         work_bytes: sys.between(min_bytes, 3 * min_bytes),
         written_bytes: sys.between(2 * min_bytes, 4 * min_bytes),
         reply_bytes: sys.between(min_bytes, 3 * min_bytes),
         time_us: u64::MAX,
+        ..defaults.strict
     };
     kv::Config {
         light: limits((1, 8), LARGE_VALUE_SIZE / 4),
         small_read: limits((1, 8), LARGE_VALUE_SIZE / 4),
-        full: limits((10, 40), LARGE_VALUE_SIZE),
-        large_read: limits((10, 40), LARGE_VALUE_SIZE),
+        heavy: limits((4, 30), LARGE_VALUE_SIZE / 2),
+        long: limits((15, 120), LARGE_VALUE_SIZE),
+        part_bytes: sys.between(20, 300) as usize,
+        tree: kv::TreeSizes {
+            page: sys.between(40, 160) as usize,
+            root: sys.between(10, 40) as usize,
+            element: sys.between(8, 40) as usize,
+            ..defaults.tree
+        },
+        max_ignored_tombstones: sys.between(0, 3),
+        max_tombstones_per_row: sys.between(0, 1),
         batch_bytes: sys.between(100, 2000) as usize,
         batch_work_bytes: sys.between(100, 2000),
         step_rows: sys.between(3, 30) as usize,
@@ -232,9 +242,9 @@ impl Node<Instrumented> {
         let process = self.process.as_ref().filter(|_| sys.bug == Bug::ReplyBeforeCommit)?;
         let mut keyspace = Keyspace::load(&*process.member.state(), &sys.keyspace_config).ok()?;
         let (time, term) = (keyspace.time(), process.status.term);
-        let context = BatchContext { term, time, space: DiskAdmission::default(), elapsed_us: &|| 0 };
+        let context = BatchContext::at(term, time);
         let mut batch = keyspace.begin_batch(&*process.live.view, context);
-        let response = batch.evaluate(request, Effort::Full);
+        let response = batch.evaluate(request, Effort::Long);
         response.filter(|_| batch.finish().is_ok_and(|proposal| !proposal.must_log))
     }
 
@@ -255,7 +265,9 @@ impl Node<Instrumented> {
                     return;
                 };
                 sys.count("chunked value read");
-                let pin = chunked.pin.take().filter(|_| sys.bug != Bug::UnpinnedRead);
+                let pin = Some(std::mem::take(&mut chunked.pin))
+                    .filter(|_| sys.bug != Bug::UnpinnedRead)
+                    .unwrap_or_default();
                 let value = ChunkedValue { pin, ..chunked.clone() };
                 let term = if process.status.role == RaftRole::Leader { process.status.term } else { 0 };
                 let reader =

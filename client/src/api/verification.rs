@@ -23,6 +23,9 @@ pub struct VerificationStats {
     /// How many fewer keys the replica holds than it has counted. Negative if it holds more.
     #[serde(default)]
     pub missing_keys: i64,
+    /// The number of rows of collections that belong to no key and are not scheduled for deletion.
+    #[serde(default)]
+    pub leaked_rows: u64,
     /// The number of slots that migrated away during the verification, and whose keys may not have been checked.
     #[serde(default)]
     pub migrated_slots: u16,
@@ -79,7 +82,7 @@ impl VerificationStats {
 
     /// Returns whether no key is missing, and every checked value was intact or has been repaired.
     pub fn is_intact(&self) -> bool {
-        self.unrecoverable == 0 && self.missing_keys == 0
+        self.unrecoverable == 0 && self.missing_keys == 0 && self.leaked_rows == 0
     }
 }
 

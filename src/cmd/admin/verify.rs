@@ -139,7 +139,7 @@ fn verification_error(verification: &Verification) -> Error {
 /// Checks the data directory of a stopped or closed node.
 fn verify_dir(data: &Path) -> Result<Report> {
     let bar = progress::bytes_bar("verify", u64::MAX);
-    let inspection = inspect(data, &mut |done, total| {
+    let inspection = inspect(data, crate::kv::verify::verify_state, &mut |done, total| {
         bar.set_length(total);
         bar.set_position(done);
     })?;
@@ -190,11 +190,15 @@ fn describe(stats: &VerificationStats) -> String {
     format!("{}, {}: {outcome}", text::pluralize(*keys, "key"), text::format_bytes(*bytes))
 }
 
-/// Describes the difference between the keys that a replica holds and those that it has counted, if there is one.
+/// Describes the difference between what a replica holds and what it has counted, if there is one.
 fn miscount(stats: &VerificationStats) -> Option<String> {
     let keys = text::pluralize(stats.missing_keys.unsigned_abs(), "key");
-    (stats.missing_keys != 0)
-        .then(|| format!("{keys} {}", if stats.missing_keys > 0 { "missing" } else { "too many" }))
+    match (stats.missing_keys, stats.leaked_rows) {
+        (0, 0) => None,
+        (0, rows) => Some(format!("{} without a key", text::pluralize(rows, "row"))),
+        (1.., _) => Some(format!("{keys} missing")),
+        (..0, _) => Some(format!("{keys} too many")),
+    }
 }
 
 /// Returns, for example, `worker 1` or `workers 1, 2`.

@@ -57,10 +57,10 @@ impl Group {
         let request = Request { transactions, ..Request::single(Caller::admin(), Transaction::default()) };
         let (Snapshot { view, state, .. }, clock, space) =
             (self.snapshot(), self.clock, DiskAdmission::default());
-        let context =
-            BatchContext { term: 1, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
+        let context = BatchContext { space, ..BatchContext::at(1, GroupTime { clock, wall_offset: 0 }) };
         let mut batch = self.machine.begin_batch(&*view, context);
-        let mut response = batch.evaluate(&request, Effort::Full).unwrap();
+        let effort = if request.is_read_only() { Effort::Long } else { Effort::Heavy };
+        let mut response = batch.evaluate(&request, effort).unwrap();
         let payload = batch.finish().unwrap().payload.into();
         let at = crate::replica::Position { index: self.entries.len() as u64 + 1, term: 1 };
         match self.machine.apply(&*state, at, &payload).unwrap().effect {

@@ -9,7 +9,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
 use crate::kv::model::number::parse_double;
-use crate::kv::model::{Key, MAX_TRANSACTION_KEYS, too_many_keys};
+use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
 use crate::kv::types::command::Command;
 use crate::kv::types::hash::HashCommand;
 use crate::kv::types::key::{ExpireFlags, KeyCommand};
@@ -25,7 +25,7 @@ use crate::store::record::CHUNK_SIZE;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of steps and stream fields in a load.
-const MAX_ELEMENTS: usize = 2 * MAX_TRANSACTION_KEYS;
+const MAX_ELEMENTS: usize = 2 * STRICT_REQUEST_KEYS;
 /// The maximum length of a content type together with a content encoding.
 const MAX_CONTENT_TYPE_BYTES: usize = 1024;
 /// The greatest counter that the Redis protocol can report.
@@ -71,8 +71,8 @@ pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
             _ => 1,
         };
         builder.add(step)?;
-        if elements > MAX_ELEMENTS || builder.transaction.commands.len() > MAX_TRANSACTION_KEYS {
-            return Err(too_many_keys());
+        if elements > MAX_ELEMENTS || builder.transaction.commands.len() > STRICT_REQUEST_KEYS {
+            return Err(RequestLimits::strict(0).too_many_keys());
         }
     }
     builder.remove_placeholders();
@@ -307,7 +307,7 @@ mod tests {
             (KeyType::SortedSet, vec![Item::Scored { member: JsonBytes::default(), score: "nan".into() }]),
             (KeyType::Stream, vec![entry("1-1", 0)]),
             (KeyType::Stream, vec![entry("*", 1)]),
-            (KeyType::Stream, vec![entry("1-1", MAX_TRANSACTION_KEYS + 1)]),
+            (KeyType::Stream, vec![entry("1-1", STRICT_REQUEST_KEYS + 1)]),
         ] {
             assert!(parse_items(key_type, items).is_err(), "{key_type}");
         }

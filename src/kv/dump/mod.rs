@@ -6,14 +6,14 @@
 pub mod export;
 pub mod load;
 
-use super::model::MAX_TRANSACTION_KEYS;
+use super::model::STRICT_REQUEST_KEYS;
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::codec::Blob;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The most field-value pairs that a stream entry can have.
-pub const MAX_ENTRY_FIELDS: usize = MAX_TRANSACTION_KEYS;
+pub const MAX_ENTRY_FIELDS: usize = STRICT_REQUEST_KEYS;
 
 /// What is known about a key before its value has been read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -144,7 +144,7 @@ fn narrow(command: &Command, index: usize, key: &Key, value_type: Option<ValueTy
 }
 
 fn execute(txn: &mut Txn<'_>, command: &Command) -> Result<Outcome, Failure> {
-    Ok(Outcome::Executed(match txn.with_savepoint(|txn| command.execute(txn)) {
+    Ok(Outcome::Executed(match command.execute(txn) {
         Ok(Reply::Nil | Reply::NilArray) => SmallVec::new(),
         Err(Failure::Command(error)) => smallvec![Reply::Error(error)],
         reply => smallvec![reply?],

@@ -10,6 +10,9 @@ use crate::kv::types::command::Command;
 use smallvec::SmallVec;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+/// The number of replies in a transaction that may share memory with pages and headers.
+const MAX_SHARING_REPLIES: usize = 1024;
+
 /// Turns a panic in `evaluate` into a failure. That is safe because evaluation changes only hints and the
 /// overlay, and the caller rolls back the overlay.
 pub fn catch_panic<T>(evaluate: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
@@ -26,7 +29,7 @@ pub fn is_internal(transaction: &Transaction) -> bool {
 
 /// Runs the checks that must pass before the transaction accesses any row.
 pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
-    transaction.check_limits(txn.config().max_value)?;
+    transaction.check_limits(&txn.config().request_limits_of(txn.caller()))?;
     if transaction.commands.iter().any(|command| matches!(command, Command::Internal(_))) {
         return Ok(txn.caller().check_role(Role::Admin)?);
     }
@@ -55,10 +58,15 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
     }
     let mut replies = SmallVec::with_capacity(transaction.commands.len());
     for command in &transaction.commands {
-        let reply = match txn.with_savepoint(|txn| command.execute(txn)) {
+        let mut reply = match command.execute(txn) {
             Err(Failure::Command(error)) => Reply::Error(error),
             result => result?,
         };
+        if replies.len() >= MAX_SHARING_REPLIES {
+            // Not every command visits a row.
+            txn.budget.charge_row()?;
+            reply.unshare();
+        }
         match (transaction.atomicity, reply) {
             (Atomicity::Atomic | Atomicity::PerGroup, reply) => replies.push(reply),
             (Atomicity::AllOrNothing, Reply::Error(error)) => return Err(error.into()),

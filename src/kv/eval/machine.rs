@@ -38,6 +38,7 @@ pub fn initial_rows(slots: &SlotTable) -> Result<state::WriteBatch> {
     let mut rows = state::WriteBatch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), Counters::default().encode());
     rows.put(keys::SLOTS_ROW.to_vec(), encode_slots(slots)?);
+    rows.put(keys::FENCE_ROW.to_vec(), Vec::new());
     Ok(rows)
 }
 
@@ -106,6 +107,7 @@ impl StateMachine for Keyspace {
             config: Arc::new(config.clone()),
             pins: Arc::default(),
             random_draws: Arc::default(),
+            rows_read: Arc::default(),
         };
         Ok(Keyspace { applied, key_counts, expiry_cursor: Blob::default(), hints: Hints::default() })
     }
@@ -126,6 +128,7 @@ impl StateMachine for Keyspace {
                 + commands.clone().count() * size_of::<Command>(),
             exclusive: commands.any(Command::is_exclusive),
             runs_code: request.transactions.iter().any(Transaction::has_script),
+            restricted: request.caller.is_restricted(),
             internal: request.transactions.first().is_some_and(execute::is_internal),
         }
     }
@@ -143,6 +146,7 @@ impl StateMachine for Keyspace {
             stale: false,
             expiry_cursor: &self.expiry_cursor,
             saw_unlogged_expiry: Cell::new(false),
+            cancelled: context.cancelled,
         };
         Batch::new(environment, &self.key_counts, &mut self.hints, context)
     }
@@ -224,8 +228,24 @@ impl StateMachine for Keyspace {
         self.applied.counters.bytes + self.applied.counters.unreferenced_bytes
     }
 
+    fn fork(&mut self) -> Keyspace {
+        let Keyspace { applied, key_counts, expiry_cursor, hints } = self;
+        let (applied, key_counts, expiry_cursor) =
+            (applied.clone(), key_counts.clone(), expiry_cursor.clone());
+        Keyspace { applied, key_counts, expiry_cursor, hints: std::mem::take(hints) }
+    }
+
+    fn join(&mut self, fork: Keyspace) {
+        self.hints = fork.hints;
+    }
+
+    fn max_effect_bytes(&self) -> u64 {
+        self.applied.config.long.written_bytes
+    }
+
     fn inherit_local_state(&mut self, former: &Keyspace) {
         self.applied.pins = former.applied.pins.clone();
+        self.applied.rows_read = former.applied.rows_read.clone();
     }
 
     fn publish(&self) -> Published {

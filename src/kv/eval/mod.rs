@@ -13,6 +13,6 @@ mod waiters;
 pub use batch::Batch;
 pub use blocking::Wait;
 pub use machine::{Keyspace, Snapshot, initial_rows};
-pub use read::{ReadBudget, ReadProgress, inspect, read};
+pub use read::{ReadBudget, ReadProgress, inspect, read, read_piece, read_until_cancelled};
 pub use request::{Atomicity, Expected, Precondition, Request, Transaction};
 pub use response::{Publications, Response, Stop};

@@ -6,10 +6,13 @@ use super::request::{Request, Transaction};
 use super::response::{Response, Stop};
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{Failure, Outcome};
-use crate::kv::txn::{Budget, Config, Environment, GroupState, Overlay, Txn};
+use crate::kv::model::{Failure, Key, Outcome, Reply, Selection};
+use crate::kv::txn::{Budget, Config, Environment, GroupState, Limits, Overlay, Txn};
 use crate::kv::types::command::Command;
+use crate::kv::types::pieces;
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// How much one call of [`read`] may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,16 +61,32 @@ pub fn read(
     budget: ReadBudget,
     elapsed_us: &dyn Fn() -> u64,
 ) -> Result<ReadProgress> {
+    read_until_cancelled(snapshot, request, response, clock, budget, (elapsed_us, None))
+}
+
+/// Like [`read`], but also stops a running script when the flag is set.
+///
+/// # Errors
+///
+/// Returns the same errors as [`read`].
+pub fn read_until_cancelled(
+    snapshot: &Snapshot,
+    request: &Request,
+    response: &mut Response,
+    clock: u64,
+    budget: ReadBudget,
+    (elapsed_us, cancelled): (&dyn Fn() -> u64, Option<&Arc<AtomicBool>>),
+) -> Result<ReadProgress> {
     let applied = &snapshot.published;
-    let environment = environment(snapshot, clock, request.stale);
+    let environment = Environment { cancelled, ..environment(snapshot, clock, request.stale) };
     let state = GroupState::of(applied);
     let (config, mut overlay) = (&applied.config, Overlay::default());
     let small = Budget::reduced(config.small_read, elapsed_us);
-    let reply_target = request.reply_target_bytes.min(config.large_read.reply_bytes as usize);
+    let reply_target = request.reply_target_bytes.min(config.strict_read.reply_bytes as usize);
     let mut reply_bytes: usize = response.results.iter().flatten().map(Outcome::size).sum();
     let (mut work_bytes, mut has_run_script, mut is_late) = (0, false, false);
     for transaction in request.transactions.iter().skip(response.results.len()) {
-        if reply_bytes > reply_target || work_bytes > config.large_read.work_bytes || is_late {
+        if reply_bytes > reply_target || work_bytes > config.strict_read.work_bytes || is_late {
             response.stop = Some(Stop::Yield);
         }
         if response.stop.is_some() {
@@ -80,9 +99,11 @@ pub fn read(
             return Ok(ReadProgress::OutOfBudget);
         }
         has_run_script = transaction.has_script();
-        let large = (budget != ReadBudget::Small).then(|| large_budget(config, transaction, elapsed_us));
+        let large = (budget != ReadBudget::Small)
+            .then(|| large_budget(config, &request.caller, transaction, elapsed_us));
         let budget = large.as_ref().unwrap_or(&small);
         let mut txn = Txn::new(&environment, &request.caller, budget, &state, &mut overlay, None);
+        txn.may_stream = large.is_some() && !has_run_script && !request.caller.is_restricted();
         let result = execute::catch_panic(|| {
             execute::admit(&txn, transaction)?;
             execute::run(&mut txn, transaction)
@@ -93,7 +114,8 @@ pub fn read(
         reply_bytes += result.as_ref().map_or(0, Outcome::size);
         if let Some(large) = &large {
             work_bytes += large.work_bytes();
-            is_late = elapsed_us() > config.large_read.time_us;
+            is_late = elapsed_us() > config.strict_read.time_us;
+            applied.rows_read.fetch_add(large.rows(), Ordering::Relaxed);
         }
         match response.add(result, applied) {
             Ok(()) => {}
@@ -102,10 +124,21 @@ pub fn read(
             Err(_) => return Ok(ReadProgress::NeedsLog),
         }
     }
+    applied.rows_read.fetch_add(small.rows(), Ordering::Relaxed);
     Ok(ReadProgress::Done)
 }
 
-/// Runs `read` on `snapshot` with an admin's permissions, at the time of the snapshot and without a time limit.
+/// Reads the next piece of a streamed reply from the snapshot that its command ran on, and removes that piece from
+/// `selection`.
+///
+/// # Errors
+///
+/// Fails if the store or a value is corrupt.
+pub fn read_piece(snapshot: &Snapshot, key: &Key, selection: &mut Selection) -> Result<Reply> {
+    inspect(snapshot, |txn| pieces::read_piece(txn, key, selection))
+}
+
+/// Runs `read` on `snapshot` with an admin's permissions, at the time of the snapshot. It must bound its own work.
 ///
 /// # Errors
 ///
@@ -113,7 +146,7 @@ pub fn read(
 pub fn inspect<T>(snapshot: &Snapshot, read: impl FnOnce(&mut Txn<'_>) -> Result<T, Failure>) -> Result<T> {
     let (environment, caller) = (environment(snapshot, 0, true), Caller::admin());
     let (state, mut overlay) = (GroupState::of(&snapshot.published), Overlay::default());
-    let budget = Budget::full(snapshot.published.config.large_read, &|| 0);
+    let budget = Budget::full(Limits { reply_bytes: u64::MAX, ..snapshot.published.config.long }, &|| 0);
     let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
     execute::catch_panic(|| txn.without_writes(read)).map_err(|failure| match failure {
         Failure::Abort(error)
@@ -137,19 +170,21 @@ fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> 
         stale,
         expiry_cursor: &[],
         saw_unlogged_expiry: Cell::new(false),
+        cancelled: None,
     }
 }
 
 fn large_budget<'a>(
     config: &Config,
+    caller: &Caller,
     transaction: &Transaction,
     elapsed_us: &'a dyn Fn() -> u64,
 ) -> Budget<'a> {
     // Listings have no time limit: they seek at most twice and limit their own page size, so a client would have no
     // way to avoid a timeout.
     let is_listing = matches!(transaction.commands[..], [Command::Keyspace(_)]);
-    let budget = Budget::full(config.large_read, if is_listing { &|| 0 } else { elapsed_us });
+    let budget = Budget::full(config.read_limits_of(caller), if is_listing { &|| 0 } else { elapsed_us });
     // A script has the same time limit whether or not it writes.
-    budget.limit_remaining_us(config.full.time_us);
+    budget.limit_remaining_us(config.limits_of(caller).time_us);
     budget
 }

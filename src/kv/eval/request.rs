@@ -2,14 +2,14 @@
 
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{
-    Key, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Reply, check_value_size, too_many_bytes, too_many_keys,
-};
+use crate::kv::model::{Key, Reply, RequestLimits, check_value_size};
 use crate::kv::script::Script;
 use crate::kv::types::command::Command;
 use crate::kv::types::string::StringCommand;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::{SmallVec, smallvec};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A list of transactions that one group executes in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -64,11 +64,43 @@ pub struct Transaction {
     /// The conditions that are checked before the first command runs.
     pub preconditions: Vec<Precondition>,
     /// The commands, in order.
+    #[serde(serialize_with = "serialize_commands", deserialize_with = "deserialize_commands")]
     pub commands: SmallVec<[Command; 1]>,
     /// What happens if the keys belong to several groups, or if a command fails.
     pub atomicity: Atomicity,
     /// Set by the router for a blocking command outside of `MULTI`.
     pub wait: Option<super::blocking::Wait>,
+}
+
+/// Serializes commands with the source of each script only once. A `MULTI` can call a script thousands of times.
+pub(super) fn serialize_commands<S: Serializer>(
+    commands: &[Command],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let mut sent = BTreeSet::new();
+    serializer.collect_seq(commands.iter().map(|command| match command {
+        Command::Script(call) if commands.len() > 1 && !sent.insert(call.script().digest()) => {
+            Cow::Owned(Command::Script(Box::new(call.without_source())))
+        }
+        command => Cow::Borrowed(command),
+    }))
+}
+
+fn deserialize_commands<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<SmallVec<[Command; 1]>, D::Error> {
+    let (mut commands, mut received) =
+        (SmallVec::<[Command; 1]>::deserialize(deserializer)?, BTreeMap::new());
+    if let [_, _, ..] = commands[..] {
+        for command in &mut commands {
+            let Command::Script(call) = command else { continue };
+            match received.get(call.script().digest()) {
+                Some(script) => call.restore_source(script),
+                None => drop(received.insert(call.script().digest().clone(), call.script().clone())),
+            }
+        }
+    }
+    Ok(commands)
 }
 
 /// Whether a transaction may take effect in part.
@@ -176,7 +208,11 @@ impl Transaction {
 
     /// Returns the size of the sources that the transaction keeps alive. `EVALSHA` can name one in a few bytes.
     pub fn script_bytes(&self) -> usize {
-        self.scripts().map(Script::size).sum()
+        let mut counted = BTreeSet::new();
+        self.scripts()
+            .filter(|script| self.commands.len() == 1 || counted.insert(script.digest()))
+            .map(Script::size)
+            .sum()
     }
 
     /// Returns the scripts that the commands run.
@@ -202,13 +238,13 @@ impl Transaction {
     }
 
     /// Checks the limits that do not depend on stored data. The leader checks them again, with its own
-    /// `max_value`.
+    /// settings.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorCode::ValueTooLarge`] or [`ErrorCode::RequestTooLarge`] if a limit is exceeded, and
     /// [`ErrorCode::BadRequest`] if a command that must run alone is combined with others.
-    pub fn check_limits(&self, max_value: u64) -> Result<()> {
+    pub fn check_limits(&self, limits: &RequestLimits) -> Result<()> {
         if self.commands.len() > 1 && self.commands.iter().any(Command::is_exclusive) {
             let detail = "a command on the whole group cannot be combined with other commands";
             return Err(Error::new(ErrorCode::BadRequest, detail));
@@ -218,14 +254,14 @@ impl Transaction {
         }
         let mut keys = self.preconditions.len();
         for command in &self.commands {
-            check_value_size(command.value_size(), max_value)?;
+            check_value_size(command.value_size(), limits.value_bytes)?;
             keys += command.keys().len();
         }
-        if self.commands.len().max(keys) > MAX_TRANSACTION_KEYS {
-            return Err(too_many_keys());
+        if self.commands.len().max(keys) > limits.keys {
+            return Err(limits.too_many_keys());
         }
-        if self.size() > MAX_TRANSACTION_BYTES {
-            return Err(too_many_bytes());
+        if self.size() > limits.bytes {
+            return Err(limits.too_many_bytes());
         }
         Ok(())
     }

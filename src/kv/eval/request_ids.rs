@@ -3,7 +3,7 @@
 //! A request ID consists of a [session](crate::kv::txn::sessions) and a number. The client library sends `SESSION:NUMBER`;
 //! any other ID is treated as a session with a single request.
 
-use super::request::Transaction;
+use super::request::{Transaction, serialize_commands};
 use crate::access::Tenant;
 use crate::api::slots::SLOT_COUNT;
 use crate::error::{Error, ErrorCode, Result};
@@ -43,7 +43,7 @@ impl NewRequest {
             return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
         }
         let mut has_chunks = false;
-        outcome.for_each_chunked(&mut |_| has_chunks = true);
+        outcome.for_each_pin(&mut |_, _| has_chunks = true);
         let size = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
         let config = txn.config();
         let limit = if transaction.wait.is_some() {
@@ -162,13 +162,16 @@ fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
 /// Computes a hash that distinguishes a retry from a different transaction with the same request ID. A CRC would not
 /// work, because all values of the same length that end in their own CRC would collide.
 fn fingerprint(transaction: &Transaction) -> Result<u32> {
+    #[derive(serde::Serialize)]
+    struct Commands<'a>(#[serde(serialize_with = "serialize_commands")] &'a [Command]);
+
     let mut hasher = blake3::Hasher::new();
     match &transaction.commands[..] {
         // A retry streams the same body into a new upload, so ignore the upload ID and rely on the body's checksum.
         [Command::Upload(UploadCommand::Finish(finish @ FinishUpload { checksum: Some(_), .. }))] => {
             postcard::to_io(&FinishUpload { upload: UploadId::default(), ..finish.clone() }, &mut hasher)
         }
-        commands => postcard::to_io(&(&transaction.preconditions, commands), &mut hasher),
+        commands => postcard::to_io(&(&transaction.preconditions, Commands(commands)), &mut hasher),
     }
     .map_err(encoding_error)?;
     let mut fingerprint = [0; 4];

@@ -3,7 +3,7 @@
 use super::request::Transaction;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{Message, Outcome, Reply, not_owner};
+use crate::kv::model::{Message, Outcome, Pin, Reply, not_owner};
 use crate::kv::types::command::Command;
 use crate::limits::Reservation;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,11 @@ pub struct Response {
 }
 
 impl Response {
+    /// Calls [`Outcome::for_each_pin`] for each result.
+    pub fn for_each_pin(&mut self, mut visit: impl FnMut(&mut Pin, bool)) {
+        self.results.iter_mut().flatten().for_each(|outcome| outcome.for_each_pin(&mut visit));
+    }
+
     /// Returns the reply to a request with one command.
     ///
     /// # Errors

@@ -30,5 +30,5 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     }
     let first = txn.migrations().outbox_end;
     txn.migrations_mut().outbox_end += rows.len() as u64;
-    (first..).zip(rows).try_for_each(|(number, row)| txn.put(&keys::outbox(number), row))
+    (first..).zip(rows).try_for_each(|(number, row)| txn.put(&keys::outbox(number), &row))
 }

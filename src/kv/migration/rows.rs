@@ -5,7 +5,8 @@ use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::model::Failure;
 use crate::kv::txn::Txn;
-use crate::kv::txn::chunks::{Garbage, Upload, UploadId};
+use crate::kv::txn::chunks::{Upload, UploadId};
+use crate::kv::txn::garbage::Garbage;
 use crate::kv::txn::quotas::{Counted, adjust_quota};
 use crate::kv::txn::sessions::{self, Session};
 use crate::store::{keys, record};
@@ -19,7 +20,7 @@ pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
         });
     }
     match keys::decode_session(row) {
-        None if keys::decode_member(row).is_some() => true,
+        None if keys::is_part_of_collection(row) => true,
         Some(_) => Session::decode(value).is_ok(),
         None => unreferenced_bytes(row, value).is_ok_and(|bytes| bytes.is_some()),
     }
@@ -45,6 +46,12 @@ impl Txn<'_> {
         if let Some(session) = keys::decode_session(row) {
             return sessions::import(self, &session, value);
         }
+        // Scans rely on a guard that is stored no later than the members of its table.
+        if let Some((space, slot, id)) = keys::decode_member(row)
+            && self.get(&keys::guard(space, slot, id))?.is_none()
+        {
+            self.put_guard(space, slot, id)?;
+        }
         if keys::holds_value(row) {
             let (mut meta, offset) = record::decode_meta(value)?;
             if let Some(key) = keys::record_key(row) {
@@ -53,13 +60,13 @@ impl Txn<'_> {
                 self.update_indexes(key, old.as_ref(), Some(&meta))?;
             }
             return match meta.chunks {
-                Some(_) => self.put(row, record::encode(&meta, &[])),
-                None if meta.collection.is_some() => self.put(row, record::encode(&meta, &value[offset..])),
+                Some(_) => self.put(row, &record::encode(&meta, &[])),
+                None if meta.collection.is_some() => self.put(row, &record::encode(&meta, &value[offset..])),
                 None => self.put_value(row, &meta, Blob(value.0.slice(offset..))),
             };
         }
-        if keys::decode_member(row).is_some() {
-            return self.put(row, value.to_vec());
+        if keys::is_part_of_collection(row) {
+            return self.put(row, value);
         }
         self.purge_row(row)?;
         if let Some(bytes) = unreferenced_bytes(row, value)? {
@@ -67,11 +74,11 @@ impl Txn<'_> {
             counters.unreferenced += 1;
             counters.unreferenced_bytes += bytes;
         }
-        let Some(id) = keys::upload_name(row) else { return self.put(row, value.to_vec()) };
+        let Some(id) = keys::upload_name(row) else { return self.put(row, value) };
         adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), 1)?;
         let mut upload = Upload::decode(value)?;
         upload.expires = to_local_time(upload.expires);
-        self.put(row, upload.encode()?)
+        self.put(row, &upload.encode()?)
     }
 
     /// Removes a row of a slot that the group does not serve. The chunks and members of a record are rows of the

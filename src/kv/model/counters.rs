@@ -135,7 +135,7 @@ pub type Bucket = (u16, u8);
 ///
 /// A group also stores records of slots that it does not own: those being imported, and those waiting to be
 /// purged. Keys are therefore counted per slot, so that the totals can be recomputed when slots change owner.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct KeyCounts {
     /// Empty buckets are omitted, both from this map and from the store.
     buckets: HashMap<Bucket, KeyCount>,

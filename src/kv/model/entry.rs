@@ -11,9 +11,9 @@ use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of the payload.
-pub const FORMAT: u8 = 4;
-/// The transactions of an entry never exceed this many bytes. With the derived rows, an entry stays below
-/// 16 MiB.
+pub const FORMAT: u8 = 5;
+/// The transactions of a batch never exceed this many bytes, unless it holds a long transaction. With the derived rows,
+/// its entry stays below 16 MiB.
 pub const MAX_BYTES: usize = 15 << 20;
 
 /// What a client observes when a record changes. Importing or purging a record does not count as a change.
@@ -100,6 +100,19 @@ impl EntryItem<'_> {
     pub fn append_to(&self, payload: &mut Vec<u8>) -> Result<()> {
         postcard::to_io(self, payload).map(drop).map_err(encoding_error)
     }
+}
+
+/// Returns the offsets at which `body` can be cut into parts of about `part_bytes`.
+pub fn cuts(body: &[u8], part_bytes: usize) -> Result<Vec<usize>> {
+    let (mut cuts, mut rest) = (Vec::new(), body);
+    while rest.len() > part_bytes {
+        let start = rest.len();
+        while start - rest.len() < part_bytes {
+            rest = postcard::take_from_bytes::<EntryItem<'_>>(rest).map_err(encoding_error)?.1;
+        }
+        cuts.extend((!rest.is_empty()).then_some(body.len() - rest.len()));
+    }
+    Ok(cuts)
 }
 
 /// Decodes the body of an entry.

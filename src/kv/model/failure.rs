@@ -41,6 +41,12 @@ impl From<CommandError> for Failure {
     }
 }
 
+/// Returns the failure for a header or row that violates the invariants of its data type.
+pub fn malformed() -> Failure {
+    let error = Error::new(ErrorCode::Internal, "a collection is inconsistent; nothing was written");
+    Failure::Abort(error.hint("this is a bug in catstore; please report it, and delete the key"))
+}
+
 pub fn not_owner(slot: u16) -> Error {
     Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
 }

@@ -1,15 +1,94 @@
 //! The limits that can be checked without reading any data.
 
+use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
+use std::time::Duration;
 
 /// The upper bound of `--max-value`, in bytes. Chunks are numbered with 32 bits.
 pub const MAX_VALUE_SIZE: u64 = 1 << 46;
 
-/// Maximum encoded size of a transaction in bytes, including its preconditions.
-pub const MAX_TRANSACTION_BYTES: usize = 8 << 20;
+/// The limits on the request of a [restricted](Caller::is_restricted) caller, and on a load.
+const STRICT_REQUEST_BYTES: usize = 8 << 20;
+pub const STRICT_REQUEST_KEYS: usize = 32 << 10;
 
-/// Maximum number of keys in a transaction, including those of its preconditions.
-pub const MAX_TRANSACTION_KEYS: usize = 32 << 10;
+/// The two limits on a transaction that the operator chooses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TransactionLimits {
+    /// Applies separately to the request, the effects, the reply and the memory of a script.
+    pub bytes: u64,
+    /// The time that evaluation may take.
+    pub time: Duration,
+}
+
+impl TransactionLimits {
+    /// The bounds of `bytes`.
+    pub const MIN_BYTES: u64 = 16 << 20;
+    pub const MAX_BYTES: u64 = 1 << 30;
+}
+
+impl Default for TransactionLimits {
+    fn default() -> TransactionLimits {
+        TransactionLimits { bytes: 256 << 20, time: Duration::from_secs(10) }
+    }
+}
+
+/// The limits on one transaction of a request, including its preconditions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RequestLimits {
+    /// Maximum size of a value in bytes.
+    pub value_bytes: u64,
+    /// Maximum encoded size in bytes.
+    pub bytes: usize,
+    /// Maximum number of keys, and of commands. A command may have twice as many arguments.
+    pub keys: usize,
+}
+
+impl RequestLimits {
+    /// Returns the limits of `caller` on a node with this `--max-value` and [`TransactionLimits::bytes`].
+    pub fn of(caller: &Caller, value_bytes: u64, transaction_bytes: u64) -> RequestLimits {
+        /// The memory that a command and its key take while they are parsed and evaluated.
+        const BYTES_PER_KEY: u64 = 128;
+        match caller.is_restricted() {
+            true => RequestLimits::strict(value_bytes),
+            false => {
+                let (bytes, keys) =
+                    (transaction_bytes as usize, (transaction_bytes / BYTES_PER_KEY) as usize);
+                RequestLimits { value_bytes, bytes, keys }
+            }
+        }
+    }
+
+    pub fn strict(value_bytes: u64) -> RequestLimits {
+        RequestLimits { value_bytes, bytes: STRICT_REQUEST_BYTES, keys: STRICT_REQUEST_KEYS }
+    }
+
+    /// Checks the number of a command's arguments, including its name, and their total size.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::RequestTooLarge`].
+    pub fn check_arguments(&self, count: usize, bytes: usize) -> Result<()> {
+        match (count <= 2 * self.keys + 1, bytes <= self.bytes) {
+            (true, true) => Ok(()),
+            (_, false) => Err(self.too_many_bytes()),
+            (false, true) => Err(self.too_many_keys()),
+        }
+    }
+
+    pub fn too_many_keys(&self) -> Error {
+        let (keys, arguments) = (self.keys, 2 * self.keys);
+        let detail = format!(
+            "a command or transaction is limited to {keys} keys, and a command to {arguments} arguments"
+        );
+        Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
+    }
+
+    pub fn too_many_bytes(&self) -> Error {
+        let detail = format!("a command or transaction is limited to {} MiB", self.bytes >> 20);
+        Error::new(ErrorCode::RequestTooLarge, detail)
+            .hint("split it, and store larger values with a plain SET or over HTTP")
+    }
+}
 
 /// Checks the size of a value against the worker's `--max-value`.
 ///
@@ -22,20 +101,4 @@ pub fn check_value_size(size: u64, limit: u64) -> Result<()> {
     }
     Err(Error::new(ErrorCode::ValueTooLarge, format!("the value is {size} bytes long; the limit is {limit}"))
         .hint("raise the limit with the worker's --max-value option"))
-}
-
-/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_KEYS`], or for a command with more than
-/// twice that number of arguments.
-pub fn too_many_keys() -> Error {
-    let (keys, arguments) = (MAX_TRANSACTION_KEYS, 2 * MAX_TRANSACTION_KEYS);
-    let detail =
-        format!("a command or transaction is limited to {keys} keys, and a command to {arguments} arguments");
-    Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller ones")
-}
-
-/// Returns the error for a transaction that exceeds [`MAX_TRANSACTION_BYTES`].
-pub fn too_many_bytes() -> Error {
-    let detail = format!("a command or transaction is limited to {} MiB", MAX_TRANSACTION_BYTES >> 20);
-    Error::new(ErrorCode::RequestTooLarge, detail)
-        .hint("split it, and store larger values with a plain SET or over HTTP")
 }

@@ -13,8 +13,8 @@ pub const MAX_CHANNEL_LEN: usize = 1024;
 /// Maximum length of a message's payload in bytes.
 pub const MAX_PAYLOAD_LEN: usize = 4 << 20;
 
-/// Maximum total length of the channel names that one transaction publishes to. Delivery takes one round trip per
-/// 2 KiB of names, and must finish before the request times out.
+/// Maximum total length of the channel names that one transaction publishes to under a strict budget. Delivery takes
+/// one round trip per 2 KiB of names.
 pub const MAX_CHANNEL_BYTES: u64 = 128 << 10;
 /// The minimum number of bytes charged for a channel name. This bounds the number of messages in a transaction.
 pub const MIN_CHANNEL_COST: u64 = 16;

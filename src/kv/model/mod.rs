@@ -10,17 +10,16 @@ mod message;
 pub mod migrations;
 pub mod number;
 mod reply;
+mod selection;
 mod summary;
 
 pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, add_owned};
-pub use failure::{Failure, migrating, not_owner};
+pub use failure::{Failure, malformed, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN};
-pub use limits::{
-    MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, MAX_VALUE_SIZE, check_value_size, too_many_bytes,
-    too_many_keys,
-};
+pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, TransactionLimits, check_value_size};
 pub use message::{
     MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, MIN_CHANNEL_COST, Message, check_channel,
 };
-pub use reply::{ChunkLease, ChunkPin, ChunkedValue, CommandError, Outcome, Reply, Value, ValueData};
+pub use reply::{ChunkedValue, CommandError, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
+pub use selection::{Order, Selection, StreamedReply};
 pub use summary::{GroupCounts, Head, ListEntry, Page};

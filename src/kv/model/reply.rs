@@ -1,6 +1,7 @@
 //! Replies to commands, and the response to a request.
 
 use super::migrations::TargetState;
+use super::selection::StreamedReply;
 use super::summary::{GroupCounts, Page};
 use crate::api::SlotSet;
 use crate::codec::Blob;
@@ -68,6 +69,8 @@ pub enum Reply {
     BigNumber(String),
     /// The end of one group's log.
     Head(Box<super::summary::Head>),
+    /// An aggregate or a byte string that is read as it is sent.
+    Streamed(Box<StreamedReply>),
 }
 
 impl Reply {
@@ -92,26 +95,37 @@ impl Reply {
                     size_of::<Value>() + value.meta.content_type.len() + inline
                 }
                 Reply::Page(page) => page.entries.iter().map(super::summary::ListEntry::weight).sum(),
+                Reply::Streamed(streamed) => size_of::<StreamedReply>() + streamed.head.size(),
                 _ => 0,
             }
     }
 
-    /// Calls `visit` for each chunked value in this reply.
-    pub fn for_each_chunked(&mut self, visit: &mut impl FnMut(&mut ChunkedValue)) {
+    /// Calls `visit` for this reply, or for each of its elements if it is an aggregate.
+    fn for_each_element(&mut self, visit: &mut impl FnMut(&mut Reply)) {
         match self {
             Reply::Array(elements) | Reply::Set(elements) => {
-                elements.iter_mut().for_each(|element| element.for_each_chunked(visit));
+                elements.iter_mut().for_each(|element| element.for_each_element(visit));
             }
-            Reply::Map(pairs) | Reply::Pairs(pairs) => {
-                pairs.iter_mut().for_each(|(_, value)| value.for_each_chunked(visit))
-            }
-            Reply::Value(value) => {
-                if let ValueData::Chunked(chunked) = &mut value.data {
-                    visit(chunked);
+            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::PairMap(pairs) => {
+                for (first, second) in pairs {
+                    first.for_each_element(visit);
+                    second.for_each_element(visit);
                 }
             }
-            _ => {}
+            _ => visit(self),
         }
+    }
+
+    /// Copies the short strings, which may keep a much larger page or header in memory.
+    pub fn unshare(&mut self) {
+        const MAX_COPIED_BYTES: usize = 1024;
+        self.for_each_element(&mut |reply| {
+            if let Reply::Bytes(bytes) = reply
+                && bytes.len() <= MAX_COPIED_BYTES
+            {
+                *bytes = bytes.to_vec().into();
+            }
+        });
     }
 
     /// Returns the error for a reply whose shape does not match its command. The command may have been executed.
@@ -205,19 +219,45 @@ impl Outcome {
         }
     }
 
-    /// Calls `visit` for each chunked value in the replies.
-    pub fn for_each_chunked(&mut self, visit: &mut impl FnMut(&mut ChunkedValue)) {
-        if let Outcome::Executed(replies) = self {
-            replies.iter_mut().for_each(|reply| reply.for_each_chunked(visit));
+    /// Calls `visit` for each part of the replies that has yet to be read, and tells it whether that part needs the
+    /// snapshot.
+    pub fn for_each_pin(&mut self, visit: &mut impl FnMut(&mut Pin, bool)) {
+        let Outcome::Executed(replies) = self else { return };
+        for reply in replies {
+            reply.for_each_element(&mut |reply| match reply {
+                Reply::Streamed(streamed) => visit(&mut streamed.pin, true),
+                Reply::Value(value) => {
+                    if let ValueData::Chunked(chunked) = &mut value.data {
+                        visit(&mut chunked.pin, false);
+                    }
+                }
+                _ => {}
+            });
         }
     }
 }
 
-/// Keeps the chunks of a value from being deleted until the last clone is dropped.
-pub type ChunkPin = Arc<dyn Any + Send + Sync>;
+/// Keeps rows readable until the last clone is dropped.
+pub type PinGuard = Arc<dyn Any + Send + Sync>;
+
+/// Protects the rows that a reply refers to.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Pin {
+    #[serde(skip)]
+    pub guard: Option<PinGuard>,
+    /// Identifies the guard if another node holds it.
+    pub lease: Option<PinLease>,
+}
+
+/// Pins are not part of a reply's contents.
+impl PartialEq for Pin {
+    fn eq(&self, _: &Pin) -> bool {
+        true
+    }
+}
 
 /// A reference to the chunks of a value.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ChunkedValue {
     /// The slot of the value's key.
     pub slot: u16,
@@ -226,10 +266,7 @@ pub struct ChunkedValue {
     /// The size of the value in bytes.
     pub size: u64,
     /// Protects the chunks for as long as the replica that evaluated the command is the leader.
-    #[serde(skip)]
-    pub pin: Option<ChunkPin>,
-    /// Identifies the pin if another node holds it.
-    pub lease: Option<ChunkLease>,
+    pub pin: Pin,
 }
 
 impl ChunkedValue {
@@ -239,15 +276,9 @@ impl ChunkedValue {
     }
 }
 
-impl PartialEq for ChunkedValue {
-    fn eq(&self, other: &ChunkedValue) -> bool {
-        (self.slot, self.layout, self.size) == (other.slot, other.layout, other.size)
-    }
-}
-
 /// A pin that a node holds on behalf of another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkLease {
+pub struct PinLease {
     /// The address of the node.
     pub address: String,
     /// The ID of the lease on that node.

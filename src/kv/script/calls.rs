@@ -4,9 +4,7 @@ use super::library::Context;
 use super::meter::Stopped;
 use super::{ScriptCommand, convert};
 use crate::error::{Error, ErrorCode};
-use crate::kv::model::{
-    CommandError, Failure, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Reply, too_many_bytes, too_many_keys,
-};
+use crate::kv::model::{CommandError, Failure, Reply, RequestLimits};
 use crate::kv::txn::{ScriptHandler, ScriptScope, Txn};
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
@@ -40,8 +38,12 @@ impl<'a, 't> Calls<'a, 't> {
     /// Executes the command passed to `redis.call`. Returns the reply, and whether it is an error.
     pub(super) fn call(&mut self, lua: &Lua, arguments: MultiValue) -> mlua::Result<(Value, bool)> {
         self.context.meter.check()?;
-        let execute = |arguments: Vec<Bytes>| (self.handler)(self.txn, &mut self.scope, &arguments);
-        let reply = match to_arguments(arguments).and_then(execute) {
+        let limits = self.txn.config().request_limits_of(self.txn.caller());
+        // The reply is converted to a Lua value, which counts toward the memory of the script.
+        let execute = |arguments: Vec<Bytes>| {
+            self.txn.with_scratch_memory(|txn| (self.handler)(txn, &mut self.scope, &arguments))
+        };
+        let reply = match to_arguments(arguments, &limits).and_then(execute) {
             Ok(reply) => reply,
             Err(Failure::Command(error)) => Reply::Error(error),
             Err(Failure::NotOwner(slot)) => return Err(self.abort(self.foreign_slot(slot))),
@@ -80,23 +82,19 @@ impl<'a, 't> Calls<'a, 't> {
 }
 
 /// Copies the arguments of `redis.call`. They are subject to the same limits as a client request.
-fn to_arguments(values: MultiValue) -> Result<Vec<Bytes>, Failure> {
+fn to_arguments(values: MultiValue, limits: &RequestLimits) -> Result<Vec<Bytes>, Failure> {
     const NO_ARGUMENTS: &str = "ERR Please specify at least one argument for this redis lib call";
     const WRONG_TYPE: &str = "ERR Lua redis lib command arguments must be strings or integers";
     if values.is_empty() {
         return Err(CommandError::new(NO_ARGUMENTS).into());
     }
-    if values.len() > 2 * MAX_TRANSACTION_KEYS + 1 {
-        return Err(too_many_keys().into());
-    }
+    limits.check_arguments(values.len(), 0)?;
     let (mut arguments, mut total) = (Vec::with_capacity(values.len()), 0);
     for value in values {
         arguments.push(if let Value::String(string) = &value {
             let bytes = string.as_bytes();
             total += bytes.len();
-            if total > MAX_TRANSACTION_BYTES {
-                return Err(too_many_bytes().into());
-            }
+            limits.check_arguments(0, total)?;
             Bytes::copy_from_slice(&bytes)
         } else {
             convert::format_number(convert::number(&value).ok_or(CommandError::new(WRONG_TYPE))?, 17).into()

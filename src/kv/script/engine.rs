@@ -15,10 +15,6 @@ use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState}
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// The memory that a script may allocate, including garbage that has not been collected yet.
-const MEMORY_BYTES: usize = 64 << 20;
-/// The memory limit under a reduced budget. It bounds the time that a single instruction can take.
-const LIGHT_MEMORY_BYTES: usize = 4 << 20;
 /// Larger bytecode is loaded only when the transaction has the full budget.
 const LIGHT_BYTECODE_BYTES: usize = 256 << 10;
 /// A virtual machine discards its loaded scripts when they exceed this number or this much source text.
@@ -96,8 +92,13 @@ impl Engine {
         context.reset(txn.random());
         context.isolates_compiler.set(txn.config().scripts.isolates_compiler);
         context.has_full_budget.set(!txn.budget.is_reduced());
-        context.meter.start(txn.budget.remaining_us(), txn.config().scripts.real_time);
-        let memory = if txn.budget.is_reduced() { LIGHT_MEMORY_BYTES } else { MEMORY_BYTES };
+        context.meter.start(
+            txn.budget.remaining_us(),
+            txn.config().scripts.real_time,
+            txn.environment.cancelled,
+        );
+        let memory = txn.budget.limits().script_bytes as usize;
+        context.max_string_bytes.set(txn.config().limits_of(txn.caller()).script_bytes as usize / 4);
         context.low_memory_mark.set(self.lua.used_memory() + memory / 2);
         self.lua.set_memory_limit(self.lua.used_memory() + memory).map_err(|error| internal(&error))?;
 
@@ -191,17 +192,22 @@ impl Engine {
 
 /// Returns the failure to report for a script that has exceeded a limit.
 fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
-    let limit = match reason {
-        Stopped::Size(limit) => limit.to_owned(),
+    let (limits, advice) = (txn.budget.limits(), "do less work in each call");
+    let (limit, hint) = match reason {
+        Stopped::Size(limit) => (limit.to_owned(), advice.to_owned()),
         Stopped::Compiler(reason) => return Failure::Abort(reason.into()),
         _ if txn.budget.is_reduced() => return Failure::NeedsFullBudget,
-        Stopped::Memory => format!("a script may use at most {} MiB of memory", MEMORY_BYTES >> 20),
+        Stopped::Memory => (
+            format!("a script may use at most {} MiB of memory", limits.script_bytes >> 20),
+            txn.budget.hint(advice, "size"),
+        ),
         Stopped::Time | Stopped::Aborted => {
-            format!("a script must finish within {} ms", txn.config().full.time_us / 1000)
+            let time_ms = txn.config().limits_of(txn.caller()).time_us / 1000;
+            (format!("a script must finish within {time_ms} ms"), txn.budget.hint(advice, "time"))
         }
     };
     let error = Error::new(ErrorCode::RequestTooLarge, format!("{limit}; nothing was written"));
-    Failure::Abort(error.hint("do less work in each call"))
+    Failure::Abort(error.hint(hint))
 }
 
 fn internal(error: &mlua::Error) -> Failure {

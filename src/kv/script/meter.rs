@@ -1,7 +1,10 @@
 //! Enforces the time limit of a running script and records why it was stopped.
 
 use super::compiler::Unfinished;
-use std::cell::Cell;
+use rustix::time::{ClockId, clock_gettime};
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The number of steps that count as one microsecond when the real-time clock is not used.
@@ -26,13 +29,17 @@ pub(super) enum Stopped {
 pub(super) struct Meter {
     /// The deadline, or `None` if the limit is enforced by counting steps.
     deadline: Cell<Option<Instant>>,
+    /// The nanoseconds of a clock that advances every few milliseconds, at the last check.
+    tick: Cell<i64>,
     steps_left: Cell<u64>,
     stopped: Cell<Option<Stopped>>,
+    cancelled: RefCell<Option<Arc<AtomicBool>>>,
 }
 
 impl Meter {
-    /// Starts the meter with a time limit of `time_us` microseconds.
-    pub(super) fn start(&self, time_us: u64, real_time: bool) {
+    /// Starts the meter with a time limit of `time_us` microseconds, which ends early if `cancelled` is set.
+    pub(super) fn start(&self, time_us: u64, real_time: bool, cancelled: Option<&Arc<AtomicBool>>) {
+        self.cancelled.replace(cancelled.cloned());
         let deadline = real_time.then(|| Instant::now().checked_add(Duration::from_micros(time_us)));
         self.deadline.set(deadline.flatten());
         self.steps_left.set(time_us.saturating_mul(STEPS_PER_US));
@@ -43,10 +50,22 @@ impl Meter {
     /// between two calls must be at most linear in the size of the heap.
     pub(super) fn check(&self) -> mlua::Result<()> {
         let is_late = match self.deadline.get() {
-            Some(deadline) => Instant::now() >= deadline,
+            Some(deadline) => {
+                // Reading the exact time would take most of the time of a tight loop.
+                let tick = clock_gettime(ClockId::MonotonicCoarse).tv_nsec;
+                if self.tick.replace(tick) == tick && self.stopped.get().is_none() {
+                    return Ok(());
+                }
+                Instant::now() >= deadline
+            }
             None => self.steps_left.replace(self.steps_left.get().saturating_sub(1)) == 0,
         };
-        if is_late || self.stopped.get().is_some() { Err(self.stop(Stopped::Time)) } else { Ok(()) }
+        let is_cancelled = self.cancelled.borrow().as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
+        if is_late || is_cancelled || self.stopped.get().is_some() {
+            Err(self.stop(Stopped::Time))
+        } else {
+            Ok(())
+        }
     }
 
     /// Stops the script, and returns the error that unwinds it. If the script was already stopped, the original

@@ -1,8 +1,8 @@
 //! Lua scripts (`EVAL`), which run on [Luau](https://luau.org).
 //!
 //! A script is a command like any other: the leader evaluates it on a [`Txn`], and only its effects are replicated.
-//! A read-only script runs on a snapshot. Any other script runs on the replica's thread, so it must be possible to
-//! stop it at any time:
+//! A read-only script runs on a snapshot. Any other script holds up the group's writes, and a thread cannot be killed,
+//! so the script itself must be able to stop at any time:
 //!
 //! - [`bytecode`] inserts a *checkpoint* before each instruction whose cost depends on its operands, and the
 //!   [`meter`] checks the deadline there. The memory limit bounds the cost of one instruction.
@@ -170,6 +170,16 @@ impl ScriptCommand {
 
     pub(super) fn script(&self) -> &Script {
         &self.script
+    }
+
+    /// Returns a copy of this call without the text of its script.
+    pub(super) fn without_source(&self) -> ScriptCommand {
+        ScriptCommand { script: Script { source: Blob::default(), ..self.script.clone() }, ..self.clone() }
+    }
+
+    /// Reverses [`ScriptCommand::without_source`], given another call of the same script.
+    pub(super) fn restore_source(&mut self, script: &Script) {
+        self.script.source = script.source.clone();
     }
 
     pub(super) fn keys(&self) -> Keys<'_> {

@@ -2,14 +2,13 @@
 
 use super::*;
 use crate::api::{CollectionPage, Item};
-use crate::kv::txn::collection::MAX_CHEAP_TOMBSTONES;
 use crate::kv::types::export::PageQuery;
 use crate::server::resp::parse_script_call;
 use bytes::Bytes;
 use std::cell::Cell;
 
 /// Parses a Redis command whose arguments are separated by spaces.
-fn command(line: &str) -> Command {
+pub(super) fn command(line: &str) -> Command {
     let arguments: Vec<_> = line.split_whitespace().map(|word| Bytes::from(word.to_owned())).collect();
     let Ok(ScriptCall::Command(command)) = parse_script_call(0, &arguments) else { panic!("{line:.80}") };
     command
@@ -21,9 +20,8 @@ fn numbers(count: u64) -> String {
 
 fn group_with_work_limit(work_bytes: u64) -> Group {
     let defaults = Config::default();
-    let (full, large_read) =
-        (Limits { work_bytes, ..defaults.full }, Limits { work_bytes, ..defaults.large_read });
-    Group::with_config(Config { full, large_read, ..defaults })
+    let (heavy, long) = (Limits { work_bytes, ..defaults.heavy }, Limits { work_bytes, ..defaults.long });
+    Group::with_config(Config { heavy, long, ..defaults })
 }
 
 #[track_caller]
@@ -38,34 +36,57 @@ fn reads_check_the_time_before_each_seek() {
     let read_slowly = |command: Command, budget| {
         let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
         let time = Cell::new(0);
-        let elapsed_us = &|| time.replace(time.get() + 2_000_000);
+        let elapsed_us = &|| time.replace(time.get() + 20_000_000);
         (read(&group.snapshot(), &request, &mut response, 0, budget, elapsed_us).unwrap(), response)
     };
     assert_eq!(read_slowly(command("SUNION t t"), ReadBudget::Small).0, ReadProgress::OutOfBudget);
     let error = read_slowly(command("SUNION t t"), ReadBudget::Large).1.into_reply().unwrap_err();
-    assert_eq!(error.code(), ErrorCode::Overloaded);
+    assert!(error.detail().contains("did not finish"));
     assert_eq!(read_slowly(command("SISMEMBER t a"), ReadBudget::Small).0, ReadProgress::Done);
     let list = KeyspaceCommand::List(ListQuery { limit: 10, ..ListQuery::default() });
     assert!(read_slowly(list.into(), ReadBudget::Large).1.into_reply().is_ok());
 }
 
 #[test]
-fn only_scans_that_may_cross_many_tombstones_need_the_full_budget() {
-    let (mut group, count) = (Group::new(), MAX_CHEAP_TOMBSTONES + 1);
-    group.run(command(&format!("SADD set a b {}", numbers(count))));
-    group.run(command(&format!("SREM set {}", numbers(count))));
-    group.run(command(&format!("RPUSH queue {} a b", numbers(count))));
-    group.run(command(&format!("LPOP queue {count}")));
-    let progress = |line| group.read(command(line), ReadBudget::Small).0;
-    assert_eq!(progress("SMEMBERS set"), ReadProgress::OutOfBudget);
-    assert_eq!(["SISMEMBER set a", "LRANGE queue 0 -1"].map(progress), [ReadProgress::Done; 2]);
+fn positions_in_a_large_collection_take_few_rows() {
+    let mut group = Group::new();
+    for first in (0..50_000).step_by(10_000) {
+        let numbers = first..first + 10_000;
+        let pairs: String = numbers.clone().map(|number| format!("{number} member{number} ")).collect();
+        let entries = numbers.map(|number| command(&format!("XADD stream {number}-1 field value")));
+        let lines = [format!("ZADD sorted {pairs}"), format!("RPUSH list {pairs}")];
+        group.multi(lines.iter().map(|line| command(line)).chain(entries)).unwrap();
+    }
+    let rows_read = || group.machine.publish().rows_read.load(std::sync::atomic::Ordering::Relaxed);
+    for line in [
+        "ZRANK sorted member25000",
+        "ZRANGE sorted 25000 25001",
+        "ZCOUNT sorted 10000 40000",
+        "ZRANGEBYSCORE sorted 0 +inf LIMIT 25000 1",
+        "LINDEX list 50000",
+        "XRANGE stream 25000 + COUNT 1",
+    ] {
+        let before = rows_read();
+        assert_eq!(group.read(command(line), ReadBudget::Small).0, ReadProgress::Done);
+        assert!(rows_read() - before < 30, "{line} visited {} rows", rows_read() - before);
+    }
+    for line in [
+        "LINSERT list BEFORE member10 x",
+        "LREM list 1 member20",
+        "LTRIM list 40000 -40000",
+        "XTRIM stream MAXLEN 9",
+    ] {
+        let request = pipeline([Transaction::single(command(line))]);
+        assert!(group.evaluate_on(&*group.snapshot().view, &request, Effort::Light).is_some(), "{line}");
+        assert!(group.entry_bytes < 16 << 10, "{line} logged {} bytes", group.entry_bytes);
+    }
 }
 
 #[test]
 fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
     let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
     group.run(command(&format!("ZADD long 1 {long}")));
-    group.run(command("ZADD short 1 a"));
+    group.run(command(&format!("ZADD short 1 {}", &long[..1100])));
     assert_too_large(&mut group, [command(&format!("ZDIFF 51 long {}", "short ".repeat(50)))]);
     group.run(command(&format!("SADD packed {}", numbers(100))));
     assert_too_large(&mut group, [command(&format!("SINTERCARD 50 {} LIMIT 1", "packed ".repeat(50)))]);
@@ -137,7 +158,7 @@ fn clear_limits_the_total_size_of_preserved_replies() {
 
 #[test]
 fn published_messages_are_limited() {
-    let mut group = Group::new();
+    let mut group = Group::with_config(Config { long: Config::default().strict, ..Config::default() });
     let publish = |length, count| vec![command(&format!("PUBLISH {} m", "c".repeat(length))); count];
     assert_too_large(&mut group, publish(1, 8193));
     assert_too_large(&mut group, publish(1024, 129));

@@ -1,7 +1,7 @@
 //! Tests for the life cycle of collections, covering their rows, counters and space usage.
 
+use super::bounded_work::command;
 use super::*;
-use crate::kv::txn::collection::{GUARD_RETENTION_MS, MIN_GUARDED_ROWS};
 use std::collections::BTreeSet;
 
 fn members(count: usize) -> Vec<Blob> {
@@ -18,40 +18,43 @@ fn fill_hash(name: &str, count: usize) -> Command {
     HashCommand::Set { key: key(name), pairs, reply_ok: false }.into()
 }
 
-/// Checks that the row counts in each collection header are correct. Returns the number of member rows that do not
-/// belong to any collection.
-fn orphans(group: &Group) -> usize {
+/// Returns a command that fills a list, in which every tenth element has an overflow row.
+fn fill_list(name: &str, count: usize) -> Command {
+    let elements: String =
+        (0..count).map(|number| "x".repeat(if number % 10 == 0 { 600 } else { 20 }) + " ").collect();
+    command(&format!("RPUSH {name} {elements}"))
+}
+
+fn fill_sorted_set(name: &str, count: usize) -> Command {
+    let pairs: String = (0..count).map(|number| format!("{} member{number} ", number * 7 % 100)).collect();
+    command(&format!("ZADD {name} {pairs}"))
+}
+
+/// Verifies every collection. Returns the number of garbage rows, which account for all rows without a collection.
+fn garbage(group: &Group) -> usize {
     group.check_counts();
-    let rows = group.rows();
-    let mut members: Vec<_> = rows.keys().filter_map(|row| keys::decode_member(row)).collect();
-    let mut bytes = 0;
-    for (row, value) in &rows {
-        let Some(name) = keys::record_key(row) else { continue };
-        let meta = crate::store::record::decode_meta(value).unwrap().0;
-        bytes += name.len() as u64 + meta.stored_size();
-        let Some(collection) = meta.collection else { continue };
-        for space in keys::Space::ALL {
-            let (before, owner) = (members.len(), (space, keys::slot_of(row).unwrap(), collection.id));
-            members.retain(|(space, slot, id, _)| (*space, *slot, *id) != owner);
-            assert_eq!((before - members.len()) as u64, collection.rows[space as usize]);
-        }
+    let (rows, view, mut bytes) = (group.rows(), group.snapshot().view, 0);
+    for (name, value) in rows.iter().filter_map(|(row, value)| Some((keys::record_key(row)?, value))) {
+        bytes += name.len() as u64 + crate::store::record::decode_meta(value).unwrap().0.stored_size();
+        verify::check_parts(&*view, name, &|| Ok(())).unwrap();
     }
     assert_eq!(group.machine.publish().counters.bytes, bytes);
-    members.len()
+    assert_eq!(verify::count_leaked_rows(&*view, &|_| true, &|| Ok(())).unwrap(), 0);
+    rows.keys().filter_map(|row| keys::decode_garbage(row)).count()
 }
 
 #[test]
 fn small_collection_is_deleted_inline() {
     let mut group = Group::new();
-    group.multi([fill_hash("a", 50), fill_hash("b", 50), delete("b")]).unwrap();
+    group.multi([fill_hash("a", 50), fill_list("b", 50), delete("b")]).unwrap();
     group.run(delete("a"));
-    assert_eq!((orphans(&group), group.machine.publish().counters.unreferenced), (0, 0));
+    assert_eq!((garbage(&group), group.machine.publish().counters.unreferenced), (0, 0));
 }
 
 #[test]
 fn large_collection_is_deleted_in_the_background() {
     for removal in [delete("a"), set("a", "v"), expire("a", 10), copy("other", "a"), rename("other", "a")] {
-        for fill in [add("a", 1000), fill_hash("a", 1000)] {
+        for fill in [add("a", 1000), fill_hash("a", 1000), fill_list("a", 1000), fill_sorted_set("a", 1000)] {
             let mut group = Group::with_config(Config { step_rows: 64, ..Config::default() });
             group.multi([fill, fill_hash("other", 5)]).unwrap();
             group.run(removal.clone());
@@ -60,7 +63,7 @@ fn large_collection_is_deleted_in_the_background() {
             group.clean_up_after(1000);
             let counters = group.machine.publish().counters;
             assert_eq!(
-                (orphans(&group), counters.unreferenced, counters.unreferenced_bytes),
+                (garbage(&group), counters.unreferenced, counters.unreferenced_bytes),
                 (0, 0, 0),
                 "{removal:?}"
             );
@@ -69,22 +72,62 @@ fn large_collection_is_deleted_in_the_background() {
 }
 
 #[test]
-fn guards_are_invisible_and_outlive_the_members() {
-    let count = MIN_GUARDED_ROWS as usize;
-    let remove_all = HashCommand::Delete { key: key("a"), fields: members(count) }.into();
-    let pairs = members(count).into_iter().map(|field| (field, "v".into())).collect();
-    let fill: Command = HashCommand::Set { key: key("a"), pairs, reply_ok: false }.into();
-    for removal in [delete("a"), remove_all] {
-        let mut group = Group::new();
-        group.multi([fill.clone(), copy("a", "b")]).unwrap();
-        let Reply::Array(fields) = group.run(HashCommand::Fields(key("b"))) else { panic!() };
-        assert!(fields.len() == count && !fields.contains(&Reply::Bytes(Blob::default())));
-        group.multi([removal, delete("b")]).unwrap();
-        group.clean_up_after(1000);
-        group.clean_up_after(GUARD_RETENTION_MS - 1000);
-        assert_eq!((orphans(&group), group.machine.publish().counters.unreferenced_bytes), (4, 0));
-        group.clean_up_after(1000);
-        assert_eq!((orphans(&group), group.machine.publish().counters.unreferenced), (0, 0));
+fn members_move_away_from_their_tombstones() {
+    let mut group = Group::with_config(Config { max_packed_bytes: 0, ..Config::default() });
+    let tables = |group: &Group| {
+        let layout = verify::layout_of(&group.rows()[&keys::record(b"a")]).unwrap();
+        layout.tables.iter().map(|table| table.id).collect::<Vec<_>>()
+    };
+    group.run(add("a", 200));
+    let (first, mut has_had_two) = (tables(&group), false);
+    for number in 0..1500 {
+        group
+            .multi([
+                command(&format!("SREM a churn{number}")),
+                command(&format!("SADD a churn{}", number + 1)),
+            ])
+            .unwrap();
+        if number > 1000 && tables(&group).len() == 2 {
+            let Reply::Set(members) = group.run(SetCommand::Members(key("a"))) else { panic!() };
+            assert_eq!((members.len(), garbage(&group)), (201, 0));
+            has_had_two = true;
+        }
+    }
+    assert!(has_had_two && tables(&group).len() == 1 && tables(&group) != first);
+}
+
+#[test]
+fn large_replies_are_streamed_from_their_snapshot() {
+    let mut group =
+        Group::with_config(Config { max_unstreamed_bytes: 1000, piece_bytes: 500, ..Config::default() });
+    let entries = (1..200).map(|number| command(&format!("XADD stream {number}-1 field value")));
+    let fills =
+        [fill_hash("hash", 200), add("set", 200), fill_list("list", 200), fill_sorted_set("sorted", 200)];
+    group.multi(fills.into_iter().chain(entries)).unwrap();
+    let elements = |reply| match reply {
+        Reply::Array(elements) | Reply::Set(elements) => elements,
+        Reply::Map(pairs) | Reply::Pairs(pairs) => pairs.into_iter().flat_map(<[Reply; 2]>::from).collect(),
+        reply => panic!("{reply:?}"),
+    };
+    for line in [
+        "HGETALL hash",
+        "HKEYS hash",
+        "SMEMBERS set",
+        "LRANGE list 3 -3",
+        "ZRANGE sorted 0 -1 REV WITHSCORES",
+        "ZRANGEBYSCORE sorted 5 95",
+        "XRANGE stream - +",
+        "XREVRANGE stream + - COUNT 150",
+    ] {
+        let Ok(Reply::Streamed(reply)) = group.read(command(line), ReadBudget::Large).1.into_reply() else {
+            panic!("{line}")
+        };
+        let StreamedReply { head, key, mut rest, .. } = *reply;
+        let mut found = elements(head);
+        while rest.count() > 0 {
+            found.extend(elements(read_piece(&group.snapshot(), &key, &mut rest).unwrap()));
+        }
+        assert_eq!(found, elements(group.run(command(line))), "{line}");
     }
 }
 
@@ -94,7 +137,7 @@ fn flush_removes_members_and_garbage_but_not_the_uploads_of_other_databases() {
     let mut group = Group::new();
     group.multi([add("a", 1000), delete("a"), fill_hash("b", 1000)]).unwrap();
     assert_eq!(group.run(flush(Some(0))), Reply::Flushed(SlotSet::all()));
-    assert_eq!((orphans(&group), group.machine.publish().counters.unreferenced_bytes), (0, 0));
+    assert_eq!((garbage(&group), group.machine.publish().counters.unreferenced_bytes), (0, 0));
 
     let (key, upload) = (Key::new(1, "large".into()).unwrap(), UploadId::default());
     group.run(add("a", 1));
@@ -102,16 +145,16 @@ fn flush_removes_members_and_garbage_but_not_the_uploads_of_other_databases() {
     assert_eq!(group.run(flush(Some(0))), Reply::Flushed(SlotSet::default()));
     assert_eq!(group.machine.publish().counters.unreferenced, 1);
     assert_eq!(group.run(flush(None)), Reply::Flushed(SlotSet::all()));
-    assert_eq!(orphans(&group), 0);
+    assert_eq!(garbage(&group), 0);
 }
 
 #[test]
 fn recreated_key_does_not_see_old_members() {
     let mut group = Group::new();
     group.multi([add("a", 1000), delete("a"), add("a", 200)]).unwrap();
-    assert_eq!(orphans(&group), 1000);
+    assert_eq!(garbage(&group), 1);
     group.clean_up_after(1000);
-    assert_eq!(orphans(&group), 0);
+    assert_eq!(garbage(&group), 0);
     let Reply::Set(members) = group.run(SetCommand::Members(key("a"))) else { panic!() };
     assert_eq!(members.len(), 200);
 }
@@ -125,7 +168,7 @@ fn rename_rewrites_members_only_across_slots() {
     assert!(group.entry_bytes < 1000);
     group.multi([rename("{a}2", "b"), copy("b", "c"), delete("b")]).unwrap();
     group.clean_up_after(1000);
-    assert_eq!((group.run(HashCommand::GetAll(key("c"))), orphans(&group)), (contents, 0));
+    assert_eq!((group.run(HashCommand::GetAll(key("c"))), garbage(&group)), (contents, 0));
 }
 
 #[test]
@@ -157,7 +200,16 @@ fn srandmember_rejects_a_huge_count() {
 #[test]
 fn collections_migrate_with_their_garbage() {
     let (mut source, mut target) = (Group::new(), Group::new());
-    source.multi([fill_hash("a", 200), add("b", 300), add("c", 3), add("d", 500), delete("d")]).unwrap();
+    source
+        .multi([
+            fill_hash("a", 200),
+            add("b", 300),
+            add("c", 3),
+            fill_list("e", 500),
+            add("d", 500),
+            delete("d"),
+        ])
+        .unwrap();
     let rows = source.rows().into_iter().filter(|(row, _)| keys::kind_of(row).unwrap().migrates);
     let rows = rows.map(|(row, value)| migration::MigratedRow { row, value: Some(value.into()) }).collect();
     let slots = SlotSet::all();
@@ -171,10 +223,11 @@ fn collections_migrate_with_their_garbage() {
     let import =
         migration::Import { id: 2, slots, to: 0, at, next, rows, clock, last, source: Default::default() };
     target.run(migrate(migration::Step::Import(import)));
-    assert_eq!(orphans(&target), 500);
+    assert_eq!(garbage(&target), 1);
     target.clean_up_after(1000);
-    assert_eq!(orphans(&target), 0);
-    let reads: [Command; 3] = [
+    assert_eq!(garbage(&target), 0);
+    let reads: [Command; 4] = [
+        command("LRANGE e 0 -1"),
         HashCommand::GetAll(key("a")).into(),
         SetCommand::Members(key("b")).into(),
         SetCommand::Members(key("c")).into(),
@@ -189,5 +242,5 @@ fn collections_migrate_with_their_garbage() {
     source.clean_up_after(1000);
     assert!(source.rows() == after_migration, "cleanup must skip slots that are not served");
     source.run(migrate(migration::Step::Purge));
-    assert_eq!((orphans(&source), source.machine.publish().counters.keys), (0, 0));
+    assert_eq!((garbage(&source), source.machine.publish().counters.keys), (0, 0));
 }

@@ -47,7 +47,9 @@ struct Transcript {
 impl Transcript {
     fn new() -> Transcript {
         // Use low limits so that a small amount of data exercises the encodings for large collections.
-        let group = Group::with_config(Config { max_packed_bytes: 64, step_rows: 2, ..Config::default() });
+        let tree = TreeSizes { root: 64, ..TreeSizes::default() };
+        let group =
+            Group::with_config(Config { max_packed_bytes: 64, step_rows: 2, tree, ..Config::default() });
         let mut transcript =
             Transcript { group, lines: vec![], rows: Rows::new(), seen_kinds: BTreeSet::new() };
         transcript.lines.push("\n## A new group".into());
@@ -57,8 +59,9 @@ impl Transcript {
 
     fn record_rows(&mut self) {
         let mut rows = self.group.rows();
-        let counters = self.group.generations.live().get(&keys::COUNTERS_ROW).unwrap().unwrap();
-        rows.insert(keys::COUNTERS_ROW.to_vec(), counters.to_vec());
+        for row in [&keys::COUNTERS_ROW[..], &keys::FENCE_ROW] {
+            rows.insert(row.to_vec(), self.group.generations.live().get(row).unwrap().unwrap());
+        }
         for (row, value) in rows.iter().filter(|(row, value)| self.rows.get(*row) != Some(value)) {
             let kind = keys::kind_of(row).unwrap().name;
             self.seen_kinds.insert(kind);
@@ -69,11 +72,10 @@ impl Transcript {
 
     fn record(&mut self, title: &str, request: &Request) {
         let (term, clock, space) = (self.group.term, self.group.clock, self.group.space);
-        let context =
-            BatchContext { term, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
+        let context = BatchContext { space, ..BatchContext::at(term, GroupTime { clock, wall_offset: 0 }) };
         let snapshot = self.group.snapshot();
         let mut batch = self.group.machine.begin_batch(&*snapshot.view, context);
-        let response = batch.evaluate(request, Effort::Full).unwrap();
+        let response = batch.evaluate(request, Effort::Heavy).unwrap();
         assert!(matches!(response.results[..], [Ok(_)]), "{title}: {response:?}");
         let payload = batch.finish().unwrap().payload;
         let (_, mut body) = crate::replica::parse_payload(&payload, entry::FORMAT).unwrap();
@@ -117,7 +119,9 @@ fn keyspace() -> Vec<String> {
         "SADD small member",
         "SADD set LONG",
         "RPUSH list second",
-        "LPUSH list first",
+        "LPUSH list LONG",
+        "RPUSH pages aaaaaaaaaaaaaaaa bbbbbbbbbbbbbbbb cccccccccccccccc dddddddddddddddd eeeeeeeeeeeeeeee",
+        "ZADD indexed 1 LONG",
         "ZADD zset -1.5 low 2 high",
         "XADD stream 1-2 field value",
         "XGROUP CREATE stream workers 0",

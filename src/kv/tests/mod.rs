@@ -64,8 +64,7 @@ impl Group {
 
     fn evaluate_on(&mut self, view: &dyn View, request: &Request, effort: Effort) -> Option<Response> {
         let (term, clock, space) = (self.term, self.clock, self.space);
-        let context =
-            BatchContext { term, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
+        let context = BatchContext { space, ..BatchContext::at(term, GroupTime { clock, wall_offset: 0 }) };
         let mut batch = self.machine.begin_batch(view, context);
         let response = batch.evaluate(request, effort);
         let proposal = batch.finish().unwrap();
@@ -95,7 +94,13 @@ impl Group {
     }
 
     fn submit(&mut self, request: &Request) -> Response {
-        self.evaluate_on(&*self.snapshot().view, request, Effort::Full).unwrap()
+        let efforts = [Effort::Heavy, Effort::Long].into_iter();
+        let mut responses =
+            efforts.filter_map(|effort| self.evaluate_on(&*self.snapshot().view, request, effort));
+        // An expensive read yields, because it would normally run on a snapshot.
+        responses
+            .find(|response| !response.results.is_empty() || !matches!(response.stop, Some(Stop::Yield)))
+            .unwrap()
     }
 
     fn transact(&mut self, transaction: Transaction) -> Result<Outcome> {
@@ -155,7 +160,7 @@ impl Group {
         matches!(self.transact(watch.clone()).unwrap(), Outcome::Executed(_))
     }
 
-    /// Returns all rows except the counters row, with their values resolved.
+    /// Returns all rows except the counters and the fence, with their values resolved.
     fn rows(&self) -> Rows {
         let (state, mut rows) = (self.generations.live(), Rows::new());
         let mut visit = |row: &[u8], value: &[u8]| {
@@ -163,7 +168,7 @@ impl Group {
             ControlFlow::Continue(())
         };
         state.scan(keys::ALL.0, keys::ALL.1, &mut visit).unwrap();
-        rows.remove(&keys::COUNTERS_ROW[..]);
+        rows.retain(|row, _| *row != keys::COUNTERS_ROW && *row != keys::FENCE_ROW);
         rows
     }
 
@@ -247,15 +252,15 @@ fn command_error_does_not_abort_the_transaction() {
 
 #[test]
 fn exceeding_the_budget_fails_only_that_transaction() {
-    let mut group = Group::new();
+    let mut group = Group::with_config(Config { long: Config::default().strict, ..Config::default() });
     group.run(set("large", vec![1; MIB]));
     let expand =
         |number| KeyCommand::Copy { from: key("large"), to: key(&format!("k{number}")), replace: true };
     let heavy =
         Transaction::atomic([set("a", "2")].into_iter().chain((0..100).map(|number| expand(number).into())));
-    let response = group.submit(&pipeline([Transaction::single(set("a", "1")), heavy]));
-    assert_eq!(response.results[1].as_ref().unwrap_err().code(), ErrorCode::RequestTooLarge);
-    assert!(group.entry_bytes < 1000);
+    let response = group.submit(&pipeline([Transaction::single(set("a", "1")), heavy.clone()]));
+    assert!(matches!(response.stop, Some(Stop::Yield)) && group.entry_bytes < 1000);
+    assert_eq!(group.transact(heavy).unwrap_err().code(), ErrorCode::RequestTooLarge);
     assert_eq!(group.value("a").unwrap(), b"1");
     group.check_counts();
 }
@@ -294,9 +299,6 @@ fn panic_fails_one_transaction_and_writes_nothing() {
         fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
             self.0.scan(from, to, visit)
         }
-        fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-            self.0.scan_reverse(from, to, visit)
-        }
         fn value_log(&self) -> &Arc<ValueLog> {
             self.0.value_log()
         }
@@ -304,7 +306,7 @@ fn panic_fails_one_transaction_and_writes_nothing() {
     let mut group = Group::new();
     let request =
         pipeline([Transaction::atomic([set("a", "1"), get("bad")]), Transaction::single(set("b", "1"))]);
-    let response = group.evaluate_on(&Faulty(group.snapshot().view), &request, Effort::Full).unwrap();
+    let response = group.evaluate_on(&Faulty(group.snapshot().view), &request, Effort::Heavy).unwrap();
     assert_eq!(response.results[0].as_ref().unwrap_err().code(), ErrorCode::Internal);
     assert_eq!((group.value("a"), group.value("b").is_some()), (None, true));
 }
@@ -360,6 +362,7 @@ fn environment(snapshot: &Snapshot) -> Environment<'_> {
         stale: false,
         expiry_cursor: &[],
         saw_unlogged_expiry: false.into(),
+        cancelled: None,
     }
 }
 
@@ -582,19 +585,15 @@ fn listing_pages_through_database_zero() {
 #[test]
 fn overloaded_error_stops_the_rest_of_the_request() {
     let (mut group, elapsed) = (Group::new(), std::cell::Cell::new(0));
-    let (snapshot, config) = (group.snapshot(), Config { batch_time_us: u64::MAX, ..Config::default() });
+    let (snapshot, config) =
+        (group.snapshot(), Config { long: Config::default().strict, ..Config::default() });
     group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
-    let elapsed_us = &|| elapsed.replace(elapsed.get() + 1_000_000);
-    let context = BatchContext {
-        term: 1,
-        time: GroupTime { clock: 1, wall_offset: 0 },
-        space: group.space,
-        elapsed_us,
-    };
+    let elapsed_us = &|| elapsed.replace(elapsed.get() + 20_000_000);
+    let context = BatchContext { elapsed_us, ..BatchContext::at(1, GroupTime { clock: 1, wall_offset: 0 }) };
     let request =
         pipeline([Transaction::atomic(vec![increment("a"); 100]), Transaction::single(set("a", "v"))]);
     let response =
-        group.machine.begin_batch(&*snapshot.view, context).evaluate(&request, Effort::Full).unwrap();
+        group.machine.begin_batch(&*snapshot.view, context).evaluate(&request, Effort::Long).unwrap();
     assert!(matches!(&response.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded));
 }
 
@@ -620,12 +619,15 @@ proptest! {
         transactions in prop::collection::vec(prop::collection::vec(any_command(), 1..5), 1..12),
     ) {
         // The smaller budget aborts some transactions halfway.
-        let full = Limits { rows: 5, ..Config::default().full };
-        let [mut batched, mut single] = [(); 2].map(|()| Group::with_config(Config { full, ..Config::default() }));
+        let long = Limits { rows: 5, ..Config::default().long };
+        let config = Config { heavy: long, long, ..Config::default() };
+        let [mut batched, mut single] = [(); 2].map(|()| Group::with_config(config.clone()));
         let transactions: Vec<_> = transactions.into_iter().map(Transaction::atomic).collect();
         for batch in transactions.chunks(4) {
-            let results = batched.submit(&pipeline(batch.to_vec())).results;
-            prop_assert_eq!(results.len(), batch.len());
+            let mut results = Vec::new();
+            while results.len() < batch.len() {
+                results.extend(batched.submit(&pipeline(batch[results.len()..].to_vec())).results);
+            }
             for (transaction, result) in batch.iter().zip(results) {
                 prop_assert_eq!(single.transact(transaction.clone()).ok(), result.ok());
             }
@@ -651,7 +653,7 @@ proptest! {
         let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
         for (number, put) in written {
             if put {
-                txn.put(&row(number), vec![1]).unwrap();
+                txn.put(&row(number), &[1]).unwrap();
                 model.insert(row(number), vec![1]);
             } else {
                 txn.delete_row(&row(number)).unwrap();
@@ -659,22 +661,19 @@ proptest! {
             }
         }
         let rolled_back = txn.with_savepoint(|txn| {
-            (0..12).try_for_each(|number| txn.put(&row(number), vec![2]))?;
+            (0..12).try_for_each(|number| txn.put(&row(number), &[2]))?;
             Err::<(), _>(CommandError::NOT_A_FLOAT.into())
         });
         prop_assert!(rolled_back.is_err());
         let (from, to) = (row(from), row(to));
-        let mut expected: Vec<_> = model.into_iter().filter(|(row, _)| (&from..&to).contains(&row)).collect();
-        for reverse in [false, true] {
-            let mut found = Vec::new();
-            let visit = |row: &[u8], value: &[u8]| {
-                found.push((row.to_vec(), value.to_vec()));
-                Ok(if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-            };
-            if reverse { txn.scan_reverse(&from, &to, visit) } else { txn.scan(&from, &to, visit) }.unwrap();
-            prop_assert_eq!(&found[..], &expected[..limit.min(expected.len())]);
-            expected.reverse();
-        }
+        let expected = model.into_iter().filter(|(row, _)| (&from..&to).contains(&row));
+        let mut found = Vec::new();
+        let visit = |row: &[u8], value: &[u8]| {
+            found.push((row.to_vec(), value.to_vec()));
+            Ok(if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        };
+        txn.scan(&from, &to, visit).unwrap();
+        prop_assert_eq!(found, expected.take(limit).collect::<Vec<_>>());
     }
 
     #[test]

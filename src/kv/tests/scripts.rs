@@ -10,7 +10,8 @@ fn group_with(real_time: bool, time_us: u64) -> Group {
         Config::default(),
         ScriptConfig { handler: Some(execute_script_call), real_time, isolates_compiler: false },
     );
-    Group::with_config(Config { scripts, full: Limits { time_us, ..defaults.full }, ..defaults })
+    let heavy = Limits { time_us: time_us.min(defaults.heavy.time_us), ..defaults.heavy };
+    Group::with_config(Config { scripts, heavy, long: Limits { time_us, ..defaults.strict }, ..defaults })
 }
 
 /// Creates a group whose script time limit does not depend on machine load.
@@ -386,15 +387,21 @@ fn every_large_allocation_is_stopped() {
             "local s = 'x' while true do s = s .. s end",
             "local t, a = {}, ('x'):rep(1e6) for i = 1, 999 do t[i] = a end table.concat(t)",
             "string.gsub(('x'):rep(1e3), '.', ('y'):rep(1e6))",
-            "local t, a = {}, ('x'):rep(1e6) for i = 1, 999 do t[i] = a end struct.pack(('s'):rep(999), unpack(t))",
             "local t = {} for i = 1, 1e9 do t[i] = ('x'):rep(1e5) .. i end",
             "local t = {} for i = 1, 1e9 do t[i] = redis.call('echo', ('x'):rep(1e6) .. i) end",
             "loadstring(('x = 1 '):rep(1e6))",
             "redis.pcall('set', prefix .. 'k', ('x'):rep(2e7))",
             "for i = 1, 100 do redis.pcall('set', prefix .. i, ('x'):rep(1e6)) end",
-            "local a, t = ('0'):rep(8e6), {} for i = 1, 7000 do t[i] = a end math.max(unpack(t))",
-            &format!("{tree} cmsgpack.pack(t)"),
+        ],
+    );
+    assert_aborted(
+        group(),
+        "a quarter",
+        &[
             "local t = {} for i = 1, 99 do t[i] = ('x'):rep(2e5) end cjson.encode(t)",
+            &format!("{tree} cmsgpack.pack(t)"),
+            "local a, t = ('0'):rep(8e6), {} for i = 1, 7000 do t[i] = a end math.max(unpack(t))",
+            "local t, a = {}, ('x'):rep(1e6) for i = 1, 999 do t[i] = a end struct.pack(('s'):rep(999), unpack(t))",
         ],
     );
     assert_aborted(group(), "pattern", &["string.find(('a'):rep(1e6), '[' .. ('b'):rep(1e6) .. 'a]*c')"]);

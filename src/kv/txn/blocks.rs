@@ -3,38 +3,31 @@
 //! A short string is rewritten as a whole. A longer one is converted to a *block string*, so that a write touches
 //! only the blocks that it changes. The key remains a block string until its value is replaced.
 //!
-//! | Space | Subkey | Value |
-//! |---|---|---|
-//! | index | block number | up to `BLOCK_SIZE` bytes, without trailing zeros |
-//!
-//! Blocks that contain only zeros are not stored. The header holds the checksum and the number of set bits of the
-//! whole string.
+//! Each block is a [member](super::members) whose subkey is its number. It has up to `BLOCK_SIZE` bytes, without
+//! trailing zeros. Blocks that contain only zeros are not stored. The header holds the length, the checksum and the
+//! number of set bits of the whole string.
 
 use super::Txn;
-use super::collection::{Collection, HeaderState, Order, malformed};
+use super::collection::{Collection, HeaderState};
 use super::records::{KeyEntry, store_plain};
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
-use crate::kv::model::{CommandError, Failure, Reply, ValueData, check_value_size};
-use crate::store::keys::Space;
+use crate::kv::model::{CommandError, Failure, Reply, Selection, ValueData, check_value_size, malformed};
 use crate::store::record::{CHUNK_SIZE, Meta, ValueType, checksum};
 use crc32fast::Hasher;
 use serde::{Deserialize, Serialize};
-use std::ops::{Bound, ControlFlow, Range};
+use std::ops::{ControlFlow, Range};
 
 /// The maximum length of a string that is modified in place, as in Redis.
 pub const MAX_STRING_LEN: u64 = 512 << 20;
 pub const BLOCK_SIZE: u64 = 1024;
 /// A string of up to this length is rewritten as a whole.
 const MAX_PLAIN_LEN: u64 = 4096;
-/// The maximum number of bytes that one command may convert to blocks or produce as its result. The limit exists
-/// because the writes must fit into one log entry.
-const MAX_REWRITTEN_BYTES: u64 = 8 << 20;
 /// Up to this many blocks are read individually, which is cheaper than a scan.
 const MAX_POINT_READS: u64 = 4;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Header {
+    len: u64,
     checksum: u32,
     ones: u64,
 }
@@ -42,6 +35,10 @@ pub struct Header {
 impl HeaderState for Header {
     const TYPE: ValueType = ValueType::BlockString;
     const KEEP_EMPTY: bool = true;
+
+    fn len(blocks: &Blocks<'_>) -> u64 {
+        blocks.state.len
+    }
 }
 
 type Blocks<'k> = Collection<'k, Header>;
@@ -51,10 +48,10 @@ pub(crate) fn is_block_string(entry: &KeyEntry<'_>) -> bool {
 }
 
 /// Returns the metadata that clients see, in which a block string is an ordinary string.
-pub(crate) fn visible_meta(entry: &KeyEntry<'_>) -> Result<Option<Meta>, Failure> {
+pub(crate) fn visible_meta(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Option<Meta>, Failure> {
     let mut meta = entry.meta().cloned();
     if let Some(meta) = meta.as_mut().filter(|_| is_block_string(entry)) {
-        meta.checksum = Blocks::from_entry(entry.clone())?.state.checksum;
+        meta.checksum = Blocks::from_entry(txn, entry.clone())?.state.checksum;
         (meta.value_type, meta.collection) = (ValueType::String, None);
     }
     Ok(meta)
@@ -70,8 +67,8 @@ pub(crate) fn read(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>) -> Re
 
 /// Replies with the metadata of a block string and the bytes in `range`.
 pub(crate) fn value_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Reply, Failure> {
-    let meta = visible_meta(entry)?.ok_or_else(malformed)?;
-    charge_reply(txn, range.end - range.start)?;
+    let meta = visible_meta(txn, entry)?.ok_or_else(malformed)?;
+    txn.charge_reply(range.end - range.start)?;
     let bytes = read(txn, entry, range)?;
     if bytes.len() as u64 == meta.size && checksum(&bytes) != meta.checksum {
         return Err(malformed());
@@ -79,26 +76,26 @@ pub(crate) fn value_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>
     Ok(txn.describe(meta, ValueData::Inline(bytes)))
 }
 
-/// Charges `length` bytes to the reply budget. They count in full because a block string cannot be streamed.
-fn charge_reply(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
-    let limit = txn.config().full.reply_bytes;
-    if length <= limit {
-        return txn.charge_reply(length);
+/// Replies with the bytes of a block string, which are streamed if they are many.
+pub(crate) fn bytes_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Reply, Failure> {
+    if entry.size() <= txn.config().max_unstreamed_bytes {
+        return value_reply(txn, entry, 0..entry.size());
     }
-    let detail =
-        format!("at most {} MiB can be read at a time from a string that was modified in place", limit >> 20);
-    Err(Error::new(ErrorCode::RequestTooLarge, detail)
-        .hint("use GETRANGE, or HTTP with a Range header")
-        .into())
+    txn.reply_with(entry.key(), Selection::Bytes(0..entry.size()), |selection, _| {
+        read_piece(txn, entry, selection)
+    })
 }
 
-/// Returns an error if writing `bytes` bytes of blocks would exceed the limits for one command.
-pub fn check_rewrite(txn: &Txn<'_>, bytes: u64, subject: &str, hint: &str) -> Result<(), Failure> {
-    if bytes <= MAX_REWRITTEN_BYTES {
-        return txn.check_work(bytes);
-    }
-    let detail = format!("{subject} is limited to {} MiB", MAX_REWRITTEN_BYTES >> 20);
-    Err(Error::new(ErrorCode::RequestTooLarge, detail).hint(hint).into())
+/// Reads the next piece of a [`Selection::Bytes`].
+pub(crate) fn read_piece(
+    txn: &Txn<'_>,
+    entry: &KeyEntry<'_>,
+    selection: &mut Selection,
+) -> Result<Reply, Failure> {
+    let Selection::Bytes(rest) = selection else { return Err(malformed()) };
+    let piece = rest.start..rest.end.min(entry.size()).min(rest.start + txn.config().piece_bytes);
+    rest.start = Some(piece.end).filter(|_| !piece.is_empty()).ok_or_else(malformed)?;
+    txn.bulk(read(txn, entry, piece)?)
 }
 
 pub fn count_ones(bytes: &[u8]) -> u64 {
@@ -133,6 +130,7 @@ fn advance_crc(register: u32, count: u64) -> u32 {
 }
 
 /// Reads a string of any representation block by block.
+#[expect(clippy::large_enum_variant, reason = "it is never stored")]
 pub enum Reader<'k> {
     Whole(Blob),
     Chunked(KeyEntry<'k>),
@@ -143,7 +141,7 @@ impl<'k> Reader<'k> {
     /// Opens a string for reading. A missing key is treated as an empty string.
     pub fn open(txn: &Txn<'_>, entry: &KeyEntry<'k>) -> Result<Reader<'k>, Failure> {
         if is_block_string(entry) {
-            Blocks::from_entry(entry.clone()).map(Reader::Blocks)
+            Blocks::from_entry(txn, entry.clone()).map(Reader::Blocks)
         } else if entry.size() > CHUNK_SIZE as u64 {
             Ok(Reader::Chunked(entry.clone()))
         } else {
@@ -155,7 +153,7 @@ impl<'k> Reader<'k> {
         match self {
             Reader::Whole(value) => value.len() as u64,
             Reader::Chunked(entry) => entry.size(),
-            Reader::Blocks(blocks) => blocks.len,
+            Reader::Blocks(blocks) => blocks.state.len,
         }
     }
 
@@ -215,15 +213,17 @@ fn scan_blocks(
     mut visit: impl FnMut(u64, &[u8]) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
     if numbers.end - numbers.start > MAX_POINT_READS {
-        let (first, last) = (subkey(numbers.start), subkey(numbers.end - 1));
-        let bounds = (Bound::Included(&first[..]), Bound::Included(&last[..]));
-        return blocks.scan(txn, Space::Index, bounds, Order::Ascending, |row| {
-            let number = u32::from_be_bytes(row.subkey[..].try_into().map_err(|_| malformed())?);
-            Ok(visit(u64::from(number) * BLOCK_SIZE, &row.value(txn)?))
+        return blocks.members.scan(txn, &subkey(numbers.start), |row| {
+            let number = u32::from_be_bytes(row.subkey().try_into().map_err(|_| malformed())?).into();
+            Ok(if numbers.contains(&number) {
+                visit(number * BLOCK_SIZE, &row.value(txn)?)
+            } else {
+                ControlFlow::Break(())
+            })
         });
     }
     for number in numbers {
-        if let Some(row) = blocks.get(txn, Space::Index, &subkey(number))?
+        if let Some(row) = blocks.members.get(txn, &subkey(number))?
             && visit(number * BLOCK_SIZE, &row.value(txn)?).is_break()
         {
             break;
@@ -251,14 +251,12 @@ impl<'k> Editor<'k> {
         let (length, expires) = (min_len.max(entry.size()), entry.expires());
         if is_block_string(&entry) {
             check_length(txn, length)?;
-            let mut blocks = Box::new(Blocks::from_entry(entry.clone())?);
-            let changed = length > blocks.len;
+            let mut blocks = Box::new(Blocks::from_entry(txn, entry.clone())?);
+            let changed = length > blocks.state.len;
             pad(&mut blocks, length);
             return Ok(Editor { entry, expires, contents: EditedString::Blocks(blocks), changed });
         }
         let mut editor = Editor { expires, ..Editor::replacing(txn, entry, length)? };
-        let subject = "in-place modification of a value that was stored as a whole";
-        check_rewrite(txn, editor.entry.size(), subject, "build it with APPEND or SETRANGE instead")?;
         let value = txn.read_value(&editor.entry)?;
         editor.write(txn, 0, &value)?;
         editor.changed = !editor.entry.exists() || length > editor.entry.size() || length > MAX_PLAIN_LEN;
@@ -272,7 +270,7 @@ impl<'k> Editor<'k> {
         let contents = if length <= MAX_PLAIN_LEN {
             EditedString::Plain(vec![0; length as usize])
         } else {
-            let mut blocks = Box::new(Blocks::replacing(entry.clone()));
+            let mut blocks = Box::new(Blocks::replacing(txn, entry.clone()));
             pad(&mut blocks, length);
             EditedString::Blocks(blocks)
         };
@@ -335,8 +333,8 @@ fn check_length(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
 }
 
 fn pad(blocks: &mut Blocks<'_>, length: u64) {
-    blocks.state.checksum = !advance_crc(!blocks.state.checksum, length - blocks.len);
-    blocks.len = length;
+    blocks.state.checksum = !advance_crc(!blocks.state.checksum, length - blocks.state.len);
+    blocks.state.len = length;
 }
 
 /// Overwrites bytes of a block string, and returns whether any of them changed.
@@ -349,10 +347,10 @@ fn write_blocks(
     let end = offset + bytes.len() as u64;
     let (mut replaced, mut changed) = (Hasher::new(), false);
     // Skip the lookups if no blocks are stored yet. This speeds up converting a plain string to blocks.
-    let was_empty = blocks.rows(Space::Index) == 0;
+    let was_empty = blocks.members.len() == 0;
     for number in block_numbers(offset..end) {
         let (start, subkey, mut block) = (number * BLOCK_SIZE, subkey(number), [0; BLOCK_SIZE as usize]);
-        let row = if was_empty { None } else { blocks.get(txn, Space::Index, &subkey)? };
+        let row = if was_empty { None } else { blocks.members.get(txn, &subkey)? };
         if let Some(row) = &row {
             copy_overlap((0, &row.value(txn)?), (0, &mut block));
         }
@@ -370,14 +368,14 @@ fn write_blocks(
         let last = block[..used].iter().rposition(|byte| *byte != 0);
         let contents = last.map(|last| Blob::from(block[..=last].to_vec()));
         match (row, contents) {
-            (Some(row), Some(contents)) => blocks.update(txn, Space::Index, &subkey, row.size(), contents)?,
-            (Some(row), None) => blocks.remove_row(txn, &row)?,
-            (None, Some(contents)) => blocks.insert(txn, Space::Index, &subkey, contents)?,
+            (Some(row), Some(contents)) => blocks.members.update(txn, &subkey, row.size(), contents)?,
+            (Some(row), None) => blocks.members.remove(txn, &subkey, row.size())?,
+            (None, Some(contents)) => blocks.members.insert(txn, &subkey, contents)?,
             (None, None) => {}
         }
     }
     // A CRC is linear: the checksums of two strings of equal length differ by the CRC of their difference.
-    blocks.state.checksum ^= advance_crc(replaced.finalize() ^ checksum(bytes), blocks.len - end);
+    blocks.state.checksum ^= advance_crc(replaced.finalize() ^ checksum(bytes), blocks.state.len - end);
     Ok(changed)
 }
 

@@ -3,7 +3,7 @@
 use super::config::Limits;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::{self, Matcher};
-use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, MAX_KEY_LEN, MIN_CHANNEL_COST, Message};
+use crate::kv::model::{Failure, MAX_KEY_LEN, MIN_CHANNEL_COST, Message};
 use std::cell::Cell;
 
 /// The number of rows between time checks. The time is also checked before each scan, and for each value once the
@@ -17,7 +17,10 @@ const INTERNAL: Limits = Limits {
     rows: u64::MAX,
     work_bytes: u64::MAX,
     written_bytes: 8 << 20,
+    min_row_bytes: 0,
     reply_bytes: u64::MAX,
+    script_bytes: 0,
+    channel_bytes: 0,
     time_us: u64::MAX,
 };
 
@@ -34,12 +37,13 @@ pub struct Budget<'a> {
     work_bytes: Cell<u64>,
     reply_bytes: Cell<u64>,
     channel_bytes: Cell<u64>,
+    message_bytes: Cell<u64>,
     match_steps: Cell<u64>,
 }
 
 impl<'a> Budget<'a> {
     pub fn full(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
-        let (rows, work_bytes, reply_bytes, channel_bytes, match_steps) = Default::default();
+        let (rows, work_bytes, reply_bytes, channel_bytes, message_bytes, match_steps) = Default::default();
         let (started_us, max_remaining_us) = (elapsed_us(), Cell::new(limits.time_us));
         Budget {
             limits,
@@ -51,6 +55,7 @@ impl<'a> Budget<'a> {
             work_bytes,
             reply_bytes,
             channel_bytes,
+            message_bytes,
             match_steps,
         }
     }
@@ -67,8 +72,8 @@ impl<'a> Budget<'a> {
         self.reduced
     }
 
-    pub fn max_written_bytes(&self) -> u64 {
-        self.limits.written_bytes
+    pub fn limits(&self) -> &Limits {
+        &self.limits
     }
 
     /// Returns the number of microseconds left until the time limit.
@@ -78,9 +83,14 @@ impl<'a> Budget<'a> {
     }
 
     /// Records how much time was left when a script finished. This makes all scripts in a transaction share one
-    /// time limit, even though the budget's own clock discounts time that the thread spends waiting.
+    /// time limit, even where the budget's own clock stands still.
     pub fn limit_remaining_us(&self, remaining_us: u64) {
         self.max_remaining_us.set(remaining_us);
+    }
+
+    /// Returns the number of rows that were visited so far.
+    pub fn rows(&self) -> u64 {
+        self.rows.get()
     }
 
     /// Returns the work so far. A step of pattern matching counts as a byte.
@@ -112,31 +122,32 @@ impl<'a> Budget<'a> {
     }
 
     pub fn charge_rows(&self, count: u64) -> Result<(), Failure> {
-        // If `count` exceeds the limit, fail on the first row rather than after a long loop.
-        if count > self.limits.rows {
-            self.rows.set(self.limits.rows);
+        let Some(others) = count.checked_sub(1) else { return Ok(()) };
+        let before = self.rows.replace(self.rows.get().saturating_add(others).min(u64::MAX - 1));
+        self.charge_row()?;
+        if before / ROWS_PER_TIME_CHECK == self.rows.get() / ROWS_PER_TIME_CHECK {
+            Ok(())
+        } else {
+            self.check_time()
         }
-        (0..count).try_for_each(|_| self.charge_row())
     }
 
-    /// Checks that all `count` elements of a collection could be read, without charging them.
-    pub fn check_collection_rows(&self, count: u64) -> Result<(), Failure> {
-        if count <= self.limits.rows {
-            return Ok(());
-        }
-        let detail =
-            format!("the key has {count} elements, but a command may read at most {}", self.limits.rows);
-        Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "read it in pages with HSCAN, SSCAN or ZSCAN"))
-    }
-
-    /// Checks that `bytes` of work would fit, without charging them.
+    /// Checks that `bytes` of work would fit, and could be held in memory at once. Charges nothing.
     pub fn check_work(&self, bytes: u64) -> Result<(), Failure> {
+        if bytes > self.limits.reply_bytes {
+            Err(self.too_much_memory())
+        } else {
+            self.check_total_work(bytes)
+        }
+    }
+
+    fn check_total_work(&self, bytes: u64) -> Result<(), Failure> {
         let fits = self.work_bytes.get().saturating_add(bytes) <= self.limits.work_bytes;
         if fits { Ok(()) } else { Err(self.too_much_data()) }
     }
 
     pub fn charge_work(&self, bytes: u64) -> Result<(), Failure> {
-        self.check_work(bytes)?;
+        self.check_total_work(bytes)?;
         self.work_bytes.set(self.work_bytes.get() + bytes);
         if self.work_bytes.get() > UNTIMED_WORK_BYTES { self.check_time() } else { Ok(()) }
     }
@@ -161,48 +172,82 @@ impl<'a> Budget<'a> {
     pub fn charge_reply(&self, bytes: u64) -> Result<(), Failure> {
         let total = self.reply_bytes.get().saturating_add(bytes);
         if total > self.limits.reply_bytes {
-            let limit = self.limits.reply_bytes >> 20;
-            let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
-            let hint = "read fewer keys at a time, or use HTTP";
-            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, hint));
+            return Err(self.too_much_memory());
         }
         self.reply_bytes.set(total);
         Ok(())
     }
 
+    /// Returns the memory that has been charged with [`Budget::charge_reply`].
+    pub fn reply_bytes(&self) -> u64 {
+        self.reply_bytes.get()
+    }
+
+    pub(super) fn reset_reply_bytes(&self, bytes: u64) {
+        self.reply_bytes.set(bytes);
+    }
+
+    #[cold]
+    fn too_much_memory(&self) -> Failure {
+        let limit = self.limits.reply_bytes >> 20;
+        let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
+        self.exceeded(ErrorCode::RequestTooLarge, detail, &self.hint("read less at a time", "size"))
+    }
+
+    /// Adds the option that raises a limit to `advice`, unless the budget is a strict one.
+    pub fn hint(&self, advice: &str, limit: &str) -> String {
+        match self.is_long() {
+            true => format!("{advice}, or raise --max-transaction-{limit} on every node"),
+            false => advice.to_owned(),
+        }
+    }
+
+    fn is_long(&self) -> bool {
+        self.limits.rows == u64::MAX
+    }
+
     pub fn charge_message(&self, message: &Message) -> Result<(), Failure> {
         let total = self.channel_bytes.get() + message.channel_cost();
-        if total > MAX_CHANNEL_BYTES {
+        if total > self.limits.channel_bytes {
             let detail = format!(
                 "a transaction may publish at most {} messages, with {} KiB of channel names in total",
-                MAX_CHANNEL_BYTES / MIN_CHANNEL_COST,
-                MAX_CHANNEL_BYTES >> 10
+                self.limits.channel_bytes / MIN_CHANNEL_COST,
+                self.limits.channel_bytes >> 10
             );
             return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones"));
         }
         self.channel_bytes.set(total);
+        self.message_bytes.set(self.message_bytes.get() + message.size() as u64);
+        if self.message_bytes.get() > self.limits.reply_bytes {
+            return Err(self.too_much_data());
+        }
         self.charge_row()?;
         self.charge_work(message.size() as u64)
     }
 
     /// Returns the failure for a transaction that reads or writes too many bytes.
     pub fn too_much_data(&self) -> Failure {
-        let detail = format!(
-            "a transaction may read and rewrite at most {} MiB of stored values, and write at most {} MiB",
-            self.limits.work_bytes >> 20,
-            self.limits.written_bytes >> 20
-        );
-        self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones")
+        let Limits { work_bytes, written_bytes, min_row_bytes, .. } = self.limits;
+        let (work, written) = (work_bytes >> 20, written_bytes >> 20);
+        let detail = match written_bytes.checked_div(min_row_bytes) {
+            Some(rows) => format!("a transaction may write at most {written} MiB and {rows} rows"),
+            None => format!(
+                "a transaction may read and rewrite at most {work} MiB of stored values, and write at most {written} MiB"
+            ),
+        };
+        self.exceeded(ErrorCode::RequestTooLarge, detail, &self.hint("split it into smaller ones", "size"))
     }
 
     pub fn check_time(&self) -> Result<(), Failure> {
         if (self.elapsed_us)().saturating_sub(self.started_us) <= self.limits.time_us {
             return Ok(());
         }
-        // Unlike the other limits, this one depends on the load, so a retry may succeed.
+        // A strict limit can be reached because of the load, so a retry may succeed. A long transaction must not be
+        // retried automatically.
+        let code = if self.is_long() { ErrorCode::RequestTooLarge } else { ErrorCode::Overloaded };
         let limit = self.limits.time_us / 1000;
         let detail = format!("the transaction did not finish within {limit} ms; nothing was written");
-        Err(self.exceeded(ErrorCode::Overloaded, detail, "split it into smaller ones"))
+        Err(self.exceeded(code, detail, &self.hint("split it into smaller ones", "time")))
     }
 
     fn exceeded(&self, code: ErrorCode, detail: String, hint: &str) -> Failure {

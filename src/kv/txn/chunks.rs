@@ -5,17 +5,16 @@
 //! *pinned* them.
 
 use super::Txn;
-use super::collection::DroppedMembers;
+use super::garbage::{Dropped, Garbage};
 use super::quotas::{Counted, adjust_quota};
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
-use crate::kv::model::{ChunkPin, ChunkedValue, Failure};
+use crate::kv::model::{ChunkedValue, Failure, PinGuard};
 use crate::store::keys;
 use crate::store::state::View;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::ops::Range;
@@ -62,13 +61,13 @@ pub struct ChunkPins(Mutex<PinTable>);
 struct PinTable {
     /// Keyed by slot and upload number.
     pins: HashMap<(u16, u64), Weak<()>>,
-    /// The highest [`Garbage::unreferenced_since`] of any garbage that has been collected.
+    /// The highest version that has removed the last reference to any chunks that were collected since.
     collected: u64,
 }
 
 impl ChunkPins {
     /// Pins the chunks of a record. `version` is the version counter of the state that the record was read from.
-    pub fn pin(&self, slot: u16, upload: u64, version: u64) -> Result<ChunkPin, Failure> {
+    pub fn pin(&self, slot: u16, upload: u64, version: u64) -> Result<PinGuard, Failure> {
         let PinTable { pins, collected } = &mut *self.0.lock();
         // The snapshot is so old that the chunks of its records may be gone already.
         if version < *collected {
@@ -85,12 +84,12 @@ impl ChunkPins {
         Ok(pin)
     }
 
-    /// Returns whether garbage may be deleted, and if so, keeps it from being pinned later.
-    pub fn try_collect(&self, slot: u16, upload: u64, garbage: &Garbage) -> bool {
+    /// Returns whether chunks may be deleted, and if so, keeps them from being pinned later.
+    pub fn try_collect(&self, slot: u16, upload: u64, unreferenced_since: u64) -> bool {
         let mut table = self.0.lock();
         let is_pinned = table.pins.get(&(slot, upload)).is_some_and(|pin| pin.strong_count() > 0);
         if !is_pinned {
-            table.collected = table.collected.max(garbage.unreferenced_since);
+            table.collected = table.collected.max(unreferenced_since);
         }
         !is_pinned
     }
@@ -129,7 +128,8 @@ impl Upload {
     }
 
     pub fn decode(row: &[u8]) -> Result<Upload> {
-        decode(row)
+        postcard::from_bytes(row)
+            .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode an upload record").cause(error))
     }
 
     pub fn encode(&self) -> Result<Vec<u8>> {
@@ -169,43 +169,6 @@ impl Upload {
     }
 }
 
-/// The row that marks chunks, or the rows of a collection, for deletion.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Garbage {
-    /// The version of the write that removed the last reference to the chunks.
-    pub unreferenced_since: u64,
-    /// The remaining chunks are numbered `next..end`.
-    pub next: u32,
-    pub end: u32,
-    /// The approximate size of the remaining data in bytes.
-    pub bytes: u64,
-    /// Set for a collection, whose ID takes the place of the upload number.
-    pub members: Option<DroppedMembers>,
-}
-
-impl Garbage {
-    pub fn decode(row: &[u8]) -> Result<Garbage> {
-        decode(row)
-    }
-
-    pub fn encode(&self) -> Result<Vec<u8>> {
-        postcard::to_allocvec(self).map_err(encoding_error)
-    }
-
-    /// Writes a new garbage row and updates the counters.
-    pub fn create(&self, txn: &mut Txn<'_>, slot: u16, upload: u64) -> Result<(), Failure> {
-        let counters = txn.counters_mut();
-        counters.unreferenced += 1;
-        counters.unreferenced_bytes += self.bytes;
-        txn.put(&keys::garbage(slot, upload), self.encode()?)
-    }
-}
-
-fn decode<T: DeserializeOwned>(row: &[u8]) -> Result<T> {
-    postcard::from_bytes(row)
-        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode an upload record").cause(error))
-}
-
 /// Identifies an upload: 8 bytes for its tenant, and 8 bytes of a hash of its key and name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct UploadId(pub [u8; 16]);
@@ -236,7 +199,8 @@ pub(crate) fn discard_upload(
     remove_upload(txn, slot, id, upload)?;
     // The chunks were never part of a stored value, so no reader can have seen them.
     let end = upload.next.saturating_add(MAX_CHUNKS_AHEAD);
-    Garbage { end, bytes: upload.bytes(), ..Garbage::default() }.create(txn, slot, upload.number)
+    let rows = Dropped::Chunks { next: 0, end, unreferenced_since: 0 };
+    txn.add_garbage((slot, upload.number), &Garbage { bytes: upload.bytes(), compact: false, rows })
 }
 
 pub fn remove_upload(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {

@@ -6,16 +6,13 @@
 //! the rows of a slot that was migrated away are removed when the migration purges them. Each scan resumes from a
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
-use super::chunks::{Garbage, Upload, UploadId, discard_upload};
+use super::chunks::{Upload, UploadId, discard_upload};
+use super::garbage::{Dropped, Garbage, ROWS_PER_LOOKUP};
 use super::{Txn, sessions};
 use crate::api::slots::slot;
 use crate::kv::model::entry::{Change, Instruction};
 use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS};
 use crate::store::keys::{self, RowRange};
-
-/// The factor by which the row limit of a cleanup step is raised for collection members. Members are found with a
-/// single scan rather than one lookup each, and a client can drop millions of them with one command.
-const MEMBERS_PER_STEP_ROW: u32 = 4;
 
 /// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
 /// implausibly long downtime.
@@ -87,7 +84,7 @@ impl Txn<'_> {
         }
         match self.load(&keys::record(key))? {
             Some(stored) if stored.meta.expires == Some(time) => {
-                self.delete_record(key, &stored.meta, Change::Expired)
+                self.delete_record(key, &stored, Change::Expired)
             }
             _ => self.delete_row(row),
         }
@@ -100,7 +97,7 @@ fn next_rows(txn: &mut Txn<'_>, range: RowRange) -> Result<Vec<Vec<u8>>, Failure
     let cursor = txn.get(&cursor_row)?;
     let rows = txn.scan_keys(cursor.as_deref().unwrap_or(range.0), range.1, limit)?;
     match rows.last().filter(|_| rows.len() >= limit) {
-        Some(last) => txn.put(&cursor_row, [&last[..], &[0]].concat())?,
+        Some(last) => txn.put(&cursor_row, &[&last[..], &[0]].concat())?,
         None if cursor.is_some() => txn.delete_row(&cursor_row)?,
         None => {}
     }
@@ -118,54 +115,31 @@ fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deletes a bounded number of chunks and members. Returns whether it stopped at the limit.
+/// Deletes a bounded number of unreferenced rows. Returns whether it stopped at the limit.
 fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let applied = txn.environment.applied;
-    let mut allowance = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
-    let mut member_allowance = allowance.saturating_mul(MEMBERS_PER_STEP_ROW);
+    let mut allowance =
+        u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX).saturating_mul(ROWS_PER_LOOKUP);
     for row in next_rows(txn, keys::GARBAGE_ROWS)? {
-        let Some((slot, upload)) = keys::decode_garbage(&row) else { continue };
+        let Some((slot, id)) = keys::decode_garbage(&row).filter(|(slot, _)| txn.serves(*slot)) else {
+            continue;
+        };
         let Some(mut garbage) = txn.get(&row)?.map(|row| Garbage::decode(&row)).transpose()? else {
             continue;
         };
-        // Members need no pin, because they are only read from the snapshot in which their header was found.
-        if let Some(members) = garbage.members.as_mut().filter(|_| txn.serves(slot)) {
-            let before = members.clone();
-            let freed = members.delete_some(txn, (slot, upload), &mut member_allowance)?.min(garbage.bytes);
-            if members.is_done() {
-                txn.counters_mut().remove_unreferenced(1, garbage.bytes);
-                txn.delete_row(&row)?;
-            } else if *members != before {
-                txn.counters_mut().remove_unreferenced(0, freed);
-                garbage.bytes -= freed;
-                txn.put(&row, garbage.encode()?)?;
-            }
-            if member_allowance == 0 {
-                return Ok(true);
-            }
+        // Only chunks need a pin. Other rows are read from the snapshot in which their header was found. Chunks that
+        // became garbage in the current batch are still referenced in the latest snapshot.
+        if let Dropped::Chunks { unreferenced_since, .. } = garbage.rows
+            && (unreferenced_since > applied.counters.version
+                || !applied.pins.try_collect(slot, id, unreferenced_since))
+        {
             continue;
         }
-        // Chunks that became garbage in the current batch are still referenced in the latest snapshot.
-        let is_unreferenced = garbage.unreferenced_since <= applied.counters.version;
-        if !txn.serves(slot) || !is_unreferenced || !applied.pins.try_collect(slot, upload, &garbage) {
-            continue;
-        }
-        let remaining = garbage.end.saturating_sub(garbage.next);
-        let count = remaining.min(allowance);
-        for number in garbage.next..garbage.next + count {
-            txn.delete_row(&keys::chunk(slot, upload, number))?;
-        }
-        if count == remaining {
-            txn.counters_mut().remove_unreferenced(1, garbage.bytes);
-            txn.delete_row(&row)?;
-        } else {
-            let bytes = garbage.bytes / u64::from(remaining) * u64::from(count);
-            txn.counters_mut().remove_unreferenced(0, bytes);
-            garbage.next += count;
-            garbage.bytes -= bytes;
-            txn.put(&row, garbage.encode()?)?;
-        }
-        allowance -= count;
+        let bytes_before = garbage.bytes;
+        let is_done = garbage.delete_some(txn, (slot, id), &mut allowance)?;
+        txn.counters_mut().remove_unreferenced(is_done.into(), bytes_before - garbage.bytes);
+        if is_done { txn.delete_row(&row) } else { txn.put(&row, &garbage.encode()?) }?;
+        allowance = allowance.saturating_sub(ROWS_PER_LOOKUP);
         if allowance == 0 {
             return Ok(true);
         }

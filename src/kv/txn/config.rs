@@ -1,7 +1,9 @@
 //! The settings of a keyspace replica. They affect evaluation only, so replicas need not agree on them.
 
 use super::Txn;
-use crate::kv::model::{Failure, Reply};
+use crate::access::Caller;
+use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Reply, RequestLimits, TransactionLimits};
+use crate::kv::tree::Sizes;
 use bytes::Bytes;
 
 /// The budget of a transaction.
@@ -14,10 +16,32 @@ pub struct Limits {
     pub work_bytes: u64,
     /// Bytes that may be added to the log entry.
     pub written_bytes: u64,
-    /// Bytes of values that may be returned.
+    /// Each written row counts as at least this many bytes, for the memory that applying it takes.
+    pub min_row_bytes: u64,
+    /// Bytes of memory for the reply and for intermediate results.
     pub reply_bytes: u64,
+    /// Bytes of memory that a script may allocate, including garbage that has not been collected yet.
+    pub script_bytes: u64,
+    /// The total [cost](crate::kv::model::Message::channel_cost) of the messages that may be published.
+    pub channel_bytes: u64,
     /// Microseconds that evaluation may take.
     pub time_us: u64,
+}
+
+impl Limits {
+    /// Returns a budget that is bounded only by the size and the time that the operator has chosen.
+    pub fn long(TransactionLimits { bytes, time }: TransactionLimits) -> Limits {
+        Limits {
+            rows: u64::MAX,
+            work_bytes: u64::MAX,
+            written_bytes: bytes,
+            min_row_bytes: 128,
+            reply_bytes: bytes,
+            script_bytes: bytes,
+            channel_bytes: u64::MAX,
+            time_us: time.as_micros().try_into().unwrap_or(u64::MAX),
+        }
+    }
 }
 
 /// The settings of a keyspace replica.
@@ -31,12 +55,20 @@ pub struct Config {
     /// The budget for a whole request on its first attempt. It keeps cheap writes from waiting for expensive
     /// ones.
     pub light: Limits,
-    /// The budget for each transaction that goes through the log.
-    pub full: Limits,
+    /// The budget for each transaction on its second attempt, which is the last one on the replica's thread.
+    pub heavy: Limits,
     /// The budget for a whole read-only request that runs on a network thread.
     pub small_read: Limits,
-    /// The budget for each read-only transaction that runs on the blocking pool.
-    pub large_read: Limits,
+    /// The final budget for each transaction.
+    pub long: Limits,
+    /// The final budgets of a [restricted](Caller::is_restricted) caller, for a write and for a read from a snapshot.
+    pub strict: Limits,
+    pub strict_read: Limits,
+    /// Larger effects of a long transaction are divided into log entries of about this many bytes.
+    pub part_bytes: usize,
+    /// A larger reply is streamed if possible, in pieces of `piece_bytes`.
+    pub max_unstreamed_bytes: u64,
+    pub piece_bytes: u64,
     /// A batch is closed once its log entry has this many bytes.
     pub batch_bytes: usize,
     /// A batch is closed once it has read or written this many bytes of values.
@@ -47,9 +79,13 @@ pub struct Config {
     pub step_rows: usize,
     /// Maximum size of the fields that a hash or set keeps in its header. Every write logs the entire header.
     pub max_packed_bytes: usize,
-    /// A collection is deleted inline if it has never had more rows than this. That also bounds the number of
-    /// tombstones that the deletion has to skip.
+    /// The rows of more elements than this are deleted in the background.
     pub max_inline_delete_rows: u64,
+    /// The members of a collection are moved to a new table after this many deletions, plus the second number for each
+    /// member that remains.
+    pub max_ignored_tombstones: u64,
+    pub max_tombstones_per_row: u64,
+    pub tree: Sizes,
     /// Maximum encoded size of a reply that is remembered for a request ID.
     pub max_remembered_bytes: usize,
     /// Like `max_remembered_bytes`, but for a blocking command, whose reply is the only copy of a popped element.
@@ -62,11 +98,14 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Config {
-        let full = Limits {
+        let strict = Limits {
             rows: 256 << 10,
             work_bytes: 32 << 20,
             written_bytes: 10 << 20,
+            min_row_bytes: 0,
             reply_bytes: 64 << 20,
+            script_bytes: 64 << 20,
+            channel_bytes: MAX_CHANNEL_BYTES,
             time_us: 500_000,
         };
         let light = Limits {
@@ -74,26 +113,59 @@ impl Default for Config {
             work_bytes: 256 << 10,
             written_bytes: 512 << 10,
             reply_bytes: 256 << 10,
+            // This bounds the time that a single instruction can take.
+            script_bytes: 4 << 20,
             time_us: 10_000,
+            ..strict
         };
         Config {
             max_value: crate::kv::model::MAX_VALUE_SIZE,
             promoted_incarnation: 0,
             light,
-            full,
+            heavy: Limits {
+                rows: 64 << 10,
+                reply_bytes: 16 << 20,
+                script_bytes: 16 << 20,
+                time_us: 100_000,
+                ..strict
+            },
             small_read: Limits { rows: 1024, work_bytes: 1 << 20, reply_bytes: 1 << 20, ..light },
-            large_read: Limits { work_bytes: 64 << 20, time_us: 1_500_000, ..full },
+            long: Limits::long(TransactionLimits::default()),
+            strict,
+            strict_read: Limits { work_bytes: 64 << 20, time_us: 1_500_000, ..strict },
+            part_bytes: 2 << 20,
+            max_unstreamed_bytes: 4 << 20,
+            piece_bytes: 1 << 20,
             batch_bytes: 4 << 20,
             batch_work_bytes: 8 << 20,
             batch_time_us: 20_000,
             step_rows: 4000,
             max_packed_bytes: 1024,
             max_inline_delete_rows: 128,
+            max_ignored_tombstones: 512,
+            max_tombstones_per_row: 4,
+            tree: Sizes::default(),
             max_remembered_bytes: 256,
             max_remembered_pop_bytes: 1 << 20,
             max_remembered_script_bytes: 16 << 10,
             scripts: ScriptConfig::default(),
         }
+    }
+}
+
+impl Config {
+    /// Returns the final budget of a write.
+    pub fn limits_of(&self, caller: &Caller) -> Limits {
+        if caller.is_restricted() { self.strict } else { self.long }
+    }
+
+    /// Returns the final budget of a read from a snapshot.
+    pub fn read_limits_of(&self, caller: &Caller) -> Limits {
+        if caller.is_restricted() { self.strict_read } else { self.long }
+    }
+
+    pub fn request_limits_of(&self, caller: &Caller) -> RequestLimits {
+        RequestLimits::of(caller, self.max_value, self.long.written_bytes)
     }
 }
 

@@ -1,22 +1,20 @@
-//! Rows that are ordered by a hash of the member. They store hashes, sets, and the scores of sorted sets.
+//! [`Members`] that are ordered by a hash of their name. They store hashes, sets, and the scores of sorted sets.
 //!
-//! The subkey is `tag | position | member`, where the *position* is a 48-bit hash of the member. A `*SCAN` cursor
-//! is simply a position, so it needs no state, stays valid on every node, and can be represented exactly as a
-//! JavaScript number. A scan returns each member at most once. Random members are found by seeking to a random
-//! position.
+//! The subkey is `position | name`, where the *position* is a 48-bit hash of the name. A `*SCAN` cursor is simply a
+//! position, so it needs no state, stays valid on every node, and can be represented exactly as a JavaScript number. A
+//! scan returns each member at most once. Random members are found by seeking to a random position.
 
 use super::Txn;
-use super::collection::{Collection, HeaderState, Order, Row};
+use super::members::{Members, Row};
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Reply};
-use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
-use std::ops::{Bound, ControlFlow};
+use std::ops::ControlFlow;
 
 const POSITION_LEN: usize = 6;
 const MAX_POSITION: u64 = (1 << (8 * POSITION_LEN)) - 1;
 /// For a collection of at most this many members, a scan ignores the requested count.
-const SMALL_COLLECTION_LEN: u64 = 128;
+pub const SMALL_COLLECTION_LEN: u64 = 128;
 /// A page ends after this many members or bytes.
 const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
@@ -55,152 +53,83 @@ impl ScanOptions {
     }
 }
 
-/// A table with one row per element of its collection.
-#[derive(Debug, Clone, Copy)]
-pub struct Hashed {
-    /// Where the rows are stored.
-    pub space: Space,
-    /// A prefix for each subkey, which separates this table from others in the same space.
-    pub tag: &'static [u8],
+/// Returns the subkey of the member `name`.
+pub(crate) fn subkey(txn: &Txn<'_>, name: &[u8]) -> Result<Vec<u8>, Failure> {
+    txn.budget.charge_work(name.len() as u64)?;
+    // A cryptographic hash keeps clients from giving many members the same position.
+    Ok([&blake3::hash(name).as_bytes()[..POSITION_LEN], name].concat())
 }
 
-impl Hashed {
-    /// Returns the subkey of `member`.
-    pub fn subkey(&self, member: &[u8]) -> Vec<u8> {
-        // A cryptographic hash keeps clients from giving many members the same position.
-        [self.tag, &blake3::hash(member).as_bytes()[..POSITION_LEN], member].concat()
-    }
-
-    /// Returns the member that `row` belongs to.
-    pub fn member(&self, row: &Row) -> Blob {
-        Blob(row.subkey.0.slice((self.tag.len() + POSITION_LEN).min(row.subkey.len())..))
-    }
-
-    fn position(&self, row: &Row) -> u64 {
-        decode_position(row.subkey.get(self.tag.len()..).unwrap_or_default())
-    }
-
-    /// Visits at most `limit` rows, starting at `position`.
-    pub(crate) fn visit<S: HeaderState>(
-        &self,
-        txn: &Txn<'_>,
-        collection: &Collection<'_, S>,
-        position: u64,
-        mut limit: u64,
-        mut visit: impl FnMut(Row) -> Result<ControlFlow<()>, Failure>,
-    ) -> Result<(), Failure> {
-        if limit == 0 || position > MAX_POSITION {
-            return Ok(());
-        }
-        let from = [self.tag, &position.to_be_bytes()[8 - POSITION_LEN..]].concat();
-        collection.scan(
-            txn,
-            self.space,
-            (Bound::Included(&from), Bound::Unbounded),
-            Order::Ascending,
-            |row| {
-                if !row.subkey.starts_with(self.tag) {
-                    return Ok(ControlFlow::Break(()));
-                }
-                limit -= 1;
-                visit(row).map(|flow| if limit == 0 { ControlFlow::Break(()) } else { flow })
-            },
-        )
-    }
-
-    fn collect<S: HeaderState>(
-        &self,
-        txn: &Txn<'_>,
-        collection: &Collection<'_, S>,
-        position: u64,
-        limit: u64,
-    ) -> Result<Vec<Row>, Failure> {
-        let mut rows = Vec::new();
-        self.visit(txn, collection, position, limit, |row| {
-            rows.push(row);
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok(rows)
-    }
-
-    /// Returns the row of the member with this BLAKE3 hash.
-    pub(crate) fn find<S: HeaderState>(
-        &self,
-        txn: &Txn<'_>,
-        collection: &Collection<'_, S>,
-        hash: &[u8; blake3::OUT_LEN],
-    ) -> Result<Option<Row>, Failure> {
-        let (position, mut found) = (decode_position(hash), None);
-        self.visit(txn, collection, position, collection.len, |row| {
-            if self.position(&row) == position {
-                found = Some(row).filter(|row| blake3::hash(&self.member(row)) == *hash);
-                if found.is_none() {
-                    return Ok(ControlFlow::Continue(()));
-                }
-            }
-            Ok(ControlFlow::Break(()))
-        })?;
-        Ok(found)
-    }
-
-    /// Returns every row.
-    pub(crate) fn all<S: HeaderState>(
-        &self,
-        txn: &Txn<'_>,
-        collection: &Collection<'_, S>,
-    ) -> Result<Vec<Row>, Failure> {
-        txn.budget.check_collection_rows(collection.len)?;
-        self.collect(txn, collection, 0, collection.len)
-    }
-
-    /// Returns the cursor of the next page (zero if this is the last page) and the matching rows of this page.
-    pub(crate) fn scan<S: HeaderState>(
-        &self,
-        txn: &Txn<'_>,
-        collection: &Collection<'_, S>,
-        options: &ScanOptions,
-    ) -> Result<(u64, Vec<Row>), Failure> {
-        let is_small = collection.len <= SMALL_COLLECTION_LEN;
-        let count = if is_small { collection.len } else { options.count.clamp(1, MAX_PAGE_LEN) };
-        let (mut rows, mut bytes, mut next) = (Vec::new(), 0, 0);
-        self.visit(txn, collection, options.cursor, collection.len, |row| {
-            // Rows with the same position must be on the same page, because a cursor cannot point between them.
-            let is_full = rows.len() as u64 >= count || bytes >= MAX_PAGE_BYTES;
-            if is_full && rows.last().is_some_and(|last| self.position(last) != self.position(&row)) {
-                next = self.position(&row);
-                return Ok(ControlFlow::Break(()));
-            }
-            bytes += row.subkey.len() as u64 + row.size();
-            rows.push(row);
-            Ok(ControlFlow::Continue(()))
-        })?;
-        Ok((next, options.filter(txn, rows, |row| self.member(row))?))
-    }
-
-    /// Returns random rows, as described for [`pick`].
-    pub(crate) fn sample<S: HeaderState>(
-        &self,
-        txn: &Txn<'_>,
-        collection: &Collection<'_, S>,
-        count: i64,
-    ) -> Result<Vec<Row>, Failure> {
-        if count == 0 {
-            return Ok(Vec::new());
-        }
-        let wanted = count.unsigned_abs();
-        let extra = wanted.saturating_mul(3).clamp(MIN_EXTRA_CANDIDATES, MAX_EXTRA_CANDIDATES);
-        let run = wanted + extra;
-        if run >= collection.len {
-            return pick(txn, self.all(txn, collection)?, count);
-        }
-        let mut rows = self.collect(txn, collection, txn.random() & MAX_POSITION, run)?;
-        rows.extend(self.collect(txn, collection, 0, run - rows.len() as u64)?);
-        pick(txn, rows, count)
-    }
+/// Returns the name of the member that `row` belongs to.
+pub(crate) fn name_of(row: &Row) -> Blob {
+    row.subkey_after(POSITION_LEN)
 }
 
-fn decode_position(bytes: &[u8]) -> u64 {
-    bytes.iter().take(POSITION_LEN).fold(0, |position, byte| position << 8 | u64::from(*byte))
+fn position_of(row: &Row) -> u64 {
+    row.subkey().iter().take(POSITION_LEN).fold(0, |position, byte| position << 8 | u64::from(*byte))
+}
+
+/// Passes the rows from `position` on to `add`, until it returns that it is full. Returns the position at which to
+/// continue, or `None` at the end.
+pub(crate) fn read_from(
+    txn: &Txn<'_>,
+    members: &Members,
+    position: u64,
+    mut add: impl FnMut(Row) -> Result<bool, Failure>,
+) -> Result<Option<u64>, Failure> {
+    if position > MAX_POSITION {
+        return Ok(None);
+    }
+    let (mut full_at, mut next) = (None, None);
+    members.scan(txn, &position.to_be_bytes()[8 - POSITION_LEN..], |row| {
+        let position = position_of(&row);
+        // A position cannot point between rows that share it.
+        if full_at.is_some_and(|last| last != position) {
+            next = Some(position);
+            return Ok(ControlFlow::Break(()));
+        }
+        full_at = (add(row)? || full_at.is_some()).then_some(position);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(next)
+}
+
+/// Returns the cursor of the next page (zero if this is the last page) and the matching rows of this page.
+pub(crate) fn scan(
+    txn: &Txn<'_>,
+    members: &Members,
+    options: &ScanOptions,
+) -> Result<(u64, Vec<Row>), Failure> {
+    let is_small = members.len() <= SMALL_COLLECTION_LEN;
+    let count = if is_small { members.len() } else { options.count.clamp(1, MAX_PAGE_LEN) };
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let next = read_from(txn, members, options.cursor, |row| {
+        bytes += row.subkey().len() as u64 + row.size();
+        rows.push(row);
+        Ok(rows.len() as u64 >= count || bytes >= MAX_PAGE_BYTES)
+    })?;
+    Ok((next.unwrap_or(0), options.filter(txn, rows, name_of)?))
+}
+
+/// Returns random rows, as described for [`pick`].
+pub(crate) fn sample(txn: &Txn<'_>, members: &Members, count: i64) -> Result<Vec<Row>, Failure> {
+    if count == 0 {
+        return Ok(Vec::new());
+    }
+    let wanted = count.unsigned_abs();
+    let extra = wanted.saturating_mul(3).clamp(MIN_EXTRA_CANDIDATES, MAX_EXTRA_CANDIDATES);
+    let (run, mut rows) = ((wanted + extra).min(members.len()) as usize, Vec::new());
+    let start = if run as u64 == members.len() { 0 } else { txn.random() & MAX_POSITION };
+    for position in [start, 0] {
+        if rows.len() < run {
+            members.scan(txn, &position.to_be_bytes()[8 - POSITION_LEN..], |row| {
+                txn.charge_reply(row.memory() as u64)?;
+                rows.push(row);
+                Ok(if rows.len() < run { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            })?;
+        }
+    }
+    pick(txn, rows, count)
 }
 
 /// Picks up to `count` distinct candidates at random. A negative count picks exactly that many, with repeats.
@@ -208,6 +137,7 @@ pub(crate) fn pick<T: Clone>(txn: &Txn<'_>, mut candidates: Vec<T>, count: i64) 
     let (len, wanted) = (candidates.len(), count.unsigned_abs());
     let below = |bound: usize| (txn.random() % bound as u64) as usize;
     if count < 0 && len > 0 {
+        txn.charge_reply(wanted.saturating_mul(size_of::<T>() as u64))?;
         txn.charge_rows(wanted)?;
         return Ok((0..wanted).map(|_| candidates[below(len)].clone()).collect());
     }

@@ -7,12 +7,16 @@ pub mod cleanup;
 pub mod collection;
 mod config;
 mod deletions;
+pub mod garbage;
 pub mod hashed;
+pub mod members;
 mod overlay;
 mod published;
 pub mod quotas;
 mod records;
 pub mod sessions;
+mod trees;
+pub mod verify;
 
 pub use budget::Budget;
 pub use config::{Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
@@ -23,18 +27,24 @@ pub use records::{KeyEntry, is_expired, store_plain};
 
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::Migrations;
-use super::model::{Counters, DatabaseCounts, Failure, Key, Message, add_owned, migrating};
+use super::model::{
+    Counters, DatabaseCounts, Failure, Key, Message, Pin, Reply, Selection, StreamedReply, add_owned,
+    migrating,
+};
 use crate::access::Caller;
 use crate::api::slots::SlotTable;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
+use crate::store::keys::{self, Space};
 use crate::store::record::{self, Meta};
-use crate::store::state::View;
+use crate::store::state::{View, Visitor};
+use bytes::Bytes;
 use overlay::{Contents, Savepoint};
 use std::borrow::Cow;
 use std::cell::Cell;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The inputs shared by all transactions in a batch or a read request.
 pub struct Environment<'a> {
@@ -52,6 +62,8 @@ pub struct Environment<'a> {
     /// Set when a key was treated as expired although the log's clock has not reached its expiry time. A later
     /// leader with a slower clock could return the key again, unless the current time is logged.
     pub saw_unlogged_expiry: Cell<bool>,
+    /// Stops a running script when it is set.
+    pub cancelled: Option<&'a Arc<AtomicBool>>,
 }
 
 /// The in-memory state that a transaction can change.
@@ -101,6 +113,8 @@ pub struct Txn<'a> {
     pub has_chunked_reply: bool,
     /// Whether replies contain the bytes of chunked values instead of references to them. Scripts require this.
     pub inlines_values: bool,
+    /// Whether a reply may be a [`Reply::Streamed`]. This requires that the snapshot outlives the transaction.
+    pub may_stream: bool,
     /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
     grows: bool,
 }
@@ -126,11 +140,12 @@ impl<'a> Txn<'a> {
                 migrations: Cow::Borrowed(&state.migrations),
             },
             deletions,
-            max_written_bytes: budget.max_written_bytes(),
+            max_written_bytes: budget.limits().written_bytes,
             may_throttle: false,
             touched_migrating_slot: false,
             has_chunked_reply: false,
             inlines_values: false,
+            may_stream: false,
             grows: false,
         }
     }
@@ -143,7 +158,7 @@ impl<'a> Txn<'a> {
         StateChanges { counters, slots: modified(slots), migrations: modified(migrations), grows: self.grows }
     }
 
-    /// Runs `action`, and rolls back its writes if it fails with [`Failure::Command`].
+    /// Runs `action`, and rolls back its writes if it fails with [`Failure::Command`]. Calls must not be nested.
     pub fn with_savepoint<T>(
         &mut self,
         action: impl FnOnce(&mut Self) -> Result<T, Failure>,
@@ -154,7 +169,37 @@ impl<'a> Txn<'a> {
             self.overlay.roll_back(savepoint);
             self.state.counters = counters;
         }
+        self.overlay.release(savepoint);
         result
+    }
+
+    /// Runs `action`, whose result does not become part of the reply. The memory that it was charged is then available
+    /// again.
+    pub fn with_scratch_memory<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.budget.reply_bytes();
+        let result = action(self);
+        self.budget.reset_reply_bytes(before);
+        result
+    }
+
+    /// Replies with the `selection` of `key`, or with its first piece if the rest can be streamed.
+    ///
+    /// `read` returns the next elements and removes them from the selection. It must stop once its second argument
+    /// returns `true`.
+    pub fn reply_with(
+        &self,
+        key: &Key,
+        mut selection: Selection,
+        read: impl FnOnce(&mut Selection, &dyn Fn() -> bool) -> Result<Reply, Failure>,
+    ) -> Result<Reply, Failure> {
+        let (count, before) = (selection.count(), self.budget.reply_bytes());
+        let max_bytes = if self.may_stream { self.config().max_unstreamed_bytes } else { u64::MAX };
+        let head = read(&mut selection, &|| self.budget.reply_bytes() - before >= max_bytes)?;
+        if selection.count() == 0 {
+            return Ok(head);
+        }
+        let (key, pin) = (key.clone(), Pin::default());
+        Ok(Reply::Streamed(Box::new(StreamedReply { head, count, key, rest: selection, pin })))
     }
 
     /// Runs `read`, and aborts the transaction if it writes. The write would be lost if the transaction ran on a
@@ -310,6 +355,15 @@ impl<'a> Txn<'a> {
         }
     }
 
+    /// Like [`Txn::get`], but the result may share its memory with the row cache.
+    pub fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>, Failure> {
+        self.budget.charge_row()?;
+        match self.overlay.get(row) {
+            Some(contents) => Ok(contents.encoded().map(|contents| contents.into_owned().into())),
+            None => Ok(self.view().get_shared(row)?),
+        }
+    }
+
     /// Visits the rows with `from <= row < to` in ascending order.
     pub fn scan(
         &self,
@@ -317,17 +371,25 @@ impl<'a> Txn<'a> {
         to: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
-        self.scan_merged(from, to, false, &mut visit)
+        self.merge(from, to, |visit| self.view().scan(from, to, visit), &mut visit)
     }
 
-    /// Visits the rows with `from <= row < to` in descending order.
-    pub fn scan_reverse(
+    /// Visits the members of a table from the subkey `from` on.
+    fn scan_table(
         &self,
+        space: Space,
+        (slot, id): (u16, u64),
         from: &[u8],
-        to: &[u8],
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+        visit: &mut RowVisitor<'_>,
     ) -> Result<(), Failure> {
-        self.scan_merged(from, to, true, &mut visit)
+        // A seek is charged as one row even if it finds nothing.
+        self.budget.charge_row()?;
+        let (from, guard) = keys::table_range(space, slot, id, from);
+        let is_new = self.overlay.get(&guard).is_some();
+        let scan_stored = |visit: &mut Visitor<'_>| {
+            if is_new { Ok(()) } else { self.view().scan_guarded(&from, &guard, visit) }
+        };
+        self.merge(&from, &guard, scan_stored, visit)
     }
 
     /// Returns the first `limit` rows with `from <= row < to`, without their values.
@@ -340,11 +402,12 @@ impl<'a> Txn<'a> {
         Ok(rows)
     }
 
-    fn scan_merged(
+    /// Merges the overlay's rows into a scan of the stored ones.
+    fn merge(
         &self,
         from: &[u8],
         to: &[u8],
-        reverse: bool,
+        scan_stored: impl FnOnce(&mut Visitor<'_>) -> crate::error::Result<()>,
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), Failure> {
         if from >= to {
@@ -353,16 +416,13 @@ impl<'a> Txn<'a> {
         // The store does not report the tombstones that a scan skips, so that work is bounded only by the time
         // limit.
         self.budget.check_time()?;
-        let mut written = self.overlay.range(from, to);
-        let mut written =
-            std::iter::from_fn(|| if reverse { written.next_back() } else { written.next() }).peekable();
+        let mut written = self.overlay.range(from, to).peekable();
         let mut emit =
             |row: &[u8], value: &[u8]| self.budget.charge_scanned(row).and_then(|()| visit(row, value));
         // Emits the overlay's rows up to `stored`, followed by `stored` itself unless the overlay shadows it.
         // `None` marks the end of the stored rows.
         let mut advance = |stored: Option<(&[u8], &[u8])>| {
-            let is_due =
-                |row: &[u8]| stored.is_none_or(|(next, _)| if reverse { row >= next } else { row <= next });
+            let is_due = |row: &[u8]| stored.is_none_or(|(next, _)| row <= next);
             let mut shadowed = false;
             while let Some((row, contents)) = written.next_if(|(row, _)| is_due(row)) {
                 shadowed = stored.is_some_and(|(next, _)| row == next);
@@ -381,17 +441,13 @@ impl<'a> Txn<'a> {
             flow = advance(Some((row, value)));
             flow.as_ref().map_or(ControlFlow::Break(()), |flow| *flow)
         };
-        if reverse {
-            self.view().scan_reverse(from, to, &mut visit_stored)?;
-        } else {
-            self.view().scan(from, to, &mut visit_stored)?;
-        }
+        scan_stored(&mut visit_stored)?;
         if flow?.is_continue() { advance(None).map(drop) } else { Ok(()) }
     }
 
     /// Writes a row, without any access check.
-    pub fn put(&mut self, row: &[u8], value: Vec<u8>) -> Result<(), Failure> {
-        self.write(row, Contents::Row(&value), None)
+    pub fn put(&mut self, row: &[u8], value: &[u8]) -> Result<(), Failure> {
+        self.write(row, Contents::Row(value), None)
     }
 
     /// Deletes a row, without any access check.
@@ -411,15 +467,23 @@ impl<'a> Txn<'a> {
         contents: Contents<'_>,
         change: Option<Change>,
     ) -> Result<(), Failure> {
-        // A superseded write is omitted from the log entry, but stays in memory.
+        // A superseded write is omitted from the log entry, but has taken time.
         if self.overlay.write(row, contents, change)? {
             self.budget.charge_work(row.len() as u64)?;
         }
-        if self.overlay.pending_bytes() > self.max_written_bytes {
-            Err(self.budget.too_much_data())
-        } else {
-            Ok(())
-        }
+        self.check_written(0)
+    }
+
+    /// Checks that the writes so far and `more_bytes` fit into the budget.
+    fn check_written(&self, more_bytes: u64) -> Result<(), Failure> {
+        let fits = self.written_bytes() + more_bytes <= self.max_written_bytes;
+        if fits { Ok(()) } else { Err(self.budget.too_much_data()) }
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.overlay
+            .pending_bytes()
+            .max(self.overlay.pending_row_count() * self.budget.limits().min_row_bytes)
     }
 
     /// Publishes `message` once the transaction has committed.
@@ -465,7 +529,7 @@ impl<'a> Txn<'a> {
 
     /// Returns whether half of the budget has been spent, in which case a resumable step should stop.
     pub fn is_half_spent(&self) -> bool {
-        self.budget.is_half_spent(self.overlay.pending_bytes())
+        self.budget.is_half_spent(self.written_bytes())
     }
 
     /// Defers the transaction if it runs with a reduced budget.

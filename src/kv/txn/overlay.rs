@@ -3,18 +3,28 @@
 //! A write is encoded straight into the entry, and an ordered index points to the latest one for each row. Rolling back
 //! truncates the entry. A transaction's part of the entry is rewritten only if it has overwritten its own writes, or has
 //! instructions or large values.
+//!
+//! Consecutive transactions tend to change the same pages of a tree, so pages are kept apart, and only their final
+//! images are appended to the entry.
 
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
 use crate::kv::model::{Bucket, KeyCount};
+use crate::kv::tree::Page;
 use crate::store::keys::RowKey;
+use foldhash::HashMap;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
 /// A larger value is shared rather than copied until its transaction commits, so that reading it back is cheap.
 pub const MAX_COPIED_VALUE_BYTES: usize = 4096;
+
+/// Superseded writes are not freed until they take this many bytes.
+const MIN_FREED_BYTES: u64 = 256 << 10;
+/// An upper bound on the bytes that a write adds to the entry in addition to its row and contents.
+const ITEM_OVERHEAD: usize = 8;
 
 /// The new contents of a row. See [`Mutation`].
 #[derive(Debug, Clone, Copy)]
@@ -70,6 +80,33 @@ struct Write {
     superseded: bool,
 }
 
+/// The latest image of a page.
+#[derive(Debug)]
+struct PageWrite {
+    /// `None` if the page is deleted.
+    page: Option<Page>,
+    /// The number of transactions that were committed before the one that wrote it.
+    transaction: usize,
+}
+
+impl PageWrite {
+    fn size(&self, row: &[u8]) -> usize {
+        ITEM_OVERHEAD + row.len() + self.page.as_ref().map_or(0, Page::size)
+    }
+}
+
+/// The sizes that a rollback restores.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Sizes {
+    /// The bytes and rows that the current transaction adds to the entry.
+    pending_bytes: u64,
+    pending_rows: u64,
+    /// The memory of the current transaction's superseded writes.
+    superseded_bytes: u64,
+    /// The encoded size of all pages.
+    page_bytes: usize,
+}
+
 /// A state that [`Overlay::roll_back`] can return to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Savepoint {
@@ -78,7 +115,8 @@ pub struct Savepoint {
     count_deltas: usize,
     instructions: usize,
     messages: usize,
-    pending_bytes: u64,
+    replaced_pages: usize,
+    sizes: Sizes,
 }
 
 /// The effects of the transactions in a batch.
@@ -87,6 +125,10 @@ pub struct Overlay {
     payload: Vec<u8>,
     writes: Vec<Write>,
     latest: BTreeMap<RowKey, usize>,
+    pages: HashMap<RowKey, PageWrite>,
+    /// The images that the current transaction has replaced, oldest first.
+    replaced_pages: Vec<(RowKey, Option<PageWrite>)>,
+    transactions: usize,
     /// Changes to the key counts, which are added up when the batch is closed.
     pub count_deltas: Vec<(Bucket, KeyCount)>,
     pub instructions: Vec<Instruction>,
@@ -94,8 +136,7 @@ pub struct Overlay {
     pub messages: Vec<crate::kv::model::Message>,
     /// Where the current transaction began.
     committed: Savepoint,
-    /// The encoded size of the current transaction's writes.
-    pending_bytes: u64,
+    sizes: Sizes,
 }
 
 impl Overlay {
@@ -107,12 +148,22 @@ impl Overlay {
 
     /// Returns the size of the entry without the current transaction.
     pub fn committed_bytes(&self) -> usize {
-        self.committed.payload
+        self.committed.payload + self.committed.sizes.page_bytes
     }
 
     /// Returns the entry. There must be no current transaction, and the rows cannot be read afterwards.
-    pub fn take_payload(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.payload)
+    pub fn take_payload(&mut self) -> Result<Vec<u8>> {
+        let mut payload = std::mem::take(&mut self.payload);
+        if !self.pages.is_empty() {
+            let mut pages: Vec<_> = self.pages.drain().collect();
+            pages.sort_unstable_by(|left, right| left.0.cmp(&right.0));
+            payload.reserve(self.sizes.page_bytes + 256);
+            for (row, PageWrite { page, .. }) in pages {
+                let mutation = page.as_ref().map_or(Mutation::Delete, |page| Mutation::Put(page.bytes()));
+                EntryItem::Write { row: &row, mutation, change: None }.append_to(&mut payload)?;
+            }
+        }
+        Ok(payload)
     }
 
     fn decode<'a>(&'a self, write: &'a Write) -> (&'a [u8], Contents<'a>) {
@@ -138,7 +189,7 @@ impl Overlay {
     }
 
     /// Returns the written rows with `from <= row < to`. Requires `from < to`.
-    pub fn range(&self, from: &[u8], to: &[u8]) -> impl DoubleEndedIterator<Item = (&[u8], Contents<'_>)> {
+    pub fn range(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = (&[u8], Contents<'_>)> {
         let rows = self.latest.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
         rows.map(|(_, position)| self.decode(&self.writes[*position]))
     }
@@ -167,30 +218,56 @@ impl Overlay {
         let superseded = previous.filter(|position| *position >= self.committed.writes);
         if let Some(position) = superseded {
             self.writes[position].superseded = true;
-            self.pending_bytes -= self.writes[position].size;
+            self.sizes.pending_bytes -= self.writes[position].size;
+            self.sizes.superseded_bytes += self.writes[position].size + size_of::<Write>() as u64;
         }
-        self.pending_bytes += size;
+        self.sizes.pending_bytes += size;
+        self.sizes.pending_rows += u64::from(superseded.is_none());
         self.writes.push(Write { item, attachment, size, previous, superseded: false });
         Ok(superseded.is_some())
     }
 
+    /// Returns a page that was written with [`Overlay::write_page`]. The inner `None` means that it was deleted.
+    pub fn page(&self, row: &[u8]) -> Option<Option<&Page>> {
+        self.pages.get(row).map(|write| write.page.as_ref())
+    }
+
+    /// Writes or deletes a page. Only [`Overlay::page`] can read it.
+    pub fn write_page(&mut self, row: RowKey, page: Option<Page>) {
+        let write = PageWrite { page, transaction: self.transactions };
+        let size = write.size(&row);
+        let replaced = self.pages.insert(row.clone(), write);
+        let replaced_size = replaced.as_ref().map_or(0, |replaced| replaced.size(&row));
+        self.sizes.page_bytes = self.sizes.page_bytes + size - replaced_size;
+        self.sizes.pending_bytes += size as u64;
+        match is_first_write(self.transactions, &replaced) {
+            true => self.sizes.pending_rows += 1,
+            false => self.sizes.pending_bytes -= replaced_size as u64,
+        }
+        self.replaced_pages.push((row, replaced));
+    }
+
+    /// Returns the number of rows that the current transaction has written.
+    pub fn pending_row_count(&self) -> u64 {
+        self.sizes.pending_rows
+    }
+
     /// Returns the number of bytes that the current transaction adds to the log entry.
     pub fn pending_bytes(&self) -> u64 {
-        self.pending_bytes
+        self.sizes.pending_bytes
     }
 
     /// Whether the current transaction has any effect.
     pub fn has_pending(&self) -> bool {
-        self.writes.len() > self.committed.writes || self.instructions.len() > self.committed.instructions
+        self.sizes.pending_rows > 0 || self.instructions.len() > self.committed.instructions
     }
 
     /// Returns the rows that were written after `savepoint`, without duplicates.
     pub fn rows_since(&self, savepoint: Savepoint) -> impl Iterator<Item = &[u8]> {
-        self.writes
-            .iter()
-            .skip(savepoint.writes)
-            .filter(|write| !write.superseded)
-            .map(|write| self.decode(write).0)
+        let writes = self.writes.iter().skip(savepoint.writes).filter(|write| !write.superseded);
+        let pages = self.replaced_pages.iter().skip(savepoint.replaced_pages);
+        let pages = pages.filter(|(_, replaced)| is_first_write(self.transactions, replaced));
+        writes.map(|write| self.decode(write).0).chain(pages.map(|(row, _)| &row[..]))
     }
 
     /// Returns the rows that the current transaction has written, without duplicates.
@@ -205,7 +282,8 @@ impl Overlay {
             count_deltas: self.count_deltas.len(),
             instructions: self.instructions.len(),
             messages: self.messages.len(),
-            pending_bytes: self.pending_bytes,
+            replaced_pages: self.replaced_pages.len(),
+            sizes: self.sizes,
         }
     }
 
@@ -223,11 +301,57 @@ impl Overlay {
                 None => drop(self.latest.remove(&row)),
             }
         }
+        for (row, replaced) in self.replaced_pages.drain(savepoint.replaced_pages..).rev() {
+            match replaced {
+                Some(write) => drop(self.pages.insert(row, write)),
+                None => drop(self.pages.remove(&row)),
+            }
+        }
         self.payload.truncate(savepoint.payload);
         self.count_deltas.truncate(savepoint.count_deltas);
         self.instructions.truncate(savepoint.instructions);
         self.messages.truncate(savepoint.messages);
-        self.pending_bytes = savepoint.pending_bytes;
+        self.sizes = savepoint.sizes;
+    }
+
+    /// Frees what only a rollback to `savepoint` would need. Afterwards, the transaction can only be rolled back as a
+    /// whole.
+    #[inline]
+    pub fn release(&mut self, savepoint: Savepoint) {
+        if self.replaced_pages.len() > savepoint.replaced_pages {
+            let is_obsolete = |(_, replaced): &mut (_, _)| !is_first_write(self.transactions, replaced);
+            self.replaced_pages.extract_if(savepoint.replaced_pages.., is_obsolete).for_each(drop);
+        }
+        let Sizes { superseded_bytes, pending_bytes, pending_rows, .. } = self.sizes;
+        if superseded_bytes > MIN_FREED_BYTES
+            && superseded_bytes > pending_bytes + pending_rows * size_of::<Write>() as u64
+        {
+            self.free_superseded_writes();
+        }
+    }
+
+    /// Keeps the memory of a transaction that writes the same rows again and again proportional to its effects.
+    fn free_superseded_writes(&mut self) {
+        let Savepoint { payload: start, writes: first, .. } = self.committed;
+        let (draft, writes) = (self.payload.split_off(start), self.writes.split_off(first));
+        self.payload.extend_from_slice(&draft[..writes.first().map_or(0, |write| write.item.start - start)]);
+        for write in writes.iter().filter(|write| !write.superseded) {
+            let mut previous = write.previous;
+            while let Some(position) = previous.filter(|position| *position >= first) {
+                previous = writes[position - first].previous;
+            }
+            let item = self.payload.len()..self.payload.len() + write.item.len();
+            self.payload.extend_from_slice(&draft[write.item.start - start..write.item.end - start]);
+            let moved = Write { item, previous, attachment: write.attachment.clone(), ..*write };
+            self.latest.insert(RowKey::from_slice(self.decode(&moved).0), self.writes.len());
+            self.writes.push(moved);
+        }
+        self.sizes.superseded_bytes = 0;
+        let mut deltas = BTreeMap::<Bucket, KeyCount>::new();
+        for (bucket, delta) in self.count_deltas.drain(self.committed.count_deltas..) {
+            *deltas.entry(bucket).or_default() += delta;
+        }
+        self.count_deltas.extend(deltas);
     }
 
     /// Discards the current transaction.
@@ -243,7 +367,9 @@ impl Overlay {
         {
             self.rewrite()?;
         }
-        self.pending_bytes = 0;
+        self.sizes = Sizes { page_bytes: self.sizes.page_bytes, ..Sizes::default() };
+        self.replaced_pages.clear();
+        self.transactions += 1;
         self.committed = self.savepoint();
         Ok(())
     }
@@ -253,7 +379,7 @@ impl Overlay {
         let start = self.committed.payload;
         let draft = self.payload.split_off(start);
         // The extra capacity keeps the rest of the entry from reallocating a large payload.
-        self.payload.reserve(self.pending_bytes as usize + 256);
+        self.payload.reserve(self.sizes.pending_bytes as usize + 256);
         EntryItem::Transaction.append_to(&mut self.payload)?;
         for instruction in &self.instructions[self.committed.instructions..] {
             EntryItem::Instruction(instruction.clone()).append_to(&mut self.payload)?;
@@ -276,4 +402,9 @@ impl Overlay {
         }
         Ok(())
     }
+}
+
+/// Returns whether a page that `transaction` has replaced was not written by that transaction.
+fn is_first_write(transaction: usize, replaced: &Option<PageWrite>) -> bool {
+    replaced.as_ref().is_none_or(|replaced| replaced.transaction != transaction)
 }

@@ -25,6 +25,8 @@ pub struct Published {
     pub pins: Arc<ChunkPins>,
     /// The number of calls to [`super::Txn::random`] on this replica.
     pub random_draws: Arc<AtomicU64>,
+    /// The number of rows that reads from snapshots have visited on this replica.
+    pub rows_read: Arc<AtomicU64>,
 }
 
 impl Published {

@@ -25,7 +25,7 @@ pub fn adjust_quota(txn: &mut Txn<'_>, quota: Counted, tenant: Tenant, delta: i6
     let count = u64::from_le_bytes(stored).saturating_add_signed(delta);
     match count {
         0 => txn.delete_row(&row)?,
-        _ => txn.put(&row, count.to_le_bytes().to_vec())?,
+        _ => txn.put(&row, &count.to_le_bytes())?,
     }
     Ok(count)
 }

@@ -1,7 +1,7 @@
 //! Reading and writing keys. A write keeps the counts, the expiry index and the chunks consistent with the
 //! record.
 
-use super::chunks::Garbage;
+use super::garbage::{Dropped, Garbage};
 use super::overlay::{Contents, MAX_COPIED_VALUE_BYTES};
 use super::{Txn, blocks};
 use crate::api::Condition;
@@ -10,7 +10,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{
-    ChunkedValue, CommandError, Failure, Key, KeyCount, Reply, Value, ValueData, check_value_size,
+    ChunkedValue, CommandError, Failure, Key, KeyCount, Pin, Reply, Value, ValueData, check_value_size,
 };
 use crate::store::keys::{self, RowKey};
 use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
@@ -22,6 +22,14 @@ use std::ops::Range;
 pub struct Stored {
     pub meta: Meta,
     body: Body,
+    /// Whether the chunks or elements remain when this record is replaced or deleted.
+    keeps_rows: bool,
+}
+
+impl Stored {
+    fn new(meta: Meta, body: Body) -> Stored {
+        Stored { meta, body, keeps_rows: false }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -42,7 +50,11 @@ pub struct KeyEntry<'k> {
     expired: bool,
 }
 
-impl KeyEntry<'_> {
+impl<'k> KeyEntry<'k> {
+    pub fn key(&self) -> &'k Key {
+        self.key
+    }
+
     /// The metadata, unless the key is absent or has expired.
     pub fn meta(&self) -> Option<&Meta> {
         self.live().map(|stored| &stored.meta)
@@ -91,7 +103,7 @@ impl KeyEntry<'_> {
     /// Returns the value stored in a collection's header, after verifying its checksum.
     pub fn collection_state(&self) -> Result<Blob, Failure> {
         match self.live() {
-            Some(Stored { meta, body: Body::Inline(state) }) if checksum(state) == meta.checksum => {
+            Some(Stored { meta, body: Body::Inline(state), .. }) if checksum(state) == meta.checksum => {
                 Ok(state.clone())
             }
             _ => {
@@ -100,10 +112,10 @@ impl KeyEntry<'_> {
         }
     }
 
-    /// Makes the caller responsible for releasing the rows of the collection.
-    pub fn detach_members(&mut self) {
+    /// Makes the caller responsible for releasing the chunks or elements.
+    pub fn keep_rows(&mut self) {
         if let Some(stored) = &mut self.stored {
-            (stored.meta.size, stored.meta.collection) = (stored.meta.stored_size(), None);
+            stored.keeps_rows = true;
         }
     }
 
@@ -144,7 +156,7 @@ impl Txn<'_> {
         self.budget.charge_row()?;
         let with_value = |header, value: Blob| {
             let meta = Meta { size: value.len() as u64, ..record::decode_meta(header)?.0 };
-            Ok(Some(Stored { meta, body: Body::Inline(value) }))
+            Ok(Some(Stored::new(meta, Body::Inline(value))))
         };
         let (row, mut encoded) = match self.overlay.get(row) {
             None => match self.view().get_shared(row)? {
@@ -166,7 +178,7 @@ impl Txn<'_> {
             encoded.advance(offset);
             Body::Inline(Blob(encoded))
         };
-        Ok(Some(Stored { meta, body }))
+        Ok(Some(Stored::new(meta, body)))
     }
 
     /// Reads and verifies the value of a record that is not chunked.
@@ -184,17 +196,32 @@ impl Txn<'_> {
         }
     }
 
-    /// Reads the value of a chunk row, or of a record row that is not chunked. The row must exist.
+    /// Reads the value of a row in the record format that is not chunked. The row must exist.
     pub fn load_row_value(&self, row: &[u8]) -> Result<Blob, Failure> {
-        let missing = || Error::new(ErrorCode::ValueUnrecoverable, "a chunk of the value is missing");
-        let Stored { meta, body } = self.load(row)?.ok_or_else(missing)?;
+        let Stored { meta, body, .. } = self.load(row)?.ok_or_else(missing_part)?;
         self.read_body(&meta, body)
+    }
+
+    /// Copies a row that holds a part of a value. If that part is in the value log, only its location is logged.
+    pub fn copy_value(&mut self, from: &[u8], to: &[u8]) -> Result<(), Failure> {
+        let Stored { meta, body, .. } = self.load(from)?.ok_or_else(missing_part)?;
+        match body {
+            Body::Inline(value) => self.put_value(to, &meta, value),
+            Body::Indirect { row, record } => {
+                let header = record::encode(&meta, &[]);
+                self.write(
+                    to,
+                    Contents::Link { header: &header, source: &row, record: &link(&header, &row, &record)? },
+                    None,
+                )
+            }
+        }
     }
 
     /// Reads a whole value into memory. The value of an absent key is empty.
     pub fn read_value(&self, entry: &KeyEntry<'_>) -> Result<Blob, Failure> {
         match entry.live() {
-            Some(Stored { meta, body }) if meta.chunks.is_none() && meta.collection.is_none() => {
+            Some(Stored { meta, body, .. }) if meta.chunks.is_none() && meta.collection.is_none() => {
                 self.read_body(meta, body.clone())
             }
             _ => self.read_range(entry, 0..entry.size()),
@@ -203,7 +230,7 @@ impl Txn<'_> {
 
     /// Reads `range` of a value. The range must lie within the value.
     pub fn read_range(&self, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
-        let Some(Stored { meta, body }) = entry.live().filter(|_| !range.is_empty()) else {
+        let Some(Stored { meta, body, .. }) = entry.live().filter(|_| !range.is_empty()) else {
             return Ok(Blob::default());
         };
         if blocks::is_block_string(entry) {
@@ -241,12 +268,13 @@ impl Txn<'_> {
     #[inline]
     pub fn bytes_reply(&mut self, entry: KeyEntry<'_>) -> Result<Reply, Failure> {
         match entry.stored {
-            Some(Stored { meta: ref meta @ Meta { chunks: None, collection: None, .. }, body })
+            Some(Stored { meta: ref meta @ Meta { chunks: None, collection: None, .. }, body, .. })
                 if !entry.expired =>
             {
                 self.charge_reply(meta.size)?;
                 self.read_body(meta, body).map(Reply::Bytes)
             }
+            _ if blocks::is_block_string(&entry) && self.may_stream => blocks::bytes_reply(self, &entry),
             _ => self.value_reply(entry),
         }
     }
@@ -262,7 +290,7 @@ impl Txn<'_> {
         if blocks::is_block_string(&entry) {
             return blocks::value_reply(self, &entry, 0..entry.size());
         }
-        let Some(Stored { meta, body }) = entry.stored.filter(|_| !entry.expired) else {
+        let Some(Stored { meta, body, .. }) = entry.stored.filter(|_| !entry.expired) else {
             return Ok(Reply::Nil);
         };
         let Some(layout) = meta.chunks else {
@@ -271,11 +299,11 @@ impl Txn<'_> {
             return Ok(self.describe(meta, ValueData::Inline(value)));
         };
         let slot = entry.key.slot();
-        let pin = self.environment.applied.pins.pin(slot, layout.upload, self.counters().version)?;
-        let value = ChunkedValue { slot, layout, size: meta.size, pin: Some(pin), lease: None };
-        // Chunks are streamed, so the first chunked value may be of any size. Further values are charged to the
-        // budget, to bound the length of the reply.
-        if std::mem::replace(&mut self.has_chunked_reply, true) {
+        let guard = Some(self.environment.applied.pins.pin(slot, layout.upload, self.counters().version)?);
+        let value = ChunkedValue { slot, layout, size: meta.size, pin: Pin { guard, lease: None } };
+        // Chunks are streamed, so they take no memory. A strict budget also bounds the length of the reply, and admits
+        // only one value of any size.
+        if std::mem::replace(&mut self.has_chunked_reply, true) && self.caller().is_restricted() {
             self.charge_reply(meta.size.max(u64::from(value.chunk_count()) * MIN_CHUNK_COST))?;
         }
         Ok(self.describe(meta, ValueData::Chunked(value)))
@@ -288,22 +316,12 @@ impl Txn<'_> {
     }
 
     /// Stores a value and returns its version. `meta` supplies the expiry time, checksum and content type.
-    pub fn store(&mut self, entry: &KeyEntry<'_>, meta: Meta, value: Blob) -> Result<u64, Failure> {
-        self.store_as(entry, meta, value, Change::Set)
-    }
-
-    fn store_as(
-        &mut self,
-        entry: &KeyEntry<'_>,
-        mut meta: Meta,
-        value: Blob,
-        change: Change,
-    ) -> Result<u64, Failure> {
+    pub fn store(&mut self, entry: &KeyEntry<'_>, mut meta: Meta, value: Blob) -> Result<u64, Failure> {
         check_value_size(value.len() as u64, self.config().max_value)?;
         self.require_disk_space();
         (meta.size, meta.chunks) = (value.len() as u64, None);
         if value.len() <= CHUNK_SIZE {
-            return self.replace(entry, meta, Body::Inline(value), change);
+            return self.replace(entry, meta, Body::Inline(value), Change::Set);
         }
         // The chunks use the record's upcoming version as their upload number.
         let layout = ChunkLayout { upload: self.counters().version + 1, chunk_size: CHUNK_SIZE as u32 };
@@ -315,7 +333,7 @@ impl Txn<'_> {
                 Blob(value.0.slice_ref(chunk)),
             )?;
         }
-        self.replace(entry, Meta { chunks: Some(layout), ..meta }, Body::Inline(Blob::default()), change)
+        self.store_chunked(entry, Meta { chunks: Some(layout), ..meta })
     }
 
     /// Stores a record for chunks that already exist, and returns its version.
@@ -323,25 +341,20 @@ impl Txn<'_> {
         self.replace(entry, meta, Body::Inline(Blob::default()), Change::Set)
     }
 
-    /// Stores the header of a collection. Releases the rows of the previous value, unless the collection ID is
-    /// unchanged.
-    pub fn store_header(
-        &mut self,
-        entry: &KeyEntry<'_>,
-        meta: Meta,
-        state: Blob,
-        change: Change,
-    ) -> Result<(), Failure> {
-        self.replace(entry, meta, Body::Inline(state), change).map(drop)
+    /// Stores the header of a collection.
+    pub fn store_header(&mut self, entry: &KeyEntry<'_>, meta: Meta, header: Blob) -> Result<(), Failure> {
+        self.replace(entry, meta, Body::Inline(header), Change::Set).map(drop)
     }
 
     /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
     pub fn set_expiry(&mut self, entry: &KeyEntry<'_>, expires: Option<u64>) -> Result<(), Failure> {
-        let Some(Stored { meta, body }) = entry.live().cloned() else { return Ok(()) };
+        let Some(Stored { meta, body, .. }) = entry.live().cloned() else { return Ok(()) };
         if expires.is_some_and(|time| time <= self.now()) {
             return self.delete(entry, Change::Delete).map(drop);
         }
-        self.replace(entry, Meta { expires, ..meta }, body, Change::TtlChanged).map(drop)
+        let mut entry = entry.clone();
+        entry.keep_rows();
+        self.replace(&entry, Meta { expires, ..meta }, body, Change::TtlChanged).map(drop)
     }
 
     /// Copies an existing key to a different one.
@@ -358,7 +371,7 @@ impl Txn<'_> {
     pub fn rename(&mut self, source: &KeyEntry<'_>, destination: &KeyEntry<'_>) -> Result<(), Failure> {
         match source.live().cloned() {
             // Within a slot, chunks and members can change owner without being rewritten.
-            Some(Stored { meta, body })
+            Some(Stored { meta, body, .. })
                 if (meta.chunks.is_some() || meta.collection.is_some())
                     && source.slot() == destination.slot() =>
             {
@@ -378,37 +391,34 @@ impl Txn<'_> {
         destination: &KeyEntry<'_>,
         change: Change,
     ) -> Result<(), Failure> {
-        let Some(Stored { meta, body }) = source.live().cloned() else { return Ok(()) };
-        if let Some(collection) = meta.collection {
-            let collection = Some(self.copy_members(source.slot(), collection, destination.slot())?);
-            return self.replace(destination, Meta { collection, ..meta }, body, change).map(drop);
+        let Some(Stored { mut meta, mut body, .. }) = source.live().cloned() else { return Ok(()) };
+        let slots @ (from, to) = (source.slot(), destination.slot());
+        if meta.collection.is_some() {
+            let header = self.copy_collection(&meta, &source.collection_state()?, slots)?;
+            (meta.checksum, body) = (checksum(&header), Body::Inline(header));
+        } else if let Some(layout) = &mut meta.chunks {
+            // The chunks use the record's upcoming version as their upload number.
+            let upload = std::mem::replace(&mut layout.upload, self.counters().version + 1);
+            for number in 0..meta.size.div_ceil(layout.chunk_size.into()) as u32 {
+                self.copy_value(&keys::chunk(from, upload, number), &keys::chunk(to, layout.upload, number))?;
+            }
         }
-        if meta.chunks.is_none() {
-            return self.replace(destination, meta, body, change).map(drop);
-        }
-        if meta.size > self.max_written_bytes {
-            return Err(self.budget.too_much_data());
-        }
-        let value = self.read_value(source)?;
-        self.store_as(destination, meta, value, change).map(drop)
+        self.replace(destination, meta, body, change).map(drop)
     }
 
     /// Deletes a key. Returns whether it existed.
     pub fn delete(&mut self, entry: &KeyEntry<'_>, change: Change) -> Result<bool, Failure> {
-        if let Some(meta) = entry.stored_meta() {
-            self.delete_record(entry.key, meta, if entry.expired { Change::Expired } else { change })?;
+        if let Some(stored) = &entry.stored {
+            self.delete_record(entry.key, stored, if entry.expired { Change::Expired } else { change })?;
         }
         Ok(entry.exists())
     }
 
     /// Deletes a record and releases its chunks or members.
-    pub fn delete_record(&mut self, key: &[u8], meta: &Meta, change: Change) -> Result<(), Failure> {
+    pub fn delete_record(&mut self, key: &[u8], stored: &Stored, change: Change) -> Result<(), Failure> {
         self.next_version();
-        self.release_chunks(key, meta)?;
-        if let Some(collection) = meta.collection {
-            self.release_members(slot(key), collection)?;
-        }
-        self.remove_record(key, meta, Some(change))
+        self.release_parts(key, stored)?;
+        self.remove_record(key, &stored.meta, Some(change))
     }
 
     /// Deletes a record, but not its chunks or members.
@@ -433,13 +443,8 @@ impl Txn<'_> {
         change: Change,
     ) -> Result<u64, Failure> {
         (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
-        if let Some(old) = entry.stored_meta().filter(|old| old.chunks != meta.chunks) {
-            self.release_chunks(entry.key, old)?;
-        }
-        if let Some(old) = entry.stored_meta().and_then(|old| old.collection)
-            && meta.collection.is_none_or(|new| new.id != old.id)
-        {
-            self.release_members(entry.slot(), old)?;
+        if let Some(old) = &entry.stored {
+            self.release_parts(entry.key, old)?;
         }
         self.update_indexes(entry.key, entry.stored_meta(), Some(&meta))?;
         let header = record::encode(&meta, &[]);
@@ -460,9 +465,7 @@ impl Txn<'_> {
                 Contents::of_value(&header, value)
             }
             Body::Indirect { row, record } => {
-                let malformed = || Error::new(ErrorCode::Corrupt, "a stored record is malformed");
-                let (pointer, _, length) = record::row_pointer(row, record).ok_or_else(malformed)?;
-                assembled = record::encode_indirect(&header, pointer, length);
+                assembled = link(&header, row, record)?;
                 Contents::Link { header: &header, source: row, record: &assembled }
             }
         };
@@ -472,13 +475,26 @@ impl Txn<'_> {
         Ok(meta.version)
     }
 
-    /// Marks the chunks of a record as garbage. The caller must have just allocated a version.
-    fn release_chunks(&mut self, key: &[u8], meta: &Meta) -> Result<(), Failure> {
-        let Some(layout) = meta.chunks else { return Ok(()) };
-        let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);
-        let unreferenced_since = self.counters().version;
-        let garbage = Garbage { unreferenced_since, end, bytes: meta.size, ..Garbage::default() };
-        garbage.create(self, slot(key), layout.upload)
+    /// Releases the chunks or elements of a record. The caller must have just allocated a version.
+    #[inline]
+    fn release_parts(
+        &mut self,
+        key: &[u8],
+        Stored { meta, body, keeps_rows }: &Stored,
+    ) -> Result<(), Failure> {
+        match (meta.chunks, meta.collection, body) {
+            _ if *keeps_rows => Ok(()),
+            (Some(layout), ..) => {
+                let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);
+                let rows = Dropped::Chunks { next: 0, end, unreferenced_since: self.counters().version };
+                self.add_garbage(
+                    (slot(key), layout.upload),
+                    &Garbage { bytes: meta.size, compact: false, rows },
+                )
+            }
+            (None, Some(_), Body::Inline(header)) => self.release_collection(slot(key), meta, header),
+            (None, ..) => Ok(()),
+        }
     }
 
     /// Updates the counts and the expiry index for a record that changes from `old` to `new`.
@@ -506,11 +522,22 @@ impl Txn<'_> {
                 self.delete_row(&keys::expiry(time, key))?;
             }
             if let Some(time) = expires(new) {
-                self.put(&keys::expiry(time, key), Vec::new())?;
+                self.put(&keys::expiry(time, key), &[])?;
             }
         }
         Ok(())
     }
+}
+
+fn missing_part() -> Error {
+    Error::new(ErrorCode::ValueUnrecoverable, "a part of the value is missing")
+}
+
+/// Returns a record with `header` that points to the same value as the indirect `record` of `row`.
+fn link(header: &[u8], row: &[u8], record: &[u8]) -> Result<Vec<u8>, Failure> {
+    let malformed = || Error::new(ErrorCode::Corrupt, "a stored record is malformed");
+    let (pointer, _, length) = record::row_pointer(row, record).ok_or_else(malformed)?;
+    Ok(record::encode_indirect(header, pointer, length))
 }
 
 /// Stores a value without a content type. `expires` is a timestamp on the group clock.

@@ -69,7 +69,7 @@ impl Session {
     }
 
     pub fn save(&self, txn: &mut Txn<'_>, id: &SessionId) -> Result<(), Failure> {
-        txn.put(&keys::session(id), postcard::to_allocvec(self).map_err(encoding_error)?)
+        txn.put(&keys::session(id), &postcard::to_allocvec(self).map_err(encoding_error)?)
     }
 }
 
@@ -80,7 +80,7 @@ pub fn now(txn: &Txn<'_>) -> u64 {
 /// Counts a new session and schedules its expiry. Returns the number of sessions that `tenant` now has.
 pub fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Failure> {
     txn.counters_mut().sessions += 1;
-    txn.put(&keys::session_age(now(txn), id), Vec::new())?;
+    txn.put(&keys::session_age(now(txn), id), &[])?;
     adjust_quota(txn, Counted::Sessions, tenant, 1)
 }
 
@@ -117,9 +117,7 @@ pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             reply_bytes += outcome.size();
         }
         match session {
-            Some(session) if session.time > cutoff => {
-                txn.put(&keys::session_age(session.time, &id), Vec::new())?
-            }
+            Some(session) if session.time > cutoff => txn.put(&keys::session_age(session.time, &id), &[])?,
             Some(session) => {
                 txn.delete_row(&keys::session(&id))?;
                 txn.counters_mut().sessions = txn.counters().sessions.saturating_sub(1);

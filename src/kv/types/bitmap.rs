@@ -3,7 +3,7 @@
 use crate::kv::model::entry::Change;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::blocks::{BLOCK_SIZE, Editor, Reader, check_rewrite, count_ones};
+use crate::kv::txn::blocks::{BLOCK_SIZE, Editor, Reader, count_ones};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeMap;
@@ -280,14 +280,12 @@ fn combine(
     sources: &[Key],
 ) -> Result<Reply, Failure> {
     let (mut result, mut length) = (BTreeMap::<u64, Vec<u8>>::new(), 0);
-    let check_size =
-        |txn: &Txn<'_>, bytes| check_rewrite(txn, bytes, "the result of BITOP", "split the bitmaps");
     for (index, key) in sources.iter().enumerate() {
         let entry = txn.lookup_string(key)?;
         let reader = Reader::open(txn, &entry)?;
         length = length.max(reader.len());
         if operator == BitOperator::Not {
-            check_size(txn, length)?;
+            txn.check_work(length)?;
             let ones = |offset: u64| (offset, vec![0xff; BLOCK_SIZE.min(length - offset) as usize]);
             result = (0..length).step_by(BLOCK_SIZE as usize).map(ones).collect();
         }
@@ -308,13 +306,13 @@ fn combine(
             }
             ControlFlow::Continue(())
         })?;
+        txn.check_work(result.values().map(|block| block.len() as u64).sum())?;
     }
     let entry = txn.lookup(destination)?;
     if length == 0 {
         return txn.delete(&entry, Change::Delete).map(|_| Reply::Integer(0));
     }
     result.retain(|_, block| block.iter().any(|byte| *byte != 0));
-    check_size(txn, result.values().map(|block| block.len() as u64).sum())?;
     let mut editor = Editor::replacing(txn, entry, length)?;
     result.iter().try_for_each(|(offset, block)| editor.write(txn, *offset, block))?;
     editor.save(txn).map(|()| Reply::Integer(length as i64))

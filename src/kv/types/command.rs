@@ -161,8 +161,14 @@ impl Command {
         }
     }
 
+    /// Executes the command. If it fails with [`Failure::Command`], it has written nothing.
     pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        if self.is_read() { txn.without_writes(|txn| self.dispatch(txn)) } else { self.dispatch(txn) }
+        match self {
+            _ if self.is_read() => txn.without_writes(|txn| self.dispatch(txn)),
+            // A script can fail in that way only before it starts. Its calls have their own savepoints.
+            Command::Script(command) => command.execute(txn),
+            _ => txn.with_savepoint(|txn| self.dispatch(txn)),
+        }
     }
 
     fn dispatch(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -1,15 +1,15 @@
 //! Storage for hashes and sets. Both are stored as a map from names to values; in a set, the values are empty.
 //!
 //! A small dictionary is *packed*: its fields are kept in the header, in insertion order, so that any command reads
-//! and writes a single row. Once the dictionary grows too large, each field is moved to its own [`Hashed`] row. The
+//! and writes a single row. Once the dictionary grows too large, each field is moved to its own [`hashed`] row. The
 //! fields are never moved back into the header.
 
 use crate::codec::Blob;
-use crate::kv::model::{Failure, Key, Reply};
-use crate::kv::txn::collection::{Collection, HeaderState, Row, check_element, check_member};
-use crate::kv::txn::hashed::{Hashed, ScanOptions, pick};
+use crate::kv::model::{Failure, Key, Reply, malformed};
+use crate::kv::txn::collection::{Collection, HeaderState, check_element, check_member};
+use crate::kv::txn::hashed::{self, ScanOptions, pick};
+use crate::kv::txn::members::Row;
 use crate::kv::txn::{KeyEntry, Txn};
-use crate::store::keys::Space;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -24,6 +24,10 @@ struct Packed<const IS_SET: bool>(Vec<(Blob, Blob)>);
 
 impl<const IS_SET: bool> HeaderState for Packed<IS_SET> {
     const TYPE: ValueType = if IS_SET { ValueType::Set } else { ValueType::Hash };
+
+    fn len(dictionary: &Collection<'_, Self>) -> u64 {
+        dictionary.state.0.len() as u64 + dictionary.members.len()
+    }
 }
 
 /// A field of a dictionary. The value is read on demand.
@@ -42,6 +46,10 @@ enum Location {
 impl Field {
     fn packed((name, value): &(Blob, Blob)) -> Field {
         Field { name: name.clone(), location: Location::Packed(value.clone()) }
+    }
+
+    fn of_row(row: Row) -> Field {
+        Field { name: hashed::name_of(&row), location: Location::Row(row) }
     }
 
     /// Returns the size of the value in bytes.
@@ -76,14 +84,12 @@ impl Field {
 pub(super) struct Dictionary<'k, const IS_SET: bool>(Collection<'k, Packed<IS_SET>>);
 
 impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
-    const TABLE: Hashed = Hashed { space: if IS_SET { Space::Index } else { Space::Values }, tag: b"" };
-
     pub(super) fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
         Collection::open_or_new(txn, key).map(Dictionary)
     }
 
-    pub(super) fn from_entry(entry: KeyEntry<'k>) -> Result<Self, Failure> {
-        Collection::from_entry(entry).map(Dictionary)
+    pub(super) fn from_entry(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Result<Self, Failure> {
+        Collection::from_entry(txn, entry).map(Dictionary)
     }
 
     /// Returns an empty dictionary that replaces the key's value when it is saved.
@@ -92,11 +98,11 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.0.len
+        self.0.len()
     }
 
     pub(super) fn is_packed(&self) -> bool {
-        self.0.rows(Self::TABLE.space) == 0
+        self.0.members.len() == 0
     }
 
     /// Returns the memory usage of the decoded header, in bytes.
@@ -114,19 +120,11 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Ok(self.packed().iter().position(|(packed, _)| **packed == *name))
     }
 
-    fn field(row: Row) -> Field {
-        Field { name: Self::TABLE.member(&row), location: Location::Row(row) }
-    }
-
-    fn subkey(txn: &Txn<'_>, name: &[u8]) -> Result<Vec<u8>, Failure> {
-        txn.budget.charge_work(name.len() as u64).map(|()| Self::TABLE.subkey(name))
-    }
-
     pub(super) fn get(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<Field>, Failure> {
         if self.is_packed() {
             return Ok(self.packed_index(txn, name)?.map(|index| Field::packed(&self.packed()[index])));
         }
-        Ok(self.0.get(txn, Self::TABLE.space, &Self::subkey(txn, name)?)?.map(Self::field))
+        Ok(self.0.members.get(txn, &hashed::subkey(txn, name)?)?.map(Field::of_row))
     }
 
     pub(super) fn contains(&self, txn: &Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
@@ -136,25 +134,19 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     /// Sets a field, and returns whether it is new.
     pub(super) fn insert(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
         check_member(name)?;
-        let is_new = if self.is_packed() {
-            self.insert_packed(txn, name, value)?
-        } else if !IS_SET {
-            let subkey = Self::subkey(txn, name)?;
-            self.0.put(txn, Self::TABLE.space, &subkey, value)?
-        } else {
-            let subkey = Self::subkey(txn, name)?;
-            let is_new = self.0.get(txn, Self::TABLE.space, &subkey)?.is_none();
-            if is_new {
-                self.0.insert(txn, Self::TABLE.space, &subkey, value)?;
-            }
-            is_new
-        };
-        self.0.len += u64::from(is_new);
-        Ok(is_new)
+        check_element(txn, &value)?;
+        if self.is_packed() {
+            return self.insert_packed(txn, name, value);
+        }
+        let subkey = hashed::subkey(txn, name)?;
+        match self.0.members.get(txn, &subkey)? {
+            None => self.0.members.insert(txn, &subkey, value).map(|()| true),
+            Some(_) if IS_SET => Ok(false),
+            Some(old) => self.0.members.update(txn, &subkey, old.size(), value).map(|()| false),
+        }
     }
 
     fn insert_packed(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
-        check_element(txn, &value)?;
         txn.require_disk_space();
         let index = self.packed_index(txn, name)?;
         let fields = &mut self.0.state.0;
@@ -165,7 +157,8 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
         if fields.len() > MAX_PACKED_FIELDS || bytes > txn.config().max_packed_bytes {
             for (name, value) in std::mem::take(fields) {
-                self.0.insert(txn, Self::TABLE.space, &Self::TABLE.subkey(&name), value)?;
+                let subkey = hashed::subkey(txn, &name)?;
+                self.0.members.insert(txn, &subkey, value)?;
             }
         }
         Ok(index.is_none())
@@ -173,14 +166,12 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     /// Removes a field, and returns whether it existed.
     pub(super) fn remove(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
-        let existed = if self.is_packed() {
-            self.packed_index(txn, name)?.map(|index| self.0.state.0.remove(index)).is_some()
-        } else {
-            let subkey = Self::subkey(txn, name)?;
-            self.0.delete(txn, Self::TABLE.space, &subkey)?
-        };
-        self.0.len -= u64::from(existed);
-        Ok(existed)
+        if self.is_packed() {
+            return Ok(self.packed_index(txn, name)?.map(|index| self.0.state.0.remove(index)).is_some());
+        }
+        let subkey = hashed::subkey(txn, name)?;
+        let Some(row) = self.0.members.get(txn, &subkey)? else { return Ok(false) };
+        self.0.members.remove(txn, &subkey, row.size()).map(|()| true)
     }
 
     /// Removes the given fields, and saves the dictionary if it changed. Replies with the number of fields removed.
@@ -194,12 +185,9 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Ok(Reply::Integer(removed as i64))
     }
 
-    pub(super) fn all(&self, txn: &Txn<'_>) -> Result<Vec<Field>, Failure> {
-        if self.is_packed() {
-            txn.charge_rows(self.len())?;
-            return Ok(self.packed().iter().map(Field::packed).collect());
-        }
-        Ok(Self::TABLE.all(txn, &self.0)?.into_iter().map(Self::field).collect())
+    fn packed_fields(&self, txn: &Txn<'_>) -> Result<Vec<Field>, Failure> {
+        txn.charge_rows(self.len())?;
+        Ok(self.packed().iter().map(Field::packed).collect())
     }
 
     pub(super) fn for_each(
@@ -208,9 +196,9 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         mut visit: impl FnMut(Field) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
         if !self.is_packed() {
-            return Self::TABLE.visit(txn, &self.0, 0, self.len(), |row| visit(Self::field(row)));
+            return self.0.members.scan(txn, &[], |row| visit(Field::of_row(row)));
         }
-        for field in self.all(txn)? {
+        for field in self.packed_fields(txn)? {
             if visit(field)?.is_break() {
                 break;
             }
@@ -218,21 +206,47 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Ok(())
     }
 
+    /// Converts the fields from `cursor` on, of which there are `count`, until `is_full` returns `true`. Advances both
+    /// numbers past these fields.
+    pub(super) fn read_piece<T>(
+        &self,
+        txn: &Txn<'_>,
+        (cursor, count): (&mut u64, &mut u64),
+        is_full: &dyn Fn() -> bool,
+        convert: impl Fn(&Field) -> Result<T, Failure>,
+    ) -> Result<Vec<T>, Failure> {
+        let mut items = Vec::with_capacity((*count).min(1024) as usize);
+        let next = if self.is_packed() {
+            self.packed_fields(txn)?
+                .iter()
+                .try_for_each(|field| convert(field).map(|item| items.push(item)))?;
+            None
+        } else {
+            hashed::read_from(txn, &self.0.members, *cursor, |row| {
+                items.push(convert(&Field::of_row(row))?);
+                Ok(is_full())
+            })?
+        };
+        *count = count.checked_sub(items.len() as u64).ok_or_else(malformed)?;
+        *cursor = next.unwrap_or_default();
+        if next.is_some() == (*count > 0) { Ok(items) } else { Err(malformed()) }
+    }
+
     /// Returns the next cursor and a page of fields.
     pub(super) fn scan(&self, txn: &Txn<'_>, options: &ScanOptions) -> Result<(u64, Vec<Field>), Failure> {
         if self.is_packed() {
-            return Ok((0, options.filter(txn, self.all(txn)?, |field| field.name.clone())?));
+            return Ok((0, options.filter(txn, self.packed_fields(txn)?, |field| field.name.clone())?));
         }
-        let (cursor, rows) = Self::TABLE.scan(txn, &self.0, options)?;
-        Ok((cursor, rows.into_iter().map(Self::field).collect()))
+        let (cursor, rows) = hashed::scan(txn, &self.0.members, options)?;
+        Ok((cursor, rows.into_iter().map(Field::of_row).collect()))
     }
 
     /// Returns random fields, as described for [`pick`].
     pub(super) fn sample(&self, txn: &Txn<'_>, count: i64) -> Result<Vec<Field>, Failure> {
         if self.is_packed() {
-            return pick(txn, self.all(txn)?, count);
+            return pick(txn, self.packed_fields(txn)?, count);
         }
-        Ok(Self::TABLE.sample(txn, &self.0, count)?.into_iter().map(Self::field).collect())
+        Ok(hashed::sample(txn, &self.0.members, count)?.into_iter().map(Field::of_row).collect())
     }
 
     pub(super) fn save(self, txn: &mut Txn<'_>) -> Result<(), Failure> {

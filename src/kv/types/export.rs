@@ -1,27 +1,23 @@
 //! Reads a collection of any type in pages of bounded size, for the HTTP API and for backups.
 
 use super::hash::HashCommand;
-use super::list::ListCommand;
+use super::list::List;
 use super::set::SetCommand;
 use super::sorted_set;
 use super::stream::{self, StreamId};
 use crate::api::{CollectionPage, Item, JsonBytes, KeyType};
 use crate::error::{Error, ErrorCode};
-use crate::kv::model::{Failure, Key, Reply};
+use crate::kv::model::{Failure, Key, Order, Reply, malformed};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::malformed;
 use crate::kv::txn::hashed::ScanOptions;
 use crate::store::record::ValueType;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
 
 /// A page ends once its items reach this total size.
 const MAX_PAGE_BYTES: usize = 1 << 20;
-/// This many list elements fit into the budget of a read, whatever their size.
-const SAFE_LIST_STEP: u64 = 8;
-/// If a list has at most this many bytes, any range of it fits into the budget of a read.
-const SMALL_LIST_BYTES: u64 = 4 << 20;
 
 /// Selects a page of a collection.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -40,22 +36,11 @@ pub struct PageQuery {
 pub enum PageCursor {
     /// A scan cursor of a hash or a set, or an index in a list.
     Number(u64),
-    /// A prefix of a position in a sorted set, the number of members to skip from there, and the hash of
-    /// the next member if its name was truncated.
-    Position(Vec<u8>, u64, Option<[u8; blake3::OUT_LEN]>),
+    /// A prefix of a position in a sorted set, and the number of members to skip from there.
+    Position(Vec<u8>, u64),
     Entry(StreamId),
-    /// A position in the state of a consumer group: the group's rank, a lower bound on its name, and the next item.
-    /// Only backups use this cursor, so it does not need to fit into a URL.
-    Group(u64, Vec<u8>, GroupItem),
-}
-
-/// An item of the state of a consumer group.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum GroupItem {
-    Header,
-    /// The rank and the name of a consumer.
-    Consumer(u64, Vec<u8>),
-    Pending(StreamId),
+    /// The rank of a consumer group, and the number of its items to skip.
+    Group(u64, u64),
 }
 
 /// Collects the items of a page.
@@ -111,7 +96,7 @@ impl PageQuery {
         let next = match key_type {
             KeyType::String => return Ok(None),
             KeyType::Hash | KeyType::Set => scan(txn, key, key_type, number(cursor)?, &mut page)?,
-            KeyType::List => list(txn, key, number(cursor)?..length, meta.size, &mut page)?,
+            KeyType::List => list(txn, key, number(cursor)?, &mut page)?,
             KeyType::SortedSet => sorted_set::export(txn, key, cursor, &mut page)?,
             KeyType::Stream => stream::export(txn, key, cursor, self.with_state, &mut page)?,
         };
@@ -162,28 +147,18 @@ fn scan(
     Ok((next != 0).then_some(PageCursor::Number(next)))
 }
 
-/// Reads one page from the start of `indexes`. `size` is the size of the list in bytes.
+/// Reads one page of a list, starting at `index`.
 fn list(
     txn: &mut Txn<'_>,
     key: &Key,
-    mut indexes: std::ops::Range<u64>,
-    size: u64,
+    mut index: u64,
     page: &mut PageBuilder,
 ) -> Result<Option<PageCursor>, Failure> {
-    let step = if size <= SMALL_LIST_BYTES { page.limit as u64 } else { SAFE_LIST_STEP };
-    while !indexes.is_empty() {
-        let (start, stop) = (indexes.start as i64, indexes.end.min(indexes.start + step) as i64 - 1);
-        let found = elements(ListCommand::Range { key: key.clone(), start, stop }.execute(txn)?)?;
-        if found.is_empty() {
-            return Err(malformed());
-        }
-        for element in found {
-            page.push(Item::Value(bytes(element)?));
-            indexes.start += 1;
-            if page.is_full() {
-                return Ok((!indexes.is_empty()).then_some(PageCursor::Number(indexes.start)));
-            }
-        }
-    }
-    Ok(None)
+    let list = List::open_or_new(txn, key)?;
+    list.tree.scan(txn, index..list.len(), Order::Ascending, |element| {
+        page.push(Item::Value(JsonBytes(element.value()?.to_vec())));
+        index += 1;
+        Ok(if page.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok((index < list.len()).then_some(PageCursor::Number(index)))
 }

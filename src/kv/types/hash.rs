@@ -3,9 +3,9 @@
 use super::dictionary::{Dictionary, Field};
 use crate::codec::Blob;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
-use crate::kv::txn::Txn;
+use crate::kv::model::{CommandError, Failure, Key, Keys, Reply, Selection, malformed};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
+use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 
@@ -148,9 +148,13 @@ impl HashCommand {
                 Ok(Reply::Integer(hash.get(txn, field)?.map_or(0, |field| field.size() as i64)))
             }
             Self::Length(_) => Ok(Reply::Integer(hash.len() as i64)),
-            Self::GetAll(_) => pairs(txn, &hash.all(txn)?).map(Reply::Map),
-            Self::Fields(_) => array(txn, &hash.all(txn)?, Field::name_reply),
-            Self::Values(_) => array(txn, &hash.all(txn)?, Field::value_reply),
+            Self::GetAll(key) | Self::Fields(key) | Self::Values(key) => {
+                let (names, values) = (!matches!(self, Self::Values(_)), !matches!(self, Self::Fields(_)));
+                let selection = Selection::Hash { cursor: 0, count: hash.len(), names, values };
+                txn.reply_with(key, selection, |selection, is_full| {
+                    read_fields(txn, &hash, selection, is_full)
+                })
+            }
             Self::Random { count: None, .. } => {
                 hash.sample(txn, 1)?.first().map_or(Ok(Reply::Nil), |field| field.name_reply(txn))
             }
@@ -159,7 +163,11 @@ impl HashCommand {
                 if *with_values {
                     pairs(txn, &fields).map(Reply::Pairs)
                 } else {
-                    array(txn, &fields, Field::name_reply)
+                    fields
+                        .iter()
+                        .map(|field| field.name_reply(txn))
+                        .collect::<Result<_, _>>()
+                        .map(Reply::Array)
                 }
             }
             Self::Scan { options, .. } => {
@@ -177,12 +185,29 @@ fn get(txn: &Txn<'_>, hash: &Hash<'_>, field: &[u8]) -> Result<Reply, Failure> {
     hash.get(txn, field)?.map_or(Ok(Reply::Nil), |field| field.value_reply(txn))
 }
 
-fn array(
+/// Implements [`super::pieces::read_piece`].
+pub(super) fn read_piece(
     txn: &Txn<'_>,
-    fields: &[Field],
-    element: fn(&Field, &Txn<'_>) -> Result<Reply, Failure>,
+    entry: KeyEntry<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
 ) -> Result<Reply, Failure> {
-    fields.iter().map(|field| element(field, txn)).collect::<Result<_, _>>().map(Reply::Array)
+    read_fields(txn, &Hash::from_entry(txn, entry)?, selection, is_full)
+}
+
+fn read_fields(
+    txn: &Txn<'_>,
+    hash: &Hash<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    let Selection::Hash { cursor, count, names, values } = selection else { return Err(malformed()) };
+    if *names && *values {
+        let pair = |field: &Field| Ok((field.name_reply(txn)?, field.value_reply(txn)?));
+        return hash.read_piece(txn, (cursor, count), is_full, pair).map(Reply::Map);
+    }
+    let element = if *names { Field::name_reply } else { Field::value_reply };
+    hash.read_piece(txn, (cursor, count), is_full, |field| element(field, txn)).map(Reply::Array)
 }
 
 fn pairs(txn: &Txn<'_>, fields: &[Field]) -> Result<Vec<(Reply, Reply)>, Failure> {

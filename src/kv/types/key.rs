@@ -233,7 +233,7 @@ fn batch_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
 
 fn stat(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let entry = txn.lookup(key)?;
-    Ok(visible_meta(&entry)?.map_or(Reply::Nil, |meta| txn.describe(meta, ValueData::Omitted)))
+    Ok(visible_meta(txn, &entry)?.map_or(Reply::Nil, |meta| txn.describe(meta, ValueData::Omitted)))
 }
 
 /// Replies with the key's version, or with the negated version of the group if the key does not exist.

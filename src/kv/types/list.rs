@@ -1,24 +1,15 @@
 //! Commands on lists.
 //!
-//! Each element is a row in [`Space::Values`] whose subkey is a position. Positions are consecutive, and the header
-//! holds the first position and the length. The rows that a read needs are therefore known in advance, so reads
-//! never have to skip deleted rows. An insertion or removal in the middle shifts the shorter side of the list.
+//! A list is a [tree](crate::kv::tree) of elements without keys, so an index is a rank.
 
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
-use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, HeaderState, Order, Row, malformed};
-use crate::store::keys::Space;
-use crate::store::record::ValueType;
+use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
+use crate::kv::txn::collection::{Collection, HeaderState, check_element};
+use crate::kv::txn::{KeyEntry, Txn};
+use crate::store::record::{ValueType, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
-use std::ops::{Bound, ControlFlow, Range};
-
-/// Up to this many rows are looked up one by one, which is cheaper than a scan.
-const MAX_LOOKUPS: u64 = 4;
-/// The maximum number of rows that a search reads ahead.
-const MAX_SEARCH_STEP: u64 = 1024;
+use std::ops::{ControlFlow, Range};
 
 /// One of the two ends of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,20 +205,19 @@ impl ListCommand {
             Self::Move { source, destination, from, to, .. } => {
                 move_element(txn, source, destination, *from, *to)
             }
-            Self::Length(key) => Ok(Reply::Integer(List::open_or_new(txn, key)?.len as i64)),
+            Self::Length(key) => Ok(Reply::Integer(List::open_or_new(txn, key)?.len() as i64)),
             Self::Get { key, index } => get(txn, key, *index),
             Self::Set { key, index, element } => set(txn, key, *index, element),
             Self::Range { key, start, stop } => {
                 let list = List::open_or_new(txn, key)?;
-                let rows = list.read(txn, index_range(*start, *stop, list.len))?;
-                rows.iter().map(|row| row.reply(txn)).collect::<Result<_, _>>().map(Reply::Array)
+                let selection = Selection::List(index_range(*start, *stop, list.len()));
+                txn.reply_with(key, selection, |selection, is_full| list.read_piece(txn, selection, is_full))
             }
             Self::Trim { key, start, stop } => trim(txn, key, *start, *stop).map(|()| Reply::Ok),
             Self::Insert { key, side, pivot, element } => insert(txn, key, *side, pivot, element),
             Self::Remove { key, search } => remove(txn, key, search),
             Self::Position { key, search, as_array } => {
                 let found = List::open_or_new(txn, key)?.search(txn, search)?;
-                txn.charge_reply((found.len() * size_of::<Reply>()) as u64)?;
                 let mut found = found.into_iter().map(|index| Reply::Integer(index as i64));
                 Ok(if *as_array { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Nil) })
             }
@@ -235,88 +225,73 @@ impl ListCommand {
     }
 }
 
-/// The list-specific part of the header.
 #[derive(Default, Serialize, Deserialize)]
-struct ListState {
-    /// The position of the element at index 0.
-    head: i64,
-}
+pub(super) struct Header;
 
-impl HeaderState for ListState {
+impl HeaderState for Header {
     const TYPE: ValueType = ValueType::List;
+
+    fn len(list: &List<'_>) -> u64 {
+        list.tree.len()
+    }
 }
 
-type List<'k> = Collection<'k, ListState>;
+pub(super) type List<'k> = Collection<'k, Header>;
 
 impl List<'_> {
-    fn subkey(&self, index: u64) -> [u8; 8] {
-        // Flipping the sign bit makes negative positions sort first.
-        (self.state.head.wrapping_add_unsigned(index) ^ i64::MIN).to_be_bytes()
+    /// Returns the indexes of up to `count` elements at `end`, and the order that starts with the outermost.
+    fn outermost(&self, end: End, count: u64) -> (Range<u64>, Order) {
+        match end {
+            End::Left => (0..count.min(self.len()), Order::Ascending),
+            End::Right => (self.len().saturating_sub(count)..self.len(), Order::Descending),
+        }
     }
 
-    fn row_at(&self, txn: &Txn<'_>, index: u64) -> Result<Row, Failure> {
-        self.get(txn, Space::Values, &self.subkey(index))?.ok_or_else(malformed)
-    }
-
-    /// Looks up the row at an index that a client supplied.
-    fn find_row(&self, txn: &Txn<'_>, index: Option<i64>) -> Result<Option<Row>, Failure> {
+    /// Converts an index that a client supplied. Returns `None` if it is out of range.
+    fn resolve(&self, index: Option<i64>) -> Result<Option<u64>, Failure> {
         let index = index.ok_or(CommandError::NOT_AN_INTEGER)?;
-        let index = if index < 0 { self.len.checked_add_signed(index) } else { Some(index as u64) };
-        index.filter(|index| *index < self.len).map(|index| self.row_at(txn, index)).transpose()
+        let index = if index < 0 { self.len().checked_add_signed(index) } else { Some(index as u64) };
+        Ok(index.filter(|index| *index < self.len()))
     }
 
-    /// Returns the rows at `indexes`, which must exist.
-    fn read(&self, txn: &Txn<'_>, indexes: Range<u64>) -> Result<Vec<Row>, Failure> {
-        let count = indexes.end - indexes.start;
-        check_range_len(txn, count)?;
-        if count <= MAX_LOOKUPS {
-            return indexes.map(|index| self.row_at(txn, index)).collect();
-        }
-        let (first, last) = (self.subkey(indexes.start), self.subkey(indexes.end - 1));
-        let bounds = (Bound::Included(&first[..]), Bound::Included(&last[..]));
-        let rows = self.range(txn, Space::Values, bounds, Order::Ascending, count)?;
-        if rows.len() as u64 == count { Ok(rows) } else { Err(malformed()) }
-    }
-
-    /// Returns the rows at the given distances from `end`, nearest first.
-    fn read_from(&self, txn: &Txn<'_>, end: End, distances: Range<u64>) -> Result<Vec<Row>, Failure> {
-        if end == End::Left {
-            return self.read(txn, distances);
-        }
-        let mut rows = self.read(txn, self.len - distances.end..self.len - distances.start)?;
-        rows.reverse();
-        Ok(rows)
-    }
-
-    /// Calls `visit` with the index and row of the first `count` elements from `end`. Rows are read ahead in
-    /// batches of increasing size.
-    fn walk(
+    /// Returns the elements at `indexes` as replies, or as many as it takes for `is_full` to return `true`.
+    fn read(
         &self,
         txn: &Txn<'_>,
-        end: End,
-        count: u64,
-        mut visit: impl FnMut(u64, Row) -> Result<ControlFlow<()>, Failure>,
-    ) -> Result<(), Failure> {
-        let mut next = 0;
-        while next < count {
-            let distances = next..count.min(next + (3 * next).clamp(1, MAX_SEARCH_STEP));
-            next = distances.end;
-            for (distance, row) in distances.clone().zip(self.read_from(txn, end, distances)?) {
-                if visit(if end == End::Left { distance } else { self.len - 1 - distance }, row)?.is_break() {
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
+        indexes: Range<u64>,
+        order: Order,
+        is_full: &dyn Fn() -> bool,
+    ) -> Result<Vec<Reply>, Failure> {
+        let mut elements = Vec::with_capacity((indexes.end - indexes.start).min(1024) as usize);
+        self.tree.scan(txn, indexes, order, |element| {
+            elements.push(txn.bulk(element.value()?)?);
+            Ok(if is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        Ok(elements)
+    }
+
+    fn read_piece(
+        &self,
+        txn: &Txn<'_>,
+        selection: &mut Selection,
+        is_full: &dyn Fn() -> bool,
+    ) -> Result<Reply, Failure> {
+        let Selection::List(indexes) = selection else { return Err(malformed()) };
+        let elements = self.read(txn, indexes.clone(), Order::Ascending, is_full)?;
+        indexes.start += elements.len() as u64;
+        Ok(Reply::Array(elements))
     }
 
     /// Returns the indexes of the matches, in the order in which they were found.
     fn search(&self, txn: &Txn<'_>, search: &Search) -> Result<Vec<u64>, Failure> {
-        let (mut found, mut skip) = (Vec::new(), search.skip);
-        self.walk(txn, search.from, self.len.min(search.max_compared), |index, row| {
-            if row.size() == search.element.len() as u64 && row.value(txn)? == search.element {
+        txn.budget.charge_work(search.element.len() as u64)?;
+        let (mut found, mut skip, checksum) = (Vec::new(), search.skip, checksum(&search.element));
+        let (mut indexes, order) = self.outermost(search.from, search.max_compared);
+        self.tree.scan(txn, indexes.clone(), order, |element| {
+            let index = order.next(&mut indexes).ok_or_else(malformed)?;
+            if element.has_value(&search.element, checksum)? {
                 match skip {
-                    0 => found.push(index),
+                    0 => txn.charge_reply(size_of::<Reply>() as u64).map(|()| found.push(index))?,
                     _ => skip -= 1,
                 }
             }
@@ -326,44 +301,24 @@ impl List<'_> {
         Ok(found)
     }
 
-    fn push(&mut self, txn: &mut Txn<'_>, end: End, element: Blob) -> Result<(), Failure> {
-        if end == End::Left {
-            self.state.head -= 1;
-        }
-        let subkey = self.subkey(if end == End::Left { 0 } else { self.len });
-        self.len += 1;
-        self.insert(txn, Space::Values, &subkey, element)
+    fn insert(&mut self, txn: &Txn<'_>, index: u64, element: &Blob) -> Result<(), Failure> {
+        check_element(txn, element)?;
+        self.tree.insert(txn, index, element.clone())
     }
 
-    /// Removes `rows`, which must be the outermost ones at `end`.
-    fn shrink(&mut self, txn: &mut Txn<'_>, end: End, rows: &[Row]) -> Result<(), Failure> {
-        if end == End::Left {
-            self.state.head += rows.len() as i64;
-        }
-        self.len -= rows.len() as u64;
-        rows.iter().try_for_each(|row| self.remove_row(txn, row))
+    fn push(&mut self, txn: &Txn<'_>, end: End, element: &Blob) -> Result<(), Failure> {
+        self.insert(txn, if end == End::Left { 0 } else { self.len() }, element)
     }
+}
 
-    /// Replaces the `count` outermost elements at `end` with the result of `edit`. The elements are passed to
-    /// `edit` starting with the outermost.
-    fn rewrite(
-        &mut self,
-        txn: &mut Txn<'_>,
-        end: End,
-        count: u64,
-        edit: impl FnOnce(&mut Vec<Blob>),
-    ) -> Result<(), Failure> {
-        let mut rows = self.read_from(txn, end, 0..count)?;
-        let mut elements = rows.iter().map(|row| row.value(txn)).collect::<Result<Vec<_>, _>>()?;
-        edit(&mut elements);
-        for element in elements.into_iter().rev() {
-            match rows.pop() {
-                Some(row) => self.update(txn, Space::Values, &row.subkey, row.size(), element)?,
-                None => self.push(txn, end, element)?,
-            }
-        }
-        self.shrink(txn, end, &rows)
-    }
+/// Implements [`super::pieces::read_piece`].
+pub(super) fn read_piece(
+    txn: &Txn<'_>,
+    entry: KeyEntry<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    List::from_entry(txn, entry)?.read_piece(txn, selection, is_full)
 }
 
 /// Converts inclusive indexes, which count from the end if they are negative, to a range within `0..length`.
@@ -371,23 +326,6 @@ pub(super) fn index_range(start: i64, stop: i64, length: u64) -> Range<u64> {
     let absolute = |index: i64| if index < 0 { index + length as i64 } else { index };
     let (start, stop) = (absolute(start).max(0), absolute(stop).min(length as i64 - 1));
     if start > stop { 0..0 } else { start as u64..stop as u64 + 1 }
-}
-
-/// Fails before any row is read if a range of `count` elements cannot fit into a transaction.
-pub(super) fn check_range_len(txn: &Txn<'_>, count: u64) -> Result<(), Failure> {
-    let limit = txn.config().full.rows.max(txn.config().large_read.rows);
-    if count <= limit {
-        return Ok(());
-    }
-    let detail = format!("the command would visit {count} elements, but the limit is {limit} rows");
-    Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use smaller ranges or counts").into())
-}
-
-/// Returns `true` if rebuilding a collection is cheaper than deleting `removed` members one by one. Rebuilding
-/// copies the remaining members to a new collection, and the old collection is deleted in the background.
-pub(super) fn is_cheaper_to_rebuild(kept: u64, removed: u64) -> bool {
-    const MIN_REMOVED: u64 = 128;
-    kept == 0 || removed > MIN_REMOVED.max(2 * kept)
 }
 
 fn push(
@@ -401,22 +339,22 @@ fn push(
     if only_if_exists && !list.exists() {
         return Ok(Reply::Integer(0));
     }
-    elements.iter().try_for_each(|element| list.push(txn, end, element.clone()))?;
+    elements.iter().try_for_each(|element| list.push(txn, end, element))?;
     save_with_length(txn, list)
 }
 
 fn save_with_length(txn: &mut Txn<'_>, list: List<'_>) -> Result<Reply, Failure> {
-    let length = Reply::Integer(list.len as i64);
+    let length = Reply::Integer(list.len() as i64);
     list.save(txn).map(|()| length)
 }
 
 /// Returns `None` if the key is absent.
 fn pop(txn: &mut Txn<'_>, key: &Key, end: End, count: Option<u64>) -> Result<Option<Reply>, Failure> {
     let Some(mut list) = List::open(txn, key)? else { return Ok(None) };
-    let rows = list.read_from(txn, end, 0..list.len.min(count.unwrap_or(1)))?;
-    let mut elements = rows.iter().map(|row| row.reply(txn)).collect::<Result<Vec<_>, _>>()?;
-    if !rows.is_empty() {
-        list.shrink(txn, end, &rows)?;
+    let (indexes, order) = list.outermost(end, count.unwrap_or(1));
+    let mut elements = list.read(txn, indexes.clone(), order, &|| false)?;
+    if !indexes.is_empty() {
+        list.tree.remove_range(txn, indexes)?;
         list.save(txn)?;
     }
     Ok(if count.is_some() { Some(Reply::Array(elements)) } else { elements.pop() })
@@ -439,49 +377,37 @@ fn move_element(
     to: End,
 ) -> Result<Reply, Failure> {
     let Some(mut list) = List::open(txn, source)? else { return Ok(Reply::Nil) };
-    let row = list.row_at(txn, if from == End::Left { 0 } else { list.len.saturating_sub(1) })?;
-    let element = row.value(txn)?;
-    list.shrink(txn, from, &[row])?;
+    let (indexes, _) = list.outermost(from, 1);
+    let element = list.tree.at(txn, indexes.start, |element| element.value())?;
+    list.tree.remove_range(txn, indexes)?;
     if source != destination {
         let target = List::open_or_new(txn, destination)?;
         std::mem::replace(&mut list, target).save(txn)?;
     }
-    list.push(txn, to, element.clone())?;
+    list.push(txn, to, &element)?;
     list.save(txn)?;
     txn.bulk(element)
 }
 
 fn get(txn: &mut Txn<'_>, key: &Key, index: Option<i64>) -> Result<Reply, Failure> {
     let Some(list) = List::open(txn, key)? else { return Ok(Reply::Nil) };
-    list.find_row(txn, index)?.map_or(Ok(Reply::Nil), |row| row.reply(txn))
+    let Some(index) = list.resolve(index)? else { return Ok(Reply::Nil) };
+    txn.bulk(list.tree.at(txn, index, |element| element.value())?)
 }
 
 fn set(txn: &mut Txn<'_>, key: &Key, index: Option<i64>, element: &Blob) -> Result<Reply, Failure> {
     let mut list = List::open(txn, key)?.ok_or(CommandError::new("ERR no such key"))?;
-    let row = list.find_row(txn, index)?.ok_or(CommandError::new("ERR index out of range"))?;
-    list.update(txn, Space::Values, &row.subkey, row.size(), element.clone())?;
+    let index = list.resolve(index)?.ok_or(CommandError::new("ERR index out of range"))?;
+    check_element(txn, element)?;
+    list.tree.replace(txn, index, element.clone())?;
     list.save(txn).map(|()| Reply::Ok)
 }
 
 fn trim(txn: &mut Txn<'_>, key: &Key, start: i64, stop: i64) -> Result<(), Failure> {
     let Some(mut list) = List::open(txn, key)? else { return Ok(()) };
-    let kept = index_range(start, stop, list.len);
-    let (left, right) = (kept.start, list.len - kept.end);
-    // The cost of deleting a row is independent of its size, but the cost of copying it is not.
-    let kept_cost = (kept.end - kept.start) * (1 + list.size() / list.len.max(1) / 64);
-    if is_cheaper_to_rebuild(kept_cost, left + right) {
-        let mut rebuilt = List::replace(txn, key)?;
-        rebuilt.expires = list.expires;
-        for row in list.read(txn, kept)? {
-            let element = row.value(txn)?;
-            rebuilt.push(txn, End::Right, element)?;
-        }
-        return rebuilt.save(txn);
-    }
-    for (end, count) in [(End::Left, left), (End::Right, right)] {
-        let rows = list.read_from(txn, end, 0..count)?;
-        list.shrink(txn, end, &rows)?;
-    }
+    let kept = index_range(start, stop, list.len());
+    list.tree.remove_range(txn, kept.end..list.len())?;
+    list.tree.remove_range(txn, 0..kept.start)?;
     // As in Redis, the key counts as modified even if nothing was removed.
     list.save(txn)
 }
@@ -491,32 +417,19 @@ fn insert(txn: &mut Txn<'_>, key: &Key, side: End, pivot: &Blob, element: &Blob)
     let Some(index) = list.search(txn, &Search::first(pivot.clone()))?.pop() else {
         return Ok(Reply::Integer(-1));
     };
-    let left = index + u64::from(side == End::Right);
-    let (end, count) =
-        if left <= list.len - left { (End::Left, left) } else { (End::Right, list.len - left) };
-    list.rewrite(txn, end, count, |elements| elements.push(element.clone()))?;
+    list.insert(txn, index + u64::from(side == End::Right), element)?;
     save_with_length(txn, list)
 }
 
 fn remove(txn: &mut Txn<'_>, key: &Key, search: &Search) -> Result<Reply, Failure> {
     let mut list = List::open_or_new(txn, key)?;
-    let mut found = list.search(txn, search)?;
+    let mut found = txn.with_scratch_memory(|txn| list.search(txn, search))?;
     if found.is_empty() {
         return Ok(Reply::Integer(0));
     }
     found.sort_unstable();
-    // The longest sequence of elements without a match stays in place, and the elements on both sides move towards
-    // it.
-    let starts = std::iter::once(0).chain(found.iter().map(|index| index + 1));
-    let stretches = starts.zip(found.iter().copied().chain([list.len]));
-    let (start, stop) = stretches.max_by_key(|(start, stop)| stop - start).unwrap_or_default();
-    let length = list.len;
-    for (end, count) in [(End::Left, start), (End::Right, length - stop)] {
-        let mut indexes =
-            (0..count).map(|distance| if end == End::Left { distance } else { length - 1 - distance });
-        list.rewrite(txn, end, count, |elements| {
-            elements.retain(|_| indexes.next().is_some_and(|index| found.binary_search(&index).is_err()));
-        })?;
+    for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
+        list.tree.remove_range(txn, run[0]..run[0] + run.len() as u64)?;
     }
     list.save(txn).map(|()| Reply::Integer(found.len() as i64))
 }

@@ -9,6 +9,7 @@ pub mod internal;
 pub mod key;
 pub mod keyspace;
 pub mod list;
+pub mod pieces;
 pub mod script_call;
 pub mod set;
 pub mod sorted_set;

@@ -52,7 +52,7 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
         return Err(CommandError::new("ERR Write commands are not allowed from read-only scripts.").into());
     }
     check_value_size(command.value_size(), txn.config().max_value)?;
-    txn.with_savepoint(|txn| command.execute(txn))
+    command.execute(txn)
 }
 
 /// Executes `KEYS`, which requires this group to own the whole database.

@@ -3,7 +3,7 @@
 use super::dictionary::{Dictionary, Field};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
-use crate::kv::model::{Failure, Key, Keys, Reply};
+use crate::kv::model::{Failure, Key, Keys, Reply, Selection, malformed};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
@@ -143,8 +143,11 @@ impl SetCommand {
             Self::Move { from, to, member } => move_member(txn, from, to, member).map(Reply::from_bool),
             Self::Length(key) => Ok(Reply::Integer(Members::open(txn, key)?.len() as i64)),
             Self::Members(key) => {
-                let members = SetReader(Members::open(txn, key)?).members(txn)?;
-                set_reply(txn, members)
+                let set = Members::open(txn, key)?;
+                let selection = Selection::Set { cursor: 0, count: set.len() };
+                txn.reply_with(key, selection, |selection, is_full| {
+                    read_members(txn, &set, selection, is_full)
+                })
             }
             Self::Contains { key, member } => {
                 Members::open(txn, key)?.contains(txn, member).map(Reply::from_bool)
@@ -168,16 +171,24 @@ impl SetCommand {
                 Ok(scan_reply(cursor, names(txn, &members)?))
             }
             Self::Combine { operation, keys, destination } => {
-                let members = combine(txn, *operation, keys)?;
+                let members = txn.with_scratch_memory(|txn| combine(txn, *operation, keys))?;
                 match destination {
                     Some(destination) => store(txn, destination, &members),
-                    None => set_reply(txn, members),
+                    None => members
+                        .into_iter()
+                        .map(|member| txn.bulk(member))
+                        .collect::<Result<_, _>>()
+                        .map(set_reply),
                 }
             }
-            Self::IntersectionLength { keys, limit } => {
-                let sets = open_all(txn, keys)?;
-                Ok(Reply::Integer(intersection(txn, sets, *limit)?.len() as i64))
-            }
+            Self::IntersectionLength { keys, limit } => txn.with_scratch_memory(|txn| {
+                let (sets, mut count) = (open_all(txn, keys)?, 0);
+                intersect(txn, sets, |_| {
+                    count += 1;
+                    Ok(if count == *limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+                })?;
+                Ok(Reply::Integer(count as i64))
+            }),
         }
     }
 }
@@ -190,8 +201,9 @@ impl<'k> SetReader<'k> {
     /// Charges the set's memory usage to the transaction's budget, because a command can have thousands of sets
     /// open.
     pub(crate) fn from_entry(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Result<SetReader<'k>, Failure> {
-        let members = Members::from_entry(entry)?;
+        let members = Members::from_entry(txn, entry)?;
         txn.budget.charge_work(members.packed_memory())?;
+        txn.charge_reply(size_of::<SetReader<'_>>() as u64 + members.packed_memory())?;
         Ok(SetReader(members))
     }
 
@@ -201,10 +213,6 @@ impl<'k> SetReader<'k> {
 
     pub(crate) fn contains(&self, txn: &Txn<'_>, member: &[u8]) -> Result<bool, Failure> {
         self.0.contains(txn, member)
-    }
-
-    pub(crate) fn members(&self, txn: &Txn<'_>) -> Result<Vec<Blob>, Failure> {
-        Ok(self.0.all(txn)?.into_iter().map(|field| field.name).collect())
     }
 
     pub(crate) fn for_each(
@@ -217,21 +225,45 @@ impl<'k> SetReader<'k> {
 
     /// Returns `true` if the set is packed and contains only integers.
     pub(super) fn is_integer_set(&self, txn: &Txn<'_>) -> Result<bool, Failure> {
-        Ok(self.0.is_packed() && are_integers(&self.members(txn)?))
+        let mut are_integers = self.0.is_packed();
+        if are_integers {
+            self.for_each(txn, |member| {
+                are_integers &= parse_integer(&member).is_some();
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        Ok(are_integers)
     }
 }
 
-fn are_integers(members: &[Blob]) -> bool {
-    members.iter().all(|member| parse_integer(member).is_some())
+/// Implements [`super::pieces::read_piece`].
+pub(super) fn read_piece(
+    txn: &Txn<'_>,
+    entry: KeyEntry<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    read_members(txn, &Members::from_entry(txn, entry)?, selection, is_full)
 }
 
-fn set_reply(txn: &Txn<'_>, mut members: Vec<Blob>) -> Result<Reply, Failure> {
+fn read_members(
+    txn: &Txn<'_>,
+    set: &Members<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    let Selection::Set { cursor, count } = selection else { return Err(malformed()) };
+    set.read_piece(txn, (cursor, count), is_full, |member| member.name_reply(txn)).map(set_reply)
+}
+
+fn set_reply(mut members: Vec<Reply>) -> Reply {
     /// Redis returns sets of up to this many integers in ascending order, and some clients rely on it.
     const MAX_SORTED_LEN: usize = 512;
-    if members.len() <= MAX_SORTED_LEN && are_integers(&members) {
-        members.sort_by_cached_key(|member| parse_integer(member));
+    let integer = |member: &Reply| if let Reply::Bytes(bytes) = member { parse_integer(bytes) } else { None };
+    if members.len() <= MAX_SORTED_LEN && members.iter().all(|member| integer(member).is_some()) {
+        members.sort_by_cached_key(integer);
     }
-    members.into_iter().map(|member| txn.bulk(member)).collect::<Result<_, _>>().map(Reply::Set)
+    Reply::Set(members)
 }
 
 fn names(txn: &Txn<'_>, members: &[Field]) -> Result<Vec<Reply>, Failure> {
@@ -251,8 +283,12 @@ fn add(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failure>
     Ok(Reply::Integer(added))
 }
 
-fn insert_all(txn: &mut Txn<'_>, set: &mut Members<'_>, members: &[Blob]) -> Result<i64, Failure> {
-    members.iter().map(|member| set.insert(txn, member, Blob::default()).map(i64::from)).sum()
+fn insert_all<'a>(
+    txn: &mut Txn<'_>,
+    set: &mut Members<'_>,
+    members: impl IntoIterator<Item = &'a Blob>,
+) -> Result<i64, Failure> {
+    members.into_iter().map(|member| set.insert(txn, member, Blob::default()).map(i64::from)).sum()
 }
 
 fn move_member(txn: &mut Txn<'_>, from: &Key, to: &Key, member: &Blob) -> Result<bool, Failure> {
@@ -273,7 +309,7 @@ fn move_member(txn: &mut Txn<'_>, from: &Key, to: &Key, member: &Blob) -> Result
 
 fn pop(txn: &mut Txn<'_>, key: &Key, count: u64) -> Result<Vec<Reply>, Failure> {
     let mut set = Members::open(txn, key)?;
-    let picked = set.sample(txn, count.min(set.len()) as i64)?;
+    let picked = txn.with_scratch_memory(|txn| set.sample(txn, count.min(set.len()) as i64))?;
     let replies = names(txn, &picked)?;
     if picked.is_empty() {
         return Ok(replies);
@@ -289,60 +325,64 @@ fn open_all<'k>(txn: &mut Txn<'_>, keys: &'k [Key]) -> Result<Vec<SetReader<'k>>
     keys.iter().map(|key| txn.lookup(key).and_then(|entry| SetReader::from_entry(txn, entry))).collect()
 }
 
-fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<Vec<Blob>, Failure> {
-    let sets = open_all(txn, keys)?;
-    match operation {
-        SetOperation::Union => {
-            let mut members = BTreeSet::new();
-            for set in &sets {
-                members.extend(set.members(txn)?);
-            }
-            Ok(members.into_iter().collect())
+/// Charges the budget for the memory of the result.
+fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<BTreeSet<Blob>, Failure> {
+    let (sets, txn, mut members) = (open_all(txn, keys)?, &*txn, BTreeSet::new());
+    let mut add = |member: Blob| {
+        // A slice would keep its row or header in memory.
+        if !members.contains(&member) {
+            txn.charge_reply((2 * size_of::<Blob>() + member.len()) as u64)?;
+            members.insert(Blob::from(member.to_vec()));
         }
-        SetOperation::Intersection => intersection(txn, sets, 0),
-        SetOperation::Difference => difference(txn, &sets),
+        Ok(ControlFlow::Continue(()))
+    };
+    match (operation, sets.split_first()) {
+        (SetOperation::Union, _) | (_, None) => {
+            sets.iter().try_for_each(|set| set.for_each(txn, &mut add))?
+        }
+        (SetOperation::Intersection, _) => intersect(txn, sets, add)?,
+        (SetOperation::Difference, Some((first, others))) => {
+            // Look the members up in the larger sets, and iterate over the smaller ones.
+            let (larger, smaller): (Vec<_>, Vec<_>) =
+                others.iter().partition(|other| other.len() >= first.len());
+            first.for_each(txn, |member| {
+                for other in &larger {
+                    if other.contains(txn, &member)? {
+                        return Ok(ControlFlow::Continue(()));
+                    }
+                }
+                add(member)
+            })?;
+            for other in smaller {
+                other.for_each(txn, |member| {
+                    members.remove(&member);
+                    Ok(ControlFlow::Continue(()))
+                })?;
+            }
+        }
     }
+    Ok(members)
 }
 
-/// Returns up to `limit` common members, or all of them if `limit` is zero. The cost depends only on the smallest
-/// set.
-fn intersection(txn: &Txn<'_>, mut sets: Vec<SetReader<'_>>, limit: u64) -> Result<Vec<Blob>, Failure> {
+/// Visits the common members. The cost depends only on the smallest set.
+fn intersect(
+    txn: &Txn<'_>,
+    mut sets: Vec<SetReader<'_>>,
+    mut visit: impl FnMut(Blob) -> Result<ControlFlow<()>, Failure>,
+) -> Result<(), Failure> {
     sets.sort_by_key(SetReader::len);
-    let mut common = Vec::new();
-    let Some((smallest, others)) = sets.split_first() else { return Ok(common) };
+    let Some((smallest, others)) = sets.split_first() else { return Ok(()) };
     smallest.for_each(txn, |member| {
         for other in others {
             if !other.contains(txn, &member)? {
                 return Ok(ControlFlow::Continue(()));
             }
         }
-        common.push(member);
-        Ok(if common.len() as u64 == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-    })?;
-    Ok(common)
+        visit(member)
+    })
 }
 
-fn difference(txn: &Txn<'_>, sets: &[SetReader<'_>]) -> Result<Vec<Blob>, Failure> {
-    let Some((first, others)) = sets.split_first() else { return Ok(Vec::new()) };
-    let mut remaining: BTreeSet<Blob> = first.members(txn)?.into_iter().collect();
-    for other in others {
-        // Iterate over the smaller side.
-        if other.len() <= remaining.len() as u64 {
-            for member in other.members(txn)? {
-                remaining.remove(&member);
-            }
-            continue;
-        }
-        for member in std::mem::take(&mut remaining) {
-            if !other.contains(txn, &member)? {
-                remaining.insert(member);
-            }
-        }
-    }
-    Ok(remaining.into_iter().collect())
-}
-
-fn store(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failure> {
+fn store(txn: &mut Txn<'_>, key: &Key, members: &BTreeSet<Blob>) -> Result<Reply, Failure> {
     let mut set = Members::replace(txn, key)?;
     let length = insert_all(txn, &mut set, members)?;
     set.save(txn).map(|()| Reply::Integer(length))

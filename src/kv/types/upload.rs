@@ -148,7 +148,7 @@ fn put_chunk(
     txn.counters_mut().unreferenced_bytes += u64::from(chunk.size);
     upload.expires = txn.now().saturating_add(UPLOAD_TTL_MS);
     upload.add(chunk);
-    txn.put(&keys::upload(slot, &id.0), upload.encode()?)
+    txn.put(&keys::upload(slot, &id.0), &upload.encode()?)
 }
 
 fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {

@@ -4,11 +4,11 @@ use crate::api::VerificationStats;
 use crate::api::slots::slot;
 use crate::backoff::Backoff;
 use crate::error::Result;
-use crate::kv::Keyspace;
+use crate::kv::{Keyspace, verify};
 use crate::replica::Replica;
+use crate::store::keys;
 use crate::store::record::Record;
 use crate::store::state::try_scan;
-use crate::store::{inspect, keys};
 use crate::system::lower_thread_priority;
 use parking_lot::Mutex;
 use std::ops::ControlFlow;
@@ -31,7 +31,7 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
     lower_thread_priority();
     replica.snapshot()?.state.value_log().clear_unrecoverable();
-    check_key_count(replica, stats)?;
+    check_counts(replica, stats)?;
     let owned = || replica.snapshot().map(|snapshot| snapshot.published.slots.assigned_slots());
     let (initial_slots, (first, to)) = (owned()?, keys::RECORDS);
     let mut from = first.to_vec();
@@ -43,12 +43,12 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
             if snapshot.published.slots.owner(slot(key)).is_none() {
                 continue;
             }
-            let parts = inspect::check_parts(&*snapshot.view, key, &|| replica.snapshot().map(drop));
+            let parts = verify::check_parts(&*snapshot.view, key, &|| replica.snapshot().map(drop));
             let state = snapshot.state.clone();
             drop(snapshot);
             let read = &mut |row: &[u8]| read_repaired(replica, row, stats);
-            let result = parts.and_then(|()| inspect::read_value(key, read, &list, stats));
-            inspect::record_result(key, result, &*state, stats)?;
+            let result = parts.and_then(|()| verify::read_value(key, read, &list, stats));
+            verify::record_result(key, result, &*state, stats)?;
         }
         let Some(last) = rows.last() else { break };
         from = [&last[..], &[0]].concat();
@@ -58,8 +58,9 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
     Ok(())
 }
 
-/// Compares the number of records with the counter that is updated together with them.
-fn check_key_count(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
+/// Compares the number of records with the counter that is updated together with them, and looks for rows that belong
+/// to no key.
+fn check_counts(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
     let (snapshot, (from, to), mut found) = (replica.snapshot()?, keys::RECORDS, 0);
     let count = |_: &[u8], _: &[u8]| {
         found += 1;
@@ -67,6 +68,10 @@ fn check_key_count(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>
     };
     try_scan(|visit| snapshot.view.scan(from, to, visit), count)?;
     stats.lock().missing_keys = snapshot.published.counters.keys as i64 - found;
+    let is_owned = |slot| snapshot.published.slots.owner(slot).is_some();
+    let leaked_rows =
+        verify::count_leaked_rows(&*snapshot.view, &is_owned, &|| replica.snapshot().map(drop))?;
+    stats.lock().leaked_rows = leaked_rows;
     Ok(())
 }
 

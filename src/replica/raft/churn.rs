@@ -41,6 +41,12 @@ impl Churn {
             }
         }
     }
+
+    pub fn add(&mut self, other: Churn) {
+        self.logged += other.logged;
+        self.written += other.written;
+        self.deleted += other.deleted;
+    }
 }
 
 /// The state of a replica, sampled about once a second.

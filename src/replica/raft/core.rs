@@ -28,7 +28,6 @@ pub const ELECTION_TICKS: usize = 10;
 const FOLLOWER_JITTER_TICKS: usize = ELECTION_TICKS / 2;
 /// The heartbeat interval, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
-pub const HEARTBEAT_MS: u64 = HEARTBEAT_TICKS as u64 * TICK_MS;
 /// How long a member keeps its promise not to vote.
 pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
 /// The lease duration: the promise minus a margin for clock drift of up to 5%.
@@ -268,14 +267,14 @@ impl<L: RaftLog> Core<L> {
     ///
     /// Returns `NotLeader` if this member cannot propose, or `NoQuorum` if there is too much uncommitted data. In
     /// both cases, nothing was written.
-    pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64)> {
+    pub fn propose(&mut self, context: Vec<u8>, data: Vec<u8>) -> Result<(u64, u64)> {
         self.check_may_propose()?;
         let previous = self.node.raft.raft_log.last_index();
         // Followers normally learn of a commit from the next append, which is sent only after the leader has
         // applied the entry. A follower sends no acknowledgements while it is applying an entry, so later writes
         // would wait for a large entry twice. Broadcasting its commit lets all replicas apply it concurrently.
         self.node.skip_bcast_commit(data.len() < EAGER_COMMIT_BYTES);
-        self.node.propose(Vec::new(), data).map_err(|error| {
+        self.node.propose(context, data).map_err(|error| {
             Error::new(
                 ErrorCode::NoQuorum,
                 format!("the group cannot accept more writes at the moment: {error}"),
@@ -299,14 +298,6 @@ impl<L: RaftLog> Core<L> {
         context.extend_from_slice(&number.to_be_bytes());
         self.node.read_index(context);
         Some(number)
-    }
-
-    /// Returns heartbeats that only reset the election timers of the peers. This member must be the leader.
-    pub fn bare_heartbeats(&self) -> Vec<Message> {
-        let (from, term) = (self.id(), self.term());
-        let peers = self.node.raft.prs().iter().map(|(id, _)| *id).filter(|id| *id != from);
-        let msg_type = MessageType::MsgHeartbeat;
-        peers.map(|to| Message { msg_type, from, to, term, ..Message::default() }).collect()
     }
 
     /// Returns the pending work, if any.

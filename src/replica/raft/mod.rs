@@ -14,3 +14,4 @@ pub mod read_index;
 pub mod snapshot;
 pub mod space;
 pub mod storage;
+pub mod task;

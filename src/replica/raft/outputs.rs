@@ -5,6 +5,7 @@ use super::core::Status;
 use super::history::HistoryLimits;
 use super::queue::QueueLimits;
 use super::snapshot::{Fetch, Offer};
+use super::task::Task;
 use crate::error::Result;
 use crate::replica::machine::Ticket;
 use crate::store::memtable::{Memtable, SpawnFn};
@@ -88,11 +89,6 @@ pub trait MemberHost {
     fn now_us(&self) -> u64 {
         0
     }
-
-    /// The CPU time of the calling thread in microseconds, used like [`MemberHost::now_us`].
-    fn cpu_time_us(&self) -> u64 {
-        0
-    }
 }
 
 /// Instructs the host to run [`State::flush`] in the background and then call [`super::member::Member::flushed`].
@@ -130,6 +126,8 @@ pub struct Outputs<R, B> {
     pub released: Vec<u64>,
     /// A Raft snapshot to fetch. It supersedes any transfer in progress.
     pub fetch: Option<Fetch<B>>,
+    /// Tasks to run.
+    pub tasks: Vec<Task>,
     /// Digests to compute.
     pub digests: Vec<DigestTask>,
     /// The number of entries that were applied.
@@ -151,6 +149,7 @@ impl<R, B> Default for Outputs<R, B> {
             offers: Vec::new(),
             released: Vec::new(),
             fetch: None,
+            tasks: Vec::new(),
             digests: Vec::new(),
             entries: 0,
             commands: 0,

@@ -1,13 +1,15 @@
 //! A fair queue for requests waiting to be evaluated. No I/O.
 //!
-//! Requests wait in one of three *lanes*, and each lane gives its flows equal shares of evaluation time (Goyal et
+//! Requests wait in one of four *lanes*, and each lane gives its flows equal shares of evaluation time (Goyal et
 //! al., "Start-time fair queueing", 1996). A small request starts in the light lane, where it is evaluated with
 //! [`Effort::Light`]. If that is not enough, or if the request is large, it waits in the heavy lane. A batch drains
 //! the lanes in priority order, except that a lane that contributed no request to the previous batch goes first.
 //! Expensive requests therefore delay a cheap one by about two entries, however many of them are queued.
 //!
-//! The member does not renew its lease while it evaluates. A slow request is therefore followed by a *cooldown*,
-//! during which the heavy lane skips that request's flow and all requests that run client code.
+//! A request that exceeds [`Effort::Heavy`] moves to the long lane, whose requests take turns with batches.
+//!
+//! A slow request of a restricted caller is followed by a *cooldown*, during which the heavy and the long lane skip all
+//! restricted callers.
 
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
@@ -23,6 +25,8 @@ use std::sync::Arc;
 pub struct QueueLimits {
     /// Larger requests go straight to the heavy lane.
     pub small_request_bytes: usize,
+    /// Larger requests go straight to the long lane.
+    pub heavy_request_bytes: usize,
     /// The maximum number of requests in each lane.
     pub max_requests: usize,
     /// The maximum size of the requests in the light lane.
@@ -37,6 +41,7 @@ impl Default for QueueLimits {
     fn default() -> QueueLimits {
         QueueLimits {
             small_request_bytes: 64 << 10,
+            heavy_request_bytes: 10 << 20,
             max_requests: 16384,
             max_light_bytes: scale_to_memory(64 << 20),
             max_heavy_bytes: scale_to_memory(128 << 20),
@@ -49,9 +54,10 @@ impl Default for QueueLimits {
 const INTERNAL: usize = 0;
 const LIGHT: usize = 1;
 const HEAVY: usize = 2;
+const LONG: usize = 3;
 
-/// A heavy request that takes at least this many milliseconds is followed by a cooldown of half its duration.
-const SLOW_REQUEST_MS: u64 = 100;
+/// A restricted request that takes at least this many milliseconds is followed by a cooldown of half its duration.
+const SLOW_REQUEST_MS: u64 = 50;
 
 /// [`RequestClass::tenant`] and [`RequestClass::runs_code`].
 type FlowId = (Tenant, bool);
@@ -76,6 +82,8 @@ pub struct Cutoff<'a> {
     pub now: u64,
     /// How long a commit is expected to take.
     pub margin: u64,
+    /// Earlier deadlines are extended to this time.
+    pub min_deadline: u64,
     pub is_cancelled: &'a dyn Fn(Ticket) -> bool,
 }
 
@@ -85,7 +93,8 @@ impl Cutoff<'_> {
     /// correct the estimate.
     fn excludes<R>(&self, queued: &Queued<R>) -> bool {
         let margin = self.margin.min(queued.deadline.saturating_sub(queued.arrival) / 2);
-        queued.deadline.saturating_sub(self.now) <= margin || queued.ticket.is_some_and(self.is_cancelled)
+        queued.deadline.max(self.min_deadline).saturating_sub(self.now) <= margin
+            || queued.ticket.is_some_and(self.is_cancelled)
     }
 }
 
@@ -102,9 +111,8 @@ struct Lane<R> {
     flows: BTreeMap<FlowId, Flow<R>>,
     /// The virtual start time of the last request served, in microseconds of evaluation time. New flows start here.
     virtual_time: u64,
-    /// The flows that caused the current cooldown. Empty if there is none.
-    paused: Vec<FlowId>,
-    paused_until: u64,
+    /// Whether the lane skips restricted callers.
+    is_cooling_down: bool,
     len: usize,
     bytes: usize,
     max_bytes: usize,
@@ -117,8 +125,7 @@ impl<R> Lane<R> {
         Lane {
             flows: BTreeMap::new(),
             virtual_time: 0,
-            paused: Vec::new(),
-            paused_until: 0,
+            is_cooling_down: false,
             len: 0,
             bytes: 0,
             max_bytes,
@@ -149,9 +156,8 @@ impl<R> Lane<R> {
 
     /// The flows that may be served now.
     fn ready_flows(&self) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
-        let is_ready =
-            |id @ (_, runs_code): &FlowId| self.paused.is_empty() || !runs_code && !self.paused.contains(id);
-        self.flows.iter().filter(move |(id, flow)| !flow.requests.is_empty() && is_ready(id))
+        let is_ready = |next: &Queued<R>| !self.is_cooling_down || !next.class.restricted;
+        self.flows.iter().filter(move |(_, flow)| flow.requests.front().is_some_and(is_ready))
     }
 
     /// Removes the next request, unless it is exclusive and `allow_exclusive` is false.
@@ -201,14 +207,18 @@ impl<R> Lane<R> {
 type Responses<M> = Vec<(Ticket, Result<<M as StateMachine>::Response>)>;
 
 pub struct FairQueue<M: StateMachine> {
-    lanes: [Lane<M::Request>; 3],
+    lanes: [Lane<M::Request>; 4],
     limits: QueueLimits,
+    cooldown_until: u64,
+    /// Whether a long request has been evaluated since the last batch.
+    is_turn_of_batch: bool,
 }
 
 impl<M: StateMachine> FairQueue<M> {
     pub fn new(limits: QueueLimits) -> FairQueue<M> {
-        let lanes = [limits.max_heavy_bytes, limits.max_light_bytes, limits.max_heavy_bytes].map(Lane::new);
-        FairQueue { lanes, limits }
+        let mut lanes = [limits.max_heavy_bytes; 4].map(Lane::new);
+        lanes[LIGHT].max_bytes = limits.max_light_bytes;
+        FairQueue { lanes, limits, cooldown_until: 0, is_turn_of_batch: false }
     }
 
     pub fn len(&self) -> usize {
@@ -220,16 +230,49 @@ impl<M: StateMachine> FairQueue<M> {
         self.len() == 0
     }
 
-    /// Whether [`FairQueue::fill`] would find a request.
+    /// Whether [`FairQueue::fill`] or [`FairQueue::pop_long`] would find a request.
     pub fn is_ready(&self) -> bool {
         self.lanes.iter().any(|lane| lane.ready_flows().next().is_some())
     }
 
-    /// Ends the heavy lane's cooldown if it has elapsed.
+    /// Ends the cooldown if it has elapsed.
     pub fn end_cooldown_if_due(&mut self, now: u64) {
-        if now >= self.lanes[HEAVY].paused_until {
-            self.lanes[HEAVY].paused.clear();
+        self.lanes[HEAVY..].iter_mut().for_each(|lane| lane.is_cooling_down = now < self.cooldown_until);
+    }
+
+    fn cool_down_if_slow(&mut self, class: &RequestClass, now: u64, duration_ms: u64) {
+        if class.restricted && duration_ms >= SLOW_REQUEST_MS {
+            self.cooldown_until = now + duration_ms / 2;
+            self.end_cooldown_if_due(now);
         }
+    }
+
+    /// Removes the next request of the long lane, unless the other lanes have requests and it is their turn.
+    pub fn pop_long(
+        &mut self,
+        cutoff: &Cutoff<'_>,
+        rejected: &mut Responses<M>,
+    ) -> Option<Queued<M::Request>> {
+        let has_others = || self.lanes[..LONG].iter().any(|lane| lane.ready_flows().next().is_some());
+        if self.lanes[LONG].len == 0 || self.is_turn_of_batch && has_others() {
+            return None;
+        }
+        loop {
+            let queued = self.lanes[LONG].pop(true)?;
+            if !cutoff.excludes(&queued) {
+                self.is_turn_of_batch = true;
+                return Some(queued);
+            }
+            reject(rejected, queued.ticket, deadline_exceeded());
+        }
+    }
+
+    /// Accounts for the evaluation of the request that [`FairQueue::pop_long`] returned last.
+    pub fn charge_long(&mut self, class: &RequestClass, started: u64, now: u64) {
+        let duration_ms = now.saturating_sub(started);
+        self.lanes[LONG].charge(flow_id(class), 1000 * duration_ms);
+        self.lanes[LONG].forget_idle_flows();
+        self.cool_down_if_slow(class, now, duration_ms);
     }
 
     /// Whether background work is already queued.
@@ -243,7 +286,8 @@ impl<M: StateMachine> FairQueue<M> {
         let lane = match queued.class {
             RequestClass { internal: true, .. } => INTERNAL,
             RequestClass { exclusive: false, bytes, .. } if bytes <= self.limits.small_request_bytes => LIGHT,
-            _ => HEAVY,
+            RequestClass { bytes, .. } if bytes <= self.limits.heavy_request_bytes => HEAVY,
+            RequestClass { .. } => LONG,
         };
         self.push_to(lane, queued, rejected);
     }
@@ -288,10 +332,12 @@ impl<M: StateMachine> FairQueue<M> {
         order.sort_by_key(|lane| Reverse(self.lanes[*lane].skipped));
         let responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
         let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
-        let (mut attempts, mut is_empty, mut is_closed) = (0, true, false);
+        // The requests that a long transaction has unblocked come before those that arrived while it ran.
+        let has_resumed = std::mem::take(&mut self.is_turn_of_batch) && batch.resume_parked(&mut callers);
+        let (mut attempts, mut is_empty, mut is_closed) = (0, !has_resumed, has_resumed && batch.is_full());
         let mut finished_us = elapsed_us();
         for lane in order {
-            let effort = if lane == LIGHT { Effort::Light } else { Effort::Full };
+            let effort = if lane == LIGHT { Effort::Light } else { Effort::Heavy };
             let attempts_before = attempts;
             while !is_closed && let Some(queued) = self.lanes[lane].pop(is_empty) {
                 if cutoff.excludes(&queued) {
@@ -305,17 +351,17 @@ impl<M: StateMachine> FairQueue<M> {
                 let started_us = std::mem::replace(&mut finished_us, elapsed_us());
                 let (id, duration_us) = (flow_id(&queued.class), finished_us.saturating_sub(started_us));
                 self.lanes[lane].charge(id, duration_us);
-                if lane == HEAVY && duration_us / 1000 >= SLOW_REQUEST_MS {
-                    self.lanes[HEAVY].paused.push(id);
-                    self.lanes[HEAVY].paused_until = cutoff.now + (finished_us + duration_us / 2) / 1000;
+                if lane == HEAVY {
+                    self.cool_down_if_slow(
+                        &queued.class,
+                        cutoff.now + finished_us / 1000,
+                        duration_us / 1000,
+                    );
                 }
                 match is_evaluated {
                     true => is_empty = false,
                     false if effort == Effort::Light => self.push_to(HEAVY, queued, rejected),
-                    false => {
-                        let error = Error::new(ErrorCode::Internal, "the request was not evaluated");
-                        reject(rejected, queued.ticket, error);
-                    }
+                    false => self.push_to(LONG, queued, rejected),
                 }
                 is_closed |= batch.is_full();
             }
@@ -354,7 +400,7 @@ mod tests {
         fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Reply> {
             self.0 = match (request, effort) {
                 (Request::Delete(_), Effort::Light) => return None,
-                (Request::Delete(_), Effort::Full) => 0,
+                (Request::Delete(_), Effort::Heavy) => 0,
                 _ => self.0 - 1,
             };
             Some(Reply::Absent)
@@ -383,7 +429,7 @@ mod tests {
 
     fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
         // Newly queued requests must not be rejected, even though the margin exceeds their timeouts.
-        let cutoff = Cutoff { now: 0, margin: 5000, is_cancelled: &|_| false };
+        let cutoff = Cutoff { now: 0, margin: 5000, min_deadline: 0, is_cancelled: &|_| false };
         let responses = queue.fill(&mut Budget(capacity), &cutoff, &|| 0, &mut Vec::new());
         responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()
     }
@@ -405,7 +451,7 @@ mod tests {
     /// Evaluates one request, which takes `duration_us`.
     fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
         let (cutoff, elapsed) =
-            (Cutoff { now, margin: 0, is_cancelled: &|_| false }, std::cell::Cell::new(0));
+            (Cutoff { now, margin: 0, min_deadline: 0, is_cancelled: &|_| false }, std::cell::Cell::new(0));
         queue.end_cooldown_if_due(now);
         let responses =
             queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
@@ -429,23 +475,26 @@ mod tests {
             push(&mut queue, ticket, put("A"), flow(ticket / 10));
         }
         assert_eq!(next_request(&mut queue, 0, 1000), Some(10));
-        queue.expire(&Cutoff { now: 0, margin: 0, is_cancelled: &|ticket| ticket == 11 }, &mut Vec::new());
+        queue.expire(
+            &Cutoff { now: 0, margin: 0, min_deadline: 0, is_cancelled: &|ticket| ticket == 11 },
+            &mut Vec::new(),
+        );
         push(&mut queue, 12, put("A"), flow(1));
         assert_eq!(next_request(&mut queue, 0, 1), Some(20));
     }
 
     #[test]
-    fn client_code_is_paused_after_a_slow_request() {
+    fn restricted_client_code_is_paused_after_a_slow_request() {
         let mut queue = Queue::new(QueueLimits::default());
-        let heavy = |id, runs_code| RequestClass { bytes: 1 << 20, runs_code, ..flow(id) };
+        let heavy = |id, runs_code| RequestClass { bytes: 1 << 20, runs_code, restricted: true, ..flow(id) };
         for ticket in [10, 11, 20] {
             push(&mut queue, ticket, put("A"), heavy(ticket / 10, true));
         }
         assert_eq!(next_request(&mut queue, 0, 500_000), Some(10));
         assert!(!queue.is_ready());
-        push(&mut queue, 12, put("A"), heavy(1, false));
+        push(&mut queue, 30, put("A"), RequestClass { restricted: false, ..heavy(3, true) });
         let order = [500, 749, 750, 750].map(|now| next_request(&mut queue, now, 1));
-        assert_eq!(order, [Some(12), None, Some(20), Some(11)]);
+        assert_eq!(order, [Some(30), None, Some(20), Some(11)]);
     }
 
     #[test]

@@ -126,7 +126,7 @@ pub enum Job<S, B> {
     Close(Sender<S>),
 }
 
-type Responded<M> = oneshot::Receiver<Result<<M as StateMachine>::Response>>;
+pub type Responded<M> = oneshot::Receiver<Result<<M as StateMachine>::Response>>;
 type Accepted<'a, M, S, B> = (Responded<M>, Option<Doorbell<'a, S, B>>);
 
 /// Wakes the replica thread when it is dropped.

@@ -14,8 +14,8 @@ use crate::replica::raft::snapshot::Offer;
 use crate::store::state::State;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 /// The number of recent digests that are kept.
 const MAX_DIGESTS: usize = 16;
@@ -62,6 +62,18 @@ pub struct ReplicaStats {
     pub unrecoverable: u64,
 }
 
+type SnapshotSlot<M> = Mutex<Option<Arc<Snapshot<M>>>>;
+
+/// A snapshot that may be kept for long, because it is released when the replica stops.
+pub struct HeldSnapshot<M: StateMachine>(Arc<SnapshotSlot<M>>);
+
+impl<M: StateMachine> HeldSnapshot<M> {
+    /// Returns `None` once the replica has stopped.
+    pub fn get(&self) -> Option<Arc<Snapshot<M>>> {
+        self.0.lock().clone()
+    }
+}
+
 pub struct Shared<M: StateMachine> {
     pub id: u64,
     /// `None` once the replica has stopped.
@@ -87,6 +99,9 @@ pub struct Shared<M: StateMachine> {
     pub applied_clock: AtomicU64,
     /// The Raft snapshots and backups that this member holds, by id.
     pub offers: Mutex<HashMap<u64, Offer>>,
+    held: Mutex<Vec<Weak<SnapshotSlot<M>>>>,
+    /// See [`super::handle::Replica::min_deadline`]. It is on the clock of [`now_ms`].
+    pub min_deadline: AtomicU64,
     /// The current or most recent incoming snapshot transfer.
     pub transfer: Mutex<Option<SnapshotProgress>>,
     /// The most recent digests, with the IDs of the instructions that requested them.
@@ -112,6 +127,8 @@ impl<M: StateMachine> Shared<M> {
             clock_offset: AtomicI64::default(),
             applied_clock: AtomicU64::default(),
             offers: Mutex::default(),
+            held: Mutex::default(),
+            min_deadline: AtomicU64::default(),
             transfer: Mutex::default(),
             digests: Mutex::default(),
             watchdog: Watchdog::new(),
@@ -201,6 +218,17 @@ impl<M: StateMachine> Shared<M> {
         self.publish_snapshot(None);
         let offers = std::mem::take(&mut *self.offers.lock());
         drop(offers);
+        let held = std::mem::take(&mut *self.held.lock());
+        held.iter().filter_map(Weak::upgrade).for_each(|slot| drop(slot.lock().take()));
+    }
+
+    pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {
+        let (slot, mut held) = (Arc::new(Mutex::new(Some(Arc::clone(snapshot)))), self.held.lock());
+        // Checked under the lock, because a snapshot that was added after closing would never be released.
+        self.check_open()?;
+        held.retain(|slot| slot.strong_count() > 0);
+        held.push(Arc::downgrade(&slot));
+        Ok(HeldSnapshot(slot))
     }
 
     /// Stops serving because of an error in `state`, unless that generation has been replaced. Returns whether

@@ -4,9 +4,6 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Command, CommandError, Gather, Outcome, Reply};
 use crate::router::errors::{cross_slot, unexpected_reply};
 
-/// Maximum total size of the replies. Each group limits only its own share.
-const MAX_GATHERED_BYTES: usize = 64 << 20;
-
 /// The state of a scattered transaction.
 #[derive(Debug)]
 pub(super) struct GatherState {
@@ -15,6 +12,7 @@ pub(super) struct GatherState {
     /// One reply for each command after scattering. Unused once there is an error.
     replies: Vec<Reply>,
     bytes: usize,
+    max_bytes: usize,
     unfinished_shares: usize,
     has_written: bool,
     error: Option<Error>,
@@ -23,7 +21,7 @@ pub(super) struct GatherState {
 impl GatherState {
     /// Replaces each command that can be scattered with one command per key. Initially, all commands belong to a
     /// single share.
-    pub(super) fn scatter(commands: &mut Vec<Command>) -> GatherState {
+    pub(super) fn scatter(commands: &mut Vec<Command>, max_bytes: usize) -> GatherState {
         let mut merges = Vec::with_capacity(commands.len());
         for command in std::mem::take(commands) {
             match command.scatter() {
@@ -38,7 +36,15 @@ impl GatherState {
             }
         }
         let replies = vec![Reply::Nil; commands.len()];
-        GatherState { merges, replies, bytes: 0, unfinished_shares: 1, has_written: false, error: None }
+        GatherState {
+            merges,
+            replies,
+            bytes: 0,
+            max_bytes,
+            unfinished_shares: 1,
+            has_written: false,
+            error: None,
+        }
     }
 
     /// Records that one share was split into `count` shares.
@@ -69,8 +75,8 @@ impl GatherState {
                     self.bytes += reply.size();
                     self.replies[*index] = reply;
                 }
-                if self.bytes > MAX_GATHERED_BYTES {
-                    let limit = MAX_GATHERED_BYTES >> 20;
+                if self.bytes > self.max_bytes {
+                    let limit = self.max_bytes >> 20;
                     let detail =
                         format!("the values read by a command or transaction are limited to {limit} MiB");
                     let error = Error::new(ErrorCode::RequestTooLarge, detail);

@@ -70,12 +70,20 @@ pub struct DispatchOptions {
     pub group: Option<u32>,
     /// The size of a round.
     pub limits: PortionLimits,
+    /// Maximum total size of the replies of a transaction that spans groups. Each group limits only its own share.
+    pub gathered_bytes: usize,
 }
 
 impl DispatchOptions {
     /// Returns the options for linearizable requests that are routed by key.
     pub fn new(timeout: Duration) -> DispatchOptions {
-        DispatchOptions { timeout, stale: false, group: None, limits: PortionLimits::default() }
+        DispatchOptions {
+            timeout,
+            stale: false,
+            group: None,
+            limits: PortionLimits::default(),
+            gathered_bytes: usize::MAX,
+        }
     }
 }
 
@@ -311,6 +319,11 @@ impl Dispatcher {
         self.settle_round(now, routes);
     }
 
+    /// Gives the remaining transactions the full timeout again.
+    pub(super) fn restart_timeout(&mut self, now: Duration) {
+        self.deadline = Some(now + self.options.timeout);
+    }
+
     /// Returns whether the view has turned out to be stale since the last call.
     pub fn take_needs_route_refresh(&mut self) -> bool {
         std::mem::take(&mut self.needs_route_refresh)
@@ -500,7 +513,7 @@ impl Dispatcher {
         let mut gather_state = match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
             ResultSlot::Gathering(gather_state) => gather_state,
             _ => {
-                let gather_state = GatherState::scatter(&mut commands);
+                let gather_state = GatherState::scatter(&mut commands, self.options.gathered_bytes);
                 reply_indices = (0..commands.len()).collect();
                 Box::new(gather_state)
             }

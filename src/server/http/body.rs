@@ -13,7 +13,7 @@ use actix_web::dev::Payload;
 use actix_web::error::PayloadError;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -31,7 +31,7 @@ pub struct BodyReader<'a> {
     node: &'a Node,
     payload: Payload,
     /// Set if the body is read from a connection.
-    read_ahead: Option<&'a Rc<ReadAhead>>,
+    read_ahead: Option<&'a Arc<ReadAhead>>,
     /// The announced length in bytes, if any.
     pub length: Option<u64>,
     started: Instant,

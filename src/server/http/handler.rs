@@ -17,7 +17,6 @@ use actix_web::http::header::{
 };
 use actix_web::http::{ConnectionType, Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -70,7 +69,7 @@ impl Handler {
         let (request, payload) = request.into_parts();
         let _in_flight = GaugeGuard::new(&node.metrics.http_in_flight);
         let connection: &Arc<OpenConnection> = request.conn_data().expect("set by on_connect");
-        let read_ahead: &Rc<ReadAhead> = request.conn_data().expect("set by on_connect");
+        let read_ahead: &Arc<ReadAhead> = request.conn_data().expect("set by on_connect");
         if !connection.is_admitted() && connection.count_request_without_slot() > MAX_REQUESTS_WITHOUT_SLOT {
             connection.abort();
             // The connection's task drops this future.

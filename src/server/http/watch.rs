@@ -29,7 +29,6 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io::Write as _;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
@@ -55,7 +54,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     };
     let watcher = call.node.router.watch(call.caller, options, call.options()?.timeout).await?;
     let connection: &Arc<OpenConnection> = call.request.conn_data().expect("set by on_connect");
-    let read_ahead: &Rc<ReadAhead> = call.request.conn_data().expect("set by on_connect");
+    let read_ahead: &Arc<ReadAhead> = call.request.conn_data().expect("set by on_connect");
     let sender = Box::new(Sender {
         node: Arc::clone(call.node),
         connection: Arc::clone(connection),
@@ -70,7 +69,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         let piece = sender.next_piece().await.inspect_err(|error| log::debug!("ending a watch: {error}"));
         Some((Ok::<_, Infallible>(piece.ok()??), sender))
     });
-    let interrupted = interrupted(Arc::clone(call.node), Arc::clone(connection), Rc::clone(read_ahead));
+    let interrupted = interrupted(Arc::clone(call.node), Arc::clone(connection), Arc::clone(read_ahead));
 
     let mut response = HttpResponse::Ok();
     // nginx would otherwise hold events back until its buffer is full.
@@ -98,7 +97,7 @@ fn cursor(call: &mut Call<'_>) -> Result<Option<String>> {
 }
 
 /// Completes when the node stops, the client closes its side, or the connection's token is revoked.
-async fn interrupted(node: Arc<Node>, connection: Arc<OpenConnection>, read_ahead: Rc<ReadAhead>) {
+async fn interrupted(node: Arc<Node>, connection: Arc<OpenConnection>, read_ahead: Arc<ReadAhead>) {
     // The handler has returned by now, but the connection must not be closed as idle.
     connection.set_busy(true);
     // No waker needs to be registered, because both conditions wake the connection's task, which polls the body.

@@ -1,6 +1,6 @@
 //! Incrementally encodes replies as RESP2 or RESP3, so that a large reply is never held in memory twice.
 
-use crate::kv::{ChunkedValue, Reply, ValueData, format_double};
+use crate::kv::{ChunkedValue, Reply, StreamedReply, ValueData, format_double};
 use bytes::Bytes;
 
 /// Strings longer than this are handed to the caller rather than copied into the buffer.
@@ -17,6 +17,8 @@ pub(super) enum Step {
     Bulk(Bytes),
     /// The next element is a chunked value, which the caller must fetch and write as a bulk string.
     Chunked(ChunkedValue),
+    /// The next element is a streamed reply, whose pieces the caller must fetch and write.
+    Streamed(Box<StreamedReply>),
 }
 
 /// The part of a reply that has not been encoded yet.
@@ -25,11 +27,28 @@ pub(super) struct Encoder {
     /// The remaining elements of each open aggregate, innermost last.
     open: Vec<std::vec::IntoIter<Reply>>,
     resp3: bool,
+    /// How the header of the next aggregate is written.
+    header: Header,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+enum Header {
+    /// With the length of the aggregate itself.
+    #[default]
+    Own,
+    /// With this number of elements or pairs.
+    Total(u64),
+    Omitted,
 }
 
 impl Encoder {
     pub(super) fn new(reply: Reply, resp3: bool) -> Encoder {
-        Encoder { next: Some(reply), open: Vec::new(), resp3 }
+        Encoder { next: Some(reply), open: Vec::new(), resp3, header: Header::Own }
+    }
+
+    /// Encodes an aggregate that is a piece of a streamed reply. The first piece must have the `total` count.
+    pub(super) fn of_piece(piece: Reply, total: Option<u64>, resp3: bool) -> Encoder {
+        Encoder { header: total.map_or(Header::Omitted, Header::Total), ..Encoder::new(piece, resp3) }
     }
 
     /// Appends to `out` until the reply ends, `out` has `limit` bytes, or a long string is reached.
@@ -80,18 +99,27 @@ impl Encoder {
                 ValueData::Chunked(chunked) => return Some(Step::Chunked(chunked)),
                 ValueData::Omitted => return self.encode_element(Reply::Nil, out),
             },
-            Reply::Set(elements) if self.resp3 => self.open(out, b'~', elements.len(), elements),
-            Reply::Array(elements) | Reply::Set(elements) => self.open(out, b'*', elements.len(), elements),
+            Reply::Set(elements) if self.resp3 => self.open(out, b'~', 1, elements.len(), elements),
+            Reply::Array(elements) | Reply::Set(elements) => {
+                self.open(out, b'*', 1, elements.len(), elements)
+            }
             Reply::Map(pairs) => {
-                let (kind, length) = if self.resp3 { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
-                self.open(out, kind, length, pairs.into_iter().flat_map(<[Reply; 2]>::from).collect());
+                let (kind, factor) = if self.resp3 { (b'%', 1) } else { (b'*', 2) };
+                self.open(
+                    out,
+                    kind,
+                    factor,
+                    pairs.len(),
+                    pairs.into_iter().flat_map(<[Reply; 2]>::from).collect(),
+                );
             }
             Reply::PairMap(pairs) if self.resp3 => return self.encode_element(Reply::Map(pairs), out),
             Reply::Pairs(pairs) if !self.resp3 => return self.encode_element(Reply::Map(pairs), out),
             Reply::Pairs(pairs) | Reply::PairMap(pairs) => {
                 let nested = pairs.into_iter().map(|(first, second)| Reply::Array(vec![first, second]));
-                self.open(out, b'*', nested.len(), nested.collect());
+                self.open(out, b'*', 1, nested.len(), nested.collect());
             }
+            Reply::Streamed(streamed) => return Some(Step::Streamed(streamed)),
             Reply::Page(_) | Reply::Counts(_) | Reply::Flushed(_) | Reply::Migration(_) | Reply::Head(_) => {
                 write_line(out, b'-', "ERR the reply has no representation in this protocol");
             }
@@ -99,8 +127,13 @@ impl Encoder {
         None
     }
 
-    fn open(&mut self, out: &mut Vec<u8>, kind: u8, length: usize, elements: Vec<Reply>) {
-        write_number(out, kind, length as i64);
+    /// Starts an aggregate of `count` elements or pairs, each of which adds `factor` to the announced length.
+    fn open(&mut self, out: &mut Vec<u8>, kind: u8, factor: i64, count: usize, elements: Vec<Reply>) {
+        match std::mem::take(&mut self.header) {
+            Header::Own => write_number(out, kind, factor * count as i64),
+            Header::Total(total) => write_number(out, kind, factor * total as i64),
+            Header::Omitted => {}
+        }
         self.open.push(elements.into_iter());
     }
 }
@@ -111,9 +144,22 @@ pub(super) fn write_simple(out: &mut Vec<u8>, reply: &Reply) -> bool {
         Reply::Ok | Reply::Stored { .. } => out.extend_from_slice(b"+OK\r\n"),
         Reply::Integer(integer) => write_number(out, b':', *integer),
         Reply::Bytes(bytes) if bytes.len() <= MAX_COPIED_BYTES => copy_bulk(out, bytes),
+        Reply::Array(elements) if are_short_strings(elements) => {
+            write_number(out, b'*', elements.len() as i64);
+            return elements.iter().all(|element| write_simple(out, element));
+        }
         _ => return false,
     }
     true
+}
+
+fn are_short_strings(elements: &[Reply]) -> bool {
+    const FRAMING_BYTES: usize = 10;
+    let subtract = |room: usize, element: &Reply| match element {
+        Reply::Bytes(bytes) => room.checked_sub(bytes.len() + FRAMING_BYTES),
+        _ => None,
+    };
+    elements.iter().try_fold(MAX_COPIED_BYTES, subtract).is_some()
 }
 
 fn write_bulk(out: &mut Vec<u8>, bytes: Bytes) -> Option<Step> {

@@ -6,10 +6,10 @@ use crate::kv::parse_integer;
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 
-/// Maximum size of a request in bytes. Larger values must be sent over HTTP.
-const MAX_REQUEST_BYTES: usize = 64 << 20;
+/// Maximum size of a request in bytes, as in Redis. The memory for requests is usually exhausted first.
+const MAX_REQUEST_BYTES: usize = 512 << 20;
 /// Maximum number of arguments in a request.
-const MAX_ARGUMENTS: i64 = 1 << 17;
+const MAX_ARGUMENTS: i64 = 1 << 22;
 /// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not
 /// hold on to the memory.
 const MAX_RETAINED_BYTES: usize = 64 << 10;
@@ -19,6 +19,8 @@ pub const MAX_RETAINED_ARGUMENTS: usize = 64;
 const MAX_LINE_BYTES: usize = 64 << 10;
 /// Maximum number and length of arguments before the client has authenticated.
 const ANONYMOUS_LIMITS: (i64, i64) = (10, 16 << 10);
+/// The same for a token with a prefix. Parsing a request holds up the other connections of its thread.
+const STRICT_LIMITS: (i64, i64) = (1 << 17, 64 << 20);
 
 /// The arguments of a request, starting with the command name.
 pub type Arguments = Vec<Bytes>;
@@ -26,6 +28,8 @@ pub type Arguments = Vec<Bytes>;
 /// Buffers input until it forms complete requests.
 #[derive(Debug, Default)]
 pub struct Parser {
+    /// Whether the client's token has a prefix.
+    pub is_restricted: bool,
     /// The unparsed input. It starts at the beginning of a request.
     pub buffer: BytesMut,
     /// The offset in `buffer` at which parsing resumes.
@@ -55,8 +59,11 @@ impl Parser {
     ///
     /// A description of the protocol error. The connection must then be closed.
     pub fn next(&mut self, anonymous: bool, arguments: &mut Arguments) -> Result<bool, String> {
-        let (max_arguments, max_length) =
-            if anonymous { ANONYMOUS_LIMITS } else { (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64) };
+        let (max_arguments, max_length) = match (anonymous, self.is_restricted) {
+            (true, _) => ANONYMOUS_LIMITS,
+            (false, true) => STRICT_LIMITS,
+            (false, false) => (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64),
+        };
         loop {
             if self.missing == 0 {
                 match self.buffer.first() {
@@ -85,7 +92,7 @@ impl Parser {
                         return Err(match anonymous {
                             true => "unauthenticated multibulk length".into(),
                             false => {
-                                format!("invalid multibulk length: the limit is {MAX_ARGUMENTS} arguments")
+                                format!("invalid multibulk length: the limit is {max_arguments} arguments")
                             }
                         });
                     }

@@ -8,23 +8,23 @@ use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
 use super::parser::Arguments;
 use super::session::Session;
+use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    Atomicity, CommandError, Expected, Key, KeyCommand, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Outcome,
-    Precondition, Reply, Script, Transaction, too_many_bytes, too_many_keys,
+    Atomicity, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
 };
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::router::Options;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// Clients retry after about two seconds without a reply, so a command must be answered sooner.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
 /// Memory overhead of a queued argument or a watched key, in bytes.
 const OVERHEAD_BYTES: usize = 64;
-/// Maximum total number of arguments across all queued commands.
-const MAX_QUEUED_ARGUMENTS: usize = 6 * MAX_TRANSACTION_KEYS;
+/// The queued commands may have this many arguments for each key that a transaction may have.
+const ARGUMENTS_PER_KEY: usize = 6;
 /// How long `EXEC` parses and answers commands before it yields to other connections.
 const TURN: Duration = Duration::from_millis(1);
 
@@ -158,16 +158,16 @@ impl TransactionState {
         let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) else { return Ok(()) };
         queue.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
         queue.arguments += arguments.len();
-        if queue.bytes > MAX_TRANSACTION_BYTES {
-            return Err(from_error(&too_many_bytes()));
+        let limits = session.node.router.request_limits(caller);
+        if queue.bytes > limits.bytes {
+            return Err(from_error(&limits.too_many_bytes()));
         }
-        if queue.commands.len() >= MAX_TRANSACTION_KEYS || queue.arguments > MAX_QUEUED_ARGUMENTS {
-            return Err(from_error(&too_many_keys()));
+        if queue.commands.len() >= limits.keys || queue.arguments > ARGUMENTS_PER_KEY * limits.keys {
+            return Err(from_error(&limits.too_many_keys()));
         }
         // The arguments are slices of the connection's input buffer, and would keep all of it alive.
-        queue
-            .commands
-            .push((spec, arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect()));
+        let mut copy = Bytes::from(arguments.concat());
+        queue.commands.push((spec, arguments.iter().map(|argument| copy.split_to(argument.len())).collect()));
         self.reserve_memory(session, 0)
     }
 
@@ -279,11 +279,12 @@ impl TransactionState {
             return Ok(());
         }
         let bytes: usize = keys.iter().map(|key| key.len()).sum();
-        if self.watched.len() + keys.len() > MAX_TRANSACTION_KEYS {
-            return Err(from_error(&too_many_keys()));
+        let limits = session.node.router.request_limits(session.caller()?);
+        if self.watched.len() + keys.len() > limits.keys {
+            return Err(from_error(&limits.too_many_keys()));
         }
-        if self.watched_bytes + bytes > MAX_TRANSACTION_BYTES {
-            return Err(from_error(&too_many_bytes()));
+        if self.watched_bytes + bytes > limits.bytes {
+            return Err(from_error(&limits.too_many_bytes()));
         }
         self.reserve_memory(session, bytes + keys.len() * OVERHEAD_BYTES)?;
         let transaction = Transaction::single(KeyCommand::Versions(keys.clone()));
@@ -347,13 +348,17 @@ async fn execute_queued(
     let (mut replies, mut reply_bytes) = (Vec::with_capacity(queued.len()), 0);
     // A command such as `FLUSHALL` cannot be undone, so it runs only when the transaction can no longer abort.
     let mut deferred = None;
-    let mut turn_started = Instant::now();
+    let (mut turn_started, mut scripts) = (Instant::now(), BTreeSet::new());
+    let limits = session.node.router.request_limits(caller_of(session)?);
+    transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {
         let reply = match spec.handler {
             Handler::Data(parse) => match parse(&Args::new(arguments, session)) {
                 Ok(command) => {
                     // The sources of scripts are kept alive too, and `EVALSHA` can name one in a few bytes.
-                    reply_bytes += command.script().map_or(0, Script::size);
+                    let script = command.script().filter(|script| !scripts.contains(script.digest()));
+                    reply_bytes += script.map_or(0, |script| script.size());
+                    scripts.extend(script.map(|script| script.digest().clone()));
                     transaction.commands.push(command);
                     None
                 }
@@ -366,8 +371,8 @@ async fn execute_queued(
             _ => Some(commands::execute_locally(session, spec, arguments).await.unwrap_or_else(Reply::Error)),
         };
         reply_bytes += reply.as_ref().map_or(0, Reply::size);
-        if reply_bytes > MAX_TRANSACTION_BYTES {
-            return Err(too_many_bytes());
+        if reply_bytes > limits.bytes {
+            return Err(limits.too_many_bytes());
         }
         replies.push(reply);
         if turn_started.elapsed() > TURN {
@@ -390,7 +395,12 @@ async fn submit(session: &Session, transaction: Transaction) -> Result<Outcome> 
     if transaction.preconditions.is_empty() && transaction.commands.is_empty() {
         return Ok(Outcome::Executed(Default::default()));
     }
-    let unauthorized = || Error::new(ErrorCode::Unauthorized, "the connection is not authenticated");
-    let caller = session.caller.as_ref().ok_or_else(unauthorized)?;
-    session.node.router.execute(caller, transaction, Options::new(COMMAND_TIMEOUT)).await
+    session.node.router.execute(caller_of(session)?, transaction, Options::new(COMMAND_TIMEOUT)).await
+}
+
+fn caller_of(session: &Session) -> Result<&Caller> {
+    session
+        .caller
+        .as_ref()
+        .ok_or_else(|| Error::new(ErrorCode::Unauthorized, "the connection is not authenticated"))
 }

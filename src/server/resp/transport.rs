@@ -8,7 +8,7 @@
 use super::encoder::{Encoder, Step, write_line, write_number, write_simple};
 use super::parser::Parser;
 use crate::access::{Caller, Tenant};
-use crate::kv::{ChunkedValue, Reply};
+use crate::kv::{ChunkedValue, Reply, StreamedReply};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
 use crate::server::socket::Socket;
@@ -149,7 +149,15 @@ impl Transport {
         resp3: bool,
         caller: Option<&Caller>,
     ) -> io::Result<()> {
-        let mut encoder = Encoder::new(reply, resp3);
+        self.write_encoded(Encoder::new(reply, resp3), resp3, caller).await
+    }
+
+    async fn write_encoded(
+        &mut self,
+        mut encoder: Encoder,
+        resp3: bool,
+        caller: Option<&Caller>,
+    ) -> io::Result<()> {
         loop {
             // The futures below are boxed because they are rarely needed and would otherwise enlarge every
             // connection's future.
@@ -165,6 +173,7 @@ impl Transport {
                     let caller = caller.ok_or(io::ErrorKind::PermissionDenied)?;
                     Box::pin(self.write_chunked(caller, value)).await?;
                 }
+                Step::Streamed(reply) => Box::pin(self.write_streamed(*reply, resp3)).await?,
             }
         }
     }
@@ -207,6 +216,62 @@ impl Transport {
         }
         self.output.extend_from_slice(b"\r\n");
         Ok(())
+    }
+
+    /// Writes a reply piece by piece. The next piece is read while the current one is being written. As for a chunked
+    /// value, a failure closes the connection.
+    async fn write_streamed(&mut self, mut reply: StreamedReply, resp3: bool) -> io::Result<()> {
+        let (node, tenant, pending_bytes) = (Arc::clone(&self.node), self.tenant, self.pending_reply_bytes);
+        let (mut piece, mut total) = (std::mem::replace(&mut reply.head, Reply::Nil), Some(reply.count));
+        let (is_string, head_bytes) = (matches!(piece, Reply::Bytes(_)), piece.size());
+        if is_string {
+            write_number(&mut self.output, b'$', reply.count as i64);
+        }
+        loop {
+            self.pending_reply_bytes = pending_bytes.saturating_sub(head_bytes) + 2 * piece.size();
+            let read = async {
+                if reply.rest.count() == 0 {
+                    return Ok(None);
+                }
+                let next = node.router.next_piece(tenant, &mut reply).await;
+                next.map(Some)
+                    .inspect_err(|error| log::warn!("cannot complete a reply: {error}"))
+                    .map_err(io::Error::other)
+            };
+            let write = async {
+                match piece {
+                    Reply::Bytes(bytes) => self.write_bytes(&bytes).await,
+                    piece => {
+                        self.write_encoded(Encoder::of_piece(piece, total.take(), resp3), resp3, None).await
+                    }
+                }
+            };
+            let (Some(next), ()) = futures_util::future::try_join(read, write).await? else { break };
+            piece = next;
+        }
+        if is_string {
+            self.output.extend_from_slice(b"\r\n");
+        }
+        Ok(())
+    }
+
+    /// Completes once input or its end may have arrived. This is cheaper than trying to read.
+    pub(super) fn has_input(&mut self) -> impl Future<Output = ()> {
+        poll_fn(
+            |context| if self.end_of_input { Poll::Ready(()) } else { self.socket.poll_readable(context) },
+        )
+    }
+
+    /// Completes if the client disconnects. Input that arrives in the meantime is buffered.
+    pub(super) async fn disconnected(&mut self) {
+        while !self.end_of_input {
+            if self.parser.buffer.len() >= UNCHARGED_BYTES {
+                return std::future::pending().await;
+            }
+            if self.transfer(UNCHARGED_BYTES as u64).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Sends output until execution may continue, reading ahead in the meantime.

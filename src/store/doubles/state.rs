@@ -264,12 +264,6 @@ impl View for MemoryView {
         Ok(())
     }
 
-    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.disk.lock().check(self.epoch)?;
-        let _ = self.rows.map.range(from, to).rev().try_for_each(|(row, value)| visit(row, value));
-        Ok(())
-    }
-
     fn value_log(&self) -> &Arc<ValueLog> {
         &self.values
     }

@@ -1,8 +1,10 @@
 //! Tests that inspection detects corruption and never modifies the directory.
 
 use super::*;
+use crate::api::slots::slot;
 use crate::store::data_dir::{DataDir, Stores};
 use crate::store::identity::NodeKind;
+use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog as _};
 use crate::store::record::ChunkLayout;
 use crate::store::record::{Meta, checksum, encode};
@@ -75,7 +77,7 @@ fn snapshot_files(path: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
 fn inspect_checked(path: &Path) -> Result<InspectionReport> {
     let before = snapshot_files(path);
     let mut last = (0, 0);
-    let report = inspect(path, &mut |done, total| {
+    let report = inspect(path, crate::kv::verify::verify_state, &mut |done, total| {
         assert!(done >= last.0 && total >= done);
         last = (done, total);
     });
@@ -117,7 +119,7 @@ fn directory_of_a_killed_node_is_intact() {
     let path = dir.path().join("data");
     let (data_dir, stores) = open_populated(&path, 2);
     assert_eq!(
-        inspect(&path, &mut |_, _| ()).unwrap_err().code(),
+        inspect(&path, crate::kv::verify::verify_state, &mut |_, _| ()).unwrap_err().code(),
         ErrorCode::DataDirInUse,
         "a locked directory must be rejected"
     );

@@ -41,7 +41,7 @@ type LevelId = [u8; 16];
 pub(super) trait RawKeys {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
     /// Visits the keys with `from <= key < to`.
-    fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: &mut Visitor<'_>) -> Result<()>;
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -163,13 +163,7 @@ pub(super) fn get(keys: &dyn RawKeys, row: &[u8]) -> Result<Option<Vec<u8>>> {
 }
 
 /// Visits the rows with `from <= row < to`.
-pub(super) fn scan(
-    keys: &dyn RawKeys,
-    from: &[u8],
-    to: &[u8],
-    reverse: bool,
-    visit: &mut Visitor<'_>,
-) -> Result<()> {
+pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
     // The levels that are being scanned, with the keys that remain. The tree can be too deep for recursion.
     let mut stack = vec![(Level::ROOT, Level::ROOT.range(&[], from, to))];
     let mut row = Vec::new();
@@ -184,11 +178,6 @@ pub(super) fn scan(
                 return Ok(flow);
             }
             let piece = &key[level.prefix.len()..];
-            if piece.len() > level.width {
-                // A reverse scan of the root reaches the lower levels of a branch before the branch itself.
-                resume = Some((start.clone(), [root_key(key), &[0]].concat()));
-                return Ok(ControlFlow::Break(()));
-            }
             let spilled = read_spilled(keys, key, stored)?;
             let Node { label, kind } = match piece.len() == level.width {
                 true => Node::decode(spilled.as_deref().unwrap_or(stored))?,
@@ -200,7 +189,7 @@ pub(super) fn scan(
             match kind {
                 Kind::Leaf(value) if (from..to).contains(&&row[..]) => {
                     // Stepping beyond the last possible row could mean skipping many tombstones.
-                    let is_last = if reverse { row == from } else { is_successor(&row, to) };
+                    let is_last = is_successor(&row, to);
                     flow =
                         if visit(&row, value).is_break() || is_last { ControlFlow::Break(()) } else { flow };
                     Ok(flow)
@@ -208,15 +197,12 @@ pub(super) fn scan(
                 Kind::Leaf(_) => Ok(flow),
                 Kind::Branch { level: id, .. } => {
                     child = Some(level.below(&row, label, &id));
-                    resume = Some(match reverse {
-                        true => (start.clone(), key.to_vec()),
-                        false => ([key, &[SPILL_SEPARATOR + 1]].concat(), end.clone()),
-                    });
+                    resume = Some(([key, &[SPILL_SEPARATOR + 1]].concat(), end.clone()));
                     Ok(ControlFlow::Break(()))
                 }
             }
         };
-        try_scan(|visit| keys.scan(&start, &end, reverse, visit), visit_key)?;
+        try_scan(|visit| keys.scan(&start, &end, visit), visit_key)?;
         if flow.is_break() {
             break;
         }
@@ -354,10 +340,8 @@ mod tests {
             Ok(Map::get(self, key).cloned())
         }
 
-        fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: &mut Visitor<'_>) -> Result<()> {
-            let mut range = self.range(from.to_vec()..to.to_vec());
-            let _ = std::iter::from_fn(|| if reverse { range.next_back() } else { range.next() })
-                .try_for_each(|(key, value)| visit(key, value));
+        fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+            let _ = self.range(from.to_vec()..to.to_vec()).try_for_each(|(key, value)| visit(key, value));
             Ok(())
         }
     }
@@ -416,17 +400,14 @@ mod tests {
             }
             for (from, to, limit) in queries.into_iter().chain([(Vec::new(), vec![0xff], usize::MAX)]) {
                 prop_assert_eq!(get(&keys, &from).unwrap(), Map::get(&model, &from).cloned());
-                let mut expected: Vec<_> =
+                let expected: Vec<_> =
                     model.clone().into_iter().filter(|(row, _)| (&from..&to).contains(&row)).collect();
-                for reverse in [false, true] {
-                    let mut found = Vec::new();
-                    scan(&keys, &from, &to, reverse, &mut |row, value| {
-                        found.push((row.to_vec(), value.to_vec()));
-                        if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-                    }).unwrap();
-                    prop_assert!(found[..] == expected[..limit.min(expected.len())]);
-                    expected.reverse();
-                }
+                let mut found = Vec::new();
+                scan(&keys, &from, &to, &mut |row, value| {
+                    found.push((row.to_vec(), value.to_vec()));
+                    if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                }).unwrap();
+                prop_assert!(found[..] == expected[..limit.min(expected.len())]);
             }
             for (row, value) in model {
                 prop_assert_eq!(get(&keys, &row).unwrap(), Some(value));

@@ -393,51 +393,6 @@ impl LevelDbState {
         }
     }
 
-    /// Like [`LevelDbState::resume_scan`], but scans backwards from the last row before `end`, and moves `end`
-    /// down to each visited row.
-    fn resume_reverse_scan(
-        &self,
-        from: &[u8],
-        end: &mut Vec<u8>,
-        snapshot: Option<&Snapshot<'_, RawKey<'static>>>,
-        visit: &mut Visitor<'_>,
-    ) -> std::result::Result<(), String> {
-        let mut step_started = Instant::now();
-        let iterator = self.database.iter(read_options(from, snapshot));
-        let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
-        // If the bound is the immediate successor of a row, seek directly to that row to avoid stepping over the
-        // tombstones that follow it.
-        cursor.seek(end.strip_suffix(&[0]).unwrap_or(end));
-        if let Some(message) = cursor.error() {
-            return Err(message);
-        }
-        // The first timed step includes the seek, so the range to compact extends to the row that the seek reached.
-        let mut step_end = Some(cursor.row().map_or(keys::END, |(row, _)| row).to_vec());
-        match cursor.row() {
-            Some((row, _)) if row < &end[..] => {}
-            Some(_) => cursor.previous(),
-            None => cursor.seek_to_last(),
-        }
-        loop {
-            if let Some(message) = cursor.error() {
-                return Err(message);
-            }
-            let seek_end = step_end.take();
-            if step_started.elapsed() > SLOW_STEP_THRESHOLD {
-                let after_row = cursor.row().map_or(Vec::new(), |(row, _)| [row, &[0]].concat());
-                self.compact_tombstones(after_row, seek_end.unwrap_or_else(|| end.clone()));
-            }
-            let Some((row, value)) = cursor.row().filter(|(row, _)| *row >= from) else { return Ok(()) };
-            end.clear();
-            end.extend_from_slice(row);
-            if visit(row, value).is_break() || row == from {
-                return Ok(());
-            }
-            step_started = Instant::now();
-            cursor.previous();
-        }
-    }
-
     fn open_view(&self, pin: Option<ValueLogPin>) -> Result<Arc<dyn View>> {
         let closing = || Error::new(ErrorCode::StorageFailure, "this generation is being closed");
         let state = self.this.upgrade().ok_or_else(closing)?;
@@ -525,7 +480,7 @@ impl State for LevelDbState {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let _pin = self.context.value_log.pin();
         let snapshot = self.database.snapshot();
-        long_rows::scan(&KeysAt { state: self, snapshot: Some(&snapshot) }, from, to, false, visit)
+        long_rows::scan(&KeysAt { state: self, snapshot: Some(&snapshot) }, from, to, visit)
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<()> {
@@ -637,13 +592,10 @@ impl RawKeys for KeysAt<'_> {
         Ok(value.map(Vec::from))
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], reverse: bool, visit: &mut Visitor<'_>) -> Result<()> {
+    fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let KeysAt { state, snapshot } = *self;
-        let mut position = if reverse { to } else { from }.to_vec();
-        state.retry_scan(|| match reverse {
-            true => state.resume_reverse_scan(from, &mut position, snapshot, visit),
-            false => state.resume_scan(&mut position, to, snapshot, visit),
-        })
+        let mut position = from.to_vec();
+        state.retry_scan(|| state.resume_scan(&mut position, to, snapshot, visit))
     }
 }
 
@@ -673,12 +625,8 @@ impl View for LevelDbView {
         self.state.read(row, Some(&self.snapshot))
     }
 
-    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        long_rows::scan(&self.keys(), from, to, true, visit)
-    }
-
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        long_rows::scan(&self.keys(), from, to, false, visit)
+        long_rows::scan(&self.keys(), from, to, visit)
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {
@@ -801,16 +749,6 @@ impl<T> RawIterator<'_, T> {
     fn next(&mut self) {
         // SAFETY: as above; `next` is only called after `row` returned a row, so the iterator is valid.
         unsafe { sys::leveldb_iter_next(self.iterator) }
-    }
-
-    fn previous(&mut self) {
-        // SAFETY: as for `next`.
-        unsafe { sys::leveldb_iter_prev(self.iterator) }
-    }
-
-    fn seek_to_last(&mut self) {
-        // SAFETY: `_owner` keeps the iterator alive.
-        unsafe { sys::leveldb_iter_seek_to_last(self.iterator) }
     }
 
     /// Returns the current key and value. They are valid until the cursor moves.

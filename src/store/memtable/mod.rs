@@ -12,7 +12,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch, is_successor};
+use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch};
 use super::value_log::{ValueLog, ValueLogPin};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use table::{Change, Direction, Sequence, Table, TableCursor};
+use table::{Change, Sequence, Table, TableCursor};
 
 /// How long a compaction waits for views that predate the last drain. Replicas renew their views
 /// every 100 ms.
@@ -95,7 +95,10 @@ impl Memtable {
 
     /// Writes all buffered rows to the state. After an error, the state accepts no more writes.
     fn drain(&self) -> Result<()> {
-        let mut replaced_base = self.draining.lock();
+        self.drain_locked(&mut self.draining.lock())
+    }
+
+    fn drain_locked(&self, replaced_base: &mut Option<Weak<dyn View>>) -> Result<()> {
         self.drain_requested.store(false, SeqCst);
         // Only a drain replaces the layers, so this copy stays current.
         let mut layers = Layers::clone(&self.layers.read());
@@ -165,6 +168,23 @@ impl State for Memtable {
         Ok(())
     }
 
+    /// Bypasses the tables, whose lock would keep readers waiting.
+    fn write_large(&self, mut batch: WriteBatch) -> Result<()> {
+        // The sort is stable, so the later of two changes still wins.
+        batch.changes.sort_by(|left, right| left.0.cmp(&right.0));
+        let mut replaced_base = self.draining.lock();
+        self.drain_locked(&mut replaced_base)?;
+        // Until the new layers are published, no view is recent, so all of them read their own base.
+        let mut layers = Layers::clone(&self.layers.read());
+        layers.rotations += 1;
+        self.rotations.store(layers.rotations, SeqCst);
+        self.state.write_owned(batch)?;
+        *replaced_base = layers.base.as_ref().ok().map(Arc::downgrade);
+        layers.base = Ok(self.state.unpinned_view()?);
+        self.publish(layers);
+        Ok(())
+    }
+
     fn write_backlog(&self) -> usize {
         if !self.drain_requested.load(SeqCst) {
             return 0;
@@ -221,40 +241,21 @@ impl MemtableView {
         self.memtable.rotations.load(SeqCst) == self.layers.rotations
     }
 
-    /// Merges the tables into a scan of the base.
-    fn merge(&self, from: &[u8], to: &[u8], direction: Direction, visit: &mut Visitor<'_>) -> Result<()> {
+    /// Merges the tables into a scan of the base, unless the base is known to have no rows in the range.
+    fn merge(&self, from: &[u8], to: &[u8], skips_base: bool, visit: &mut Visitor<'_>) -> Result<()> {
         if from >= to {
             return Ok(());
         }
         let immutable = self.layers.immutable.as_deref().map(|table| (table, Sequence::MAX));
         let tables = std::iter::once((&*self.layers.active, self.sequence)).chain(immutable);
-        let cursors =
-            tables.map(|(table, sequence)| TableCursor::new(table, sequence, (from, to), direction));
-        let mut buffered = BufferedRows { cursors: cursors.collect(), direction, tombstones: 0 };
-
-        // If the first possible row of the range is buffered and the scan stops there, the base need not be read.
-        // This is common at either end of a queue, where a LevelDB seek may have to skip many tombstones.
-        let mut visited = None;
-        if let Some((row, Some(value))) = buffered.current()
-            && if direction == Direction::Forward { row == from } else { is_successor(row, to) }
-        {
-            if visit(row, value).is_break() || is_successor(from, to) {
-                return Ok(());
-            }
-            visited = Some(row.to_vec());
-            buffered.advance();
-        }
-
+        let cursors = tables.map(|(table, sequence)| TableCursor::new(table, sequence, (from, to)));
+        let mut buffered = BufferedRows { cursors: cursors.collect(), tombstones: 0 };
         let mut flow = ControlFlow::Continue(());
-        let visit_base = &mut |row: &[u8], value: &[u8]| {
-            if visited.take().is_none_or(|visited| visited != row) {
+        if !skips_base {
+            self.layers.base()?.scan(from, to, &mut |row, value| {
                 flow = buffered.visit_through(row, value, visit);
-            }
-            flow
-        };
-        match direction {
-            Direction::Forward => self.layers.base()?.scan(from, to, visit_base)?,
-            Direction::Reverse => self.layers.base()?.scan_reverse(from, to, visit_base)?,
+                flow
+            })?;
         }
         while flow.is_continue() && buffered.current().is_some() {
             flow = buffered.visit_current(visit);
@@ -288,11 +289,14 @@ impl View for MemtableView {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.merge(from, to, Direction::Forward, visit)
+        self.merge(from, to, false, visit)
     }
 
-    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.merge(from, to, Direction::Reverse, visit)
+    fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        // If the base lacks the guard, its iterator would run on to whichever row comes next.
+        let is_new =
+            self.layers.get(guard, self.sequence).is_some() && self.layers.base()?.get(guard)?.is_none();
+        self.merge(from, guard, is_new, visit)
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {
@@ -304,15 +308,14 @@ impl View for MemtableView {
 struct BufferedRows<'a> {
     /// One cursor per table, newest table first.
     cursors: SmallVec<[TableCursor<'a>; 2]>,
-    direction: Direction,
     /// The number of deleted rows that the scan has skipped.
     tombstones: usize,
 }
 
 impl BufferedRows<'_> {
     fn current(&self) -> Option<Change<'_>> {
-        // `min_by` returns the first of several equal elements.
-        self.cursors.iter().filter_map(TableCursor::current).min_by(|a, b| self.direction.compare(a.0, b.0))
+        // `min_by_key` returns the first of several equal elements.
+        self.cursors.iter().filter_map(TableCursor::current).min_by_key(|(row, _)| *row)
     }
 
     fn advance(&mut self) {
@@ -337,7 +340,7 @@ impl BufferedRows<'_> {
     /// Visits the buffered rows that precede a row of the base, and then that row or its buffered replacement.
     fn visit_through(&mut self, row: &[u8], value: &[u8], visit: &mut Visitor<'_>) -> ControlFlow<()> {
         loop {
-            match self.current().map(|(buffered, _)| self.direction.compare(buffered, row)) {
+            match self.current().map(|(buffered, _)| buffered.cmp(row)) {
                 Some(std::cmp::Ordering::Less) => self.visit_current(visit)?,
                 Some(std::cmp::Ordering::Equal) => return self.visit_current(visit),
                 Some(std::cmp::Ordering::Greater) | None => return visit(row, value),

@@ -20,23 +20,6 @@ const MAX_ROWS_PER_LOCK: usize = 128;
 /// Number of rows in a cursor's first page. Most scans stop early; for longer ones, the page size keeps doubling.
 const FIRST_PAGE_ROWS: usize = 4;
 
-/// The order in which a scan visits rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Direction {
-    Forward,
-    Reverse,
-}
-
-impl Direction {
-    /// Compares two rows by the order in which they are visited.
-    pub(super) fn compare(self, left: &[u8], right: &[u8]) -> std::cmp::Ordering {
-        match self {
-            Direction::Forward => left.cmp(right),
-            Direction::Reverse => right.cmp(left),
-        }
-    }
-}
-
 /// A range of a byte buffer. Tables are drained long before they reach 4 GiB.
 #[derive(Clone, Copy)]
 struct Span {
@@ -210,7 +193,6 @@ pub(super) struct TableCursor<'a> {
     sequence: Sequence,
     from: &'a [u8],
     to: &'a [u8],
-    direction: Direction,
     /// The last key that was examined.
     resume_after: Option<RowKey>,
     exhausted: bool,
@@ -226,7 +208,6 @@ impl<'a> TableCursor<'a> {
         table: &'a Table,
         sequence: Sequence,
         (from, to): (&'a [u8], &'a [u8]),
-        direction: Direction,
     ) -> TableCursor<'a> {
         table.update_index(from, to);
         let mut cursor = TableCursor {
@@ -234,7 +215,6 @@ impl<'a> TableCursor<'a> {
             sequence,
             from,
             to,
-            direction,
             resume_after: None,
             exhausted: false,
             page_rows: FIRST_PAGE_ROWS,
@@ -263,20 +243,11 @@ impl<'a> TableCursor<'a> {
             self.buffer.clear();
             self.position = 0;
             let index = self.table.index.lock();
-            let (mut lower, mut upper) = (Bound::Included(self.from), Bound::Excluded(self.to));
-            match (&self.resume_after, self.direction) {
-                (Some(last), Direction::Forward) => lower = Bound::Excluded(&last[..]),
-                (Some(last), Direction::Reverse) => upper = Bound::Excluded(&last[..]),
-                (None, _) => {}
-            }
-            let mut keys = index.rows.range::<[u8], _>((lower, upper));
+            let lower = self.resume_after.as_deref().map_or(Bound::Included(self.from), Bound::Excluded);
+            let mut keys = index.rows.range::<[u8], _>((lower, Bound::Excluded(self.to)));
             let rows = self.table.rows.read();
             for remaining in (0..self.page_rows).rev() {
-                let key = match self.direction {
-                    Direction::Forward => keys.next(),
-                    Direction::Reverse => keys.next_back(),
-                };
-                let Some(key) = key else {
+                let Some(key) = keys.next() else {
                     self.exhausted = true;
                     break;
                 };

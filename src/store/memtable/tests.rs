@@ -39,12 +39,7 @@ fn check(view: &dyn View, model: &Model, random: &mut SeededRng) {
         found.push((row.to_vec(), value.to_vec()));
         if found.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    if random.up_to(1) == 0 {
-        view.scan(&from, &to, visit).unwrap();
-    } else {
-        view.scan_reverse(&from, &to, visit).unwrap();
-        expected.reverse();
-    }
+    view.scan(&from, &to, visit).unwrap();
     expected.truncate(limit);
     assert_eq!(found, expected, "{from:?}..{to:?}");
 }

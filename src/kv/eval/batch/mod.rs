@@ -12,12 +12,13 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
 use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome};
-use crate::kv::txn::{Budget, Environment, GroupState, Overlay, Published, Txn};
+use crate::kv::txn::{Budget, Environment, GroupState, Limits, Overlay, Published, Txn};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::replica::{
     BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
+    parse_payload,
 };
 use crate::store::keys;
 use std::borrow::Cow;
@@ -31,6 +32,9 @@ pub struct Batch<'a> {
     key_counts: &'a KeyCounts,
     hints: &'a mut Hints,
     space: DiskAdmission,
+    max_effect_bytes: u64,
+    /// Whether the batch holds a long transaction, whose effects may span entries.
+    is_long: bool,
     elapsed_us: &'a dyn Fn() -> u64,
     /// The in-memory state after the transactions so far.
     state: GroupState<'a>,
@@ -63,6 +67,8 @@ impl<'a> Batch<'a> {
             key_counts,
             hints,
             space: context.space,
+            max_effect_bytes: context.max_effect_bytes,
+            is_long: false,
             elapsed_us: context.elapsed_us,
             state,
             has_effects: false,
@@ -96,7 +102,11 @@ impl<'a> Batch<'a> {
         if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
             self.hints.cleanup_started(self.environment.now);
         }
-        let entry_capacity = entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes()) as u64;
+        let entry_capacity = match self.is_long {
+            // During a migration, each row is also named in the outbox.
+            true => (entry::MAX_BYTES as u64).max(3 * budget.limits().written_bytes),
+            false => entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes()) as u64,
+        };
         let work_before = budget.work_bytes();
         let deletions = Some(&mut self.hints.deletions);
         let mut txn =
@@ -115,6 +125,10 @@ impl<'a> Batch<'a> {
         if !has_effects || !matches!(result, Ok(_) | Err(Failure::AbortAfterCleanup(_))) {
             self.overlay.abort();
             return result;
+        }
+        if self.is_long {
+            // It cannot stop halfway, so the reserve must remain after all of it has been written.
+            self.space.charge(self.overlay.pending_bytes());
         }
         if let Err(error) = self.space.admit(self.overlay.pending_bytes(), changes.grows) {
             self.overlay.abort();
@@ -182,6 +196,15 @@ fn reserve_reply(
     Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
 }
 
+/// Returns whether a transaction needs the log only while the leader has no lease, or until an expiry is logged.
+fn suits_a_snapshot(transaction: &Transaction) -> bool {
+    transaction.is_read_only()
+        && !transaction.has_script()
+        && transaction.preconditions.is_empty()
+        && transaction.id.is_none()
+        && transaction.wait.is_none()
+}
+
 fn too_expensive_for_a_reader() -> Error {
     Error::new(
         ErrorCode::Overloaded,
@@ -226,7 +249,34 @@ fn run(
     result
 }
 
-impl Batch<'_> {
+impl<'a> Batch<'a> {
+    /// Returns the budget for one transaction of `request`.
+    fn budget_for(&self, request: &Request, effort: Effort) -> Budget<'a> {
+        let config = &self.environment.applied.config;
+        match effort {
+            Effort::Light => Budget::reduced(config.light, self.elapsed_us),
+            Effort::Heavy => Budget::reduced(config.heavy, self.elapsed_us),
+            Effort::Long => {
+                let limits = config.limits_of(&request.caller);
+                let written_bytes = limits.written_bytes.min(self.max_effect_bytes);
+                Budget::full(Limits { written_bytes, ..limits }, self.elapsed_us)
+            }
+        }
+    }
+
+    /// Prepares for a request with `effort`. Returns the response if the request has to wait.
+    fn begin_request(&mut self, effort: Effort) -> Option<Response> {
+        self.is_long = effort == Effort::Long;
+        // The requests for frozen slots wait for the last steps of the migration, which must not be held up.
+        (self.is_long && self.state.migrations.has_frozen_slots()).then(|| {
+            let error = Error::new(
+                ErrorCode::Migrating,
+                "a long transaction cannot start while a migration is ending",
+            );
+            Response { stop: Some(Stop::Retry(error.hint("retry in a moment"))), ..Response::default() }
+        })
+    }
+
     /// Implements [`Evaluator::evaluate`]. If `callers` is given, also serves waiters after each transaction.
     fn evaluate_request(
         &mut self,
@@ -238,9 +288,8 @@ impl Batch<'_> {
         let config = &applied.config;
         // A read token must never hold up writes, so it does not get the full budget here.
         let is_limited = request.caller.role == Role::Read;
-        let light =
-            (effort == Effort::Light || is_limited).then(|| Budget::reduced(config.light, self.elapsed_us));
-        let reply_target = request.reply_target_bytes.min(config.full.reply_bytes as usize);
+        let light = (effort == Effort::Light || is_limited).then(|| self.budget_for(request, Effort::Light));
+        let reply_target = request.reply_target_bytes.min(config.strict.reply_bytes as usize);
         let mut response =
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
         let (mut reply_bytes, mut channel_bytes, mut memory) = (0, 0, None);
@@ -263,12 +312,9 @@ impl Batch<'_> {
                     self.evaluate_transaction(request, transaction, &Budget::internal())
                 }
                 Some(light) => self.evaluate_transaction(request, transaction, light),
-                None => {
-                    let full = Budget::full(config.full, self.elapsed_us);
-                    self.evaluate_transaction(request, transaction, &full)
-                }
+                None => self.evaluate_transaction(request, transaction, &self.budget_for(request, effort)),
             };
-            self.sealed = exclusive && self.has_effects;
+            self.sealed = self.is_long || exclusive && self.has_effects;
             reply_bytes += result.as_ref().map_or(0, Outcome::size);
             if result.is_ok() && !self.messages.is_empty() {
                 reply_bytes += self.messages.iter().map(Message::size).sum::<usize>();
@@ -287,7 +333,11 @@ impl Batch<'_> {
                     (self.storage_failure, self.sealed) = (Some(error), true);
                 }
                 Err(_) if is_first && is_limited => response.results.push(Err(too_expensive_for_a_reader())),
-                Err(_) if is_first && light.is_some() => return None,
+                // The router runs it on a snapshot next time, where it holds up nobody and can be streamed.
+                Err(_) if effort == Effort::Heavy && suits_a_snapshot(transaction) => {
+                    response.stop = Some(Stop::Yield)
+                }
+                Err(_) if is_first && effort != Effort::Long => return None,
                 Err(_) => response.stop = Some(Stop::Yield),
             }
             if response.stop.is_some() {
@@ -301,7 +351,7 @@ impl Batch<'_> {
 
 impl Evaluator<Keyspace> for Batch<'_> {
     fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Response> {
-        self.evaluate_request(request, effort, None)
+        self.begin_request(effort).or_else(|| self.evaluate_request(request, effort, None))
     }
 
     fn evaluate_or_park(
@@ -311,10 +361,13 @@ impl Evaluator<Keyspace> for Batch<'_> {
         effort: Effort,
         callers: &mut Callers<'_, Response>,
     ) -> bool {
-        if let Some((ticket, blocking)) = ticket.zip(request.as_blocking()) {
-            return self.evaluate_blocking(ticket, request, blocking, effort, callers);
-        }
-        let response = self.evaluate_request(request, effort, Some(callers));
+        let response = match (self.begin_request(effort), ticket.zip(request.as_blocking())) {
+            (None, Some((ticket, blocking))) => {
+                return self.evaluate_blocking(ticket, request, blocking, effort, callers);
+            }
+            (None, None) => self.evaluate_request(request, effort, Some(callers)),
+            (response, _) => response,
+        };
         response.map(|response| callers.respond(ticket, response)).is_some()
     }
 
@@ -337,9 +390,13 @@ impl Evaluator<Keyspace> for Batch<'_> {
         if !self.has_effects && !self.environment.saw_unlogged_expiry.get() {
             return Ok(Proposal::default());
         }
-        let mut payload = self.overlay.take_payload();
+        let mut payload = self.overlay.take_payload()?;
         self.append_derived_rows(&mut payload)?;
         self.hints.expected_entry_bytes = payload.len().min(MAX_PREALLOCATED_BYTES);
-        Ok(Proposal { payload, must_log: true })
+        let (_, body) = parse_payload(&payload, entry::FORMAT)?;
+        let is_divisible = self.is_long && !self.overlay.instructions.contains(&Instruction::Clear);
+        let part_bytes = self.environment.applied.config.part_bytes;
+        let cuts = if is_divisible { entry::cuts(body, part_bytes)? } else { Vec::new() };
+        Ok(Proposal { payload, must_log: true, cuts })
     }
 }

@@ -10,7 +10,6 @@ use crate::kv::eval::request::Request;
 use crate::kv::eval::response::{Response, Stop};
 use crate::kv::eval::waiters::{Candidate, QueueId};
 use crate::kv::model::{Failure, Outcome};
-use crate::kv::txn::Budget;
 use crate::kv::types::command::Command;
 use crate::replica::{Callers, Effort, Evaluator, Ticket};
 
@@ -28,7 +27,7 @@ enum Wake {
 }
 
 impl Batch<'_> {
-    /// Evaluates a request that consists of a blocking command. Returns `false` if it needs the full budget.
+    /// Evaluates a request that consists of a blocking command. Returns `false` if it needs a larger budget.
     pub(super) fn evaluate_blocking(
         &mut self,
         ticket: Ticket,
@@ -41,13 +40,14 @@ impl Batch<'_> {
             callers.responses.push((ticket, Response { stop: Some(Stop::Yield), ..Response::default() }));
             return true;
         }
-        let (budget, mut resolved) = (self.budget_for(effort), None);
+        let (budget, mut resolved) = (self.budget_for(request, effort), None);
         let result = self.evaluate_with(request, &request.transactions[0], &budget, |txn| {
             blocking::attempt(txn, command, wait, &mut resolved)
         });
-        if matches!(result, Err(Failure::NeedsFullBudget)) && effort == Effort::Light {
+        if matches!(result, Err(Failure::NeedsFullBudget)) && effort != Effort::Long {
             return false;
         }
+        self.sealed |= self.is_long;
         if result.as_ref().is_ok_and(blocking::is_unserved) {
             let waiters = &mut self.hints.waiters;
             let rank = if wait.rank == 0 { waiters.next_rank(self.environment.now) } else { wait.rank };
@@ -82,7 +82,7 @@ impl Batch<'_> {
             let (may_wake, waiters) = (self.may_wake(is_first), &mut self.hints.waiters);
             waiters.deferred.extend(waiters.signaled.drain(..));
             let Some(queue) = may_wake.then(|| waiters.deferred.pop_front()).flatten() else { break };
-            self.serve_queue(queue, Effort::Full, &mut is_first, callers);
+            self.serve_queue(queue, Effort::Heavy, &mut is_first, callers);
         }
         let expired = std::iter::from_fn(|| self.hints.waiters.pop_expired(callers.now)).take(MAX_EXPIRIES);
         callers.responses.extend(expired.map(|(rank, ticket)| (ticket, blocked(rank, None))));
@@ -118,14 +118,19 @@ impl Batch<'_> {
     }
 
     fn wake(&mut self, candidate: &Candidate, effort: Effort, callers: &mut Callers<'_, Response>) -> Wake {
-        let Candidate { position: (_, ticket), request, key } = candidate;
-        let (transaction, budget) = (&request.transactions[0], self.budget_for(effort));
+        let Candidate { position: (rank, ticket), request, key } = candidate;
+        let (transaction, budget) = (&request.transactions[0], self.budget_for(request, effort));
         let result = self.evaluate_with(request, transaction, &budget, |txn| {
             blocking::resume(txn, &transaction.commands[0], Some(key))
         });
         match result {
             Ok(outcome) if blocking::is_unserved(&outcome) => Wake::StillWaiting,
             Err(Failure::NeedsFullBudget) if effort == Effort::Light => Wake::NeedsFullBudget,
+            // The router submits it again, and it then becomes a long transaction.
+            Err(Failure::NeedsFullBudget) => {
+                callers.responses.push((*ticket, blocked(*rank, None)));
+                Wake::Completed
+            }
             result => {
                 callers.responses.push((*ticket, self.response_to(result)));
                 Wake::Completed
@@ -156,16 +161,6 @@ impl Batch<'_> {
             Err(_) => response.stop = Some(Stop::Yield),
         }
         response
-    }
-}
-
-impl<'a> Batch<'a> {
-    fn budget_for(&self, effort: Effort) -> Budget<'a> {
-        let config = &self.environment.applied.config;
-        match effort {
-            Effort::Light => Budget::reduced(config.light, self.elapsed_us),
-            Effort::Full => Budget::full(config.full, self.elapsed_us),
-        }
     }
 }
 

@@ -68,11 +68,6 @@ impl View for Rows {
         Ok(())
     }
 
-    fn scan_reverse(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let _ = self.range(from, to).iter().rev().try_for_each(|(row, value)| visit(row, value));
-        Ok(())
-    }
-
     fn value_log(&self) -> &Arc<ValueLog> {
         empty_value_log()
     }
@@ -143,10 +138,9 @@ impl Group {
         while !request.transactions.is_empty() {
             self.clock += 1;
             let (clock, space) = (self.clock, DiskAdmission::default());
-            let context =
-                BatchContext { term: 1, time: GroupTime { clock, wall_offset: 0 }, space, elapsed_us: &|| 0 };
+            let context = BatchContext { space, ..BatchContext::at(1, GroupTime { clock, wall_offset: 0 }) };
             let mut batch = self.machine.begin_batch(&self.rows, context);
-            let response = batch.evaluate(&request, Effort::Full).unwrap();
+            let response = batch.evaluate(&request, Effort::Heavy).unwrap();
             let proposal = batch.finish().unwrap();
             if proposal.must_log {
                 self.apply(proposal.payload);

@@ -17,8 +17,6 @@ use std::rc::Rc;
 
 /// The name of a script in error messages. The `=` makes Luau use it verbatim.
 pub(super) const SCRIPT_NAME: &str = "=user_script";
-/// Maximum length of an encoder's output. The output is built outside the Lua heap.
-const MAX_ENCODED_BYTES: usize = 16 << 20;
 /// Maximum nesting depth of encoded and decoded values. Encoding and decoding are recursive.
 const MAX_DEPTH: usize = 128;
 /// Maximum number of values that a function can return, as in Lua 5.1.
@@ -36,6 +34,8 @@ pub(super) struct Context {
     /// See [`crate::kv::txn::ScriptConfig::isolates_compiler`].
     pub(super) isolates_compiler: Cell<bool>,
     pub(super) has_full_budget: Cell<bool>,
+    /// Maximum length of an encoder's output, and of the arguments of a function. Both are outside the Lua heap.
+    pub(super) max_string_bytes: Cell<usize>,
     random_state: Cell<u64>,
     json: Cell<cjson::Settings>,
 }
@@ -59,8 +59,10 @@ impl Context {
 
     /// Checks that an encoder may append `length` bytes to `output`.
     fn reserve(&self, output: &[u8], length: usize) -> mlua::Result<()> {
-        if output.len().saturating_add(length) > MAX_ENCODED_BYTES {
-            return Err(self.meter.stop(Stopped::Size("a script may encode at most 16 MiB at a time")));
+        if output.len().saturating_add(length) > self.max_string_bytes.get() {
+            return Err(self
+                .meter
+                .stop(Stopped::Size("an encoded value may take at most a quarter of a script's memory")));
         }
         Ok(())
     }
@@ -156,10 +158,10 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
     })?;
     host.define("check_arguments", |_, context, arguments: Variadic<Value>| {
         let lengths = arguments.iter().filter_map(Value::as_string).map(|string| string.as_bytes().len());
-        if lengths.sum::<usize>() > MAX_ENCODED_BYTES {
-            return Err(context
-                .meter
-                .stop(Stopped::Size("the arguments of a function are limited to 16 MiB")));
+        if lengths.sum::<usize>() > context.max_string_bytes.get() {
+            return Err(context.meter.stop(Stopped::Size(
+                "the arguments of a function may take at most a quarter of a script's memory",
+            )));
         }
         Ok(())
     })?;

@@ -1,13 +1,10 @@
 //! Unions, intersections and differences of sorted sets and sets.
 
-use super::position::{END, encode_score};
-use super::range::continue_if;
+use super::position::encode_score;
 use super::table::{Member, SortedSet};
 use crate::codec::Blob;
-use crate::kv::model::{Failure, Key};
+use crate::kv::model::{Failure, Key, Order};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::Order;
-use crate::kv::types::list::check_range_len;
 use crate::kv::types::set::SetReader;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -75,13 +72,14 @@ impl<'k> Input<'k> {
         if entry.meta().is_some_and(|meta| meta.value_type == ValueType::Set) {
             SetReader::from_entry(txn, entry).map(Input::Plain)
         } else {
-            SortedSet::from_entry(entry).map(Input::Sorted)
+            txn.charge_reply((size_of::<Input<'_>>() + txn.config().tree.root) as u64)?;
+            SortedSet::from_entry(txn, entry).map(Input::Sorted)
         }
     }
 
     fn len(&self) -> u64 {
         match self {
-            Self::Sorted(set) => set.len,
+            Self::Sorted(set) => set.len(),
             Self::Plain(set) => set.len(),
         }
     }
@@ -99,10 +97,7 @@ impl<'k> Input<'k> {
         mut visit: impl FnMut(Member) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
         match self {
-            Self::Sorted(set) => {
-                set.expect_tombstones(txn)?;
-                set.walk(txn, &[]..&END, Order::Ascending, 0, visit)
-            }
+            Self::Sorted(set) => set.walk(txn, 0..set.len(), Order::Ascending, visit),
             Self::Plain(set) => set.for_each(txn, |name| visit(Member { name, score: SET_SCORE })),
         }
     }
@@ -142,16 +137,21 @@ impl Combination {
     }
 }
 
+/// Charges the budget for a member of the result, and copies its name, which would keep a whole page in memory.
+fn keep(txn: &Txn<'_>, member: Member) -> Result<Member, Failure> {
+    txn.charge_reply(size_of::<Member>() as u64)?;
+    Member { name: member.name.to_vec().into(), ..member }.charge(txn)
+}
+
 fn union(txn: &Txn<'_>, inputs: &[Weighted<'_>], aggregate: Aggregate) -> Result<Vec<Member>, Failure> {
-    check_range_len(txn, inputs.iter().map(|(input, _)| input.len()).sum())?;
     let mut scores = HashMap::<Blob, f64>::new();
     for (input, weight) in inputs {
         input.for_each(txn, |member| {
             let score = zero_if_nan(member.score * weight);
-            scores
-                .entry(member.name)
-                .and_modify(|total| *total = aggregate.apply(*total, score))
-                .or_insert(score);
+            match scores.get_mut(&member.name) {
+                Some(total) => *total = aggregate.apply(*total, score),
+                None => drop(scores.insert(keep(txn, member)?.name, score)),
+            }
             Ok(ControlFlow::Continue(()))
         })?;
     }
@@ -172,14 +172,13 @@ fn intersection(
             let Some(score) = input.score(txn, &name)? else { return Ok(ControlFlow::Continue(())) };
             total = aggregate.apply(total, score * weight);
         }
-        members.push(Member { name, score: total });
-        Ok(continue_if((members.len() as u64) < limit))
+        members.push(keep(txn, Member { name, score: total })?);
+        Ok(if (members.len() as u64) < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     Ok(members)
 }
 
 fn difference(txn: &Txn<'_>, first: &Input<'_>, others: &[Weighted<'_>]) -> Result<Vec<Member>, Failure> {
-    check_range_len(txn, first.len())?;
     let others: Vec<_> = others.iter().map(|(input, _)| input).filter(|input| input.len() > 0).collect();
     let mut members = Vec::new();
     first.for_each(txn, |member| {
@@ -188,7 +187,7 @@ fn difference(txn: &Txn<'_>, first: &Input<'_>, others: &[Weighted<'_>]) -> Resu
                 return Ok(ControlFlow::Continue(()));
             }
         }
-        members.push(member);
+        members.push(keep(txn, member)?);
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(members)

@@ -1,36 +1,28 @@
 //! Commands on sorted sets.
 //!
-//! Each member has two rows in [`Space::Index`](crate::store::keys::Space::Index):
-//!
-//! | Subkey | Value | Used for |
-//! |---|---|---|
-//! | `m`, hash of the member, member | score | lookups, `ZSCAN` and `ZRANDMEMBER` |
-//! | `s`, score, member | empty | ranges and ranks |
-//!
-//! The header records where the live rows of the score index are, so that scans avoid deleted ones. Ranks are
-//! not indexed: they are counted from the nearer end of the set.
+//! The order of the members is a [tree](crate::kv::tree) whose keys are the score followed by the name, so every range
+//! is a range of ranks. Each member also has a [`hashed`] row that holds its score. A small set is *packed*: it has no
+//! such rows until it has grown.
 
 mod combine;
 mod export;
 mod position;
 mod range;
-mod runs;
 mod table;
 
 pub use combine::{Aggregate, Combination, Operation};
 pub(in crate::kv) use export::export;
 pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
 
-use super::list::is_cheaper_to_rebuild;
 use crate::codec::Blob;
 use crate::kv::model::number::format_double;
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
-use crate::kv::txn::Txn;
-use crate::kv::txn::collection::Order;
-use crate::kv::txn::hashed::{ScanOptions, scan_reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
+use crate::kv::txn::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, scan_reply};
+use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
-use table::{MEMBERS, Member, SortedSet};
+use std::ops::ControlFlow;
+use table::{Member, SortedSet};
 
 /// One of the two ends of a sorted set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,21 +232,28 @@ impl SortedSetCommand {
                 })
             }
             Self::PopFirst { keys, end, count, .. } => pop_first(txn, keys, *end, *count),
-            Self::Length(key) => Ok(integer(SortedSet::open_or_new(txn, key)?.len)),
+            Self::Length(key) => Ok(integer(SortedSet::open_or_new(txn, key)?.len())),
             Self::Score { key, member } => {
                 Ok(SortedSet::open_or_new(txn, key)?.score(txn, member)?.map_or(Reply::Nil, Reply::Double))
             }
             Self::Scores { key, members } => scores(txn, key, members),
             Self::Rank { key, member, from } => rank(txn, key, member, *from),
             Self::Count { key, interval } => {
-                SortedSet::open_or_new(txn, key)?.count(txn, interval).map(integer)
+                let ranks = SortedSet::open_or_new(txn, key)?.ranks_of(txn, interval)?;
+                Ok(integer(ranks.end - ranks.start))
             }
             Self::Range { key, query, with_scores } => {
-                let members = SortedSet::open_or_new(txn, key)?.select(txn, query)?;
-                members_reply(txn, members, *with_scores)
+                let set = SortedSet::open_or_new(txn, key)?;
+                let (ranks, order) = set.select(txn, query)?;
+                let selection = Selection::SortedSet { ranks, order, with_scores: *with_scores };
+                txn.reply_with(key, selection, |selection, is_full| {
+                    read_members(txn, &set, selection, is_full)
+                })
             }
             Self::StoreRange { destination, source, query } => {
-                let members = SortedSet::open_or_new(txn, source)?.select(txn, query)?;
+                let set = SortedSet::open_or_new(txn, source)?;
+                let (ranks, _) = set.select(txn, query)?;
+                let members = txn.with_scratch_memory(|txn| set.at_ranks(txn, ranks, Order::Ascending))?;
                 store(txn, destination, &members)
             }
             Self::Combine { combination, output } => combine(txn, combination, output),
@@ -268,9 +267,13 @@ fn integer(count: u64) -> Reply {
     Reply::Integer(count as i64)
 }
 
+fn pair(txn: &Txn<'_>, member: Member) -> Result<(Reply, Reply), Failure> {
+    txn.charge_reply(size_of::<Reply>() as u64)?;
+    Ok((txn.bulk(member.name)?, Reply::Double(member.score)))
+}
+
 fn pairs(txn: &Txn<'_>, members: Vec<Member>) -> Result<Vec<(Reply, Reply)>, Failure> {
-    txn.charge_reply((members.len() * size_of::<Reply>()) as u64)?;
-    members.into_iter().map(|member| Ok((txn.bulk(member.name)?, Reply::Double(member.score)))).collect()
+    members.into_iter().map(|member| pair(txn, member)).collect()
 }
 
 fn flatten(pairs: Vec<(Reply, Reply)>) -> impl Iterator<Item = Reply> {
@@ -282,6 +285,35 @@ fn members_reply(txn: &Txn<'_>, members: Vec<Member>, with_scores: bool) -> Resu
         return pairs(txn, members).map(Reply::Pairs);
     }
     members.into_iter().map(|member| txn.bulk(member.name)).collect::<Result<_, _>>().map(Reply::Array)
+}
+
+/// Implements [`super::pieces::read_piece`].
+pub(super) fn read_piece(
+    txn: &Txn<'_>,
+    entry: KeyEntry<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    read_members(txn, &SortedSet::from_entry(txn, entry)?, selection, is_full)
+}
+
+fn read_members(
+    txn: &Txn<'_>,
+    set: &SortedSet<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    let Selection::SortedSet { ranks, order, with_scores } = selection else { return Err(malformed()) };
+    let (mut names, mut pairs) = (Vec::new(), Vec::new());
+    set.walk(txn, ranks.clone(), *order, |member| {
+        order.next(ranks);
+        match with_scores {
+            true => pairs.push(pair(txn, member)?),
+            false => names.push(txn.bulk(member.name)?),
+        }
+        Ok(if is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(if *with_scores { Reply::Pairs(pairs) } else { Reply::Array(names) })
 }
 
 /// Returns the score that `ZADD` gives a member, or `None` if an option prevents the change.
@@ -300,7 +332,7 @@ fn new_score(options: AddOptions, old: Option<f64>, argument: f64) -> Result<Opt
 
 fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)]) -> Result<Reply, Failure> {
     let mut set = SortedSet::open_or_new(txn, key)?;
-    let (old_len, mut changed, mut result) = (set.len, 0, None);
+    let (old_len, mut changed, mut result) = (set.len(), 0, None);
     for (argument, name) in members {
         if argument.is_nan() {
             return Err(CommandError::NOT_A_FLOAT.into());
@@ -312,9 +344,9 @@ fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)
             changed += 1;
         }
     }
-    let count = if options.count_updated { changed } else { set.len - old_len };
+    let count = if options.count_updated { changed } else { set.len() - old_len };
     if changed > 0 {
-        set.commit(txn)?;
+        set.save(txn)?;
     }
     Ok(if options.increment { result.map_or(Reply::Nil, Reply::Double) } else { integer(count) })
 }
@@ -329,44 +361,32 @@ fn remove(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<u64, Failure
         }
     }
     if removed > 0 {
-        set.commit(txn)?;
+        set.save(txn)?;
     }
     Ok(removed)
 }
 
-/// Removes members that were just read from `set`.
-fn remove_selected(txn: &mut Txn<'_>, mut set: SortedSet<'_>, members: &[Member]) -> Result<(), Failure> {
-    members.iter().try_for_each(|member| set.remove_member(txn, &member.name, member.score))?;
-    if members.is_empty() { Ok(()) } else { set.commit(txn) }
-}
-
 fn remove_range(txn: &mut Txn<'_>, key: &Key, interval: &Interval) -> Result<u64, Failure> {
-    /// The minimum size at which a set is considered for rebuilding. That requires counting the members in the
-    /// range first, which is worthwhile only if there may be too many to remove one by one.
-    const MIN_LEN_TO_REBUILD: u64 = 1024;
-    let Some(set) = SortedSet::open(txn, key)? else { return Ok(0) };
-    if set.len >= MIN_LEN_TO_REBUILD
-        && let Some(ranks) = set.ranks_of(txn, interval)?
-        && let removed = ranks.end - ranks.start
-        && is_cheaper_to_rebuild(set.len - removed, removed)
-    {
-        let mut rebuilt = SortedSet::replace(txn, key)?;
-        rebuilt.expires = set.expires;
-        for kept in [0..ranks.start, ranks.end..set.len] {
-            let members = set.at_ranks(txn, kept, Order::Ascending)?;
-            rebuilt.add_members(txn, &members)?;
-        }
-        return rebuilt.commit(txn).map(|()| removed);
+    let mut set = SortedSet::open_or_new(txn, key)?;
+    let ranks = set.ranks_of(txn, interval)?;
+    if !ranks.is_empty() {
+        set.remove_ranks(txn, ranks.clone())?;
+        set.save(txn)?;
     }
-    let members = set.select(txn, &RangeQuery::new(interval.clone()))?;
-    remove_selected(txn, set, &members).map(|()| members.len() as u64)
+    Ok(ranks.end - ranks.start)
 }
 
 fn pop(txn: &mut Txn<'_>, key: &Key, end: Extreme, count: u64) -> Result<Vec<(Reply, Reply)>, Failure> {
-    let set = SortedSet::open_or_new(txn, key)?;
-    let order = if end == Extreme::Min { Order::Ascending } else { Order::Descending };
-    let members = set.at_ranks(txn, 0..count.min(set.len), order)?;
-    remove_selected(txn, set, &members)?;
+    let mut set = SortedSet::open_or_new(txn, key)?;
+    let (ranks, order) = match end {
+        Extreme::Min => (0..count.min(set.len()), Order::Ascending),
+        Extreme::Max => (set.len().saturating_sub(count)..set.len(), Order::Descending),
+    };
+    let members = txn.with_scratch_memory(|txn| set.at_ranks(txn, ranks.clone(), order))?;
+    if !ranks.is_empty() {
+        set.remove_ranks(txn, ranks)?;
+        set.save(txn)?;
+    }
     pairs(txn, members)
 }
 
@@ -398,14 +418,14 @@ fn scores(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failu
 fn rank(txn: &mut Txn<'_>, key: &Key, name: &[u8], from: Extreme) -> Result<Reply, Failure> {
     let set = SortedSet::open_or_new(txn, key)?;
     let Some(score) = set.score(txn, name)? else { return Ok(Reply::Nil) };
-    let below = set.count_positions(txn, &[]..&position::position(score, name))?;
-    Ok(integer(if from == Extreme::Min { below } else { set.len.saturating_sub(below + 1) }))
+    let below = set.tree.search(txn, &position::position(score, name))?.map_err(|_| malformed())?;
+    Ok(integer(if from == Extreme::Min { below } else { set.len().saturating_sub(below + 1) }))
 }
 
 fn store(txn: &mut Txn<'_>, key: &Key, members: &[Member]) -> Result<Reply, Failure> {
     let mut set = SortedSet::replace(txn, key)?;
-    set.add_members(txn, members)?;
-    set.commit(txn).map(|()| integer(members.len() as u64))
+    members.iter().try_for_each(|member| set.set_score(txn, &member.name, None, member.score))?;
+    set.save(txn).map(|()| integer(members.len() as u64))
 }
 
 fn combine(
@@ -417,8 +437,8 @@ fn combine(
         Ok(output) => output,
         Err(error) => return combination.check_types(txn).and(Err(error.clone().into())),
     };
-    let members =
-        combination.evaluate(txn, if let Output::Count { limit } = output { *limit } else { u64::MAX })?;
+    let limit = if let Output::Count { limit } = output { *limit } else { u64::MAX };
+    let members = txn.with_scratch_memory(|txn| combination.evaluate(txn, limit))?;
     match output {
         Output::Members { with_scores } => members_reply(txn, members, *with_scores),
         Output::Count { .. } => Ok(integer(members.len() as u64)),
@@ -428,8 +448,13 @@ fn combine(
 
 fn random(txn: &mut Txn<'_>, key: &Key, count: Option<(i64, bool)>) -> Result<Reply, Failure> {
     let set = SortedSet::open_or_new(txn, key)?;
-    let rows = MEMBERS.sample(txn, &set, count.map_or(1, |(count, _)| count))?;
-    let mut members = rows.iter().map(|row| Member::from_row(txn, row)).collect::<Result<Vec<_>, _>>()?;
+    let mut members = txn.with_scratch_memory(|txn| {
+        let wanted = count.map_or(1, |(count, _)| count);
+        if set.is_packed() {
+            return hashed::pick(txn, set.at_ranks(txn, 0..set.len(), Order::Ascending)?, wanted);
+        }
+        hashed::sample(txn, &set.members, wanted)?.iter().map(|row| Member::from_row(txn, row)).collect()
+    })?;
     match count {
         Some((_, with_scores)) => members_reply(txn, members, with_scores),
         None => members.pop().map_or(Ok(Reply::Nil), |member| txn.bulk(member.name)),
@@ -437,11 +462,20 @@ fn random(txn: &mut Txn<'_>, key: &Key, count: Option<(i64, bool)>) -> Result<Re
 }
 
 fn scan(txn: &mut Txn<'_>, key: &Key, options: &ScanOptions) -> Result<Reply, Failure> {
+    /// Redis returns a set of short members in the order of their scores, and some clients rely on it.
+    const MAX_ORDERED_BYTES: u64 = 64 << 10;
     let set = SortedSet::open_or_new(txn, key)?;
-    let (cursor, rows) = MEMBERS.scan(txn, &set, options)?;
+    let is_small =
+        options.cursor == 0 && set.len() <= SMALL_COLLECTION_LEN && set.tree.size()? <= MAX_ORDERED_BYTES;
+    let (cursor, members) = if is_small || set.is_packed() {
+        let members = set.at_ranks(txn, 0..set.len(), Order::Ascending)?;
+        (0, options.filter(txn, members, |member| member.name.clone())?)
+    } else {
+        let (cursor, rows) = hashed::scan(txn, &set.members, options)?;
+        (cursor, rows.iter().map(|row| Member::from_row(txn, row)).collect::<Result<_, _>>()?)
+    };
     let mut elements = Vec::new();
-    for row in &rows {
-        let Member { name, score } = Member::from_row(txn, row)?;
+    for Member { name, score } in members {
         elements.extend([txn.bulk(name)?, txn.bulk(format_double(score).into())?]);
     }
     Ok(scan_reply(cursor, elements))

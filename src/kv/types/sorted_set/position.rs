@@ -1,10 +1,10 @@
-//! Positions in the score index. A position is an encoded score followed by a member, so that positions sort
+//! The keys in the tree of a sorted set. A position is an encoded score followed by a member, so that positions sort
 //! in the order of the set.
 
 /// The length of an encoded score.
 pub(super) const SCORE_LEN: usize = 8;
 /// A bound above all positions. It is the encoding of a NaN.
-pub(super) const END: [u8; SCORE_LEN] = [0xff; SCORE_LEN];
+const END: [u8; SCORE_LEN] = [0xff; SCORE_LEN];
 const SIGN: u64 = 1 << 63;
 
 /// Encodes a score without loss, except that -0 becomes 0.

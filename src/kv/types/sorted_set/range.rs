@@ -1,14 +1,13 @@
 //! Selecting members by rank, score or name.
 
-use super::position::{END, encode_score, position, successor};
-use super::table::{Member, SortedSet};
+use super::position::{encode_score, position, successor};
+use super::table::SortedSet;
 use crate::codec::Blob;
-use crate::kv::model::Failure;
+use crate::kv::model::{Failure, Order};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::Order;
-use crate::kv::types::list::{check_range_len, index_range};
+use crate::kv::types::list::index_range;
 use serde::{Deserialize, Serialize};
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 
 /// A bound of a range of scores.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -51,7 +50,7 @@ pub enum Interval {
     Rank(i64, i64),
     /// A range of scores.
     Score(ScoreBound, ScoreBound),
-    /// A range of member names. This requires scanning the whole set unless all members have the same score.
+    /// A range of member names. As in Redis, this assumes that the members are in the order of their names.
     Lex(LexBound, LexBound),
 }
 
@@ -67,136 +66,57 @@ pub struct RangeQuery {
     pub limit: u64,
 }
 
-impl RangeQuery {
-    /// Selects all of `interval`, in ascending order.
-    pub fn new(interval: Interval) -> RangeQuery {
-        RangeQuery { interval, reverse: false, offset: 0, limit: u64::MAX }
-    }
-}
-
-/// An [`Interval`] that has been resolved against the score index of a particular set.
-enum Selection {
-    Ranks(Range<u64>),
-    Positions(Range<Vec<u8>>),
-    /// The members in a range of names with an optional upper bound, regardless of their scores.
-    Names(Vec<u8>, Option<Vec<u8>>),
-}
-
 impl SortedSet<'_> {
-    fn resolve(&self, interval: &Interval) -> Selection {
-        match interval {
-            Interval::Rank(start, stop) => Selection::Ranks(index_range(*start, *stop, self.len)),
-            Interval::Score(min, max) => {
-                let bound = |score, after| {
-                    if after { successor(&encode_score(score)) } else { encode_score(score).to_vec() }
-                };
-                Selection::Positions(bound(min.score, min.exclusive)..bound(max.score, !max.exclusive))
-            }
-            Interval::Lex(min, max) => {
-                match (min.half_open(false), max.half_open(true), self.state.common_score()) {
-                    (None, ..) => Selection::Ranks(0..0),
-                    (Some(min), None, _) if min.is_empty() => Selection::Positions(Vec::new()..END.to_vec()),
-                    (Some(min), max, Some(score)) => Selection::Positions(
-                        position(score, &min)..max.map_or(END.to_vec(), |max| position(score, &max)),
-                    ),
-                    (Some(min), max, None) => Selection::Names(min, max),
-                }
-            }
-        }
-    }
-
-    /// Returns the members that `query` selects, in the requested order.
-    pub(super) fn select(&self, txn: &Txn<'_>, query: &RangeQuery) -> Result<Vec<Member>, Failure> {
-        let order = if query.reverse { Order::Descending } else { Order::Ascending };
-        match self.resolve(&query.interval) {
-            Selection::Ranks(ranks) => self.at_ranks(txn, ranks, order),
-            _ if query.offset >= self.len || query.limit == 0 => Ok(Vec::new()),
-            Selection::Positions(range) => {
-                self.collect(txn, &range.start..&range.end, order, query.offset, query.limit)
-            }
-            Selection::Names(min, max) => {
-                let (mut members, mut skip) = (Vec::new(), query.offset);
-                self.walk(txn, &[]..&END, order, 0, |member| {
-                    if member.name[..] >= min[..] && max.as_ref().is_none_or(|max| member.name[..] < max[..])
-                    {
-                        match skip {
-                            0 => members.push(member),
-                            _ => skip -= 1,
-                        }
-                    }
-                    Ok(continue_if((members.len() as u64) < query.limit))
-                })?;
-                Ok(members)
-            }
-        }
-    }
-
-    /// Returns the members at `ranks`, where ranks are counted in the direction given by `order`. Reads from the
-    /// nearer end of the set.
-    pub(super) fn at_ranks(
-        &self,
-        txn: &Txn<'_>,
-        ranks: Range<u64>,
-        order: Order,
-    ) -> Result<Vec<Member>, Failure> {
-        let (count, beyond) = (ranks.end - ranks.start, self.len - ranks.end);
-        check_range_len(txn, count)?;
-        if ranks.start <= beyond {
-            return self.collect(txn, &[]..&END, order, ranks.start, count);
-        }
-        let opposite = if matches!(order, Order::Ascending) { Order::Descending } else { Order::Ascending };
-        let mut members = self.collect(txn, &[]..&END, opposite, beyond, count)?;
-        members.reverse();
-        Ok(members)
-    }
-
-    /// Returns the number of members in `interval`.
-    pub(super) fn count(&self, txn: &Txn<'_>, interval: &Interval) -> Result<u64, Failure> {
-        match self.resolve(interval) {
-            Selection::Ranks(ranks) => Ok(ranks.end - ranks.start),
-            Selection::Positions(range) => self.count_positions(txn, &range.start..&range.end),
-            Selection::Names(..) => Ok(self.select(txn, &RangeQuery::new(interval.clone()))?.len() as u64),
-        }
-    }
-
-    /// Returns the ranks of the members in `interval`, if they can be determined without reading many rows. This is
-    /// the case if the interval is a range of ranks or extends to either end of the set.
-    pub(super) fn ranks_of(&self, txn: &Txn<'_>, interval: &Interval) -> Result<Option<Range<u64>>, Failure> {
-        let range = match self.resolve(interval) {
-            Selection::Ranks(ranks) => return Ok(Some(ranks)),
-            Selection::Positions(range) => range,
-            Selection::Names(..) => return Ok(None),
-        };
-        let (runs, count) =
-            (self.state.ordered(false), || self.count_positions(txn, &range.start..&range.end));
-        Ok(if runs.first().is_some_and(|run| &range.start[..] <= run.start()) {
-            Some(0..count()?)
-        } else if runs.last().is_some_and(|run| range.end >= run.end()) {
-            Some(self.len - count()?..self.len)
-        } else {
-            None
+    /// Returns the ascending ranks of the members that `query` selects, and the order in which it returns them.
+    pub(super) fn select(&self, txn: &Txn<'_>, query: &RangeQuery) -> Result<(Range<u64>, Order), Failure> {
+        let Range { start, end } = self.ranks_of(txn, &query.interval)?;
+        let skipped = query.offset.min(end - start);
+        let count = query.limit.min(end - start - skipped);
+        Ok(match (&query.interval, query.reverse) {
+            (Interval::Rank(..), false) => (start..end, Order::Ascending),
+            (Interval::Rank(..), true) => (self.len() - end..self.len() - start, Order::Descending),
+            (_, false) => (start + skipped..start + skipped + count, Order::Ascending),
+            (_, true) => (end - skipped - count..end - skipped, Order::Descending),
         })
     }
 
-    fn collect(
-        &self,
-        txn: &Txn<'_>,
-        positions: Range<&[u8]>,
-        order: Order,
-        skip: u64,
-        limit: u64,
-    ) -> Result<Vec<Member>, Failure> {
-        let mut members = Vec::new();
-        if limit > 0 {
-            self.walk(txn, positions, order, skip, |member| {
-                members.push(member);
-                Ok(continue_if((members.len() as u64) < limit))
-            })?;
-        }
-        Ok(members)
+    /// Returns the ranks of the members in `interval`.
+    pub(super) fn ranks_of(&self, txn: &Txn<'_>, interval: &Interval) -> Result<Range<u64>, Failure> {
+        let (start, end) = match interval {
+            Interval::Rank(start, stop) => return Ok(index_range(*start, *stop, self.len())),
+            Interval::Score(min, max) => {
+                let rank = |score, is_after| match (score, is_after) {
+                    (f64::NEG_INFINITY, false) => Ok(0),
+                    (f64::INFINITY, true) => Ok(self.len()),
+                    (_, false) => self.tree.lower_bound(txn, &encode_score(score)),
+                    (_, true) => self.tree.lower_bound(txn, &successor(&encode_score(score))),
+                };
+                (rank(min.score, min.exclusive)?, rank(max.score, !max.exclusive)?)
+            }
+            Interval::Lex(min, max) => {
+                let rank =
+                    |name: Option<Vec<u8>>| name.map_or(Ok(self.len()), |name| self.rank_of_name(txn, &name));
+                (rank(min.half_open(false))?, rank(max.half_open(true))?)
+            }
+        };
+        Ok(start..end.max(start))
     }
-}
 
-pub(super) fn continue_if(condition: bool) -> ControlFlow<()> {
-    if condition { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    /// Returns the number of members whose names are less than `name`.
+    fn rank_of_name(&self, txn: &Txn<'_>, name: &[u8]) -> Result<u64, Failure> {
+        let (mut low, mut high) = (0, self.len());
+        if high == 0 || name.is_empty() {
+            return Ok(0);
+        }
+        let score = self.at_rank(txn, 0)?.score;
+        if score == self.at_rank(txn, high - 1)?.score {
+            return self.tree.lower_bound(txn, &position(score, name));
+        }
+        while low < high {
+            let middle = low.midpoint(high);
+            (low, high) =
+                if *self.at_rank(txn, middle)?.name < *name { (middle + 1, high) } else { (low, middle) };
+        }
+        Ok(low)
+    }
 }

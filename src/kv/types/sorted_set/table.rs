@@ -1,57 +1,79 @@
-//! The rows of a sorted set, and the operations that keep them consistent with each other and with the header.
+//! The tree and the rows of a sorted set, and the operations that keep them consistent with each other.
 
 use super::position::{SCORE_LEN, encode_score, position, score_of};
-use super::range::continue_if;
-use super::runs::{Run, Runs};
 use crate::codec::Blob;
-use crate::kv::model::Failure;
+use crate::kv::model::{Failure, Order, malformed};
+use crate::kv::tree::Element;
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, HeaderState, Order, Row, check_member, malformed};
-use crate::kv::txn::hashed::Hashed;
-use crate::store::keys::Space;
+use crate::kv::txn::collection::{Collection, HeaderState, check_member};
+use crate::kv::txn::hashed::{self, SMALL_COLLECTION_LEN};
+use crate::kv::txn::members::Row;
 use crate::store::record::ValueType;
-use std::ops::{Bound, ControlFlow, Range};
+use serde::{Deserialize, Serialize};
+use std::ops::{ControlFlow, Range};
 
-/// The rows that map members to scores.
-pub(super) const MEMBERS: Hashed = Hashed { space: Space::Index, tag: b"m" };
-/// The first byte of the subkeys of the score index.
-const INDEX_TAG: &[u8] = b"s";
-/// The minimum and maximum number of rows to read per step when counting members.
-const COUNT_STEPS: (u64, u64) = (64, 4096);
+/// The number of members that are read at a time while their rows are being written.
+const MEMBERS_PER_STEP: u64 = 256;
 
-pub(super) type SortedSet<'k> = Collection<'k, Runs>;
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Header;
 
-impl HeaderState for Runs {
+impl HeaderState for Header {
     const TYPE: ValueType = ValueType::SortedSet;
+
+    fn len(set: &SortedSet<'_>) -> u64 {
+        set.tree.len()
+    }
 }
 
+pub(super) type SortedSet<'k> = Collection<'k, Header>;
+
 /// A member with its score.
+#[derive(Clone)]
 pub(super) struct Member {
     pub(super) name: Blob,
     pub(super) score: f64,
 }
 
 impl Member {
-    /// Decodes a row of [`MEMBERS`].
     pub(super) fn from_row(txn: &Txn<'_>, row: &Row) -> Result<Member, Failure> {
-        Ok(Member { name: MEMBERS.member(row), score: score_of(&row.value(txn)?) })
+        Ok(Member { name: hashed::name_of(row), score: score_of(&row.value(txn)?) })
     }
 
-    fn at(position: &Blob) -> Result<Member, Failure> {
-        let name = position.get(SCORE_LEN..).ok_or_else(malformed)?;
-        Ok(Member { name: Blob(position.0.slice_ref(name)), score: score_of(position) })
+    fn from_element(element: &Element<'_>) -> Result<Member, Failure> {
+        let mut position = element.key()?.0;
+        let score = Some(score_of(&position)).filter(|score| !score.is_nan()).ok_or_else(malformed)?;
+        bytes::Buf::advance(&mut position, SCORE_LEN);
+        Ok(Member { name: Blob(position), score })
     }
-}
 
-fn index_subkey(position: &[u8]) -> Vec<u8> {
-    [INDEX_TAG, position].concat()
+    /// Charges the budget for keeping the member in memory.
+    pub(super) fn charge(self, txn: &Txn<'_>) -> Result<Member, Failure> {
+        txn.charge_reply((size_of::<Member>() + self.name.len()) as u64).map(|()| self)
+    }
 }
 
 impl SortedSet<'_> {
+    /// Whether the set is small enough to have no rows, so that a member is found by reading the whole tree.
+    pub(super) fn is_packed(&self) -> bool {
+        self.members.len() == 0
+    }
+
     pub(super) fn score(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<f64>, Failure> {
-        txn.budget.charge_work(name.len() as u64)?;
-        let row = self.get(txn, Space::Index, &MEMBERS.subkey(name))?;
-        row.map(|row| Ok(score_of(&row.value(txn)?))).transpose()
+        if !self.is_packed() {
+            let row = self.members.get(txn, &hashed::subkey(txn, name)?)?;
+            return row.map(|row| Ok(score_of(&row.value(txn)?))).transpose();
+        }
+        txn.charge_rows(1)?;
+        let mut score = None;
+        self.tree.scan(txn, 0..self.len(), Order::Ascending, |element| {
+            if element.size() == (SCORE_LEN + name.len()) as u64 {
+                let member = Member::from_element(element)?;
+                score = (*member.name == *name).then_some(member.score);
+            }
+            Ok(if score.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        })?;
+        Ok(score)
     }
 
     /// Sets the score of a member. `old` must be its current score.
@@ -63,22 +85,18 @@ impl SortedSet<'_> {
         score: f64,
     ) -> Result<(), Failure> {
         check_member(name)?;
-        let (subkey, value) = (MEMBERS.subkey(name), Blob::from(encode_score(score).to_vec()));
         if let Some(old) = old {
-            self.remove_from_index(txn, &position(old, name))?;
-            self.update(txn, Space::Index, &subkey, SCORE_LEN as u64, value)?;
-        } else {
-            self.len += 1;
-            self.insert(txn, Space::Index, &subkey, value)?;
+            self.remove_from_tree(txn, name, old)?;
         }
-        let position = position(score, name);
-        self.state.add(&position);
-        self.insert(txn, Space::Index, &index_subkey(&position), Blob::default())
-    }
-
-    /// Adds members that are not in the set.
-    pub(super) fn add_members(&mut self, txn: &mut Txn<'_>, members: &[Member]) -> Result<(), Failure> {
-        members.iter().try_for_each(|member| self.set_score(txn, &member.name, None, member.score))
+        self.tree.put(txn, &position(score, name), Blob::default())?;
+        if self.is_packed() {
+            return self.add_rows_if_large(txn);
+        }
+        let (subkey, value) = (hashed::subkey(txn, name)?, Blob::from(encode_score(score).to_vec()));
+        match old {
+            Some(_) => self.members.update(txn, &subkey, SCORE_LEN as u64, value),
+            None => self.members.insert(txn, &subkey, value),
+        }
     }
 
     /// Removes a member, which must be in the set with this score.
@@ -88,157 +106,88 @@ impl SortedSet<'_> {
         name: &[u8],
         score: f64,
     ) -> Result<(), Failure> {
-        self.remove_from_index(txn, &position(score, name))?;
-        self.len -= 1;
-        self.remove(txn, Space::Index, &MEMBERS.subkey(name), SCORE_LEN as u64)
+        self.remove_from_tree(txn, name, score)?;
+        if self.is_packed() { Ok(()) } else { self.remove_row(txn, name) }
     }
 
-    fn remove_from_index(&mut self, txn: &mut Txn<'_>, position: &[u8]) -> Result<(), Failure> {
-        self.state.remove(position).ok_or_else(malformed)?;
-        self.remove(txn, Space::Index, &index_subkey(position), 0)
+    /// Removes the members at `ranks`.
+    pub(super) fn remove_ranks(&mut self, txn: &mut Txn<'_>, ranks: Range<u64>) -> Result<(), Failure> {
+        let removed = ranks.end - ranks.start;
+        // If few members remain, they get new rows, and the old rows are deleted in the background.
+        if removed > SMALL_COLLECTION_LEN.max(2 * (self.len() - removed)) {
+            self.tree.remove_range(txn, ranks)?;
+            self.members.clear(txn)?;
+            return self.add_rows_if_large(txn);
+        }
+        if !self.is_packed() {
+            self.update_rows(txn, ranks.clone(), |set, txn, member| set.remove_row(txn, &member.name))?;
+        }
+        self.tree.remove_range(txn, ranks)
     }
 
-    /// Tightens the bounds of the runs and stores the header. Use this instead of [`Collection::save`].
-    pub(super) fn commit(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
-        let mut runs = std::mem::take(&mut self.state);
-        runs.tighten(|run, last| {
-            let (mut found, order) = (None, if last { Order::Descending } else { Order::Ascending });
-            self.scan_run(txn, run, run.start()..&run.end(), order, |position| {
-                found = Some(position.to_vec());
-                Ok(ControlFlow::Break(()))
-            })?;
-            found.ok_or_else(malformed)
-        })?;
-        self.state = runs;
-        self.save(txn)
+    fn remove_from_tree(&mut self, txn: &Txn<'_>, name: &[u8], score: f64) -> Result<(), Failure> {
+        if self.tree.remove(txn, &position(score, name))? { Ok(()) } else { Err(malformed()) }
     }
 
-    /// Visits the members in a range of positions, except for the first `skip`.
-    pub(super) fn walk(
-        &self,
-        txn: &Txn<'_>,
-        positions: Range<&[u8]>,
-        order: Order,
-        mut skip: u64,
-        mut visit: impl FnMut(Member) -> Result<ControlFlow<()>, Failure>,
+    fn remove_row(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<(), Failure> {
+        let subkey = hashed::subkey(txn, name)?;
+        self.members.remove(txn, &subkey, SCORE_LEN as u64)
+    }
+
+    /// Gives each member of a packed set a row, if the set has become too large to be packed.
+    fn add_rows_if_large(&mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        if self.len() <= SMALL_COLLECTION_LEN && self.tree.size()? <= txn.config().max_packed_bytes as u64 {
+            return Ok(());
+        }
+        self.update_rows(txn, 0..self.len(), |set, txn, member| {
+            let subkey = hashed::subkey(txn, &member.name)?;
+            set.members.insert(txn, &subkey, encode_score(member.score).to_vec().into())
+        })
+    }
+
+    /// Calls `update`, which must not change the tree, for the members at `ranks`.
+    fn update_rows(
+        &mut self,
+        txn: &mut Txn<'_>,
+        ranks: Range<u64>,
+        update: impl Fn(&mut Self, &mut Txn<'_>, &Member) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let mut flow = ControlFlow::Continue(());
-        for run in self.state.ordered(matches!(order, Order::Descending)) {
-            let end = run.end();
-            if skip >= run.len && positions.start <= run.start() && positions.end >= &end[..] {
-                skip -= run.len;
-                continue;
-            }
-            let within = positions.start.max(run.start())..positions.end.min(&end);
-            self.scan_run(txn, run, within, order, |position| {
-                match skip {
-                    0 => flow = visit(Member::at(&position)?)?,
-                    _ => skip -= 1,
-                }
-                Ok(flow)
-            })?;
-            if flow.is_break() {
-                break;
-            }
+        for start in ranks.clone().step_by(MEMBERS_PER_STEP as usize) {
+            let step = start..ranks.end.min(start + MEMBERS_PER_STEP);
+            let members = txn.with_scratch_memory(|txn| self.at_ranks(txn, step, Order::Ascending))?;
+            members.iter().try_for_each(|member| update(self, txn, member))?;
         }
         Ok(())
     }
 
-    /// Visits the members of `run` in a range of positions within its bounds.
-    fn scan_run(
+    /// Visits the members at `ranks`.
+    pub(super) fn walk(
         &self,
         txn: &Txn<'_>,
-        run: &Run,
-        positions: Range<&[u8]>,
+        ranks: Range<u64>,
         order: Order,
-        mut visit: impl FnMut(Blob) -> Result<ControlFlow<()>, Failure>,
+        mut visit: impl FnMut(Member) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
-        if positions.is_empty() {
-            return Ok(());
-        }
-        let [first, last] =
-            [run.first(), run.last()].map(|known| known.filter(|known| positions.contains(known)));
-        let (from, to) = (index_subkey(positions.start), index_subkey(last.unwrap_or(positions.end)));
-        let mut lower = Bound::Included(&from[..]);
-        let mut upper = if last.is_some() { Bound::Included(&to[..]) } else { Bound::Excluded(&to[..]) };
-        let mut remaining = run.len;
-        // A member whose full position is stored in the header can be visited without an iterator. Starting a
-        // reverse scan below that member also makes the seek land on a live row, rather than among the deleted rows
-        // above it.
-        let is_ascending = matches!(order, Order::Ascending);
-        if let Some(known) = if is_ascending { first } else { last } {
-            txn.charge_rows(1)?;
-            remaining = remaining.saturating_sub(1);
-            if visit(known.to_vec().into())?.is_break() || remaining == 0 {
-                return Ok(());
-            }
-            if is_ascending {
-                lower = Bound::Excluded(&from[..]);
-            } else {
-                upper = Bound::Excluded(&to[..]);
-            }
-        }
-        self.scan(txn, Space::Index, (lower, upper), order, |row| {
-            remaining -= 1;
-            let flow = visit(Blob(row.subkey.0.slice(INDEX_TAG.len()..)))?;
-            Ok(continue_if(flow.is_continue() && remaining > 0))
-        })
+        self.tree.scan(txn, ranks, order, |element| visit(Member::from_element(element)?))
     }
 
-    /// Returns the number of members in a range of positions.
-    pub(super) fn count_positions(&self, txn: &Txn<'_>, positions: Range<&[u8]>) -> Result<u64, Failure> {
-        let mut total = 0;
-        for run in self.state.ordered(false) {
-            let run_end = run.end();
-            let (start, end) = (positions.start.max(run.start()), positions.end.min(&run_end));
-            if start >= end {
-                continue;
-            }
-            // Alternates between counting the members inside and outside the range, until one of the counts is
-            // complete.
-            let mut inside = Tally::new([start..end]);
-            let mut outside = Tally::new([run.start()..start, end..&run_end]);
-            let mut step = COUNT_STEPS.0;
-            total += loop {
-                if outside.pending.is_empty() {
-                    break run.len.saturating_sub(outside.count);
-                }
-                self.advance(txn, run, &mut inside, step)?;
-                if inside.pending.is_empty() {
-                    break inside.count;
-                }
-                self.advance(txn, run, &mut outside, step)?;
-                step = COUNT_STEPS.1.min(2 * step);
-            };
-        }
-        Ok(total.min(self.len))
-    }
-
-    /// Counts up to `step` more members of `run`.
-    fn advance(&self, txn: &Txn<'_>, run: &Run, tally: &mut Tally, step: u64) -> Result<(), Failure> {
-        let Some(range) = tally.pending.pop() else { return Ok(()) };
-        let limit = tally.count + step;
-        self.scan_run(txn, run, &range.start..&range.end, Order::Ascending, |position| {
-            if tally.count == limit {
-                tally.pending.push(position.to_vec()..range.end.clone());
-                return Ok(ControlFlow::Break(()));
-            }
-            tally.count += 1;
+    /// Returns the members at `ranks`, and charges the budget for their memory.
+    pub(super) fn at_ranks(
+        &self,
+        txn: &Txn<'_>,
+        ranks: Range<u64>,
+        order: Order,
+    ) -> Result<Vec<Member>, Failure> {
+        let mut members = Vec::new();
+        self.walk(txn, ranks, order, |member| {
+            members.push(member.charge(txn)?);
             Ok(ControlFlow::Continue(()))
-        })
+        })?;
+        Ok(members)
     }
-}
 
-/// The state of an incremental count of members.
-struct Tally {
-    /// The positions that have yet to be counted.
-    pending: Vec<Range<Vec<u8>>>,
-    count: u64,
-}
-
-impl Tally {
-    fn new<const N: usize>(ranges: [Range<&[u8]>; N]) -> Tally {
-        let ranges = ranges.into_iter().filter(|range| !range.is_empty());
-        Tally { pending: ranges.map(|range| range.start.to_vec()..range.end.to_vec()).collect(), count: 0 }
+    /// Returns the member at `rank`, which must exist.
+    pub(super) fn at_rank(&self, txn: &Txn<'_>, rank: u64) -> Result<Member, Failure> {
+        self.tree.at(txn, rank, Member::from_element)
     }
 }

@@ -1,20 +1,19 @@
 //! Adding, reading and removing entries.
 
-use super::id::{Extent, IdRows, StreamId};
-use super::{Deferred, Header, MAX_REMOVALS, NO_SUCH_KEY, Stream, check_removals, decode, encode, integer};
+use super::id::{StreamId, ranks_of_ids};
+use super::{Deferred, Header, NO_SUCH_KEY, Stream, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, Reply};
-use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Order, Row};
-use crate::store::keys::Space;
+use crate::kv::model::{CommandError, Failure, Key, Order, Reply, Selection, malformed};
+use crate::kv::tree::Element;
+use crate::kv::txn::collection::check_element;
+use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::{ControlFlow, Range, RangeInclusive};
 
-pub(super) const ENTRIES: IdRows = IdRows { space: Space::Values, prefix: Vec::new() };
+/// The prefix of the entries' keys. They are the last elements of the tree.
+const ENTRIES: &[u8] = &[2];
 
-/// Maximum number of entries that approximate trimming removes. This is also the default in Redis.
-const MAX_APPROXIMATE_REMOVALS: u64 = 10_000;
-/// `MAXLEN ~` removes entries in batches the size of a Redis stream node, so that most additions need no scan.
+/// `MAXLEN ~` removes entries in batches the size of a Redis stream node, as Redis does.
 const BATCH_ENTRIES: u64 = 100;
 const BATCH_BYTES: u64 = 4096;
 
@@ -47,28 +46,116 @@ pub enum Threshold {
     MinId(StreamId),
 }
 
-pub(super) fn get(txn: &Txn<'_>, stream: &Stream<'_>, id: StreamId) -> Result<Option<Row>, Failure> {
-    ENTRIES.get(txn, stream, stream.state.entries, id)
+/// Returns the encoded fields of an entry, if it exists.
+pub(super) fn get(txn: &Txn<'_>, stream: &Stream<'_>, id: StreamId) -> Result<Option<Blob>, Failure> {
+    Ok(stream.tree.find(txn, &id.key(ENTRIES))?.map(|(_, fields)| fields))
 }
 
-pub(super) fn reply(txn: &Txn<'_>, id: StreamId, row: &Row) -> Result<Reply, Failure> {
-    let fields: Vec<Blob> = decode(&row.value(txn)?)?;
-    let fields = fields.into_iter().map(|field| txn.bulk(field)).collect::<Result<_, _>>()?;
+pub(super) fn id_of(element: &Element<'_>) -> Result<StreamId, Failure> {
+    StreamId::from_key(&element.key()?, ENTRIES.len())
+}
+
+/// Returns the fields and values of an entry, alternating.
+pub(super) fn decode_fields(fields: &Blob) -> Result<Vec<Blob>, Failure> {
+    decode(fields)
+}
+
+pub(super) fn reply(txn: &Txn<'_>, id: StreamId, fields: &Blob) -> Result<Reply, Failure> {
+    txn.charge_reply(2 * size_of::<Reply>() as u64)?;
+    let fields = decode_fields(fields)?.into_iter().map(|field| txn.bulk(field)).collect::<Result<_, _>>()?;
     Ok(Reply::Array(vec![id.reply(txn)?, Reply::Array(fields)]))
 }
 
+fn first_rank(stream: &Stream<'_>) -> u64 {
+    stream.tree.len().saturating_sub(stream.len())
+}
+
+/// Returns the ranks of the entries with `ids`.
+pub(super) fn ranks(
+    txn: &Txn<'_>,
+    stream: &Stream<'_>,
+    ids: RangeInclusive<StreamId>,
+) -> Result<Range<u64>, Failure> {
+    if *ids.end() < stream.state.last_id {
+        return ranks_of_ids(txn, stream, ENTRIES, ids);
+    }
+    let start = match *ids.start() {
+        start if start <= stream.state.first_id => first_rank(stream),
+        start if start > stream.state.last_id => stream.tree.len(),
+        start => stream.tree.lower_bound(txn, &start.key(ENTRIES))?,
+    };
+    Ok(start..stream.tree.len())
+}
+
+fn select(
+    txn: &Txn<'_>,
+    stream: &Stream<'_>,
+    ids: RangeInclusive<StreamId>,
+    order: Order,
+    count: u64,
+) -> Result<Selection, Failure> {
+    let Range { start, end } = ranks(txn, stream, ids)?;
+    let count = count.min(end - start);
+    Ok(Selection::Stream {
+        ranks: if order == Order::Ascending { start..start + count } else { end - count..end },
+        order,
+    })
+}
+
+/// Replies with the first `count` entries with `ids`.
 pub(super) fn range(
     txn: &Txn<'_>,
     stream: &Stream<'_>,
     ids: RangeInclusive<StreamId>,
     order: Order,
     count: u64,
-) -> Result<Vec<Reply>, Failure> {
-    if stream.state.has_gap_from(*ids.start()) {
-        stream.expect_tombstones(txn)?;
-    }
-    let rows = ENTRIES.range(txn, stream, stream.state.entries, ids, order, count)?;
-    rows.into_iter().map(|(id, row)| reply(txn, id, &row)).collect()
+) -> Result<Reply, Failure> {
+    let selection = select(txn, stream, ids, order, count)?;
+    txn.reply_with(stream.key(), selection, |selection, is_full| {
+        read_entries(txn, stream, selection, is_full)
+    })
+}
+
+/// Replies with `count` entries from `start` on, or with fewer once `is_full` returns `true`.
+pub(super) fn oldest(
+    txn: &Txn<'_>,
+    stream: &Stream<'_>,
+    start: StreamId,
+    count: u64,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    read_entries(
+        txn,
+        stream,
+        &mut select(txn, stream, start..=StreamId::MAX, Order::Ascending, count)?,
+        is_full,
+    )
+}
+
+/// Implements [`crate::kv::types::pieces::read_piece`].
+pub(in crate::kv::types) fn read_piece(
+    txn: &Txn<'_>,
+    entry: KeyEntry<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    read_entries(txn, &Stream::from_entry(txn, entry)?, selection, is_full)
+}
+
+fn read_entries(
+    txn: &Txn<'_>,
+    stream: &Stream<'_>,
+    selection: &mut Selection,
+    is_full: &dyn Fn() -> bool,
+) -> Result<Reply, Failure> {
+    let Selection::Stream { ranks, order } = selection else { return Err(malformed()) };
+    let mut entries = Vec::new();
+    stream.tree.scan(txn, ranks.clone(), *order, |element| {
+        order.next(ranks);
+        entries.push(reply(txn, id_of(element)?, &element.value()?)?);
+        Ok(if is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    })?;
+    Ok(Reply::Array(entries))
 }
 
 pub(super) fn add(
@@ -83,15 +170,19 @@ pub(super) fn add(
     if !create && !stream.exists() {
         return Ok(Reply::Nil);
     }
-    let id = choose_id(id, stream.state.last_id, txn.wall_clock())?;
-    let mut extent = stream.state.entries;
-    ENTRIES.insert(txn, &mut stream, &mut extent, id, encode(&fields)?)?;
-    stream.state.last_id = id;
-    stream.state.entries_added = stream.state.entries_added.saturating_add(1);
-    if let Some(trim) = trim {
-        remove_oldest(txn, &mut stream, &mut extent, trim)?;
+    let (id, fields) = (choose_id(id, stream.state.last_id, txn.wall_clock())?, encode(&fields)?);
+    check_element(txn, &fields)?;
+    stream.tree.append(txn, &id.key(ENTRIES), fields)?;
+    let header = &mut stream.state;
+    if header.len == 0 {
+        header.first_id = id;
     }
-    save(txn, stream, extent)?;
+    (header.len, header.last_id) = (header.len + 1, id);
+    header.entries_added = header.entries_added.saturating_add(1);
+    if let Some(trim) = trim {
+        remove_oldest(txn, &mut stream, trim)?;
+    }
+    stream.save(txn)?;
     id.reply(txn)
 }
 
@@ -110,87 +201,58 @@ fn choose_id(requested: NewId, last: StreamId, now: u64) -> Result<StreamId, Com
     if id > last { Ok(id) } else { Err(TOO_SMALL) }
 }
 
-fn save(txn: &mut Txn<'_>, mut stream: Stream<'_>, mut extent: Extent) -> Result<(), Failure> {
-    ENTRIES.settle(txn, &stream, &mut extent)?;
-    (stream.len, stream.state.entries) = (extent.len, extent);
-    stream.save(txn)
+/// Removes the entries at `ranks`.
+fn remove(txn: &Txn<'_>, stream: &mut Stream<'_>, ranks: Range<u64>) -> Result<(), Failure> {
+    let includes_first = ranks.contains(&first_rank(stream));
+    stream.state.len = stream.len().checked_sub(ranks.end - ranks.start).ok_or_else(malformed)?;
+    stream.tree.remove_range(txn, ranks)?;
+    stream.state.first_id = match stream.len() {
+        0 => StreamId::MIN,
+        _ if includes_first => stream.tree.at(txn, first_rank(stream), id_of)?,
+        _ => stream.state.first_id,
+    };
+    Ok(())
 }
 
 pub(super) fn trim(txn: &mut Txn<'_>, key: &Key, trim: Trim) -> Result<Reply, Failure> {
     let Some(mut stream) = Stream::open(txn, key)? else { return Ok(integer(0)) };
-    let mut extent = stream.state.entries;
-    let clears = trim == Trim { threshold: Threshold::MaxLength(0), limit: None };
-    if clears && extent.len > BATCH_ENTRIES && stream.state.groups == 0 {
-        // No rows are kept, so replace the stream and let the old rows be deleted in the background.
-        let mut empty = Stream::replace(txn, key)?;
-        (empty.state, empty.expires) = (stream.state.clone(), stream.expires);
-        return save(txn, empty, Extent::default()).map(|()| integer(extent.len));
-    }
-    let removed = remove_oldest(txn, &mut stream, &mut extent, trim)?;
+    let removed = remove_oldest(txn, &mut stream, trim)?;
     if removed > 0 {
-        save(txn, stream, extent)?;
+        stream.save(txn)?;
     }
     Ok(integer(removed))
 }
 
-fn remove_oldest(
-    txn: &mut Txn<'_>,
-    stream: &mut Stream<'_>,
-    extent: &mut Extent,
-    trim: Trim,
-) -> Result<u64, Failure> {
-    const HINT: &str = "trim in several steps, or with ~";
-    let limit = trim.limit.map(|limit| limit.clamp(1, MAX_APPROXIMATE_REMOVALS));
-    let (count, min_id) = match (trim.threshold, limit) {
-        (Threshold::MinId(id), _) => (limit.unwrap_or(MAX_REMOVALS + 1), Some(id)),
-        (Threshold::MaxLength(0), Some(limit)) => (extent.len.min(limit), None),
-        (Threshold::MaxLength(length), Some(limit)) => {
-            let entry_size = (stream.size() / extent.len.max(1)).max(1);
-            let batch = (BATCH_BYTES / entry_size).clamp(1, BATCH_ENTRIES.min(limit));
-            let excess = extent.len.saturating_sub(length).min(limit);
-            let removed_before = stream.state.entries_added.saturating_sub(extent.len);
-            (excess.saturating_sub((removed_before % batch + excess) % batch), None)
+fn remove_oldest(txn: &Txn<'_>, stream: &mut Stream<'_>, trim: Trim) -> Result<u64, Failure> {
+    let (first, limit) = (first_rank(stream), trim.limit.unwrap_or(u64::MAX).max(1));
+    let count = match (trim.threshold, trim.limit) {
+        (Threshold::MinId(id), _) => (ranks(txn, stream, id..=StreamId::MAX)?.start - first).min(limit),
+        (Threshold::MaxLength(length @ 0), _) | (Threshold::MaxLength(length), None) => {
+            stream.len().saturating_sub(length).min(limit)
         }
-        (Threshold::MaxLength(length), None) => {
-            let count = extent.len.saturating_sub(length);
-            check_removals(count, HINT)?;
-            (count, None)
+        (Threshold::MaxLength(length), Some(_)) => {
+            let entry_size = (stream.tree.size()? / stream.tree.len().max(1)).max(1);
+            let batch = (BATCH_BYTES / entry_size).clamp(1, BATCH_ENTRIES.min(limit));
+            let excess = stream.len().saturating_sub(length).min(limit);
+            let removed_before = stream.state.entries_added.saturating_sub(stream.len());
+            excess.saturating_sub((removed_before % batch + excess) % batch)
         }
     };
-    if count == 0 || min_id.is_some_and(|id| id <= extent.first) {
-        return Ok(0);
-    }
-    let (mut removed, mut first_kept) = (Vec::new(), None);
-    ENTRIES.scan(txn, stream, *extent, StreamId::ALL, Order::Ascending, |id, row| {
-        if removed.len() as u64 == count || min_id.is_some_and(|min_id| id >= min_id) {
-            first_kept = Some(id);
-            return Ok(ControlFlow::Break(()));
-        }
-        removed.push((id, row.size()));
-        Ok(ControlFlow::Continue(()))
-    })?;
-    check_removals(removed.len() as u64, HINT)?;
-    for (id, size) in &removed {
-        ENTRIES.remove(txn, stream, extent, *id, *size)?;
-    }
-    if let Some(id) = first_kept {
-        extent.set_first(id);
-    }
-    Ok(removed.len() as u64)
+    remove(txn, stream, first..first + count).map(|()| count)
 }
 
 pub(super) fn delete(txn: &mut Txn<'_>, key: &Key, ids: &Deferred<Vec<StreamId>>) -> Result<Reply, Failure> {
     let Some(mut stream) = Stream::open(txn, key)? else { return Ok(integer(0)) };
-    let mut extent = stream.state.entries;
+    let before = stream.len();
     for &id in ids.as_ref().map_err(CommandError::clone)? {
-        if let Some(row) = ENTRIES.get(txn, &stream, extent, id)? {
-            ENTRIES.remove(txn, &mut stream, &mut extent, id, row.size())?;
+        if let Ok(rank) = stream.tree.search(txn, &id.key(ENTRIES))? {
+            remove(txn, &mut stream, rank..rank + 1)?;
             stream.state.max_deleted = stream.state.max_deleted.max(id);
         }
     }
-    let removed = stream.state.entries.len - extent.len;
+    let removed = before - stream.len();
     if removed > 0 {
-        save(txn, stream, extent)?;
+        stream.save(txn)?;
     }
     Ok(integer(removed))
 }
@@ -208,13 +270,10 @@ pub(super) fn set_id(
         "ERR The entries_added specified in XSETID is smaller than the target stream length",
     );
     let mut stream = Stream::open(txn, key)?.ok_or(NO_SUCH_KEY)?;
-    if ENTRIES
-        .edge(txn, &stream, stream.state.entries, Order::Descending)?
-        .is_some_and(|(id, _)| last_id < id)
-    {
+    if !stream.is_empty() && last_id < stream.tree.at(txn, stream.tree.len() - 1, id_of)? {
         return Err(ID_TOO_SMALL.into());
     }
-    if entries_added.is_some_and(|added| added < stream.len) {
+    if entries_added.is_some_and(|added| added < stream.len()) {
         return Err(COUNT_TOO_SMALL.into());
     }
     stream.state.last_id = last_id;
@@ -228,13 +287,13 @@ pub(super) fn set_id(
 impl Header {
     /// Returns `true` if `XDEL` may have left a gap at or after `id`.
     pub(super) fn has_gap_from(&self, id: StreamId) -> bool {
-        self.entries.len > 0 && self.max_deleted >= self.entries.first.max(id)
+        self.len > 0 && self.max_deleted >= self.first_id.max(id)
     }
 
     /// Returns the total number of entries ever added with an ID up to and including `id`, or `None` if this cannot
     /// be derived from the header.
     pub(super) fn added_up_to(&self, id: StreamId) -> Option<u64> {
-        let Extent { len, first, .. } = self.entries;
+        let (len, first) = (self.len, self.first_id);
         if self.entries_added == 0 || id == self.last_id || (len == 0 && id < self.last_id) {
             return Some(self.entries_added);
         }

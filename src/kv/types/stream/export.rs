@@ -1,15 +1,12 @@
 //! Paginated export of a stream; see [`crate::kv::types::export`].
 
-use super::entries::ENTRIES;
-use super::group::{Group, Pending};
+use super::group::Group;
 use super::id::StreamId;
-use super::{Stream, decode};
+use super::{Stream, entries};
 use crate::api::{Item, JsonBytes};
-use crate::codec::Blob;
-use crate::kv::model::{Failure, Key};
+use crate::kv::model::{Failure, Key, Order};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::Order;
-use crate::kv::types::export::{GroupItem, PageBuilder, PageCursor, invalid_cursor};
+use crate::kv::types::export::{PageBuilder, PageCursor, invalid_cursor};
 use std::ops::ControlFlow;
 
 /// Fills `page` and returns the cursor for the next page. See [`Item`] for the order of the items.
@@ -23,10 +20,8 @@ pub(in crate::kv) fn export(
     let stream = Stream::open_or_new(txn, key)?;
     let (txn, mut start) = (&*txn, StreamId::MIN);
     let mut next = match cursor {
-        None if with_state => groups(txn, &stream, (0, Vec::new(), GroupItem::Header), page)?,
-        Some(PageCursor::Group(rank, name, item)) if with_state => {
-            groups(txn, &stream, (rank, name, item), page)?
-        }
+        None if with_state => groups(txn, &stream, 0, 0, page)?,
+        Some(PageCursor::Group(rank, skip)) if with_state => groups(txn, &stream, rank, skip, page)?,
         None => None,
         Some(PageCursor::Entry(id)) => {
             start = id;
@@ -37,18 +32,17 @@ pub(in crate::kv) fn export(
     if next.is_some() {
         return Ok(next);
     }
-    ENTRIES.scan(
+    stream.tree.scan(
         txn,
-        &stream,
-        stream.state.entries,
-        start..=StreamId::MAX,
+        entries::ranks(txn, &stream, start..=StreamId::MAX)?,
         Order::Ascending,
-        |id, row| {
+        |element| {
+            let id = entries::id_of(element)?;
             if page.is_full() {
                 next = Some(PageCursor::Entry(id));
                 return Ok(ControlFlow::Break(()));
             }
-            let strings: Vec<Blob> = decode(&row.value(txn)?)?;
+            let strings = entries::decode_fields(&element.value()?)?;
             let fields = strings.as_chunks::<2>().0.iter().map(|[field, value]| (json(field), json(value)));
             page.push(Item::Entry { id: id.to_string(), fields: fields.collect() });
             Ok(ControlFlow::Continue(()))
@@ -69,76 +63,59 @@ pub(in crate::kv) fn export(
 fn groups(
     txn: &Txn<'_>,
     stream: &Stream<'_>,
-    (first, mut name, mut item): (u64, Vec<u8>, GroupItem),
+    first: u64,
+    mut skip: u64,
     page: &mut PageBuilder,
 ) -> Result<Option<PageCursor>, Failure> {
-    for rank in first..stream.state.groups {
-        let group = Group::first_from(txn, stream, &name)?.ok_or_else(invalid_cursor)?;
-        if let Some(next) = group_items(txn, stream, &group, item, page)? {
-            return Ok(Some(PageCursor::Group(rank, group.name.to_vec(), next)));
+    for rank in first..Group::count(txn, stream)? {
+        let group = Group::at_rank(txn, stream, rank)?;
+        if let Some(skip) = group_items(txn, stream, &group, std::mem::take(&mut skip), page)? {
+            return Ok(Some(PageCursor::Group(rank, skip)));
         }
-        (name, item) = ([&group.name[..], &[0]].concat(), GroupItem::Header);
     }
     Ok(None)
 }
 
-/// Adds the items of `group` to `page`, starting at `first`. Returns the first item that did not fit, if any.
+/// Adds the items of `group` to `page`, except for the first `skip`. If they do not all fit, returns how many have been
+/// exported.
 fn group_items(
     txn: &Txn<'_>,
     stream: &Stream<'_>,
     group: &Group,
-    first: GroupItem,
+    skip: u64,
     page: &mut PageBuilder,
-) -> Result<Option<GroupItem>, Failure> {
-    let (mut rank, name, start) = match first {
-        GroupItem::Header if page.is_full() => return Ok(Some(first)),
-        GroupItem::Header => {
+) -> Result<Option<u64>, Failure> {
+    let (consumers, pending) =
+        (group.consumer_ranks(txn, stream)?, group.pending_ranks(txn, stream, None, StreamId::ALL)?);
+    let consumer_count = consumers.end - consumers.start;
+    for number in skip..1 + consumer_count + (pending.end - pending.start) {
+        if page.is_full() {
+            return Ok(Some(number));
+        }
+        let name = json(&group.name);
+        page.push(if number == 0 {
             let (last_delivered_id, entries_read) =
                 (group.state.last_delivered.to_string(), group.state.entries_read);
-            page.push(Item::Group { group: json(&group.name), last_delivered_id, entries_read });
-            (0, Vec::new(), StreamId::MIN)
-        }
-        GroupItem::Consumer(rank, name) => (rank, name, StreamId::MIN),
-        GroupItem::Pending(id) => (group.state.consumers, Vec::new(), id),
-    };
-    let mut next = None;
-    if rank < group.state.consumers {
-        group.scan_consumer_names(txn, stream, &name, |name| {
-            if page.is_full() {
-                next = Some(GroupItem::Consumer(rank, name.to_vec()));
-                return ControlFlow::Break(());
+            Item::Group { group: name, last_delivered_id, entries_read }
+        } else if number <= consumer_count {
+            let consumer = stream
+                .tree
+                .at(txn, consumers.start + number - 1, |element| group.decode_consumer(element))?;
+            Item::Consumer { group: name, consumer: json(&consumer.name) }
+        } else {
+            let rank = pending.start + number - 1 - consumer_count;
+            let pending =
+                stream.tree.at(txn, rank, |element| group.decode_pending(txn, stream, None, element))?;
+            Item::Pending {
+                group: name,
+                consumer: json(&pending.delivery.consumer),
+                id: pending.id.to_string(),
+                delivered_at: pending.delivery.time,
+                deliveries: pending.delivery.count,
             }
-            page.push(Item::Consumer { group: json(&group.name), consumer: json(name) });
-            rank += 1;
-            if rank < group.state.consumers { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
+        });
     }
-    if next.is_some() {
-        return Ok(next);
-    }
-    group.table().scan(
-        txn,
-        stream,
-        group.state.pending,
-        start..=StreamId::MAX,
-        Order::Ascending,
-        |id, row| {
-            if page.is_full() {
-                next = Some(GroupItem::Pending(id));
-                return Ok(ControlFlow::Break(()));
-            }
-            let delivery = Pending::decode(txn, id, row)?.delivery;
-            page.push(Item::Pending {
-                group: json(&group.name),
-                consumer: json(&delivery.consumer),
-                id: id.to_string(),
-                delivered_at: delivery.time,
-                deliveries: delivery.count,
-            });
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
-    Ok(next)
+    Ok(None)
 }
 
 fn json(bytes: &[u8]) -> JsonBytes {

@@ -1,16 +1,15 @@
-//! Entry IDs, and tables of rows that are ordered by them.
+//! Entry IDs, and the keys that they form in the tree of a stream.
 
 use super::Stream;
-use crate::codec::Blob;
-use crate::kv::model::{Failure, Reply};
+use crate::kv::model::{Failure, Reply, malformed};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Order, Row, malformed};
-use crate::store::keys::Space;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::fmt;
-use std::ops::{Bound, ControlFlow, RangeInclusive};
+use std::ops::{Range, RangeInclusive};
 
-const ID_LEN: usize = size_of::<u128>();
+/// The key of an element in the tree of a stream.
+pub(super) type TreeKey = SmallVec<[u8; 32]>;
 
 /// The ID of a stream entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -47,7 +46,26 @@ impl StreamId {
     }
 
     pub(super) fn reply(self, txn: &Txn<'_>) -> Result<Reply, Failure> {
-        txn.bulk(self.to_string().into())
+        let mut digits = itoa::Buffer::new();
+        let mut text = Vec::with_capacity(24);
+        text.extend_from_slice(digits.format(self.ms).as_bytes());
+        text.push(b'-');
+        text.extend_from_slice(digits.format(self.sequence).as_bytes());
+        txn.bulk(text.into())
+    }
+
+    /// Returns the key that consists of `prefix` and this ID.
+    pub(super) fn key(self, prefix: &[u8]) -> TreeKey {
+        with_number(with_number(TreeKey::from_slice(prefix), self.ms), self.sequence)
+    }
+
+    /// Decodes the ID that follows the first `prefix_len` bytes of `key`.
+    pub(super) fn from_key(key: &[u8], prefix_len: usize) -> Result<StreamId, Failure> {
+        let decode = || {
+            let (ms, rest) = split_number(key.get(prefix_len..)?)?;
+            Some(StreamId { ms, sequence: split_number(rest)?.0 })
+        };
+        decode().ok_or_else(malformed)
     }
 }
 
@@ -57,158 +75,28 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// The number of rows in a [`IdRows`] and the bounds of their IDs. The bounds allow scans to avoid deleted rows.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-pub(super) struct Extent {
-    pub(super) len: u64,
-    /// The smallest ID, or `0-0` if there are no rows. After a removal it is only a lower bound until
-    /// [`IdRows::settle`] is called.
-    pub(super) first: StreamId,
-    /// An upper bound on the IDs. It is not kept exact, because in a queue with one old entry, that would require
-    /// skipping the same deleted rows every time the newest entry is removed.
-    ceiling: StreamId,
-    #[serde(skip)]
-    first_is_removed: bool,
+/// Appends a number as its length followed by its significant bytes, which preserves the order.
+pub(super) fn with_number(mut key: TreeKey, number: u64) -> TreeKey {
+    let significant = &number.to_be_bytes()[number.leading_zeros() as usize / 8..];
+    key.push(significant.len() as u8);
+    key.extend_from_slice(significant);
+    key
 }
 
-/// A set of rows whose subkeys consist of a common prefix followed by an ID. The caller is responsible for storing
-/// the table's [`Extent`].
-pub(super) struct IdRows {
-    pub(super) space: Space,
-    pub(super) prefix: Vec<u8>,
+fn split_number(key: &[u8]) -> Option<(u64, &[u8])> {
+    let (length, rest) = key.split_first()?;
+    let (significant, rest) = rest.split_at_checked((*length).into())?;
+    Some((significant.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)), rest))
 }
 
-impl IdRows {
-    fn subkey(&self, id: StreamId) -> Vec<u8> {
-        [&self.prefix[..], &id.to_number().to_be_bytes()].concat()
-    }
-
-    pub(super) fn get(
-        &self,
-        txn: &Txn<'_>,
-        stream: &Stream<'_>,
-        extent: Extent,
-        id: StreamId,
-    ) -> Result<Option<Row>, Failure> {
-        if extent.len == 0 || id < extent.first || id > extent.ceiling {
-            return txn.charge_rows(1).map(|()| None);
-        }
-        stream.get(txn, self.space, &self.subkey(id))
-    }
-
-    pub(super) fn scan(
-        &self,
-        txn: &Txn<'_>,
-        stream: &Stream<'_>,
-        extent: Extent,
-        ids: RangeInclusive<StreamId>,
-        order: Order,
-        mut visit: impl FnMut(StreamId, Row) -> Result<ControlFlow<()>, Failure>,
-    ) -> Result<(), Failure> {
-        let (from, to) = (extent.first.max(*ids.start()), extent.ceiling.min(*ids.end()));
-        if extent.len == 0 || from > to {
-            return Ok(());
-        }
-        if from == to {
-            return self.get(txn, stream, extent, from)?.map_or(Ok(()), |row| visit(from, row).map(drop));
-        }
-        let (from, to, mut unseen) = (self.subkey(from), self.subkey(to), extent.len);
-        stream.scan(txn, self.space, (Bound::Included(&from[..]), Bound::Included(&to[..])), order, |row| {
-            let id = row.subkey.last_chunk::<ID_LEN>().ok_or_else(malformed)?;
-            let flow = visit(StreamId::from_number(u128::from_be_bytes(*id)), row)?;
-            unseen -= 1;
-            Ok(if unseen == 0 { ControlFlow::Break(()) } else { flow })
-        })
-    }
-
-    /// Returns the first `limit` rows of a scan.
-    pub(super) fn range(
-        &self,
-        txn: &Txn<'_>,
-        stream: &Stream<'_>,
-        extent: Extent,
-        ids: RangeInclusive<StreamId>,
-        order: Order,
-        limit: u64,
-    ) -> Result<Vec<(StreamId, Row)>, Failure> {
-        let mut rows = Vec::new();
-        if limit > 0 {
-            self.scan(txn, stream, extent, ids, order, |id, row| {
-                rows.push((id, row));
-                Ok(if (rows.len() as u64) < limit {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                })
-            })?;
-        }
-        Ok(rows)
-    }
-
-    /// Returns the first row in `order`.
-    pub(super) fn edge(
-        &self,
-        txn: &Txn<'_>,
-        stream: &Stream<'_>,
-        extent: Extent,
-        order: Order,
-    ) -> Result<Option<(StreamId, Row)>, Failure> {
-        Ok(self.range(txn, stream, extent, StreamId::ALL, order, 1)?.pop())
-    }
-
-    /// Adds a row, which must be absent.
-    pub(super) fn insert(
-        &self,
-        txn: &mut Txn<'_>,
-        stream: &mut Stream<'_>,
-        extent: &mut Extent,
-        id: StreamId,
-        value: Blob,
-    ) -> Result<(), Failure> {
-        if extent.len == 0 || id <= extent.first {
-            (extent.first, extent.first_is_removed) = (id, false);
-        }
-        (extent.len, extent.ceiling) = (extent.len + 1, extent.ceiling.max(id));
-        stream.insert(txn, self.space, &self.subkey(id), value)
-    }
-
-    /// Removes a row, which must exist and have a value of `size` bytes.
-    pub(super) fn remove(
-        &self,
-        txn: &mut Txn<'_>,
-        stream: &mut Stream<'_>,
-        extent: &mut Extent,
-        id: StreamId,
-        size: u64,
-    ) -> Result<(), Failure> {
-        extent.len = extent.len.checked_sub(1).ok_or_else(malformed)?;
-        extent.first_is_removed |= id == extent.first;
-        if extent.len == 0 {
-            *extent = Extent::default();
-        }
-        stream.remove(txn, self.space, &self.subkey(id), size)
-    }
-
-    /// Makes `extent.first` exact again. This steps over each deleted row only once.
-    pub(super) fn settle(
-        &self,
-        txn: &Txn<'_>,
-        stream: &Stream<'_>,
-        extent: &mut Extent,
-    ) -> Result<(), Failure> {
-        if extent.first_is_removed {
-            extent.set_first(self.edge(txn, stream, *extent, Order::Ascending)?.ok_or_else(malformed)?.0);
-        }
-        if extent.len == 1 {
-            extent.ceiling = extent.first;
-        }
-        Ok(())
-    }
-}
-
-impl Extent {
-    /// Sets the smallest ID when the caller already knows it, which avoids a seek in [`IdRows::settle`].
-    pub(super) fn set_first(&mut self, id: StreamId) {
-        (self.first, self.first_is_removed) = (id, false);
-    }
+/// Returns the ranks of the keys that consist of `prefix` and one of `ids`.
+pub(super) fn ranks_of_ids(
+    txn: &Txn<'_>,
+    stream: &Stream<'_>,
+    prefix: &[u8],
+    ids: RangeInclusive<StreamId>,
+) -> Result<Range<u64>, Failure> {
+    let start = stream.tree.lower_bound(txn, &ids.start().key(prefix))?;
+    let end = stream.tree.search(txn, &ids.end().key(prefix))?.map_or_else(|rank| rank, |rank| rank + 1);
+    Ok(start..end.max(start))
 }

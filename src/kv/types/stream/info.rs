@@ -4,10 +4,10 @@ use super::group::{Consumer, Group, no_group};
 use super::id::StreamId;
 use super::{Deferred, NO_SUCH_KEY, Stream, entries, integer};
 use crate::codec::Blob;
-use crate::kv::model::{Failure, Key, Reply};
+use crate::kv::model::{Failure, Key, Order, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::Order;
 use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
 
 /// A subcommand of `XINFO`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -30,12 +30,14 @@ pub(super) fn execute(txn: &mut Txn<'_>, key: &Key, info: &Deferred<StreamInfo>)
     match info.clone()? {
         StreamInfo::Summary => {
             let edge = |order| {
-                entries::range(txn, stream, StreamId::ALL, order, 1)
-                    .map(|mut found| found.pop().unwrap_or(Reply::Nil))
+                entries::range(txn, stream, StreamId::ALL, order, 1).map(|found| match found {
+                    Reply::Array(mut found) => found.pop().unwrap_or(Reply::Nil),
+                    _ => Reply::Nil,
+                })
             };
             let mut fields = stream_fields(txn, stream)?;
             fields.extend([
-                ("groups", integer(stream.state.groups)),
+                ("groups", integer(Group::count(txn, stream)?)),
                 ("first-entry", edge(Order::Ascending)?),
                 ("last-entry", edge(Order::Descending)?),
             ]);
@@ -44,35 +46,32 @@ pub(super) fn execute(txn: &mut Txn<'_>, key: &Key, info: &Deferred<StreamInfo>)
         StreamInfo::Full(count) => {
             let mut fields = stream_fields(txn, stream)?;
             fields.extend([
-                (
-                    "entries",
-                    Reply::Array(entries::range(txn, stream, StreamId::ALL, Order::Ascending, count)?),
-                ),
-                (
-                    "groups",
-                    maps(txn, Group::all(txn, stream)?, |group| full_group(txn, stream, &group, count))?,
-                ),
+                ("entries", entries::range(txn, stream, StreamId::ALL, Order::Ascending, count)?),
+                ("groups", describe_groups(txn, stream, |group| full_group(txn, stream, &group, count))?),
             ]);
             map(txn, fields)
         }
-        StreamInfo::Groups => maps(txn, Group::all(txn, stream)?, |group| {
+        StreamInfo::Groups => describe_groups(txn, stream, |group| {
+            let consumers = group.consumer_ranks(txn, stream)?;
             let mut fields = vec![
                 ("name", txn.bulk(group.name.clone())?),
-                ("consumers", integer(group.state.consumers)),
-                ("pending", integer(group.state.pending.len)),
+                ("consumers", integer(consumers.end - consumers.start)),
+                ("pending", integer(group.pending_count(txn, stream, None)?)),
             ];
             fields.extend(progress(txn, stream, &group)?);
             Ok(fields)
         }),
         StreamInfo::Consumers(name) => {
             let group = Group::open(txn, stream, &name)?.ok_or_else(|| no_group(key, &name))?;
-            maps(txn, group.consumers(txn, stream)?, |(name, consumer)| {
-                Ok(vec![
-                    ("name", txn.bulk(name)?),
-                    ("pending", integer(consumer.pending.len)),
+            let describe = |consumer: Consumer| {
+                let fields = vec![
+                    ("name", txn.bulk(consumer.name.clone())?),
+                    ("pending", integer(group.pending_count(txn, stream, Some(&consumer))?)),
                     ("idle", integer(consumer.idle(txn.wall_clock()))),
-                ])
-            })
+                ];
+                map(txn, fields)
+            };
+            group.map_consumers(txn, stream, describe).map(Reply::Array)
         }
     }
 }
@@ -82,25 +81,26 @@ fn map(txn: &Txn<'_>, fields: Fields) -> Result<Reply, Failure> {
     pairs.collect::<Result<_, _>>().map(Reply::Map)
 }
 
-fn maps<T>(
+fn describe_groups(
     txn: &Txn<'_>,
-    items: Vec<T>,
-    describe: impl Fn(T) -> Result<Fields, Failure>,
+    stream: &Stream<'_>,
+    describe: impl Fn(Group) -> Result<Fields, Failure>,
 ) -> Result<Reply, Failure> {
-    items.into_iter().map(|item| map(txn, describe(item)?)).collect::<Result<_, _>>().map(Reply::Array)
+    let describe = |rank| map(txn, describe(Group::at_rank(txn, stream, rank)?)?);
+    (0..Group::count(txn, stream)?).map(describe).collect::<Result<_, _>>().map(Reply::Array)
 }
 
 fn stream_fields(txn: &Txn<'_>, stream: &Stream<'_>) -> Result<Fields, Failure> {
     let header = &stream.state;
     Ok(vec![
-        ("length", integer(stream.len)),
+        ("length", integer(stream.len())),
         // There is no radix tree, but clients expect these fields.
-        ("radix-tree-keys", integer(stream.len)),
-        ("radix-tree-nodes", integer(stream.len + 1)),
+        ("radix-tree-keys", integer(stream.len())),
+        ("radix-tree-nodes", integer(stream.len() + 1)),
         ("last-generated-id", header.last_id.reply(txn)?),
         ("max-deleted-entry-id", header.max_deleted.reply(txn)?),
         ("entries-added", integer(header.entries_added)),
-        ("recorded-first-entry-id", header.entries.first.reply(txn)?),
+        ("recorded-first-entry-id", header.first_id.reply(txn)?),
     ])
 }
 
@@ -123,30 +123,37 @@ fn progress(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group) -> Result<Fields,
 fn full_group(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group, count: u64) -> Result<Fields, Failure> {
     let list_pending = |consumer: Option<&Consumer>| {
         let mut replies = Vec::new();
-        for pending in group.pending_range(txn, stream, consumer, StreamId::ALL, count)? {
+        group.scan_pending(txn, stream, consumer, StreamId::ALL, |pending| {
+            txn.charge_reply(3 * size_of::<Reply>() as u64)?;
             let mut columns = vec![pending.id.reply(txn)?];
             if consumer.is_none() {
                 columns.push(txn.bulk(pending.delivery.consumer)?);
             }
             columns.extend([integer(pending.delivery.time), integer(pending.delivery.count)]);
             replies.push(Reply::Array(columns));
-        }
+            Ok(if (replies.len() as u64) < count {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
+        })?;
         Ok::<_, Failure>(Reply::Array(replies))
     };
-    let consumers = maps(txn, group.consumers(txn, stream)?, |(name, consumer)| {
-        Ok(vec![
-            ("name", txn.bulk(name)?),
+    let consumers = group.map_consumers(txn, stream, |consumer| {
+        let fields = vec![
+            ("name", txn.bulk(consumer.name.clone())?),
             ("seen-time", integer(consumer.seen)),
-            ("pel-count", integer(consumer.pending.len)),
+            ("pel-count", integer(group.pending_count(txn, stream, Some(&consumer))?)),
             ("pending", list_pending(Some(&consumer))?),
-        ])
+        ];
+        map(txn, fields)
     })?;
     let mut fields = vec![("name", txn.bulk(group.name.clone())?)];
     fields.extend(progress(txn, stream, group)?);
     fields.extend([
-        ("pel-count", integer(group.state.pending.len)),
+        ("pel-count", integer(group.pending_count(txn, stream, None)?)),
         ("pending", list_pending(None)?),
-        ("consumers", consumers),
+        ("consumers", Reply::Array(consumers)),
     ]);
     Ok(fields)
 }

@@ -1,12 +1,14 @@
 //! Streams and their consumer groups.
 //!
-//! | Space | Subkey | Value |
-//! |---|---|---|
-//! | values | entry ID | the entry's fields and values |
-//! | index | `g`, group name | the group's number, position and counts |
-//! | index | `c`, group number, consumer name | the consumer's number and counts |
-//! | index | `p`, group number, entry ID | the owner, time and count of an unacknowledged delivery |
-//! | index | `o`, consumer number, entry ID | empty; lists the deliveries of one consumer |
+//! All of a stream is one [tree](crate::kv::tree), so every count is a difference of ranks.
+//!
+//! | Key | Value |
+//! |---|---|
+//! | `0`, group name | the group's number and position |
+//! | `1`, group number, `c`, consumer name | the consumer's number, and when it was last seen |
+//! | `1`, group number, `o`, consumer number, entry ID | empty; lists the deliveries of one consumer |
+//! | `1`, group number, `p`, entry ID | the owner, time and count of an unacknowledged delivery |
+//! | `2`, entry ID | the entry's fields and values |
 //!
 //! Timestamps use wall-clock time, as entry IDs do, because clients can read and set them.
 
@@ -17,6 +19,7 @@ mod id;
 mod info;
 mod pending;
 
+pub(super) use entries::read_piece;
 pub use entries::{NewId, Threshold, Trim};
 pub(in crate::kv) use export::export;
 pub use group::GroupAction;
@@ -25,21 +28,17 @@ pub use info::StreamInfo;
 pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
 
 use crate::codec::{self, Blob};
-use crate::error::{Error, ErrorCode};
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, HeaderState, Order, malformed};
+use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::store::record::ValueType;
 use group::Group;
-use id::Extent;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::RangeInclusive;
 
 const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
-/// The maximum number of entries or deliveries that one command may remove.
-const MAX_REMOVALS: u64 = 50_000;
 
 /// An argument that may have failed to parse. As in Redis, the error is reported only after the key has been looked
 /// up.
@@ -121,13 +120,15 @@ pub struct StreamRead {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Header {
-    entries: Extent,
+    /// The number of entries.
+    len: u64,
+    /// The ID of the oldest entry, or `0-0` if there is none.
+    first_id: StreamId,
     /// The ID that the next entry must exceed.
     last_id: StreamId,
     /// The greatest ID that `XDEL` removed.
     max_deleted: StreamId,
     entries_added: u64,
-    groups: u64,
     /// The number most recently assigned to a group or a consumer.
     last_number: u64,
 }
@@ -135,6 +136,10 @@ struct Header {
 impl HeaderState for Header {
     const TYPE: ValueType = ValueType::Stream;
     const KEEP_EMPTY: bool = true;
+
+    fn len(stream: &Stream<'_>) -> u64 {
+        stream.state.len
+    }
 }
 
 type Stream<'k> = Collection<'k, Header>;
@@ -205,13 +210,13 @@ impl StreamCommand {
             }
             Self::Trim(key, trim) => entries::trim(txn, key, *trim),
             Self::Delete(key, ids) => entries::delete(txn, key, ids),
-            Self::Length(key) => Ok(integer(Stream::open(txn, key)?.map_or(0, |stream| stream.len))),
+            Self::Length(key) => Ok(integer(Stream::open(txn, key)?.map_or(0, |stream| stream.len()))),
             Self::Range { key, ids, reverse, count } => match Stream::open(txn, key)? {
                 None => Ok(Reply::Array(Vec::new())),
                 Some(_) if *count == 0 => Ok(Reply::NilArray),
                 Some(stream) => {
                     let order = if *reverse { Order::Descending } else { Order::Ascending };
-                    entries::range(txn, &stream, ids.clone(), order, *count).map(Reply::Array)
+                    entries::range(txn, &stream, ids.clone(), order, *count)
                 }
             },
             Self::SetId { key, last_id, entries_added, max_deleted } => {
@@ -231,39 +236,49 @@ impl StreamCommand {
 
 impl StreamRead {
     fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        let mut found = Vec::new();
+        let (mut found, reply_start) = (Vec::new(), txn.budget.reply_bytes());
         for (key, position) in &self.streams {
             let Some(mut stream) = self.open(txn, key)? else { continue };
             let group = self.open_group(txn, &stream, key)?;
-            let position = position.clone()?;
-            let entries = match group.zip(self.consumer.as_ref()) {
-                None => match position.and_then(StreamId::next) {
-                    Some(start) => {
-                        entries::range(txn, &stream, start..=StreamId::MAX, Order::Ascending, self.count)?
-                    }
-                    None => Vec::new(),
-                },
-                Some((mut group, (_, consumer))) => {
-                    let history = position.and_then(StreamId::next);
-                    let entries = match history {
+            let start = position.clone()?.and_then(StreamId::next);
+            let is_history = group.is_some() && start.is_some();
+            let allowance = self.max_bytes(txn, is_history);
+            let is_full = &|| txn.budget.reply_bytes() - reply_start >= allowance;
+            let entries = match (group.zip(self.consumer.as_ref()), start) {
+                (None, None) => continue,
+                (None, Some(start)) if txn.may_stream => {
+                    entries::range(txn, &stream, start..=StreamId::MAX, Order::Ascending, self.count)?
+                }
+                (None, Some(start)) => entries::oldest(txn, &stream, start, self.count, is_full)?,
+                (Some((mut group, (_, consumer))), _) => {
+                    let entries = match start {
                         Some(start) => {
-                            pending::redeliver(txn, &mut stream, &mut group, consumer, start, self)?
+                            pending::redeliver(txn, &mut stream, &group, consumer, start, self, is_full)?
                         }
-                        None => pending::deliver(txn, &mut stream, &mut group, consumer, self)?,
+                        None => pending::deliver(txn, &mut stream, &mut group, consumer, self, is_full)?,
                     };
-                    if history.is_none() && entries.is_empty() {
-                        continue;
+                    if stream.tree.is_changed() {
+                        stream.save(txn)?;
                     }
-                    group.save(txn, &mut stream)?;
-                    stream.save(txn)?;
-                    entries
+                    Reply::Array(entries)
                 }
             };
-            if self.consumer.is_some() || !entries.is_empty() {
-                found.push((txn.bulk(key.name().to_vec().into())?, Reply::Array(entries)));
+            if is_history || !matches!(&entries, Reply::Array(entries) if entries.is_empty()) {
+                found.push((txn.bulk(key.name().to_vec().into())?, entries));
             }
         }
         Ok(if found.is_empty() { Reply::NilArray } else { Reply::PairMap(found) })
+    }
+
+    /// Returns the size of the reply after which each further stream contributes only one entry. A reader continues
+    /// where it stopped, so it is better served with fewer entries than with an error.
+    fn max_bytes(&self, txn: &Txn<'_>, is_history: bool) -> u64 {
+        /// The other writes wait while a consumer takes this much.
+        const MAX_BYTES_WITHOUT_COUNT: u64 = 8 << 20;
+        let max_bytes = txn.config().limits_of(txn.caller()).written_bytes / 4;
+        let continues =
+            self.count == u64::MAX && !is_history && (self.consumer.is_some() || self.block_ms.is_some());
+        if continues { max_bytes.min(MAX_BYTES_WITHOUT_COUNT) } else { max_bytes }
     }
 
     /// Opens the stream at `key`, treating a missing key as an empty stream. If the client is already waiting in
@@ -271,7 +286,7 @@ impl StreamRead {
     fn open<'k>(&self, txn: &mut Txn<'_>, key: &'k Key) -> Result<Option<Stream<'k>>, Failure> {
         let entry = txn.lookup(key)?;
         if !self.waiting || entry.meta().is_some_and(|meta| meta.value_type == ValueType::Stream) {
-            return Stream::from_entry(entry).map(Some);
+            return Stream::from_entry(txn, entry).map(Some);
         }
         match self.consumer {
             Some(_) => Err(CommandError::new("UNBLOCKED the stream key no longer exists").into()),
@@ -302,12 +317,4 @@ fn encode(value: &impl Serialize) -> Result<Blob, Failure> {
 
 fn decode<T: DeserializeOwned>(bytes: &Blob) -> Result<T, Failure> {
     codec::decode(&bytes.0).map_err(|_| malformed())
-}
-
-fn check_removals(count: u64, hint: &str) -> Result<(), Failure> {
-    if count <= MAX_REMOVALS {
-        return Ok(());
-    }
-    let detail = format!("a command may remove at most {MAX_REMOVALS} stream entries or pending entries");
-    Err(Error::new(ErrorCode::RequestTooLarge, detail).hint(hint).into())
 }

@@ -1,13 +1,12 @@
 //! Delivering, acknowledging, listing and claiming the entries of a consumer group.
 
-use super::entries::{self, ENTRIES};
-use super::group::{Delivery, Group, Pending, no_key_or_group};
+use super::entries;
+use super::group::{Group, no_key_or_group};
 use super::id::StreamId;
 use super::{Deferred, Stream, StreamRead, integer};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Order, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Order, Row};
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -74,40 +73,49 @@ pub struct AutoClaim {
     pub ids_only: bool,
 }
 
-fn open<'k>(txn: &mut Txn<'_>, key: &'k Key, name: &[u8]) -> Result<(Stream<'k>, Group), Failure> {
+fn open<'k>(txn: &mut Txn<'_>, key: &'k Key, name: &Blob) -> Result<(Stream<'k>, Group), Failure> {
     let stream = Stream::open_or_new(txn, key)?;
     let group = Group::open(txn, &stream, name)?.ok_or_else(|| no_key_or_group(key, name, ""))?;
     Ok((stream, group))
 }
 
-fn save(txn: &mut Txn<'_>, mut stream: Stream<'_>, group: Group) -> Result<(), Failure> {
-    group.save(txn, &mut stream)?;
-    stream.save(txn)
+fn save_if_changed(txn: &mut Txn<'_>, stream: Stream<'_>) -> Result<(), Failure> {
+    if stream.tree.is_changed() { stream.save(txn) } else { Ok(()) }
 }
 
-/// Delivers the entries after the group's position. Changes nothing if there are none.
+fn stop_if(condition: bool) -> Result<ControlFlow<()>, Failure> {
+    Ok(if condition { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+}
+
+/// Delivers the entries after the group's position, until `is_full` returns `true`. Changes nothing if there are none.
 pub(super) fn deliver(
-    txn: &mut Txn<'_>,
+    txn: &Txn<'_>,
     stream: &mut Stream<'_>,
     group: &mut Group,
     consumer: &Blob,
     read: &StreamRead,
+    is_full: &dyn Fn() -> bool,
 ) -> Result<Vec<Reply>, Failure> {
-    let Some(start) = group.state.last_delivered.next() else { return Ok(Vec::new()) };
-    let rows = ENTRIES.range(
+    let (mut ids, mut replies) = (Vec::new(), Vec::new());
+    let Some(start) = group.state.last_delivered.next() else { return Ok(replies) };
+    stream.tree.scan(
         txn,
-        stream,
-        stream.state.entries,
-        start..=StreamId::MAX,
+        entries::ranks(txn, stream, start..=StreamId::MAX)?,
         Order::Ascending,
-        read.count,
+        |element| {
+            let id = entries::id_of(element)?;
+            // Each delivery repeats the consumer's name.
+            txn.charge_reply(consumer.len() as u64)?;
+            replies.push(entries::reply(txn, id, &element.value()?)?);
+            ids.push(id);
+            stop_if(ids.len() as u64 >= read.count || is_full())
+        },
     )?;
-    if !rows.is_empty() {
-        group.touch(txn, stream, consumer)?;
+    if ids.is_empty() {
+        return Ok(replies);
     }
-    let delivery = Delivery { consumer: consumer.clone(), time: txn.wall_clock(), count: 1 };
-    let mut replies = Vec::new();
-    for (id, row) in rows {
+    let delivery = group.touch(txn, stream, consumer)?.delivery(txn.wall_clock(), 1);
+    for id in ids {
         group.state.last_delivered = id;
         group.state.entries_read = match group.state.entries_read {
             Some(count) if !stream.state.has_gap_from(id) => Some(count.saturating_add(1)),
@@ -117,30 +125,35 @@ pub(super) fn deliver(
             let previous = group.pending(txn, stream, id)?;
             group.assign(txn, stream, id, previous.as_ref(), &delivery)?;
         }
-        replies.push(entries::reply(txn, id, &row)?);
     }
-    Ok(replies)
+    group.save(txn, stream).map(|()| replies)
 }
 
-/// Redelivers a consumer's pending entries, beginning at `start`.
+/// Redelivers a consumer's pending entries from `start` on, until `is_full` returns `true`.
 pub(super) fn redeliver(
-    txn: &mut Txn<'_>,
+    txn: &Txn<'_>,
     stream: &mut Stream<'_>,
-    group: &mut Group,
+    group: &Group,
     consumer: &Blob,
     start: StreamId,
     read: &StreamRead,
+    is_full: &dyn Fn() -> bool,
 ) -> Result<Vec<Reply>, Failure> {
-    let (owner, mut replies) = (group.touch(txn, stream, consumer)?, Vec::new());
-    for pending in group.pending_range(txn, stream, Some(&owner), start..=StreamId::MAX, read.count)? {
-        let Some(row) = entries::get(txn, stream, pending.id)? else {
-            replies.push(Reply::Array(vec![pending.id.reply(txn)?, Reply::NilArray]));
-            continue;
-        };
-        let count = pending.delivery.count.saturating_add(1);
-        let delivery = Delivery { consumer: consumer.clone(), time: txn.wall_clock(), count };
+    let (owner, mut redelivered, mut replies) = (group.touch(txn, stream, consumer)?, Vec::new(), Vec::new());
+    group.scan_pending(txn, stream, Some(&owner), start..=StreamId::MAX, |pending| {
+        txn.charge_reply(consumer.len() as u64)?;
+        match entries::get(txn, stream, pending.id)? {
+            None => replies.push(Reply::Array(vec![pending.id.reply(txn)?, Reply::NilArray])),
+            Some(fields) => {
+                replies.push(entries::reply(txn, pending.id, &fields)?);
+                redelivered.push(pending);
+            }
+        }
+        stop_if(replies.len() as u64 >= read.count || is_full())
+    })?;
+    for pending in redelivered {
+        let delivery = owner.delivery(txn.wall_clock(), pending.delivery.count.saturating_add(1));
         group.assign(txn, stream, pending.id, Some(&pending), &delivery)?;
-        replies.push(entries::reply(txn, pending.id, &row)?);
     }
     Ok(replies)
 }
@@ -148,11 +161,11 @@ pub(super) fn redeliver(
 pub(super) fn acknowledge(
     txn: &mut Txn<'_>,
     key: &Key,
-    name: &[u8],
+    name: &Blob,
     ids: &Deferred<Vec<StreamId>>,
 ) -> Result<Reply, Failure> {
     let mut stream = Stream::open_or_new(txn, key)?;
-    let Some(mut group) = Group::open(txn, &stream, name)? else { return Ok(integer(0)) };
+    let Some(group) = Group::open(txn, &stream, name)? else { return Ok(integer(0)) };
     let mut count = 0;
     for &id in ids.as_ref().map_err(CommandError::clone)? {
         if let Some(pending) = group.pending(txn, &stream, id)? {
@@ -160,63 +173,48 @@ pub(super) fn acknowledge(
             count += 1;
         }
     }
-    if count > 0 {
-        save(txn, stream, group)?;
-    }
-    Ok(integer(count))
+    save_if_changed(txn, stream).map(|()| integer(count))
 }
 
-pub(super) fn summarize(txn: &mut Txn<'_>, key: &Key, name: &[u8]) -> Result<Reply, Failure> {
+pub(super) fn summarize(txn: &mut Txn<'_>, key: &Key, name: &Blob) -> Result<Reply, Failure> {
     let (stream, group) = open(txn, key, name)?;
-    let extent = group.state.pending;
-    let Some((last, _)) = group.table().edge(txn, &stream, extent, Order::Descending)? else {
+    let (txn, ranks) = (&*txn, group.pending_ranks(txn, &stream, None, StreamId::ALL)?);
+    if ranks.is_empty() {
         return Ok(Reply::Array(vec![integer(0), Reply::Nil, Reply::Nil, Reply::NilArray]));
-    };
-    let mut owners = Vec::new();
-    for (name, consumer) in group.consumers(txn, &stream)? {
-        if consumer.pending.len > 0 {
-            owners.push(Reply::Array(vec![
-                txn.bulk(name)?,
-                txn.bulk(consumer.pending.len.to_string().into())?,
-            ]));
-        }
     }
-    Ok(Reply::Array(vec![
-        integer(extent.len),
-        extent.first.reply(txn)?,
-        last.reply(txn)?,
-        Reply::Array(owners),
-    ]))
+    let id = |rank| {
+        stream.tree.at(txn, rank, |element| group.decode_pending(txn, &stream, None, element))?.id.reply(txn)
+    };
+    let owners = group.map_consumers(txn, &stream, |consumer| {
+        Ok(match group.pending_count(txn, &stream, Some(&consumer))? {
+            0 => None,
+            count => Some(Reply::Array(vec![txn.bulk(consumer.name)?, txn.bulk(count.to_string().into())?])),
+        })
+    })?;
+    let owners = Reply::Array(owners.into_iter().flatten().collect());
+    Ok(Reply::Array(vec![integer(ranks.end - ranks.start), id(ranks.start)?, id(ranks.end - 1)?, owners]))
 }
 
 pub(super) fn list(
     txn: &mut Txn<'_>,
     key: &Key,
-    name: &[u8],
+    name: &Blob,
     query: &PendingQuery,
 ) -> Result<Reply, Failure> {
     let (stream, group) = open(txn, key, name)?;
-    let consumer = match &query.consumer {
-        Some(name) => group.stored_consumer(txn, &stream, name)?.map(|(consumer, _)| consumer),
-        None => None,
-    };
-    let (txn, mut replies) = (&*txn, Vec::new());
+    let consumer = query.consumer.as_ref().map_or(Ok(None), |name| group.consumer(txn, &stream, name))?;
+    let mut replies = Vec::new();
     if query.count == 0 || consumer.is_some() != query.consumer.is_some() {
         return Ok(Reply::Array(replies));
     }
-    let (table, extent) = group.index(consumer.as_ref());
-    table.scan(txn, &stream, extent, query.ids.clone(), Order::Ascending, |id, row| {
-        let delivery = group.resolve(txn, &stream, consumer.as_ref(), id, row)?.delivery;
-        let idle = delivery.idle(txn.wall_clock());
+    group.scan_pending(txn, &stream, consumer.as_ref(), query.ids.clone(), |pending| {
+        let idle = pending.delivery.idle(txn.wall_clock());
         if idle >= query.min_idle_ms {
-            let owner = txn.bulk(delivery.consumer)?;
-            replies.push(Reply::Array(vec![id.reply(txn)?, owner, integer(idle), integer(delivery.count)]));
+            txn.charge_reply(3 * size_of::<Reply>() as u64)?;
+            let (id, owner) = (pending.id.reply(txn)?, txn.bulk(pending.delivery.consumer)?);
+            replies.push(Reply::Array(vec![id, owner, integer(idle), integer(pending.delivery.count)]));
         }
-        Ok(if (replies.len() as u64) < query.count {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        })
+        stop_if(replies.len() as u64 >= query.count)
     })?;
     Ok(Reply::Array(replies))
 }
@@ -224,12 +222,12 @@ pub(super) fn list(
 pub(super) fn claim(
     txn: &mut Txn<'_>,
     key: &Key,
-    name: &[u8],
+    name: &Blob,
     claim: &Deferred<Box<Claim>>,
 ) -> Result<Reply, Failure> {
     let (mut stream, mut group) = open(txn, key, name)?;
     let claim = claim.as_ref().map_err(CommandError::clone)?;
-    let (now, mut replies) = (txn.wall_clock(), Vec::new());
+    let (now, mut owner, mut replies) = (txn.wall_clock(), None, Vec::new());
     let time = claim.time.and_then(|time| match time {
         DeliveryTime::Ago(idle) => now.checked_sub(u64::try_from(idle).ok()?),
         DeliveryTime::At(time) => u64::try_from(time).ok(),
@@ -237,7 +235,7 @@ pub(super) fn claim(
     let time = time.map_or(now, |time| time.min(now));
     for &id in &claim.ids {
         let pending = group.pending(txn, &stream, id)?;
-        let Some(row) = entries::get(txn, &stream, id)? else {
+        let Some(fields) = entries::get(txn, &stream, id)? else {
             pending.map_or(Ok(()), |pending| group.release(txn, &mut stream, &pending))?;
             continue;
         };
@@ -247,66 +245,71 @@ pub(super) fn claim(
             _ => continue,
         };
         let count = claim.delivery_count.unwrap_or(count.saturating_add((!claim.ids_only).into()));
-        group.touch(txn, &mut stream, &claim.consumer)?;
-        let delivery = Delivery { consumer: claim.consumer.clone(), time, count };
-        group.assign(txn, &mut stream, id, pending.as_ref(), &delivery)?;
-        replies.push(claimed_reply(txn, id, &row, claim.ids_only)?);
+        let consumer = owner.take().map_or_else(|| group.touch(txn, &mut stream, &claim.consumer), Ok)?;
+        group.assign(
+            txn,
+            &mut stream,
+            id,
+            pending.as_ref(),
+            &owner.insert(consumer).delivery(time, count),
+        )?;
+        replies.push(claimed_reply(txn, id, &fields, claim.ids_only)?);
     }
-    if group.has_changed_consumers() || claim.last_delivered > group.state.last_delivered {
-        group.state.last_delivered = group.state.last_delivered.max(claim.last_delivered);
-        save(txn, stream, group)?;
+    if claim.last_delivered > group.state.last_delivered {
+        group.state.last_delivered = claim.last_delivered;
+        group.save(txn, &mut stream)?;
     }
-    Ok(Reply::Array(replies))
+    save_if_changed(txn, stream).map(|()| Reply::Array(replies))
 }
 
 pub(super) fn auto_claim(
     txn: &mut Txn<'_>,
     key: &Key,
-    name: &[u8],
+    name: &Blob,
     claim: &AutoClaim,
 ) -> Result<Reply, Failure> {
-    let (mut stream, mut group) = open(txn, key, name)?;
+    let (mut stream, group) = open(txn, key, name)?;
     let (now, attempts) =
         (txn.wall_clock(), claim.count.saturating_mul(ATTEMPTS_PER_CLAIM).min(MAX_ATTEMPTS));
     let (mut selected, mut examined, mut cursor) = (Vec::new(), 0, StreamId::MIN);
-    group.table().scan(
-        txn,
-        &stream,
-        group.state.pending,
-        claim.start..=StreamId::MAX,
-        Order::Ascending,
-        |id, row| {
-            if examined == attempts || selected.len() as u64 == claim.count {
-                cursor = id;
-                return Ok(ControlFlow::Break(()));
-            }
-            examined += 1;
-            let (pending, entry) = (Pending::decode(txn, id, row)?, entries::get(txn, &stream, id)?);
-            if entry.is_none() || pending.delivery.idle(now) >= claim.min_idle_ms {
-                selected.push((pending, entry));
-            }
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
-    for (pending, entry) in selected {
-        let Some(row) = entry else {
-            group.release(txn, &mut stream, &pending)?;
-            deleted.push(pending.id.reply(txn)?);
-            continue;
-        };
-        group.touch(txn, &mut stream, &claim.consumer)?;
+    let max_reply_bytes = txn.budget.reply_bytes() + txn.config().limits_of(txn.caller()).written_bytes / 4;
+    group.scan_pending(txn, &stream, None, claim.start..=StreamId::MAX, |pending| {
+        if examined == attempts
+            || selected.len() as u64 == claim.count
+            || txn.budget.reply_bytes() > max_reply_bytes
+        {
+            cursor = pending.id;
+            return stop_if(true);
+        }
+        examined += 1;
+        match entries::get(txn, &stream, pending.id)? {
+            Some(_) if pending.delivery.idle(now) < claim.min_idle_ms => {}
+            Some(fields) => {
+                claimed.push(claimed_reply(txn, pending.id, &fields, claim.ids_only)?);
+                selected.push((pending, true));
+            }
+            None => {
+                deleted.push(pending.id.reply(txn)?);
+                selected.push((pending, false));
+            }
+        }
+        stop_if(false)
+    })?;
+    let owner = (!claimed.is_empty()).then(|| group.touch(txn, &mut stream, &claim.consumer)).transpose()?;
+    for (pending, exists) in selected {
         let count = pending.delivery.count.saturating_add((!claim.ids_only).into());
-        let delivery = Delivery { consumer: claim.consumer.clone(), time: now, count };
-        group.assign(txn, &mut stream, pending.id, Some(&pending), &delivery)?;
-        claimed.push(claimed_reply(txn, pending.id, &row, claim.ids_only)?);
+        match owner.as_ref().filter(|_| exists) {
+            Some(owner) => {
+                group.assign(txn, &mut stream, pending.id, Some(&pending), &owner.delivery(now, count))?
+            }
+            None => group.release(txn, &mut stream, &pending)?,
+        }
     }
-    if group.has_changed_consumers() {
-        save(txn, stream, group)?;
-    }
+    save_if_changed(txn, stream)?;
     Ok(Reply::Array(vec![cursor.reply(txn)?, Reply::Array(claimed), Reply::Array(deleted)]))
 }
 
-fn claimed_reply(txn: &Txn<'_>, id: StreamId, row: &Row, ids_only: bool) -> Result<Reply, Failure> {
-    if ids_only { id.reply(txn) } else { entries::reply(txn, id, row) }
+fn claimed_reply(txn: &Txn<'_>, id: StreamId, fields: &Blob, ids_only: bool) -> Result<Reply, Failure> {
+    if ids_only { id.reply(txn) } else { entries::reply(txn, id, fields) }
 }

@@ -1,22 +1,21 @@
 //! The write path of a leader: queues requests, evaluates them in batches, and holds the responses until the
 //! entry commits.
 //!
-//! A batch is evaluated only when every entry of the log is applied, and is proposed in the same call. The
+//! A batch is evaluated only when every entry of the log is applied, and is proposed before any other. The
 //! entry therefore directly follows the state that it was computed from, and Raft's log matching property
 //! guarantees the same on every member that applies it.
 
-use super::{MAX_LEADER_BACKLOG, Member};
+use super::{BUSY_GRACE_MS, MAX_LEADER_BACKLOG, Member};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{
     BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
 };
 use crate::replica::raft::clock::GroupTime;
-use crate::replica::raft::core::{Core, HEARTBEAT_MS, TICK_MS};
+use crate::replica::raft::core::TICK_MS;
 use crate::replica::raft::outputs::MemberHost;
 use crate::replica::raft::queue::{Cutoff, Queued};
 use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
 use crate::store::state::Generations;
-use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 /// The minimum time before its deadline at which a queued request is rejected. The queue is checked once per
@@ -25,50 +24,10 @@ const MIN_DEADLINE_MARGIN_MS: u64 = 2 * TICK_MS;
 
 /// An entry that this member has proposed, and whose outcome is not known yet.
 pub(super) struct InFlight<R> {
-    position: Position,
-    proposed_at: u64,
-    responses: Vec<(Ticket, R)>,
-}
-
-/// Evaluation is timed by the wall clock up to this many microseconds, and by CPU time beyond it, so that a busy
-/// machine does not make valid transactions fail. Reading the CPU time takes a system call.
-const WALL_TIME_US: u64 = 20_000;
-/// Time spent waiting for the CPU or the disk still delays other writes, so it also counts, divided by this factor.
-const WAIT_DISCOUNT: u64 = 3;
-
-/// Times the evaluation of a batch, and sends heartbeats if it is slow. No tick runs in the meantime, and on a busy
-/// machine a request can outlast an election timeout before its budget is spent.
-struct Stopwatch<'a, 'h, L: RaftLog> {
-    host: &'a RefCell<&'h mut dyn MemberHost>,
-    core: &'a Core<L>,
-    start_us: u64,
-    cpu_start_us: u64,
-    next_heartbeat_us: Cell<u64>,
-}
-
-impl<'a, 'h, L: RaftLog> Stopwatch<'a, 'h, L> {
-    fn start(host: &'a RefCell<&'h mut dyn MemberHost>, core: &'a Core<L>) -> Self {
-        let (start_us, cpu_start_us) = (host.borrow().now_us(), host.borrow().cpu_time_us());
-        Stopwatch { host, core, start_us, cpu_start_us, next_heartbeat_us: Cell::new(WALL_TIME_US) }
-    }
-
-    fn wall_us(&self) -> u64 {
-        let elapsed = self.host.borrow().now_us().saturating_sub(self.start_us);
-        if elapsed > self.next_heartbeat_us.get() {
-            self.next_heartbeat_us.set(elapsed + HEARTBEAT_MS * 1000);
-            self.host.borrow_mut().send(self.core.bare_heartbeats());
-        }
-        elapsed
-    }
-
-    /// Returns the time that counts against the budgets.
-    fn charged_us(&self) -> u64 {
-        let cpu_us = || self.host.borrow().cpu_time_us() - self.cpu_start_us;
-        match self.wall_us() {
-            elapsed @ ..=WALL_TIME_US => elapsed,
-            elapsed => cpu_us().max(elapsed / WAIT_DISCOUNT).max(WALL_TIME_US),
-        }
-    }
+    pub(super) position: Position,
+    /// `None` for the last of several parts, whose latency says nothing about other entries.
+    pub(super) proposed_at: Option<u64>,
+    pub(super) responses: Vec<(Ticket, R)>,
 }
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
@@ -91,11 +50,20 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.queue.len()
     }
 
+    /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy).
+    pub fn min_deadline(&self) -> u64 {
+        self.min_deadline
+    }
+
     /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries to be applied,
-    /// for the write backlog to shrink, or for the watch history to be released.
+    /// for a long transaction, for the write backlog to shrink, or for the watch history to be released.
     pub fn accepts_requests(&self) -> bool {
-        let is_ready =
-            || self.core.has_applied_entire_log() && !self.space.must_wait(true) && !self.is_throttled();
+        let is_ready = || {
+            self.long.is_none()
+                && self.core.has_applied_entire_log()
+                && !self.space.must_wait(true)
+                && !self.is_throttled()
+        };
         !self.core.is_leader() || self.core.is_transferring() || is_ready()
     }
 
@@ -105,8 +73,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.is_throttled_at(MAX_LEADER_BACKLOG)
     }
 
-    /// Whether [`Member::evaluate`] has anything to do.
+    /// Whether another round would make progress without any input.
     pub fn has_work(&self) -> bool {
+        self.can_propose_long() || self.can_catch_up() || self.can_evaluate()
+    }
+
+    fn can_evaluate(&self) -> bool {
         // Ticks take care of the parked requests that are due later.
         let is_deposed = || !self.core.is_leader() || self.core.is_transferring();
         let has_parked_work = self.machine.next_parked_deadline().is_some_and(|due| due == 0 || is_deposed());
@@ -132,14 +104,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
-        let (time, host) = (self.time(now, wall_clock), RefCell::new(host));
-        let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
-        let cutoff = Cutoff { now, margin, is_cancelled: &|ticket| host.borrow().is_cancelled(ticket) };
+        if self.is_busy() {
+            self.min_deadline = now + BUSY_GRACE_MS;
+        }
+        self.continue_long(now)?;
+        let (time, margin) =
+            (self.time(now, wall_clock), MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency));
+        let is_cancelled = &|ticket| host.is_cancelled(ticket);
+        let cutoff = Cutoff { now, margin, min_deadline: self.min_deadline, is_cancelled };
         if std::mem::take(&mut self.expiry_check_due) {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
         self.queue.end_cooldown_if_due(now);
-        if !self.has_work() {
+        if !self.can_evaluate() {
             return Ok(());
         }
         let check_background = std::mem::take(&mut self.background_check_due);
@@ -154,18 +131,21 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
         }
-        let snapshot = self.snapshot()?;
-        let stopwatch = Stopwatch::start(&host, &self.core);
-        let (elapsed_us, wall_us) = (&|| stopwatch.charged_us(), &|| stopwatch.wall_us());
-        let context = BatchContext { term: self.core.term(), time, space: self.space, elapsed_us };
+        if let Some(queued) = self.queue.pop_long(&cutoff, &mut self.outputs.responses) {
+            return self.start_long(now, time, queued);
+        }
+        let (snapshot, start_us) = (self.snapshot()?, host.now_us());
+        let elapsed_us = &|| host.now_us().saturating_sub(start_us);
+        let (term, space, max_effect_bytes) = (self.core.term(), self.space, self.max_effect_bytes());
+        let context = BatchContext { term, time, space, max_effect_bytes, elapsed_us, cancelled: None };
         let mut batch = self.machine.begin_batch(&*snapshot.view, context);
-        let responses = self.queue.fill(&mut batch, &cutoff, wall_us, &mut self.outputs.responses);
+        let responses = self.queue.fill(&mut batch, &cutoff, elapsed_us, &mut self.outputs.responses);
         let proposal = batch.finish().map_err(|error| self.root_cause(error))?;
-        let evaluation_ms = wall_us() / 1000;
+        let evaluation_ms = elapsed_us() / 1000;
         if let Some(responses) = responses {
             self.propose(now, proposal, responses);
             // Exclude the evaluation time from the commit latency.
-            self.in_flight.iter_mut().for_each(|entry| entry.proposed_at += evaluation_ms);
+            self.in_flight.iter_mut().for_each(|entry| entry.proposed_at = Some(now + evaluation_ms));
         }
         Ok(())
     }
@@ -182,7 +162,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
-    fn propose(&mut self, now: u64, proposal: Proposal, responses: Vec<(Ticket, M::Response)>) {
+    pub(super) fn propose(&mut self, now: u64, proposal: Proposal, responses: Vec<(Ticket, M::Response)>) {
         // A batch without effects is a read. Without a lease, only a committed entry proves that it saw the
         // latest state.
         let lease = self.core.status().lease;
@@ -192,12 +172,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         match self.append(proposal) {
-            Ok(position) => self.in_flight = Some(InFlight { position, proposed_at: now, responses }),
+            Ok(position) => self.in_flight = Some(InFlight { position, proposed_at: Some(now), responses }),
             Err(error) => self.discard(responses, &error),
         }
     }
 
-    fn append(&mut self, Proposal { payload, must_log }: Proposal) -> Result<Position> {
+    fn append(&mut self, Proposal { payload, must_log, .. }: Proposal) -> Result<Position> {
         let size = payload.len();
         // An entry that the log cannot store would stop every replica.
         if size > MAX_ENTRY_SIZE {
@@ -208,7 +188,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             // Writes that were rejected because the disk is full must not fill it with empty entries.
             self.space.admit(0, false)?;
         }
-        let (index, term) = self.core.propose(payload)?;
+        let (index, term) = self.core.propose(Vec::new(), payload)?;
         self.space.charge(size as u64);
         Ok(Position { index, term })
     }
@@ -217,13 +197,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.outputs.responses.extend(responses.into_iter().map(|(ticket, response)| (ticket, Ok(response))));
     }
 
-    fn discard(&mut self, responses: Vec<(Ticket, M::Response)>, error: &Error) {
+    pub(super) fn discard(&mut self, responses: Vec<(Ticket, M::Response)>, error: &Error) {
         self.outputs.responses.extend(responses.into_iter().map(|(ticket, _)| (ticket, Err(error.clone()))));
         let detail = "the request depended on a batch that the leader lost; nothing was written";
         self.reject_parked(&Error::new(ErrorCode::NotLeader, detail));
     }
 
-    fn reject_parked(&mut self, error: &Error) {
+    pub(super) fn reject_parked(&mut self, error: &Error) {
         let tickets = self.machine.release_parked().into_iter();
         self.outputs.responses.extend(tickets.map(|ticket| (ticket, Err(error.clone()))));
     }
@@ -234,7 +214,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let is_decided = |own: Position| own.index <= applied.index || own.term < applied.term;
         let Some(entry) = self.in_flight.take_if(|entry| is_decided(entry.position)) else { return };
         if entry.position == applied {
-            self.commit_latency = now.saturating_sub(entry.proposed_at);
+            self.commit_latency = entry.proposed_at.map_or(self.commit_latency, |at| now.saturating_sub(at));
             self.outputs.commands += entry.responses.len() as u64;
             self.release(entry.responses);
         } else {
@@ -259,6 +239,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub(in crate::replica) fn abort_queued(&mut self, error: &Error) -> Vec<(Ticket, Error)> {
         self.queue.reject_all(error, &mut self.outputs.responses);
         self.reject_parked(error);
+        let abandoned = self.abandon_long().into_iter().map(|ticket| (ticket, Err(error.clone())));
+        self.outputs.responses.extend(abandoned);
         let responses = std::mem::take(&mut self.outputs.responses).into_iter();
         responses.filter_map(|(ticket, response)| Some((ticket, response.err()?))).collect()
     }

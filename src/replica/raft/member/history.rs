@@ -1,24 +1,58 @@
 //! Reads applied entries back from the log, and releases them when their retention expires.
 
-use super::Member;
+use super::{Member, Part};
 use crate::error::Result;
 use crate::replica::machine::StateMachine;
 use crate::store::log::{LogRead, RaftLog};
 use crate::store::state::Generations;
+use raft::eraftpb::Entry;
 
 /// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
 pub const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Starts reading applied entries at index `from`, up to about `max_bytes`. Returns `None` if that entry has
-    /// been discarded.
+    /// been discarded. The parts of a transaction that was never completed are returned without their payloads.
     pub fn read_log(&self, from: u64, max_bytes: u64) -> Option<LogRead> {
         let (log, end) = (self.core.log(), self.machine.position().index + 1);
         match from {
             _ if from <= log.truncated().0 => None,
             _ if from >= end => Some(LogRead::Ready(Vec::new())),
-            _ => Some(log.read_detached(from, end, max_bytes)),
+            _ => {
+                let end = self.end_of_term(from, end);
+                // The applied index is never in the middle of a transaction that is going to be completed.
+                let blank_discarded = move |mut entries: Vec<Entry>| {
+                    for entry in &mut entries {
+                        if Part::of(entry)
+                            .is_some_and(|part| entry.index + u64::from(part.count - part.number) >= end)
+                        {
+                            entry.data = Default::default();
+                        }
+                    }
+                    entries
+                };
+                Some(match log.read_detached(from, end, max_bytes) {
+                    LogRead::Ready(entries) => LogRead::Ready(blank_discarded(entries)),
+                    LogRead::Deferred(read) => {
+                        LogRead::Deferred(Box::new(move || read().map(blank_discarded)))
+                    }
+                })
+            }
         }
+    }
+
+    /// Returns the first index after `index` that has another term, or `end`.
+    fn end_of_term(&self, mut index: u64, mut end: u64) -> u64 {
+        let term_at = |index| self.core.log().term(index).ok().flatten();
+        let term = term_at(index);
+        if term == term_at(end - 1) {
+            return end;
+        }
+        while index + 1 < end {
+            let middle = index.midpoint(end);
+            *(if term_at(middle) == term { &mut index } else { &mut end }) = middle;
+        }
+        end
     }
 
     /// Whether the log has entries that are retained only as history.

@@ -1,6 +1,6 @@
 //! Offers Raft snapshots to other members, and installs those that this member has received.
 
-use super::{IncomingSnapshot, Member};
+use super::{IncomingSnapshot, Member, Progress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Position, StateMachine};
 use crate::replica::raft::snapshot::{Fetch, Offer, SnapshotName};
@@ -17,7 +17,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.core.node.mut_store().offered = None;
             self.outputs.released.extend(expired);
         }
-        if !self.core.node.store().requested.take() || !is_leader {
+        if self.applying.is_some() || !self.core.node.store().requested.take() || !is_leader {
             return Ok(());
         }
         let at = self.machine.position();
@@ -101,7 +101,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return Err(Error::new(ErrorCode::Corrupt, detail));
         }
         self.core.installed(at.index, at.term);
-        self.unflushed = 0;
+        (self.progress, self.unflushed) = (Progress::at(at.index), 0);
         self.outputs.installed = true;
         self.resolve_after_install(now, at);
         Ok(at)

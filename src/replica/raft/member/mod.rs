@@ -7,11 +7,12 @@
 //!
 //! After any error the member must not be used again, and the outcome of its entry in flight is unknown.
 
+mod apply;
 mod evaluation;
 mod history;
 mod install;
+mod long;
 
-use super::change::decode_change;
 use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
@@ -22,26 +23,28 @@ pub use super::queue::QueueLimits;
 use super::read_index::PendingReads;
 use super::snapshot::{Offers, SnapshotName};
 use super::space::{DiskAdmission, retained_log_bytes, should_truncate_for_space};
+use super::task::Pending;
+pub use super::task::Task;
 use crate::cluster::membership::{DesiredMembership, next_change};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::{DigestInstruction, Effect, Payload, Position, Snapshot, StateMachine, Ticket};
+use crate::replica::machine::{Position, Snapshot, StateMachine, Ticket};
 use crate::store::gc::{Relocation, relocation_batch};
 use crate::store::log::{RaftLog, check_matches_state};
 use crate::store::state::{Generations, MAX_WRITE_BACKLOG, State};
+pub use apply::Part;
+use apply::{Applying, Progress};
 use evaluation::InFlight;
 pub use history::MIN_FREE_TO_TRUNCATE;
+pub use long::BUSY_GRACE_MS;
+use long::Long;
 use raft::SnapshotStatus;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{Message, MessageType};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 /// The maximum number of log entries retained for other members. There is a limit because each entry takes some
 /// memory.
 const MAX_RETAINED_ENTRIES: u64 = 2 << 20;
-/// The cost of replaying one row change, in the units of [`MemberConfig::flush_bytes`].
-const REPLAY_COST_PER_ROW: u64 = 512;
-/// The number of entry bytes that count as one unit of replay cost. Entry bytes are mostly values, which a replay
-/// only reads. If they were counted in full, large values would cause several flushes per second.
-const REPLAY_BYTES_PER_COST: u64 = 4;
 /// The amount of the log that is read at a time to validate it at startup.
 const VALIDATION_BYTES: u64 = 4 << 20;
 /// A leader stops evaluating requests when the [write backlog](State::write_backlog) reaches this limit. Otherwise,
@@ -73,6 +76,13 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     snapshot: Option<Arc<Snapshot<M>>>,
     queue: FairQueue<M>,
     in_flight: Option<InFlight<M::Response>>,
+    long: Option<Long<M>>,
+    /// See [`Member::min_deadline`].
+    min_deadline: u64,
+    /// The [`StateMachine::max_effect_bytes`] that each peer has reported.
+    peer_effect_bytes: BTreeMap<u64, u64>,
+    progress: Progress,
+    applying: Option<Applying<M>>,
     /// How long the previous entry took to commit after it was proposed, in milliseconds.
     commit_latency: u64,
     /// Set by each tick.
@@ -140,6 +150,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             snapshot: None,
             queue: FairQueue::new(config.queue),
             in_flight: None,
+            long: None,
+            min_deadline: 0,
+            peer_effect_bytes: BTreeMap::new(),
+            progress: Progress::at(applied),
+            applying: None,
             commit_latency: 0,
             background_check_due: false,
             expiry_check_due: false,
@@ -170,7 +185,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.core.tick(now);
         self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
-        self.snapshot = None;
+        self.snapshot.take_if(|_| self.applying.is_none());
         (self.background_check_due, self.expiry_check_due) = (true, true);
         self.backlogged_ticks = self.backlogged_ticks.saturating_add(1);
         if let Some(desired) = self.machine.desired_membership() {
@@ -181,16 +196,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Handles a message from another member.
     pub fn step(&mut self, now: u64, mut message: Message) {
-        if carries_clock(&message)
-            && let Some((context, clock)) = message.context.split_last_chunk()
+        if has_trailer(&message)
+            && let Some((context, trailer)) = message.context.split_last_chunk()
         {
-            let clock = u64::from_be_bytes(*clock);
+            let trailer = u64::from_be_bytes(*trailer);
             message.context.truncate(context.len());
             match message.get_msg_type() {
                 MessageType::MsgHeartbeat if message.term >= self.core.term() => {
-                    self.clock.follow(now, clock)
+                    self.clock.follow(now, trailer)
                 }
-                MessageType::MsgRequestVoteResponse => self.clock.limit(now, clock),
+                MessageType::MsgRequestVoteResponse => self.clock.limit(now, trailer),
+                MessageType::MsgHeartbeatResponse => {
+                    self.peer_effect_bytes.insert(message.from, trailer);
+                }
                 _ => {}
             }
         }
@@ -251,7 +269,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 .any(|(id, peer)| *id != current.leader_id && peer.active && peer.caught_up);
         }
         let was_leader = self.leaving == Some(true);
-        let settled = leader != 0 && self.in_flight.is_none();
+        let settled = leader != 0 && self.in_flight.is_none() && self.long.is_none();
         (settled || !was_leader) && self.core.membership().voters_outgoing.is_empty()
     }
 
@@ -288,7 +306,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if self.state.write_backlog() < MAX_LEADER_BACKLOG {
             self.backlogged_ticks = 0;
         }
-        self.deliver_snapshot(now);
+        self.catch_up(now).map_err(|error| self.root_cause(error))?;
+        // The generation must not be replaced while a task writes to it.
+        let may_install = self.applying.is_none();
+        if may_install {
+            self.deliver_snapshot(now);
+        }
         self.reads.start_round(now, &mut self.core);
         self.offer_if_requested(now)?;
         loop {
@@ -299,10 +322,17 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.reads.start_round(now, &mut self.core);
         }
         // A snapshot that Raft did not accept immediately is obsolete.
-        self.incoming.take_if(|incoming| incoming.built.is_some() && self.published.leader != 0);
+        self.incoming
+            .take_if(|incoming| may_install && incoming.built.is_some() && self.published.leader != 0);
         let mut outputs = std::mem::take(&mut self.outputs);
         let is_leader = self.core.status().leader == self.core.id();
-        outputs.reads.extend(self.reads.take_ready(is_leader, self.machine.position().index));
+        // The parts of this leader's own transaction may be committed, but nobody has been told yet.
+        let readable = if self.core.has_caught_up() && self.is_busy() {
+            u64::MAX
+        } else {
+            self.machine.position().index
+        };
+        outputs.reads.extend(self.reads.take_ready(is_leader, readable));
         if self.fresh.leader_commit.is_some_and(|(commit, _)| commit <= self.machine.position().index) {
             self.fresh.at = self.fresh.leader_commit.map(|(_, at)| at);
         }
@@ -408,7 +438,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether no request or read is pending.
     #[cfg(feature = "internals")]
     pub fn is_idle(&self) -> bool {
-        self.in_flight.is_none() && self.queue.is_empty() && self.reads.is_empty()
+        self.in_flight.is_none() && self.long.is_none() && self.queue.is_empty() && self.reads.is_empty()
     }
 
     /// Starts a linearizable read. [`Outputs::reads`] reports when it may proceed.
@@ -496,16 +526,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.publish(host);
         self.send(now, written.messages, host);
         for entry in written.committed {
-            self.apply(now, &entry).map_err(|error| self.root_cause(error))?;
+            self.commit(now, &entry).map_err(|error| self.root_cause(error))?;
         }
         Ok(())
     }
 
     fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn MemberHost) {
         for message in &mut messages {
-            if carries_clock(message) {
-                let clock = self.clock.estimate(now, self.machine.time());
-                message.context = [&message.context[..], &clock.to_be_bytes()].concat().into();
+            if has_trailer(message) {
+                let trailer = match message.get_msg_type() {
+                    MessageType::MsgHeartbeatResponse => self.machine.max_effect_bytes(),
+                    _ => self.clock.estimate(now, self.machine.time()),
+                };
+                message.context = [&message.context[..], &trailer.to_be_bytes()].concat().into();
             }
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.offers.sent(message.to, now);
@@ -521,7 +554,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         for peer in self.offers.expire_sent(now) {
             self.core.node.report_snapshot(peer, SnapshotStatus::Failure);
         }
-        if !self.core.may_change() {
+        if !self.core.may_change() || self.is_between_parts() {
             return;
         }
         let current = self.core.current(now);
@@ -534,53 +567,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             log::info!("membership change: {change}");
             self.core.change(&change);
         }
-    }
-
-    fn apply(&mut self, now: u64, entry: &Entry) -> Result<()> {
-        self.snapshot = None;
-        let at = Position { index: entry.index, term: entry.term };
-        let applied = match entry.get_entry_type() {
-            EntryType::EntryNormal => {
-                let payload =
-                    Payload { bytes: entry.data.clone(), pointer: self.core.log().data_pointer(entry.index) };
-                self.machine.apply(&*self.state, at, &payload)?
-            }
-            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                self.change_membership(entry)?;
-                self.machine.apply(&*self.state, at, &Payload::default())?
-            }
-        };
-        let rows = if let Effect::Write(batch) = &applied.effect { batch.changes.len() } else { 0 };
-        self.unflushed += REPLAY_COST_PER_ROW * rows as u64 + entry.data.len() as u64 / REPLAY_BYTES_PER_COST;
-        match applied.effect {
-            Effect::Write(batch) => {
-                self.churn.record(entry.data.len(), &batch);
-                self.state.write_owned(batch)?;
-                self.core.applied(now, entry.index, entry.term);
-            }
-            Effect::Replace(rows) => {
-                self.state = self.config.with_memtable(self.generations.replace(&rows, self.core.log_mut())?);
-                self.core.applied(now, entry.index, entry.term);
-                // A new generation is durable when it goes live, so the log can be truncated immediately.
-                self.core.truncate_log(entry.index.min(self.core.lowest_needed(now).saturating_sub(1)))?;
-                self.unflushed = 0;
-            }
-        }
-        if let Some(DigestInstruction { id, members }) = applied.digest
-            && members.contains(&self.core.id())
-        {
-            let (view, state) = (self.state.view()?, self.state.clone());
-            self.outputs.digests.push(DigestTask { id, index: at.index, view, state });
-        }
-        self.outputs.needs_compaction |= applied.needs_compaction;
-        self.outputs.entries += 1;
-        self.resolve_in_flight(now, at);
-        Ok(())
-    }
-
-    fn change_membership(&mut self, entry: &Entry) -> Result<()> {
-        let (change, incarnation) = decode_change(entry)?;
-        self.core.change_membership(&change, incarnation, entry.index)
     }
 }
 
@@ -595,10 +581,12 @@ fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
     Ok(())
 }
 
-/// Whether the sender's group clock is appended to the context of `message`, where Raft never sees it.
-fn carries_clock(message: &Message) -> bool {
+/// Whether a number is appended to the context of `message`, where Raft never sees it: the sender's
+/// [`StateMachine::max_effect_bytes`] in a response to a heartbeat, and otherwise its group clock.
+fn has_trailer(message: &Message) -> bool {
     let kind = message.get_msg_type();
-    kind == MessageType::MsgHeartbeat || kind == MessageType::MsgRequestVoteResponse && !message.reject
+    matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
+        || kind == MessageType::MsgRequestVoteResponse && !message.reject
 }
 
 #[cfg(test)]

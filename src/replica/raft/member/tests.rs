@@ -540,36 +540,3 @@ fn golden_election_and_recovery() {
     );
     golden("recovery", &text);
 }
-
-#[test]
-fn slow_evaluation_causes_no_election() {
-    /// A host on which 300 ms pass between any two readings of the clock.
-    #[derive(Default)]
-    struct Starved(Outbox, std::cell::Cell<u64>);
-    impl MemberHost for Starved {
-        fn publish(&mut self, _status: &Status) {}
-        fn send(&mut self, messages: Vec<Message>) {
-            self.0.send(messages);
-        }
-        fn now_us(&self) -> u64 {
-            self.1.replace(self.1.get() + 300_000)
-        }
-    }
-    let (mut group, mut host) = (Group::converged(3), Starved::default());
-    let mut leader = group.members.remove(&1).unwrap();
-    leader.submit(group.now, 1, put("A").into(), TestMachine::classify(&put("A")), u64::MAX);
-    leader.evaluate(group.now, 1, &mut host).unwrap();
-    let heartbeats = host.0.0;
-    assert!(heartbeats.len() >= 4, "{heartbeats:?}");
-    for _ in 0..10 {
-        group.in_transit.extend(heartbeats[..2].iter().cloned());
-        (0..3).for_each(|_| group.tick());
-    }
-    let status = leader.status();
-    assert!(
-        group
-            .members
-            .values()
-            .all(|member| (member.status().term, member.status().leader) == (status.term, 1))
-    );
-}

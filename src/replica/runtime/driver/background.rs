@@ -9,6 +9,7 @@ use crate::replica::raft::churn::{Monitor, Pressure, Sample, Tolerance};
 use crate::replica::raft::envelope;
 use crate::replica::raft::outputs::{DigestTask, FlushTask};
 use crate::replica::raft::snapshot::Fetch;
+use crate::replica::raft::task;
 use crate::replica::runtime::compaction::{self, CompactionResult};
 use crate::replica::runtime::inbox::Job;
 use crate::replica::runtime::{digest, fetch};
@@ -132,6 +133,16 @@ where
             let state = Arc::downgrade(&task.state);
             drop(task);
             let _ = inbox.jobs.send(Job::Flushed(state, done));
+        });
+    }
+
+    /// Evaluates or applies a long transaction in the background.
+    pub(super) fn start_task(&self, task: task::Task) {
+        let inbox = self.inbox.clone();
+        spawn("transaction", move || {
+            let started = Instant::now();
+            task.run(&|| started.elapsed().as_micros() as u64);
+            inbox.post(Job::Wake);
         });
     }
 

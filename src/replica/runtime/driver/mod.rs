@@ -21,6 +21,7 @@ use crate::replica::raft::outputs::{MemberHost, Outputs};
 use crate::replica::raft::queue::overloaded;
 use crate::replica::raft::space::DiskAdmission;
 use crate::store::data_dir::FreeSpace;
+use crate::store::gc::Relocation;
 use crate::store::log::RaftLog;
 use crate::store::state::Generations;
 use background::Reclaimer;
@@ -90,6 +91,7 @@ where
         cancel_transfer: Arc::default(),
         leaving: None,
         writers: 0,
+        relocations: Vec::new(),
         reclaimer: Reclaimer::default(),
         release: Release::new(has_history),
         repairing: Arc::default(),
@@ -124,6 +126,8 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     leaving: Option<Sender<()>>,
     /// The number of concurrent writers when the last batch completed.
     writers: usize,
+    /// The relocations that wait until no task is writing rows.
+    relocations: Vec<(Vec<Relocation>, Sender<()>)>,
     reclaimer: Reclaimer,
     release: Release,
     /// Whether corrupt values are being fetched from other members.
@@ -164,11 +168,6 @@ impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
     fn now_us(&self) -> u64 {
         self.started_at.elapsed().as_micros() as u64
     }
-
-    fn cpu_time_us(&self) -> u64 {
-        let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-        Duration::try_from(time).map_or(0, |time| time.as_micros() as u64)
-    }
 }
 
 impl<M, L, G> Driver<M, L, G>
@@ -207,7 +206,6 @@ where
     fn event_loop(&mut self) -> Result<Sender<(L, G)>> {
         self.step()?;
         self.publish_membership();
-        self.inbox.shared.started.store(true, Ordering::Release);
         loop {
             let mut close = self.receive_jobs(self.next_tick)?;
             loop {
@@ -324,15 +322,7 @@ where
             Job::Fetched(id, built) => member.fetched(id, built),
             Job::Flushed(_, Ok(index)) => member.flushed(now_ms(), index)?,
             Job::Flushed(state, Err(error)) => member.flush_failed(&state, error)?,
-            Job::Relocate(relocations, done) => {
-                member.relocate(&relocations)?;
-                // Readers must stop seeing the old pointers before their files are retired or considered
-                // repaired.
-                if shared.check_open().is_ok() {
-                    self.publish_snapshot()?;
-                }
-                let _ = done.send(());
-            }
+            Job::Relocate(relocations, done) => self.relocations.push((relocations, done)),
             Job::SetMembership(desired) => member.set_desired_membership(desired),
             Job::Leave(done) => {
                 member.leave(now_ms());
@@ -400,7 +390,21 @@ where
         }
         self.publish(&outputs)?;
         self.dispatch(outputs);
+        self.apply_relocations()?;
         self.serve_log_readers()
+    }
+
+    fn apply_relocations(&mut self) -> Result<()> {
+        while !self.member.is_applying() && !self.relocations.is_empty() {
+            let (relocations, done) = self.relocations.remove(0);
+            self.member.relocate(&relocations)?;
+            // Readers must stop seeing the old pointers before their files are retired or considered repaired.
+            if self.inbox.shared.check_open().is_ok() {
+                self.publish_snapshot()?;
+            }
+            let _ = done.send(());
+        }
+        Ok(())
     }
 
     /// Responds to each log reader whose requested entry has been applied, or whose deadline has passed.
@@ -424,6 +428,10 @@ where
         self.ticks += 1;
         self.readers.retain(|_, reader| !reader.is_closed());
         self.member.retain_reads(|ticket| self.readers.contains_key(&ticket));
+        if self.inbox.shared.watchdog.is_stalled() {
+            // A task may hang on the disk. Hanging with it lets another member take over.
+            self.member.wait_for_tasks();
+        }
         self.member.tick(now);
         let free = (self.environment.free_space)();
         let mut space = DiskAdmission::new(free, self.environment.reserve);
@@ -462,6 +470,11 @@ where
             stats.snapshots += u64::from(outputs.installed);
         }
         // Readers load these before the snapshot, so they must be stored after it.
+        shared.min_deadline.store(member.min_deadline(), Ordering::Release);
+        if member.has_applied_committed() && !shared.started.load(Ordering::Relaxed) {
+            self.publish_membership();
+            shared.started.store(true, Ordering::Release);
+        }
         shared.fresh_at.store(member.fresh_at().unwrap_or(0), Ordering::Release);
         if shared.check_open().is_ok() {
             shared.lease.store(member.status().lease, Ordering::Release);
@@ -513,6 +526,7 @@ where
         if let Some(fetch) = outputs.fetch {
             self.start_transfer(fetch);
         }
+        outputs.tasks.into_iter().for_each(|task| self.start_task(task));
         for task in outputs.digests {
             self.start_digest(task);
         }

@@ -2,8 +2,8 @@
 
 use super::digest::Digest;
 use super::driver::{self, Dependencies};
-use super::inbox::{Inbox, Job, LogReader};
-use super::shared::{ReplicaStats, Shared};
+use super::inbox::{Inbox, Job, LogReader, Responded};
+use super::shared::{HeldSnapshot, ReplicaStats, Shared};
 use super::transport::PeerTransport;
 use crate::api::SnapshotProgress;
 use crate::backoff::Backoff;
@@ -159,7 +159,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Evaluates a request and returns its response once its effects are committed and published. Dropping
-    /// the future cancels a request that is still queued.
+    /// the future cancels a request that is still queued. The deadline is extended to [`Replica::min_deadline`].
     ///
     /// # Errors
     ///
@@ -168,15 +168,38 @@ impl<M: StateMachine> Replica<M> {
     pub async fn submit(
         &self,
         request: impl Into<Arc<M::Request>>,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<M::Response> {
-        let (receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
+        let (mut receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
         if let Some(_doorbell) = doorbell {
             // The other connections that are ready on this thread submit their requests first, so that all of them
             // share one wake-up and one entry.
             tokio::task::yield_now().await;
         }
-        write_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
+        loop {
+            let received = tokio::time::timeout_at(deadline.into(), &mut receiver).await.ok();
+            match received.is_none().then(|| self.min_deadline()).flatten() {
+                Some(extended) => deadline = extended,
+                None => return write_result(received),
+            }
+        }
+    }
+
+    /// Returns the time before which no request should time out, if the leader is busy with a long transaction or
+    /// has just finished one.
+    pub fn min_deadline(&self) -> Option<Instant> {
+        let remaining = self.shared.min_deadline.load(Ordering::Acquire).saturating_sub(now_ms());
+        (remaining > 0).then(|| Instant::now() + Duration::from_millis(remaining))
+    }
+
+    fn wait_for_write(&self, mut receiver: Responded<M>, mut deadline: Instant) -> Result<M::Response> {
+        loop {
+            let received = block_until(&mut receiver, deadline);
+            match received.is_none().then(|| self.min_deadline()).flatten() {
+                Some(extended) => deadline = extended,
+                None => return write_result(received),
+            }
+        }
     }
 
     /// Like [`Replica::submit`], for threads without an async runtime.
@@ -185,7 +208,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns the same errors as [`Replica::submit`].
     pub fn submit_blocking(&self, request: M::Request, deadline: Instant) -> Result<M::Response> {
-        write_result(block_until(self.inbox.submit(request, deadline)?, deadline))
+        self.wait_for_write(self.inbox.submit(request, deadline)?, deadline)
     }
 
     /// Submits all requests before waiting for any of them, so that they can share a log entry. Returns the result
@@ -197,7 +220,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Vec<Result<M::Response>> {
         let pending: Vec<_> =
             requests.into_iter().map(|request| self.inbox.submit(request, deadline)).collect();
-        pending.into_iter().map(|receiver| write_result(block_until(receiver?, deadline))).collect()
+        pending.into_iter().map(|receiver| self.wait_for_write(receiver?, deadline)).collect()
     }
 
     /// Returns a snapshot for a linearizable read under the lease, or `None` if the caller must use
@@ -255,6 +278,11 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the latest snapshot, without any guarantee of freshness.
     pub fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
         self.shared.snapshot()
+    }
+
+    /// Keeps `snapshot` until the result is dropped or the replica stops.
+    pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {
+        self.shared.hold(snapshot)
     }
 
     /// Reads about `max_bytes` of applied entries starting at index `from`, waiting up to `wait` for the first one.

@@ -35,8 +35,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     row("scan", -2, "readonly", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(scan(session, args)))),
 ];
 
-/// Maximum size of a `KEYS` reply, counting [`KEY_OVERHEAD`] bytes per key.
-const MAX_KEYS_REPLY_BYTES: usize = 64 << 20;
+/// The memory that a key in a `KEYS` reply takes in addition to its name.
 const KEY_OVERHEAD: usize = 64;
 /// Maximum number of keys that are fetched at a time.
 const MAX_PAGE_KEYS: usize = 10_000;
@@ -132,12 +131,13 @@ impl<'a> KeyLister<'a> {
 
     async fn all_matching(&self, pattern: &[u8]) -> Result<Reply> {
         let mut memory = pools::REPLIES.empty(self.caller.tenant());
+        let max_bytes = self.node.router.max_reply_bytes(self.caller);
         let (mut after, mut found, mut bytes) = (None, Vec::new(), 0);
         loop {
             let page = self.matching_page(pattern, after, MAX_PAGE_KEYS).await?;
             bytes += page.keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
-            if bytes > MAX_KEYS_REPLY_BYTES {
-                let detail = format!("the matching keys exceed {} MiB", MAX_KEYS_REPLY_BYTES >> 20);
+            if bytes > max_bytes {
+                let detail = format!("the matching keys exceed {} MiB", max_bytes >> 20);
                 return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use SCAN"));
             }
             found.extend(page.keys.into_iter().map(bulk));

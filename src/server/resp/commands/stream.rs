@@ -95,6 +95,9 @@ fn non_negative(args: &Args<'_>, index: usize, error: &'static str) -> Result<u6
     u64::try_from(args.integer(index)?).or(fail(error))
 }
 
+/// The number of entries that approximate trimming removes at most, unless there is a `LIMIT`.
+const DEFAULT_TRIM_LIMIT: u64 = 10_000;
+
 fn zero_is_unlimited(count: u64) -> u64 {
     if count == 0 { u64::MAX } else { count }
 }
@@ -157,7 +160,7 @@ impl TrimOptions {
                 fail("ERR syntax error, LIMIT cannot be used without the special ~ option")
             }
             (threshold, limit) => {
-                let limit = self.approximate.then(|| zero_is_unlimited(limit.unwrap_or(0)));
+                let limit = self.approximate.then(|| zero_is_unlimited(limit.unwrap_or(DEFAULT_TRIM_LIMIT)));
                 Ok(threshold.map(|threshold| Trim { threshold, limit }))
             }
         }

@@ -8,7 +8,7 @@ use self::pipeline::{Pipeline, Slot};
 use self::pubsub::{SubscriptionChange, next_delivery};
 use super::clients::ListedClient;
 use super::commands::{self, Args, Control, Handler, Spec, excerpt};
-use super::errors::{NO_AUTH, from_error, status_of, wrong_arity};
+use super::errors::{NO_AUTH, SYNTAX, from_error, status_of, wrong_arity};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
@@ -17,16 +17,14 @@ use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
-use crate::kv::{
-    Command, CommandError, Expiry, MAX_TRANSACTION_BYTES, MAX_TRANSACTION_KEYS, Reply, Set, StringCommand,
-    Transaction, Ttl, too_many_bytes, too_many_keys,
-};
+use crate::kv::{Command, CommandError, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -94,6 +92,29 @@ enum Request {
 /// Returns the memory that the arguments of a request occupy, in bytes.
 fn size_of_request(arguments: &[Bytes]) -> usize {
     arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum()
+}
+
+/// Waits for `execution`. Returns `None` if that is slow and the client disconnects. It has then given up and may retry,
+/// so a write that is still queued must not be executed.
+async fn unless_abandoned<F: Future>(
+    execution: F,
+    transport: &mut Transport,
+    started: Instant,
+) -> Option<F::Output> {
+    /// A client that closes only its sending side still gets the replies that take less than this.
+    const PATIENCE: Duration = Duration::from_secs(1);
+    let abandoned = async {
+        transport.has_input().await;
+        Box::pin(async {
+            tokio::time::sleep_until((started + PATIENCE).into()).await;
+            transport.disconnected().await;
+        })
+        .await;
+    };
+    match select(pin!(execution), pin!(abandoned)).await {
+        Either::Left((output, _)) => Some(output),
+        Either::Right(_) => None,
+    }
 }
 
 impl Client {
@@ -173,6 +194,7 @@ impl Client {
     fn refresh_caller(&mut self) {
         self.session.caller = self.session.node.authenticate(&self.session.token);
         self.transport.set_tenant(self.session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant));
+        self.transport.parser.is_restricted = self.session.caller.as_ref().is_some_and(Caller::is_restricted);
     }
 
     /// Delivers pending messages, and executes all complete requests in the input buffer.
@@ -357,16 +379,14 @@ impl Client {
             return Err(wrong_arity(spec.name));
         }
         self.check_subscribed_mode(spec.name)?;
-        // Checked before parsing, which allocates for each argument. The router checks the exact limits.
-        if size - arguments.len() * size_of::<Bytes>() > MAX_TRANSACTION_BYTES
-            && !matches!(spec.name, "set" | "setex" | "psetex" | "setnx")
-        {
-            return Err(from_error(&too_many_bytes()));
-        }
-        if arguments.len() > 2 * MAX_TRANSACTION_KEYS + 1 {
-            return Err(from_error(&too_many_keys()));
-        }
         if let Some(caller) = &self.session.caller {
+            // Checked before parsing, which allocates for each argument. The router checks the exact limits.
+            if size > UNCHARGED_BYTES {
+                let is_upload = matches!(spec.name, "set" | "setex" | "psetex" | "setnx");
+                let bytes = if is_upload { 0 } else { size - arguments.len() * size_of::<Bytes>() };
+                let limits = self.session.node.router.request_limits(caller);
+                limits.check_arguments(arguments.len(), bytes).map_err(|error| from_error(&error))?;
+            }
             caller.check_role(spec.role).map_err(|error| from_error(&error))?;
         }
         Ok(spec)
@@ -383,7 +403,12 @@ impl Client {
         }
         match spec.handler {
             Handler::Control(control) => {
-                Box::pin(self.transaction.control(&mut self.session, control, arguments)).await
+                let execution = Box::pin(self.transaction.control(&mut self.session, control, arguments));
+                let reply = unless_abandoned(execution, &mut self.transport, Instant::now()).await;
+                self.session.closing |= reply.is_none();
+                reply.unwrap_or(Err(CommandError::new(
+                    "ERR outcome unknown: the client has closed the connection",
+                )))
             }
             _ => commands::execute_locally(&mut self.session, spec, arguments).await,
         }
@@ -391,7 +416,7 @@ impl Client {
 
     /// Stores the value of a large `SET` chunk by chunk.
     async fn upload(&self, command: &Command) -> Result<Reply, CommandError> {
-        let set = large_set(command).ok_or_else(|| from_error(&too_many_bytes()))?;
+        let set = large_set(command).ok_or(SYNTAX)?;
         let ttl_ms = match set.ttl {
             Ttl::Never | Ttl::Keep => None,
             Ttl::Until(Expiry::In(after)) => Some(after.max(1) as u64),

@@ -3,7 +3,7 @@
 //! Commands on keys, `MULTI` blocks and `PUBLISH` all join the pipeline, so they share a commit. The transactions go to
 //! the router as one sequence. A message is sent once the transactions before it have completed.
 
-use super::{Client, NO_MEMORY};
+use super::{Client, NO_MEMORY, unless_abandoned};
 use crate::error::Result;
 use crate::kv::{Command, Message, Outcome, Reply, Transaction};
 use crate::router::{MAX_RETRIED_PIPELINE_LEN, Options, Router};
@@ -118,7 +118,8 @@ impl Client {
         let mut execution = router.pipeline(caller, transactions, Options::new(COMMAND_TIMEOUT));
         loop {
             let started = Instant::now();
-            let results = execution.next().await.unwrap_or_default();
+            let results = unless_abandoned(execution.next(), transport, started).await;
+            let results = results.ok_or(io::ErrorKind::ConnectionAborted)?.unwrap_or_default();
             let count = pipeline.answerable(results.len());
             if count == 0 {
                 return Err(io::Error::other("the router returned too few results"));

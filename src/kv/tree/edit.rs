@@ -1,0 +1,321 @@
+//! Insertion and removal. Each rewrites the pages between the root and the leaves that it changes, because they all
+//! hold counts.
+
+use super::page::{BranchCell, LeafCell, Overflow, Page, Separator, Total, encode};
+use super::{PageStore, Tree, locate_rank};
+use crate::codec::Blob;
+use crate::kv::model::{Failure, malformed};
+use crate::store::record::checksum;
+use smallvec::{SmallVec, smallvec};
+use std::ops::Range;
+
+/// Where an element is written.
+#[derive(Clone, Copy)]
+enum Target<'a> {
+    /// Before the element with this rank.
+    Before(u64),
+    /// In place of the element with this rank.
+    At(u64),
+    /// In place of the element with this key, or where that key belongs.
+    Key(&'a [u8]),
+}
+
+/// Whether a page or an element is the first or the last one of its level.
+#[derive(Clone, Copy)]
+struct Edges {
+    first: bool,
+    last: bool,
+}
+
+impl Edges {
+    const BOTH: Edges = Edges { first: true, last: true };
+    const NEITHER: Edges = Edges { first: false, last: false };
+
+    /// Returns the edges of the cell at `index` of `page`.
+    fn of_cell(self, page: &Page, index: usize) -> Edges {
+        Edges { first: self.first && index == 0, last: self.last && index + 1 == page.len() }
+    }
+}
+
+/// A page after an element was written below it. It may have to be split.
+struct Written {
+    page: Page,
+    /// The element that was overwritten, if any.
+    replaced: Total,
+    /// Where the new element is.
+    edges: Edges,
+}
+
+/// One or two encoded cells.
+type Cells = SmallVec<[Vec<u8>; 2]>;
+
+fn slices(cells: &Cells) -> SmallVec<[&[u8]; 2]> {
+    cells.iter().map(Vec::as_slice).collect()
+}
+
+impl Tree {
+    /// Inserts an element without a key, so that it has `rank`.
+    pub fn insert(&mut self, store: &dyn PageStore, rank: u64, value: Blob) -> Result<(), Failure> {
+        self.write(store, Target::Before(rank), &[], value)
+    }
+
+    /// Overwrites the element at `rank`, which has no key.
+    pub fn replace(&mut self, store: &dyn PageStore, rank: u64, value: Blob) -> Result<(), Failure> {
+        self.write(store, Target::At(rank), &[], value)
+    }
+
+    /// Adds an element whose key is greater than all others.
+    pub fn append(&mut self, store: &dyn PageStore, key: &[u8], value: Blob) -> Result<(), Failure> {
+        self.write(store, Target::Before(self.len), key, value)
+    }
+
+    /// Adds or overwrites the element with `key`.
+    pub fn put(&mut self, store: &dyn PageStore, key: &[u8], value: Blob) -> Result<(), Failure> {
+        self.write(store, Target::Key(key), key, value)
+    }
+
+    /// Removes the element with `key`, and returns whether it existed.
+    pub fn remove(&mut self, store: &dyn PageStore, key: &[u8]) -> Result<bool, Failure> {
+        let Ok(rank) = self.search(store, key)? else { return Ok(false) };
+        self.remove_range(store, rank..rank + 1).map(|()| true)
+    }
+
+    /// Removes the elements at `ranks`, which must exist. This visits O(log n) pages however many there are.
+    pub fn remove_range(&mut self, store: &dyn PageStore, ranks: Range<u64>) -> Result<(), Failure> {
+        if ranks.is_empty() {
+            return Ok(());
+        }
+        let (root, removed) = self.cut(store, (&self.root.clone(), self.len), ranks, Edges::BOTH)?;
+        self.len -= removed.count;
+        self.set_root(store, if root.len() == 0 { Page::default() } else { root }, Edges::NEITHER)
+    }
+
+    fn write(
+        &mut self,
+        store: &dyn PageStore,
+        target: Target<'_>,
+        key: &[u8],
+        value: Blob,
+    ) -> Result<(), Failure> {
+        let added = Total { count: 1, bytes: (key.len() + value.len()) as u64 };
+        let cell = if key.len() + value.len() <= self.sizes.element {
+            encode(&LeafCell { key, value: &value, overflow: None })
+        } else {
+            let (prefix, rest) = key.split_at(key.len().min(self.sizes.key_prefix));
+            let (key_bytes, value_bytes) = (rest.len() as u32, value.len() as u32);
+            let row = if rest.is_empty() { value } else { [rest, &value].concat().into() };
+            let overflow =
+                Overflow { number: self.allocate(), key_bytes, value_bytes, checksum: checksum(&row) };
+            self.unsaved_bytes += overflow.size();
+            self.changes.overflow.insert(overflow.number, Some((row, overflow.checksum)));
+            encode(&LeafCell { key: prefix, value: &[], overflow: Some(overflow) })
+        };
+        self.changes.has_new_elements = true;
+        let root = self.root.clone();
+        let written = self.write_below(store, (&root, self.len), target, (&cell, added), Edges::BOTH)?;
+        self.len += 1 - written.replaced.count;
+        self.set_root(store, written.page, written.edges)
+    }
+
+    fn write_below(
+        &mut self,
+        store: &dyn PageStore,
+        (page, count): (&Page, u64),
+        target: Target<'_>,
+        element @ (cell, added): (&[u8], Total),
+        edges: Edges,
+    ) -> Result<Written, Failure> {
+        if page.level() == 0 {
+            let range = match target {
+                Target::Before(rank) => rank as usize..rank as usize,
+                Target::At(rank) => rank as usize..rank as usize + 1,
+                Target::Key(key) => match self.search_leaf(store, page, key)? {
+                    Ok(index) => index..index + 1,
+                    Err(index) => index..index,
+                },
+            };
+            let replaced = self.release_cells(page, range.clone())?;
+            let page = page.splice(range.clone(), &[cell]);
+            return Ok(Written { edges: edges.of_cell(&page, range.start), page, replaced });
+        }
+        let (index, target) = match target {
+            Target::Before(rank) => {
+                locate_rank(page, count, rank).map(|(index, first)| (index, Target::Before(rank - first)))?
+            }
+            Target::At(rank) => {
+                locate_rank(page, count, rank).map(|(index, first)| (index, Target::At(rank - first)))?
+            }
+            Target::Key(key) => (self.locate_key(store, page, key)?, target),
+        };
+        let child = page.branch_cell(index)?;
+        let (loaded, edges) = (self.load(store, page, child.page)?, edges.of_cell(page, index));
+        let written = self.write_below(store, (&loaded, child.total.count), target, element, edges)?;
+        let total = child.total + added - written.replaced;
+        let cells = self.store_child(BranchCell { total, ..child }, written.page, written.edges)?;
+        Ok(Written { page: page.splice(index..index + 1, &slices(&cells)), ..written })
+    }
+
+    /// Stores the page of `child`, and returns its cell. Returns two cells if the page had to be split.
+    fn store_child(
+        &mut self,
+        child: BranchCell<'_>,
+        page: Page,
+        inserted_at: Edges,
+    ) -> Result<Cells, Failure> {
+        // Halving a branch must leave two children on each side, or the tree would degenerate.
+        let min_cells = if page.level() == 0 { 2 } else { 4 };
+        if page.size() <= self.sizes.page || page.len() < min_cells {
+            self.set_page(child.page, Some(page));
+            return Ok(smallvec![encode(&child)]);
+        }
+        // A tree that grows at one end leaves full pages behind.
+        let middle = match inserted_at {
+            Edges { last: true, .. } => page.len() - 1,
+            Edges { first: true, .. } => 1,
+            Edges { .. } => page.len() / 2,
+        };
+        let separator = match page.level() {
+            0 => Separator::between(
+                &page.leaf_cell(middle - 1)?,
+                &page.leaf_cell(middle)?,
+                self.sizes.key_prefix,
+            ),
+            _ => page.branch_cell(middle)?.separator,
+        };
+        let right =
+            BranchCell { total: page.total_of(middle..page.len())?, page: self.allocate(), separator };
+        self.set_page(child.page, Some(page.splice(middle..page.len(), &[])));
+        self.set_page(right.page, Some(page.splice(0..middle, &[])));
+        Ok(smallvec![encode(&BranchCell { total: child.total - right.total, ..child }), encode(&right)])
+    }
+
+    /// Removes `ranks` from a page of `count` elements. Returns the new page, and what was removed.
+    fn cut(
+        &mut self,
+        store: &dyn PageStore,
+        (page, count): (&Page, u64),
+        ranks: Range<u64>,
+        edges: Edges,
+    ) -> Result<(Page, Total), Failure> {
+        if page.level() == 0 {
+            let range = ranks.start as usize..ranks.end as usize;
+            let removed = self.release_cells(page, range.clone())?;
+            return Ok((page.splice(range, &[]), removed));
+        }
+        let (start, mut first) = locate_rank(page, count, ranks.start)?;
+        let (mut end, mut kept, mut removed) = (start, Cells::new(), Total::default());
+        while first < ranks.end {
+            let child = page.branch_cell(end)?;
+            let within = ranks.start.saturating_sub(first)..child.total.count.min(ranks.end - first);
+            if within == (0..child.total.count) {
+                self.changes.detached.push(child.page);
+                self.changes.detached_total = self.changes.detached_total + child.total;
+                removed = removed + child.total;
+            } else {
+                let loaded = self.load(store, page, child.page)?;
+                let (rest, cut) =
+                    self.cut(store, (&loaded, child.total.count), within, edges.of_cell(page, end))?;
+                self.set_page(child.page, Some(rest));
+                kept.push(encode(&BranchCell { total: child.total - cut, ..child }));
+                removed = removed + cut;
+            }
+            (first, end) = (first + child.total.count, end + 1);
+        }
+        let mut page = page.splice(start..end, &slices(&kept));
+        for index in (start..start + kept.len()).rev() {
+            // The page at the head of a queue is about to become empty anyway.
+            if let Edges { first: false, last: false } = edges.of_cell(&page, index) {
+                page = self.merge_if_sparse(store, page, index)?;
+            }
+        }
+        Ok((page, removed))
+    }
+
+    /// Merges a child that is less than a quarter full with a neighbor, if one has room. Returns the new branch.
+    fn merge_if_sparse(
+        &mut self,
+        store: &dyn PageStore,
+        branch: Page,
+        index: usize,
+    ) -> Result<Page, Failure> {
+        let load = |tree: &Tree, index| tree.load(store, &branch, branch.branch_cell(index)?.page);
+        if load(self, index)?.size() >= self.sizes.page / 4 {
+            return Ok(branch);
+        }
+        for index in index.saturating_sub(1)..(index + 1).min(branch.len() - 1) {
+            let (left, right) = (load(self, index)?, load(self, index + 1)?);
+            if left.size() + right.size() > self.sizes.page / 4 * 3 {
+                continue;
+            }
+            let (kept, merged) = (branch.branch_cell(index)?, branch.branch_cell(index + 1)?);
+            let first = match right.level() {
+                0 => right.cell(0).to_vec(),
+                _ => encode(&BranchCell { separator: merged.separator, ..right.branch_cell(0)? }),
+            };
+            let cells = std::iter::once(&first[..]).chain((1..right.len()).map(|index| right.cell(index)));
+            self.set_page(kept.page, Some(left.splice(left.len()..left.len(), &cells.collect::<Vec<_>>())));
+            self.set_page(merged.page, None);
+            let cell = encode(&BranchCell { total: kept.total + merged.total, ..kept });
+            return Ok(branch.splice(index..index + 2, &[&cell]));
+        }
+        Ok(branch)
+    }
+
+    /// Adds or removes levels until the root fits into the header, and is as low as it can be.
+    fn set_root(&mut self, store: &dyn PageStore, mut root: Page, inserted_at: Edges) -> Result<(), Failure> {
+        let max_bytes = self.sizes.root;
+        let fits = |page: &Page| match page.level() {
+            0 => page.size() <= max_bytes || page.len() == 0,
+            _ => page.size() <= max_bytes / 4 || page.len() == 1,
+        };
+        while !fits(&root) {
+            let level = root.level().checked_add(1).ok_or_else(malformed)?;
+            let child =
+                BranchCell { total: root.total()?, page: self.allocate(), separator: Separator::default() };
+            root = Page::of_cells(level, &slices(&self.store_child(child, root, inserted_at)?));
+        }
+        while root.level() > 0 && root.len() == 1 {
+            let number = root.branch_cell(0)?.page;
+            let Some(child) = Some(self.load(store, &root, number)?).filter(fits) else { break };
+            self.set_page(number, None);
+            root = child;
+        }
+        (self.root, self.is_changed) = (root, true);
+        store.charge(self.unsaved_bytes)
+    }
+
+    /// Deletes the overflow rows of the cells in `range`, and adds the cells up.
+    fn release_cells(&mut self, leaf: &Page, range: Range<usize>) -> Result<Total, Failure> {
+        if range.end > leaf.len() {
+            return Err(malformed());
+        }
+        let mut total = Total::default();
+        for index in range {
+            let cell = leaf.leaf_cell(index)?;
+            total = total + cell.total();
+            match cell.overflow {
+                Some(overflow) if overflow.number > self.last_stored_number => {
+                    self.changes.overflow.remove(&overflow.number);
+                    self.unsaved_bytes -= overflow.size();
+                }
+                Some(overflow) => drop(self.changes.overflow.insert(overflow.number, None)),
+                None => {}
+            }
+        }
+        Ok(total)
+    }
+
+    fn set_page(&mut self, number: u64, page: Option<Page>) {
+        self.unsaved_bytes += page.as_ref().map_or(0, Page::size) as u64;
+        let replaced = match page {
+            None if number > self.last_stored_number => self.changes.pages.remove(&number),
+            page => self.changes.pages.insert(number, page),
+        };
+        self.unsaved_bytes -= replaced.flatten().as_ref().map_or(0, Page::size) as u64;
+    }
+
+    fn allocate(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+}

@@ -1,0 +1,236 @@
+//! Compares trees of tiny pages with a `Vec` and a `BTreeMap`.
+
+use super::*;
+use crate::store::record::checksum;
+use proptest::prelude::*;
+use std::cell::Cell;
+
+const TINY: Sizes = Sizes { page: 64, root: 32, element: 12, key_prefix: 4 };
+
+/// The rows of one tree.
+#[derive(Default)]
+struct Rows {
+    root: Root,
+    pages: BTreeMap<u64, Page>,
+    overflow: BTreeMap<u64, Blob>,
+    reads: Cell<u64>,
+}
+
+impl PageStore for Rows {
+    fn page(&self, _: TreeId, number: u64) -> Result<Page, Failure> {
+        self.reads.set(self.reads.get() + 1);
+        Ok(self.pages[&number].clone())
+    }
+
+    fn overflow(&self, _: TreeId, number: u64) -> Result<Blob, Failure> {
+        Ok(self.overflow[&number].clone())
+    }
+
+    fn charge(&self, _: u64) -> Result<(), Failure> {
+        Ok(())
+    }
+}
+
+impl Rows {
+    fn open(&self, sizes: Sizes) -> Tree {
+        Tree::open(0, &self.root, sizes).unwrap()
+    }
+
+    fn save(&mut self, tree: Tree) {
+        let (root, mut changes) = tree.finish(|| 1);
+        self.root = root;
+        for (number, page) in changes.pages {
+            match page {
+                Some(page) => drop(self.pages.insert(number, page)),
+                None => drop(self.pages.remove(&number).unwrap()),
+            }
+        }
+        for (number, value) in changes.overflow {
+            match value {
+                Some((value, _)) => drop(self.overflow.insert(number, value)),
+                None => drop(self.overflow.remove(&number).unwrap()),
+            }
+        }
+        while let Some(number) = changes.detached.pop() {
+            for reference in self.pages.remove(&number).unwrap().references().unwrap() {
+                match reference {
+                    Reference::Page(child) => changes.detached.push(child),
+                    Reference::Overflow(overflow) => drop(self.overflow.remove(&overflow.number).unwrap()),
+                }
+            }
+        }
+    }
+
+    /// Checks the invariants, and that no row has leaked.
+    fn check(&self) -> crate::error::Result<Total> {
+        let page = |number| Ok(self.pages.get(&number).map(|page| page.bytes().clone()));
+        let overflow = |number| Ok(self.overflow.get(&number).map(|row| (row.len() as u64, checksum(row))));
+        let (total, rows) = check(&self.root, &page, &overflow)?;
+        assert_eq!(rows as usize, self.pages.len() + self.overflow.len());
+        Ok(total)
+    }
+
+    fn elements(&self, tree: &Tree, ranks: Range<u64>, order: Order) -> Vec<(Blob, Blob)> {
+        let mut elements = Vec::new();
+        let visit = |element: &Element<'_>| {
+            elements.push((element.key()?, element.value()?));
+            Ok(ControlFlow::Continue(()))
+        };
+        tree.scan(self, ranks, order, visit).unwrap();
+        elements
+    }
+
+    /// Compares all elements and a range of them with `expected`.
+    fn compare(&self, tree: &Tree, expected: &[(Blob, Blob)], ranks: Range<usize>) {
+        assert_eq!(self.elements(tree, 0..tree.len(), Order::Ascending), expected);
+        let mut found = self.elements(tree, ranks.start as u64..ranks.end as u64, Order::Descending);
+        found.reverse();
+        assert_eq!(found, expected[ranks]);
+        let bytes: usize = expected.iter().map(|(key, value)| key.len() + value.len()).sum();
+        assert_eq!(tree.size().unwrap(), bytes as u64);
+    }
+}
+
+/// An operation: its kind, two numbers that select ranks, some bytes, and whether the tree is saved afterwards.
+type Step = (u8, usize, usize, Vec<u8>, bool);
+
+/// The alphabet is small, so that many keys have a common prefix that is longer than a separator.
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let bytes = prop::collection::vec(prop_oneof![6 => Just(7u8), 1 => 6..9u8], 0..20);
+    prop::collection::vec((0..40u8, any::<usize>(), any::<usize>(), bytes, any::<bool>()), 0..600)
+}
+
+fn range_within(len: usize, start: usize, count: usize) -> Range<usize> {
+    let start = start % (len + 1);
+    start..start + count % (len - start + 1)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn tree_without_keys_behaves_like_a_vector(steps in steps()) {
+        let (mut rows, mut model) = (Rows::default(), Vec::new());
+        let mut tree = rows.open(TINY);
+        for (kind, start, count, bytes, saves) in steps {
+            let (value, range) = (Blob::from(bytes), range_within(model.len(), start, count));
+            let rank = match kind {
+                0..8 => 0,
+                8..16 => model.len(),
+                _ => range.start,
+            };
+            match kind {
+                0..28 => {
+                    tree.insert(&rows, rank as u64, value.clone()).unwrap();
+                    model.insert(rank, (Blob::default(), value));
+                }
+                28..31 if rank < model.len() => {
+                    tree.replace(&rows, rank as u64, value.clone()).unwrap();
+                    let has_value = |element: &Element<'_>| element.has_value(&value, checksum(&value));
+                    prop_assert!(tree.at(&rows, rank as u64, has_value).unwrap());
+                    model[rank].1 = value;
+                }
+                _ => {
+                    let end = if kind == 39 { range.end } else { range.end.min(rank + 2) };
+                    tree.remove_range(&rows, rank as u64..end as u64).unwrap();
+                    model.drain(rank..end);
+                }
+            }
+            rows.compare(&tree, &model, range_within(model.len(), count, start));
+            if saves {
+                rows.save(tree);
+                prop_assert_eq!(rows.check().unwrap().count, model.len() as u64);
+                tree = rows.open(TINY);
+            }
+        }
+    }
+
+    #[test]
+    fn tree_with_keys_behaves_like_a_map(steps in steps()) {
+        let (mut rows, mut model) = (Rows::default(), BTreeMap::<Blob, Blob>::new());
+        let mut tree = rows.open(TINY);
+        for (kind, start, count, bytes, saves) in steps {
+            let (key, value) = (Blob::from(bytes), Blob::from(vec![kind; count % 8]));
+            let keys: Vec<Blob> = model.keys().cloned().collect();
+            let found = keys.binary_search(&key).map(|rank| rank as u64).map_err(|rank| rank as u64);
+            prop_assert_eq!(tree.search(&rows, &key).unwrap(), found);
+            prop_assert_eq!(tree.find(&rows, &key).unwrap(), found.ok().zip(model.get(&key).cloned()));
+            match kind {
+                0..3 => {
+                    let key = Blob::from([&keys.last().unwrap_or(&key)[..], &[1]].concat());
+                    tree.append(&rows, &key, value.clone()).unwrap();
+                    model.insert(key, value);
+                }
+                3..30 => {
+                    tree.put(&rows, &key, value.clone()).unwrap();
+                    model.insert(key, value);
+                }
+                30..39 => {
+                    let key = keys.get(start % (keys.len() + 1)).unwrap_or(&key);
+                    prop_assert_eq!(tree.remove(&rows, key).unwrap(), model.remove(key).is_some());
+                }
+                _ => {
+                    let range = range_within(keys.len(), start, count);
+                    tree.remove_range(&rows, range.start as u64..range.end as u64).unwrap();
+                    keys[range].iter().for_each(|key| drop(model.remove(key)));
+                }
+            }
+            let expected: Vec<_> = model.clone().into_iter().collect();
+            rows.compare(&tree, &expected, range_within(expected.len(), count, start));
+            if saves {
+                rows.save(tree);
+                prop_assert_eq!(rows.check().unwrap().count, model.len() as u64);
+                tree = rows.open(TINY);
+            }
+        }
+    }
+}
+
+fn numbered(count: u64, sizes: Sizes) -> Rows {
+    let mut rows = Rows::default();
+    let mut tree = rows.open(sizes);
+    (0..count).for_each(|number| tree.append(&rows, &number.to_be_bytes(), Blob::default()).unwrap());
+    rows.save(tree);
+    rows
+}
+
+#[test]
+fn lookups_and_range_removals_read_few_pages() {
+    let mut rows = numbered(200_000, Sizes::default());
+    let mut tree = rows.open(Sizes::default());
+    assert_eq!(tree.search(&rows, &123_456u64.to_be_bytes()).unwrap(), Ok(123_456));
+    assert_eq!(rows.reads.take(), 3);
+    tree.remove_range(&rows, 1000..190_000).unwrap();
+    assert!(rows.reads.take() <= 10);
+    rows.save(tree);
+    assert_eq!(rows.check().unwrap().count, 11_000);
+}
+
+#[test]
+fn sparse_pages_are_merged() {
+    let mut rows = numbered(20_000, Sizes::default());
+    let (mut tree, full) = (rows.open(Sizes::default()), rows.pages.len());
+    (0..20_000u64).filter(|number| number % 50 != 0).for_each(|number| {
+        assert!(tree.remove(&rows, &number.to_be_bytes()).unwrap());
+    });
+    rows.save(tree);
+    assert_eq!(rows.check().unwrap().count, 400);
+    assert!(rows.pages.len() < full / 10, "{} of {full} pages are left", rows.pages.len());
+}
+
+#[test]
+fn check_finds_a_stale_page_and_a_missing_one() {
+    let mut rows = numbered(100, TINY);
+    let (before, mut tree) = (rows.pages.clone(), rows.open(TINY));
+    tree.remove_range(&rows, 50..51).unwrap();
+    rows.save(tree);
+    let is_changed = |(number, page): &(u64, Page)| rows.pages[number].bytes() != page.bytes();
+    for (number, stale) in before.into_iter().filter(is_changed).collect::<Vec<_>>() {
+        let current = rows.pages.insert(number, stale).unwrap();
+        assert!(rows.check().is_err());
+        rows.pages.remove(&number);
+        assert!(rows.check().is_err());
+        rows.pages.insert(number, current);
+    }
+    rows.check().unwrap();
+}

@@ -1,0 +1,357 @@
+//! The rows of a collection that are addressed by name: the fields of a hash, the members of a set, the scores of a
+//! sorted set, and the blocks of a string. Each is a row under `space | slot | table ID | subkey`.
+//!
+//! A scan has to step over the deleted rows (*tombstones*) that no compaction has dropped yet. Two rules bound them:
+//!
+//! - LevelDB iterators have no upper bound, so every table ends with a *guard* row. A scan therefore never meets the
+//!   tombstones of another table.
+//! - Once a table has had several times as many deletions as it has rows, its rows are moved to a new table. Like the
+//!   incremental rehashing of Redis, this is spread over the deletions that follow. Rows move in order, so a *boundary*
+//!   tells which of the two tables a subkey belongs to.
+
+use super::Txn;
+use super::garbage::Dropped;
+use crate::codec::Blob;
+use crate::kv::model::{Failure, Reply, malformed};
+use crate::store::keys::{self, Space};
+use crate::store::record::{self, Meta, checksum};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+
+/// A command moves this many rows for each one that it has deleted, and at least the minimum.
+const MOVES_PER_DELETION: u64 = 2;
+const MIN_MOVES: u64 = 8;
+/// Rows are moved in steps of at most this many. A row counts once more for each [`BYTES_PER_MOVE`].
+const MOVES_PER_STEP: u64 = 256;
+const BYTES_PER_MOVE: usize = 1024;
+/// The header holds at most this much of the subkey at the boundary.
+const BOUNDARY_LEN: usize = 6;
+
+/// A row of a collection. Its value is read and verified on demand.
+#[derive(Debug, Clone)]
+pub struct Row {
+    /// The whole key of the row, and its encoded contents.
+    key: Bytes,
+    contents: Bytes,
+    space: Space,
+    size: u64,
+}
+
+impl Row {
+    fn decode(txn: &Txn<'_>, space: Space, key: Bytes, contents: Bytes) -> Result<Row, Failure> {
+        txn.budget.charge_work((key.len() + contents.len()) as u64)?;
+        Ok(Row { size: space.value_size(&contents)?, key, contents, space })
+    }
+
+    /// Returns the part of the row's key that follows the table ID.
+    pub fn subkey(&self) -> &[u8] {
+        &self.key[keys::MEMBER_PREFIX_LEN..]
+    }
+
+    /// Returns the subkey without its first `skipped` bytes.
+    pub fn subkey_after(&self, skipped: usize) -> Blob {
+        Blob(self.key.slice(self.key.len().min(keys::MEMBER_PREFIX_LEN + skipped)..))
+    }
+
+    /// Returns the size of the value in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns the memory that the row occupies, in bytes.
+    pub fn memory(&self) -> usize {
+        size_of::<Row>() + self.key.len() + self.contents.len()
+    }
+
+    pub fn value(&self, txn: &Txn<'_>) -> Result<Blob, Failure> {
+        if self.space == Space::Index {
+            return Ok(Blob(self.contents.clone()));
+        }
+        let (meta, offset) = record::decode_meta(&self.contents)?;
+        if !meta.indirect {
+            record::verify_checksum(&self.contents, &meta, offset)?;
+            return Ok(Blob(self.contents.slice(offset..)));
+        }
+        txn.budget.charge_work(self.size)?;
+        let resolved = txn.view().value_log().resolve(&self.key, &self.contents)?;
+        Ok(Blob(Bytes::from(resolved.into_owned()).slice(offset..)))
+    }
+
+    /// Returns the value as a reply, and charges the budget for it.
+    pub fn reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
+        txn.charge_reply(self.size + size_of::<Reply>() as u64)?;
+        self.value(txn).map(Reply::Bytes)
+    }
+
+    fn boundary(&self) -> &[u8] {
+        &self.subkey()[..self.subkey().len().min(BOUNDARY_LEN)]
+    }
+}
+
+/// The rows under one ID.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Table {
+    /// A version number, so it is never reused within a slot. It is 0 if the table does not exist.
+    pub id: u64,
+    pub rows: u64,
+    /// The total size of the subkeys and values.
+    pub bytes: u64,
+    deletions: u64,
+}
+
+/// The part of [`Members`] that the header holds.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Tables {
+    current: Table,
+    /// While rows are being moved, the table that still holds the subkeys from the boundary on.
+    previous: Option<(Table, Blob)>,
+}
+
+impl Tables {
+    /// Returns the tables that exist, in the order of their subkeys.
+    pub fn iter(&self) -> impl Iterator<Item = Table> {
+        let previous = self.previous.as_ref().map(|(table, _)| *table);
+        std::iter::once(self.current).chain(previous).filter(|table| table.id != 0)
+    }
+}
+
+type Visitor<'a> = dyn FnMut(Row) -> Result<ControlFlow<()>, Failure> + 'a;
+
+/// The named rows of an open collection. No subkey may be empty.
+#[derive(Debug)]
+pub struct Members {
+    slot: u16,
+    space: Space,
+    tables: Tables,
+    /// The number of rows that were deleted since the collection was opened.
+    deletions: u64,
+}
+
+impl Members {
+    pub(super) fn open(slot: u16, space: Space, tables: Tables) -> Members {
+        Members { slot, space, tables, deletions: 0 }
+    }
+
+    /// Returns the number of rows.
+    pub fn len(&self) -> u64 {
+        self.tables.iter().map(|table| table.rows).sum()
+    }
+
+    /// Returns the total size of the subkeys and values, in bytes.
+    pub fn size(&self) -> u64 {
+        self.tables.iter().map(|table| table.bytes).sum()
+    }
+
+    fn table_mut(&mut self, subkey: &[u8]) -> &mut Table {
+        match &mut self.tables.previous {
+            Some((table, boundary)) if *subkey >= boundary[..] => table,
+            _ => &mut self.tables.current,
+        }
+    }
+
+    pub fn get(&self, txn: &Txn<'_>, subkey: &[u8]) -> Result<Option<Row>, Failure> {
+        let table = match &self.tables.previous {
+            Some((table, boundary)) if *subkey >= boundary[..] => table,
+            _ => &self.tables.current,
+        };
+        if table.rows == 0 {
+            return txn.budget.charge_row().map(|()| None);
+        }
+        let key = keys::member(self.space, self.slot, table.id, subkey);
+        txn.get_shared(&key)?.map(|contents| Row::decode(txn, self.space, key.into(), contents)).transpose()
+    }
+
+    /// Visits the rows in order, starting at the subkey `from`.
+    pub fn scan(
+        &self,
+        txn: &Txn<'_>,
+        from: &[u8],
+        mut visit: impl FnMut(Row) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        let flow = self.scan_table(txn, self.tables.current, from, &mut visit)?;
+        match &self.tables.previous {
+            Some((table, boundary)) if flow.is_continue() => {
+                self.scan_table(txn, *table, from.max(boundary), &mut visit).map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn scan_table(
+        &self,
+        txn: &Txn<'_>,
+        table: Table,
+        from: &[u8],
+        visit: &mut Visitor<'_>,
+    ) -> Result<ControlFlow<()>, Failure> {
+        let mut flow = ControlFlow::Continue(());
+        if table.rows > 0 {
+            txn.scan_table(self.space, (self.slot, table.id), from, &mut |key, contents| {
+                let mut contents = Bytes::from([key, contents].concat());
+                flow = visit(Row::decode(txn, self.space, contents.split_to(key.len()), contents)?)?;
+                Ok(flow)
+            })?;
+        }
+        Ok(flow)
+    }
+
+    /// Adds a row, which must not exist.
+    pub fn insert(&mut self, txn: &mut Txn<'_>, subkey: &[u8], value: Blob) -> Result<(), Failure> {
+        let key = self.count_new_row(txn, subkey, value.len() as u64)?;
+        self.write(txn, &key, value)
+    }
+
+    /// Overwrites a row, which must exist and have a value of `old_size` bytes.
+    pub fn update(
+        &mut self,
+        txn: &mut Txn<'_>,
+        subkey: &[u8],
+        old_size: u64,
+        value: Blob,
+    ) -> Result<(), Failure> {
+        let table = self.table_mut(subkey);
+        table.bytes = (table.bytes + value.len() as u64).saturating_sub(old_size);
+        let id = table.id;
+        self.write(txn, &keys::member(self.space, self.slot, id, subkey), value)
+    }
+
+    /// Removes a row, which must exist and have a value of `old_size` bytes.
+    pub fn remove(&mut self, txn: &mut Txn<'_>, subkey: &[u8], old_size: u64) -> Result<(), Failure> {
+        txn.budget.charge_row()?;
+        self.deletions += 1;
+        let table = self.table_mut(subkey);
+        table.rows = table.rows.checked_sub(1).ok_or_else(malformed)?;
+        table.bytes = table.bytes.saturating_sub(subkey.len() as u64 + old_size);
+        table.deletions += 1;
+        let id = table.id;
+        txn.delete_row(&keys::member(self.space, self.slot, id, subkey))
+    }
+
+    /// Removes all rows, in the background if there are many.
+    pub fn clear(&mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        for table in std::mem::take(&mut self.tables).iter() {
+            let dropped = Dropped::Members { space: self.space, cursor: Blob::default() };
+            match table.rows {
+                0 => txn.delete_row(&keys::guard(self.space, self.slot, table.id))?,
+                rows => txn.drop_rows((self.slot, table.id), dropped, rows, table.bytes)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies all rows to a new table in `slot`.
+    pub(super) fn copy_to(&self, txn: &mut Txn<'_>, slot: u16) -> Result<Tables, Failure> {
+        let (mut copy, mut next) =
+            (Members::open(slot, self.space, Tables::default()), Some(Blob::default()));
+        while let Some(from) = next {
+            let rows;
+            (rows, next) = self.next_rows(txn, &from, MOVES_PER_STEP)?;
+            for row in &rows {
+                // The copy may share the stored value, but a Raft snapshot or a migration sends it once per row.
+                txn.budget.charge_work(row.size)?;
+                copy.insert_copy(txn, row)?;
+            }
+        }
+        Ok(copy.tables)
+    }
+
+    /// Moves rows away from the tombstones if that is due, and returns the state for the header.
+    pub(super) fn finish(mut self, txn: &mut Txn<'_>) -> Result<Tables, Failure> {
+        if self.deletions == 0 {
+            return Ok(self.tables);
+        }
+        if self.len() == 0 {
+            return self.clear(txn).map(|()| self.tables);
+        }
+        let Tables { current, previous } = &mut self.tables;
+        let tolerated =
+            txn.config().max_tombstones_per_row * current.rows + txn.config().max_ignored_tombstones;
+        if previous.is_none() && current.deletions > tolerated {
+            *previous = Some((std::mem::take(current), Blob::default()));
+        }
+        let mut moves = MIN_MOVES.max(MOVES_PER_DELETION * self.deletions);
+        // This must not be the reason why a command fails.
+        while moves > 0
+            && (txn.budget.is_reduced() || !txn.is_half_spent())
+            && let Some((_, boundary)) = &self.tables.previous
+        {
+            let step = moves.min(MOVES_PER_STEP);
+            let (rows, next) = self.next_rows(txn, boundary, step)?;
+            let Some((mut old, _)) = self.tables.previous.take() else { break };
+            for row in &rows {
+                self.insert_copy(txn, row)?;
+                txn.delete_row(&row.key)?;
+                old.rows = old.rows.checked_sub(1).ok_or_else(malformed)?;
+                old.bytes = old.bytes.saturating_sub(row.subkey().len() as u64 + row.size);
+            }
+            match next {
+                Some(boundary) => self.tables.previous = Some((old, boundary)),
+                None if old.rows == 0 => txn.delete_row(&keys::guard(self.space, self.slot, old.id))?,
+                None => return Err(malformed()),
+            }
+            moves -= step;
+        }
+        Ok(self.tables)
+    }
+
+    /// Returns about `count` rows from the boundary `from` on, and the next boundary if there are more.
+    fn next_rows(&self, txn: &Txn<'_>, from: &[u8], count: u64) -> Result<(Vec<Row>, Option<Blob>), Failure> {
+        let (mut rows, mut weight, mut next) = (Vec::<Row>::new(), 0, None);
+        self.scan(txn, from, |row| {
+            if weight >= count && rows.last().is_some_and(|last| last.boundary() != row.boundary()) {
+                next = Some(row.boundary().to_vec().into());
+                return Ok(ControlFlow::Break(()));
+            }
+            weight += 1 + (row.memory() / BYTES_PER_MOVE) as u64;
+            rows.push(row);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok((rows, next))
+    }
+
+    fn insert_copy(&mut self, txn: &mut Txn<'_>, row: &Row) -> Result<(), Failure> {
+        let key = self.count_new_row(txn, row.subkey(), row.size)?;
+        match self.space {
+            Space::Values => txn.copy_value(&row.key, &key),
+            Space::Index => txn.budget.charge_row().and_then(|()| txn.put(&key, &row.contents)),
+        }
+    }
+
+    /// Counts a row with a value of `size` bytes, and returns its key. Creates the table if necessary.
+    fn count_new_row(&mut self, txn: &mut Txn<'_>, subkey: &[u8], size: u64) -> Result<Vec<u8>, Failure> {
+        let (space, slot, table) = (self.space, self.slot, self.table_mut(subkey));
+        if table.id == 0 {
+            table.id = txn.next_version();
+            txn.put_guard(space, slot, table.id)?;
+        }
+        table.rows += 1;
+        table.bytes += subkey.len() as u64 + size;
+        Ok(keys::member(space, slot, table.id, subkey))
+    }
+
+    fn write(&self, txn: &mut Txn<'_>, key: &[u8], value: Blob) -> Result<(), Failure> {
+        txn.budget.charge_row()?;
+        txn.budget.charge_work(key.len() as u64)?;
+        txn.require_disk_space();
+        match self.space {
+            Space::Values => {
+                txn.put_value(key, &Meta { checksum: checksum(&value), ..Meta::default() }, value)
+            }
+            Space::Index => txn.budget.charge_work(value.len() as u64).and_then(|()| txn.put(key, &value)),
+        }
+    }
+}
+
+impl Txn<'_> {
+    /// Writes the guard of a table. It must exist whenever another row of the table does.
+    pub fn put_guard(&mut self, space: Space, slot: u16, id: u64) -> Result<(), Failure> {
+        let row = keys::guard(space, slot, id);
+        match space {
+            Space::Values => {
+                self.put_value(&row, &Meta { checksum: checksum(&[]), ..Meta::default() }, Blob::default())
+            }
+            Space::Index => self.put(&row, &[]),
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Checks that the rows of a replica match the records that describe them, for `catstore verify`.
+//!
+//! Only slots that the group owns can be checked, because the rows of a migrating slot arrive and leave in any order.
+//! The functions call `proceed` regularly, which can end them with an error.
+
+use super::collection::{Layout, space_of};
+use super::garbage::{Dropped, Garbage};
+use crate::api::VerificationStats;
+use crate::api::slots::{SlotTable, slot};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::tree::{self, Page, Reference};
+use crate::store::keys::{self, Space};
+use crate::store::record::{self, Record};
+use crate::store::state::{State, View, scan_kinds, try_scan};
+use parking_lot::Mutex;
+use std::ops::ControlFlow;
+
+type Proceed<'a> = &'a dyn Fn() -> Result<()>;
+/// Lists rows like [`State::scan_keys`].
+type ListFn<'a> = dyn Fn(&[u8], &[u8], usize) -> Result<Vec<Vec<u8>>> + 'a;
+
+/// Verifies every key of a state that nothing writes to. `on_progress` receives the number of bytes read so far.
+///
+/// # Errors
+///
+/// [`ErrorCode::Corrupt`] if the index itself is corrupt.
+pub fn verify_state(state: &dyn State, on_progress: &mut dyn FnMut(u64)) -> Result<VerificationStats> {
+    let (view, stats, mut bytes_read) = (state.view()?, Mutex::<VerificationStats>::default(), 0);
+    let slots = state.get(&keys::SLOTS_ROW)?.map(|row| serde_json::from_slice::<SlotTable>(&row)).transpose();
+    let slots =
+        slots.map_err(|cause| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(cause))?;
+    let is_owned = |slot| slots.as_ref().is_none_or(|slots| slots.owner(slot).is_some());
+    let visit = |row: &[u8], value: &[u8]| {
+        if let Some(key) = keys::record_key(row).filter(|key| is_owned(slot(key))) {
+            let result = check_parts(&*view, key, &|| Ok(())).and_then(|()| {
+                let list = |from: &[u8], to: &[u8], limit| state.scan_keys(from, to, limit);
+                read_value(key, &mut |row| state.record_at(row), &list, &stats)
+            });
+            record_result(key, result, state, &stats)?;
+        }
+        bytes_read += (row.len() + value.len()) as u64;
+        on_progress(bytes_read + stats.lock().bytes);
+        Ok(ControlFlow::Continue(()))
+    };
+    try_scan(|scan| state.scan(keys::ALL.0, keys::ALL.1, scan), visit)?;
+    let leaked_rows = count_leaked_rows(&*view, &is_owned, &|| Ok(()))?;
+    Ok(VerificationStats { leaked_rows, ..stats.into_inner() })
+}
+
+/// Counts a verified key. An error that concerns only this key is recorded in `stats`, and any other is returned.
+pub fn record_result(
+    key: &[u8],
+    result: Result<()>,
+    state: &dyn State,
+    stats: &Mutex<VerificationStats>,
+) -> Result<()> {
+    stats.lock().record_checked(key.len() as u64);
+    let Err(error) = result else { return Ok(()) };
+    match error.code() {
+        ErrorCode::Repairing | ErrorCode::ValueUnrecoverable => {}
+        // Corruption of the index itself is latched.
+        ErrorCode::Corrupt if state.failure().is_none() => {}
+        _ => return Err(error),
+    }
+    stats.lock().record_unrecoverable(key, error.detail());
+    Ok(())
+}
+
+/// Checks that `view` holds exactly the chunks, members and pages that the record of `key` describes.
+///
+/// # Errors
+///
+/// [`ErrorCode::ValueUnrecoverable`] if they differ, and any error of `view`.
+pub fn check_parts(view: &dyn View, key: &[u8], proceed: Proceed<'_>) -> Result<()> {
+    let Some(stored) = view.get(&keys::record(key))? else { return Ok(()) };
+    let ((meta, offset), slot) = (record::decode_meta(&stored)?, slot(key));
+    let unrecoverable = |detail: String| Error::new(ErrorCode::ValueUnrecoverable, detail);
+    let compare = |expected: (u64, u64), found: (u64, u64)| match found == expected {
+        true => Ok(()),
+        false => Err(unrecoverable(format!(
+            "the value should consist of {} rows with {} bytes, but this replica has {} rows with {} bytes",
+            expected.0, expected.1, found.0, found.1
+        ))),
+    };
+    if let Some(layout) = meta.chunks {
+        let [from, to] = [layout.upload, layout.upload + 1].map(|upload| keys::chunk(slot, upload, 0));
+        let found = measure(view, Space::Values, (&from, &to), from.len(), proceed)?;
+        return compare((meta.size.div_ceil(layout.chunk_size.into()), meta.size), found);
+    }
+    let Some(collection) = meta.collection else { return Ok(()) };
+    let (layout, state) =
+        Layout::decode(&stored[offset..]).ok_or_else(|| unrecoverable("the header is malformed".into()))?;
+    let (space, mut bytes) = (space_of(meta.value_type), state.len() as u64);
+    for table in layout.tables.iter() {
+        if view.get(&keys::guard(space, slot, table.id))?.is_none() {
+            return Err(unrecoverable("the row that marks the end of the value is missing".into()));
+        }
+        compare((table.rows, table.bytes), measure_table(view, space, (slot, table.id), proceed)?)?;
+        bytes += table.bytes;
+    }
+    let read_page =
+        |number| proceed().and_then(|()| view.get_shared(&keys::page(slot, layout.root.id, number)));
+    let describe_overflow = |number| {
+        let stored = view.get(&keys::overflow(slot, layout.root.id, number))?;
+        stored
+            .map(|stored| record::decode_meta(&stored).map(|(meta, _)| (meta.size, meta.checksum)))
+            .transpose()
+    };
+    bytes += tree::check(&layout.root, &read_page, &describe_overflow)?.0.bytes;
+    match bytes == collection.bytes {
+        true => Ok(()),
+        false => Err(unrecoverable(format!("the value should have {} bytes, not {bytes}", collection.bytes))),
+    }
+}
+
+/// Returns the number of rows in a range, and the size of their values and of their keys beyond `prefix`.
+fn measure(
+    view: &dyn View,
+    space: Space,
+    (from, to): (&[u8], &[u8]),
+    prefix: usize,
+    proceed: Proceed<'_>,
+) -> Result<(u64, u64)> {
+    let (mut rows, mut bytes) = (0, 0);
+    let visit = |row: &[u8], value: &[u8]| {
+        (rows, bytes) = (rows + 1, bytes + (row.len() - prefix) as u64 + space.value_size(value)?);
+        proceed().map(ControlFlow::Continue)
+    };
+    try_scan(|scan| view.scan(from, to, scan), visit).map(|()| (rows, bytes))
+}
+
+fn measure_table(
+    view: &dyn View,
+    space: Space,
+    (slot, id): (u16, u64),
+    proceed: Proceed<'_>,
+) -> Result<(u64, u64)> {
+    let (from, to) = keys::table_range(space, slot, id, &[]);
+    measure(view, space, (&from, &to), keys::MEMBER_PREFIX_LEN, proceed)
+}
+
+/// Returns the number of members, pages and overflow rows that neither a key nor a garbage row refers to.
+///
+/// # Errors
+///
+/// Any error of `view`.
+pub fn count_leaked_rows(
+    view: &dyn View,
+    is_owned: &dyn Fn(u16) -> bool,
+    proceed: Proceed<'_>,
+) -> Result<u64> {
+    let (mut stored, mut referenced) = (0u64, 0);
+    let count_tree = |slot, id, mut stack: Vec<Reference>| {
+        let mut rows = 0;
+        while let Some(reference) = stack.pop() {
+            rows += 1;
+            if let Reference::Page(number) = reference {
+                let page = proceed().and_then(|()| view.get_shared(&keys::page(slot, id, number)))?;
+                stack.extend(
+                    page.and_then(|page| Page::parse(page).ok()?.references().ok()).unwrap_or_default(),
+                );
+            }
+        }
+        Ok::<u64, Error>(rows)
+    };
+    let visit = |row: &[u8], value: &[u8]| {
+        let Some(slot) = keys::slot_of(row).filter(|slot| is_owned(*slot)) else {
+            return proceed().map(ControlFlow::Continue);
+        };
+        if keys::is_part_of_collection(row) {
+            stored += 1;
+        } else if let Some((_, id)) = keys::decode_garbage(row) {
+            referenced += match Garbage::decode(value)?.rows {
+                Dropped::Chunks { .. } => 0,
+                Dropped::Members { space, .. } => 1 + measure_table(view, space, (slot, id), proceed)?.0,
+                Dropped::Subtrees(pages) => {
+                    count_tree(slot, id, pages.into_iter().map(Reference::Page).collect())?
+                }
+            };
+        } else if let Some(Layout { tables, root }) = keys::record_key(row).and_then(|_| layout_of(value)) {
+            referenced += tables.iter().map(|table| 1 + table.rows).sum::<u64>();
+            referenced += count_tree(
+                slot,
+                root.id,
+                root.page().and_then(|page| page.references()).unwrap_or_default(),
+            )?;
+        }
+        proceed().map(ControlFlow::Continue)
+    };
+    try_scan(|scan| scan_kinds(view, |kind| kind.purged, &[], scan), visit)?;
+    Ok(stored.saturating_sub(referenced))
+}
+
+/// Returns the layout of a record, if it is the header of a collection.
+pub fn layout_of(record: &[u8]) -> Option<Layout> {
+    let (_, offset) = record::decode_meta(record).ok().filter(|(meta, _)| meta.collection.is_some())?;
+    Layout::decode(&record[offset..]).map(|(layout, _)| layout)
+}
+
+/// Reads the value of `key`, including all of its chunks or elements, through `read`, and adds its size to `stats`. Rows
+/// that are missing are skipped, because the key may be deleted concurrently; see [`check_parts`].
+///
+/// # Errors
+///
+/// Returns errors from `read` and `list`.
+pub fn read_value(
+    key: &[u8],
+    read: &mut dyn FnMut(&[u8]) -> Result<Option<Record>>,
+    list: &ListFn<'_>,
+    stats: &Mutex<VerificationStats>,
+) -> Result<()> {
+    const PAGE_ROWS: usize = 64;
+    let Some(record) = read(&keys::record(key))? else { return Ok(()) };
+    let (meta, slot, mut ranges) = (&record.meta, slot(key), Vec::new());
+    match meta.chunks {
+        Some(layout) => {
+            ranges.push([layout.upload, layout.upload + 1].map(|id| keys::chunk(slot, id, 0)).into())
+        }
+        None => stats.lock().bytes += meta.size,
+    }
+    // Pages and rows in the index space have no checksum other than that of the LevelDB block that holds them.
+    if let Some(Layout { tables, root }) = layout_of(record.row()) {
+        let tables = tables.iter().filter(|_| space_of(meta.value_type) == Space::Values);
+        ranges.extend(tables.map(|table| keys::table_range(Space::Values, slot, table.id, &[])));
+        let overflow_rows = [root.id, root.id + 1].map(|id| keys::overflow(slot, id, 0).to_vec());
+        ranges.extend((root.id != 0).then(|| overflow_rows.into()));
+    }
+    while let Some((from, to)) = ranges.pop() {
+        let rows = list(&from, &to, PAGE_ROWS)?;
+        for row in &rows {
+            let chunk = read(row)?.filter(|_| meta.chunks.is_some());
+            stats.lock().bytes += chunk.map_or(0, |chunk| chunk.meta.size);
+        }
+        ranges.extend(rows.get(PAGE_ROWS - 1).map(|last| ([&last[..], &[0]].concat(), to)));
+    }
+    Ok(())
+}
