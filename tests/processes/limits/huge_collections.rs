@@ -1,11 +1,14 @@
-//! Every command on a huge collection completes or fails with a clear error, while another client (the bystander)
-//! continues to be served. The collection can be deleted with a single command, and its disk space is reclaimed.
+//! Commands on huge collections, and huge transactions, are sent to a follower in a group of three. They cause no
+//! election, and no error for another client (the bystander). A command may fail only at the limit on the size or the
+//! duration of a transaction. A collection can be deleted with a single command, and its disk space is reclaimed.
 //!
 //! Run these tests with `make test-huge-collections`. `CATSTORE_TEST_MEMBERS` sets the number of members.
 
-use catstore_harness::group::worker_status;
-use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Cluster, Node, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
+use catstore_harness::cgroup::Cgroup;
+use catstore_harness::group::{Group, worker_status};
+use catstore_harness::http_client::read_line;
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::{Node, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -13,31 +16,31 @@ const DEFAULT_MEMBERS: usize = 10_000_000;
 /// The number of members loaded per pipeline and per command.
 const PIPELINE_MEMBERS: usize = 10_000;
 const COMMAND_MEMBERS: usize = 2000;
-/// The number of arguments in `$members` and `$ids`, which is just below the per-command limit.
+/// The number of arguments in `$members` and `$ids`.
 const MAX_ARGUMENTS: usize = 65_000;
 /// The maximum disk usage of an empty worker. It allows for the current log segment, which holds the watch history,
 /// and a small index.
 const MAX_EMPTY_BYTES: u64 = (64 + 16) << 20;
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// When a command exceeds a limit, its error message contains one of these strings.
-const LIMIT_ERRORS: [&str; 4] = ["at most", "the limit is", "did not finish within", "too large"];
+/// A command that is marked `#` may visit this many rows, and one that is marked `!` must succeed.
+const MAX_ROWS: f64 = 50.0;
 
 /// Commands that apply to every collection type. See [`expand`] for the placeholders.
 const GENERIC_COMMANDS: &str = "TYPE $key; EXISTS $key; MEMORY USAGE $key; OBJECT ENCODING $key; EXPIRE $key 9999; \
-    PERSIST $key; KEYS *; SCAN 0; RANDOMKEY; COPY $key $other; MOVE $key 1; RENAME $key elsewhere; \
-    RENAME $key {k}renamed; RENAME {k}renamed $key";
+    PERSIST $key; KEYS *; SCAN 0; RANDOMKEY; COPY $key $other; DEL $other; !RENAME $key {k}renamed; \
+    !RENAME {k}renamed $key";
 
 #[test]
 #[ignore = "takes minutes"]
 fn hash() {
     check(
         |numbers| load_many("HSET", numbers, |number| format!("m{number} {number}")),
-        "HLEN $key; HGETALL $key; HKEYS $key; HVALS $key; HGET $key m$half; HEXISTS $key m$half; \
-         HSTRLEN $key m$half; HMGET $key $members; HSCAN $key 0 MATCH *x* COUNT $all; HRANDFIELD $key; \
-         HRANDFIELD $key $half WITHVALUES; HRANDFIELD $key -$all; HRANDFIELD $key 250000 WITHVALUES; \
-         HSETNX $key m$half 1; HINCRBY $key m$half 1; HINCRBYFLOAT $key m$half 0.5; HSET $key $members; \
-         HMSET $key $members; HDEL $key $members",
+        "HLEN $key; !HGETALL $key; !HKEYS $key; !HVALS $key; #HGET $key m$half; HEXISTS $key m$half; \
+         HSTRLEN $key m$half; !HMGET $key $members; !HSCAN $key 0 MATCH *x* COUNT $all; !HRANDFIELD $key; \
+         HRANDFIELD $key $half WITHVALUES; HRANDFIELD $key -$all; !HRANDFIELD $key 250000 WITHVALUES; \
+         HSETNX $key m$half 1; HINCRBY $key m$half 1; HINCRBYFLOAT $key m$half 0.5; !HSET $key $members; \
+         !HDEL $key $members",
     );
 }
 
@@ -46,14 +49,11 @@ fn hash() {
 fn list() {
     check(
         |numbers| load_many("RPUSH", numbers, |number| format!("m{number}")),
-        "LLEN $key; LRANGE $key 0 -1; LRANGE $key -250000 -1; LINDEX $key $half; LSET $key $half pivot; \
-         LPOS $key absent; LPOS $key absent RANK -1 COUNT 0; LINSERT $key BEFORE pivot x; \
-         LINSERT $key AFTER m100000 x; LREM $key 0 absent; LREM $key -1 pivot; LREM $key 1 m100000; \
-         LTRIM $key 0 $half; LTRIM $key 50000 -1; LPUSH $key $members; RPUSH $key $members; \
-         LPUSHX $key $members; RPUSHX $key $members; LPOP $key $all; RPOP $key $all; LPOP $key 40000; \
-         RPOP $key 40000; LMPOP 1 $key LEFT COUNT $all; BLMPOP 1 1 $key RIGHT COUNT $all; BLPOP $key 1; \
-         BRPOP $key 1; LMOVE $key $key LEFT RIGHT; BLMOVE $key $other RIGHT LEFT 1; RPOPLPUSH $key $key; \
-         BRPOPLPUSH $key $other 1",
+        "LLEN $key; !LRANGE $key 0 -1; #LINDEX $key $half; #LRANGE $key $half $half; !LSET $key $half pivot; \
+         !LPOS $key absent; !LPOS $key absent RANK -1 COUNT 0; !LINSERT $key BEFORE pivot x; !LREM $key 0 absent; \
+         !LREM $key -1 pivot; !LTRIM $key 0 $half; !LTRIM $key 50000 -1; !LPUSH $key $members; \
+         !RPUSH $key $members; !LPOP $key $tenth; !RPOP $key 40000; !BLMPOP 1 1 $key RIGHT COUNT $tenth; \
+         BLPOP $key 1; LMOVE $key $key LEFT RIGHT; BLMOVE $key $other RIGHT LEFT 1",
     );
 }
 
@@ -62,12 +62,12 @@ fn list() {
 fn set() {
     check(
         |numbers| load_many("SADD", numbers, |number| format!("m{number}")),
-        "SCARD $key; SMEMBERS $key; SISMEMBER $key m$half; SMISMEMBER $key $members; \
-         SSCAN $key 0 MATCH *x* COUNT $all; SRANDMEMBER $key $half; SRANDMEMBER $key -$all; \
-         SRANDMEMBER $key 250000; SUNION $key $key; SINTER $key $key; SDIFF $key $key; SINTERCARD 2 $key $key; \
-         SUNIONSTORE $other $key $key; SINTERSTORE $other $key $key; SDIFFSTORE $other $key $other; \
-         ZUNION 1 $key; ZINTERSTORE $other 2 $key $key; SMOVE $key $other m$half; SINTER $key $other; \
-         SPOP $key $all; SPOP $key 80000; SPOP $key; SREM $key $members; SADD $key $members",
+        "SCARD $key; !SMEMBERS $key; #SISMEMBER $key m$half; !SMISMEMBER $key $members; \
+         !SSCAN $key 0 MATCH *x* COUNT $all; SRANDMEMBER $key $half; SRANDMEMBER $key -$all; \
+         !SRANDMEMBER $key 250000; SUNION $key $key; SINTER $key $key; SDIFF $key $key; SINTERCARD 2 $key $key; \
+         SUNIONSTORE $other $key $key; SINTERSTORE $other $key $key; SDIFFSTORE $other $key $other; ZUNION 1 $key; \
+         DEL $other; !SMOVE $key $other m$half; !SINTER $key $other; !SPOP $key $tenth; SPOP $key; \
+         !SREM $key $members; !SADD $key $members",
     );
 }
 
@@ -76,18 +76,14 @@ fn set() {
 fn sorted_set() {
     check(
         |numbers| load_many("ZADD", numbers, |number| format!("{number} m{number}")),
-        "ZCARD $key; ZSCORE $key m$half; ZMSCORE $key $members; ZRANK $key m$half; ZREVRANK $key m$half; \
-         ZCOUNT $key 0 $half; ZLEXCOUNT $key [m5 +; ZRANGE $key 0 -1 WITHSCORES; ZRANGE $key $half $half; \
-         ZREVRANGE $key 0 250000; ZRANGEBYSCORE $key -inf +inf; ZREVRANGEBYSCORE $key +inf -inf LIMIT $half 1; \
-         ZRANGEBYLEX $key [x +; ZREVRANGEBYLEX $key + [x; ZRANGESTORE $other $key 0 -1; \
-         ZRANGESTORE $other $key 0 70000; ZSCAN $key 0 MATCH *x* COUNT $all; ZRANDMEMBER $key $half WITHSCORES; \
-         ZRANDMEMBER $key -$all; ZUNION 2 $key $key; ZINTER 2 $key $key; ZDIFF 2 $key $key; \
-         ZINTERCARD 2 $key $key; ZUNIONSTORE $other 1 $key; ZINTERSTORE $other 2 $key $key; \
-         ZDIFFSTORE $other 2 $key $other; ZINCRBY $key 1 m$half; ZADD $key $ids; ZREM $key $members; \
-         ZREMRANGEBYRANK $key 0 $half; ZREMRANGEBYSCORE $key 0 $half; ZREMRANGEBYSCORE $key 1000 $half; \
-         ZREMRANGEBYLEX $key [m5 +; ZREMRANGEBYRANK $key 0 40000; ZPOPMIN $key $all; ZPOPMAX $key $all; \
-         ZPOPMAX $key 40000; ZMPOP 1 $key MIN COUNT $all; BZMPOP 1 1 $key MAX COUNT $all; BZPOPMIN $key 1; \
-         BZPOPMAX $key 1",
+        "ZCARD $key; #ZSCORE $key m$half; !ZMSCORE $key $members; #ZRANK $key m$half; #ZREVRANK $key m$half; \
+         #ZCOUNT $key $tenth $half; #ZRANGE $key $half $half; #ZREVRANGEBYSCORE $key +inf -inf LIMIT $half 1; \
+         !ZRANGE $key 0 -1 WITHSCORES; !ZREVRANGE $key 0 250000; ZRANGESTORE $other $key 0 -1; \
+         !ZRANGESTORE $other $key 0 250000; !ZSCAN $key 0 MATCH *x* COUNT $all; ZRANDMEMBER $key $half WITHSCORES; \
+         ZRANDMEMBER $key -$all; ZUNION 2 $key $key; ZINTER 2 $key $key; ZDIFF 2 $key $key; ZINTERCARD 2 $key $key; \
+         ZUNIONSTORE $other 1 $key; ZDIFFSTORE $other 2 $key $other; !ZREMRANGEBYSCORE $key 0 $tenth; \
+         ZINCRBY $key 1 m$half; !ZADD $key $ids; !ZREM $key $members; ZREMRANGEBYRANK $key 0 $half; \
+         !ZPOPMIN $key 40000; !ZPOPMAX $key 40000; BZMPOP 1 1 $key MAX COUNT $tenth; BZPOPMIN $key 1",
     );
 }
 
@@ -97,17 +93,67 @@ fn stream() {
     // `XADD` adds only one entry at a time, so each entry needs its own command.
     check(
         |numbers| numbers.iter().map(|number| format!("XADD {KEY} {number} f {number}")).collect(),
-        "XLEN $key; XRANGE $key - +; XREVRANGE $key + -; XRANGE $key $half + COUNT 250000; XREAD STREAMS $key 0; \
-         XREAD BLOCK 1 STREAMS $key 0; XGROUP CREATE $key g 0; XREADGROUP GROUP g a STREAMS $key >; \
-         XREADGROUP GROUP g a NOACK STREAMS $key >; XREADGROUP GROUP g a COUNT 30000 STREAMS $key >; \
-         XREADGROUP GROUP g a COUNT 30000 STREAMS $key >; XREADGROUP GROUP g a STREAMS $key 0; XPENDING $key g; \
-         XPENDING $key g IDLE 9999999 - + $all a; XINFO STREAM $key; XINFO STREAM $key FULL COUNT 0; \
-         XINFO GROUPS $key; XINFO CONSUMERS $key g; XCLAIM $key g b 0 $ids FORCE; \
-         XAUTOCLAIM $key g b 0 0 COUNT $all; XGROUP DELCONSUMER $key g a; XACK $key g $ids; \
-         XGROUP SETID $key g 0; XGROUP DESTROY $key g; XDEL $key $ids; XTRIM $key MAXLEN 1; \
-         XTRIM $key MINID $all; XTRIM $key MAXLEN ~ 1 LIMIT 0; XADD $key MAXLEN 1 * f v; \
-         XADD $key MINID ~ $all * f v; XSETID $key 99999999999999",
+        "XLEN $key; !XRANGE $key - +; !XREVRANGE $key + -; #XRANGE $key $half + COUNT 1; !XREAD STREAMS $key 0; \
+         !XREAD BLOCK 1 STREAMS $key 0; XGROUP CREATE $key g 0; !XREADGROUP GROUP g a STREAMS $key >; \
+         !XREADGROUP GROUP g a NOACK STREAMS $key >; !XREADGROUP GROUP g a COUNT 100000 STREAMS $key >; \
+         !XREADGROUP GROUP g a STREAMS $key 0; !XPENDING $key g; !XPENDING $key g IDLE 9999999 - + $all a; \
+         !XINFO STREAM $key; XINFO STREAM $key FULL COUNT 0; XINFO GROUPS $key; XINFO CONSUMERS $key g; \
+         !XCLAIM $key g b 0 $ids FORCE; !XAUTOCLAIM $key g b 0 0 COUNT $all; !XGROUP DELCONSUMER $key g a; \
+         !XACK $key g $ids; !XGROUP DESTROY $key g; !XDEL $key $ids; !XTRIM $key MINID $half; \
+         !XADD $key MAXLEN 1 * f v; XSETID $key 99999999999999",
     );
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn long_transactions() {
+    let target = Target::start(None);
+    let mut redis = target.connect();
+    target.phase("500,000 commands", || {
+        let commands: Vec<_> = (0..500_000).map(|number| format!("SET key{number} {number}")).collect();
+        assert!(redis.transaction(&commands) == Value::Array(vec![Value::ok(); commands.len()]));
+    });
+    target.phase("a slow script that writes 100 MiB", || {
+        let script = "for i = 1, 102400 do redis.call('set', 'large' .. i, ('x'):rep(1024)) end \
+            local sum = 0 for i = 1, ARGV[1] + 0 do sum = sum + i % 7 end return 1";
+        // Scripts have no clock, so the loop is lengthened until it is slow enough.
+        let mut rounds = 2e7;
+        loop {
+            let started = Instant::now();
+            assert_eq!(redis.call(&["EVAL", script, "0", &rounds.to_string()]), Value::Integer(1));
+            match started.elapsed() > Duration::from_secs(7) {
+                true => break,
+                false => rounds *= 1.4,
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn replies_larger_than_memory() {
+    const ELEMENTS: usize = 2 << 20;
+    let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
+    cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(512 << 20).to_string()));
+    let target = Target::start(Some(&cgroups));
+    let (mut redis, value) = (target.connect(), "v".repeat(1024));
+    for (write, read, scalars) in
+        [("HSET", "HGETALL $key", 2 * ELEMENTS), ("RPUSH", "LRANGE $key 0 -1", ELEMENTS)]
+    {
+        target.phase(write, || {
+            let element =
+                |number| if write == "HSET" { format!(" {number} {value}") } else { format!(" {value}") };
+            for start in (0..ELEMENTS).step_by(1024) {
+                let elements: String = (start..start + 1024).map(element).collect();
+                assert!(matches!(
+                    redis.query(&format!("{write} {KEY}{elements}")).unwrap(),
+                    Value::Integer(_)
+                ));
+            }
+        });
+        target.phase(read, || assert_eq!(count_scalars(&mut redis, &expand(read, ELEMENTS)), Ok(scalars)));
+        redis.call(&["DEL", KEY]);
+    }
 }
 
 const KEY: &str = "{k}huge";
@@ -125,6 +171,7 @@ fn expand(command: &str, count: usize) -> String {
     };
     let command = command.replace("$key", KEY).replace("$other", "{k}other");
     let command = command.replace("$half", &(count / 2).to_string()).replace("$all", &count.to_string());
+    let command = command.replace("$tenth", &(count / 10).to_string());
     command.replace("$members", &spread("m")).replace("$ids", &spread(""))
 }
 
@@ -158,67 +205,121 @@ fn fill_set() -> String {
     format!("SADD {{k}}set {}", neighbor_members())
 }
 
-/// Runs one phase of a test concurrently with the bystander, and prints its duration.
-fn phase(name: &str, worker: &Node, action: impl FnOnce()) {
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
+/// Runs a command without keeping its reply. Returns the number of scalars in the reply, or the error.
+fn count_scalars(redis: &mut Redis, command: &str) -> Result<usize, String> {
+    redis.send(&encode_command(&command.split(' ').collect::<Vec<_>>())).unwrap();
+    let (mut remaining, mut scalars) = (1, 0);
+    while remaining > 0 {
+        let line = read_line(&mut redis.0).unwrap();
+        match (line.split_at(1), line[1..].parse::<usize>()) {
+            (("-", error), _) => return Err(error.to_owned()),
+            (("*", _), Ok(length)) => remaining += length,
+            (("$", _), Ok(length)) => {
+                scalars += usize::from(read_line(&mut redis.0).unwrap().len() == length)
+            }
+            _ => scalars += 1,
         }
+        remaining -= 1;
     }
-    let (stop, started, port) = (AtomicBool::new(false), Instant::now(), worker.port);
-    let slowest = std::thread::scope(|scope| {
-        let (bystander, guard) = (scope.spawn(|| run_bystander(port, &stop)), StopOnDrop(&stop));
-        action();
-        drop(guard);
-        bystander.join().unwrap()
-    });
-    let (elapsed, disk, memory) =
-        (started.elapsed(), disk_usage(worker) >> 20, peak_rss_bytes(worker.pid()) >> 20);
-    println!(
-        "{name}: {elapsed:.1?}; slowest bystander round {slowest:.1?}; {disk} MiB on disk; peak memory {memory} MiB"
-    );
+    Ok(scalars)
+}
+
+struct Target {
+    group: Group,
+    leader: usize,
+}
+
+impl Target {
+    fn start(cgroups: Option<&[Cgroup]>) -> Target {
+        let mut group = Group::start(3, &["--watch-history", "2s"]);
+        for (worker, cgroup) in group.workers.iter_mut().zip(cgroups.unwrap_or_default()) {
+            worker.stop();
+            worker.spec.cgroup_procs = Some(cgroup.procs_file());
+            worker.restart();
+        }
+        let target = Target { leader: group.wait_stable(), group };
+        target.connect().pipeline(&[fill_set(), format!("HSET {{k}}hash {}", neighbor_members())]);
+        target
+    }
+
+    fn leader(&self) -> &Node {
+        &self.group.workers[self.leader]
+    }
+
+    fn follower(&self) -> &Node {
+        &self.group.workers[(self.leader + 1) % 3]
+    }
+
+    fn connect(&self) -> Redis {
+        Redis::connect(self.follower().port).unwrap()
+    }
+
+    fn rows_read(&self) -> f64 {
+        counter(&self.leader().get("/metrics").text(), "catstore_rows_read_total")
+    }
+
+    /// Runs one phase of a test concurrently with the bystander, and prints its duration.
+    fn phase(&self, name: &str, action: impl FnOnce()) {
+        struct StopOnDrop<'a>(&'a AtomicBool);
+        impl Drop for StopOnDrop<'_> {
+            fn drop(&mut self) {
+                self.0.store(true, Ordering::Relaxed);
+            }
+        }
+        let (stop, started, port) = (AtomicBool::new(false), Instant::now(), self.follower().port);
+        let term = worker_status(self.leader())["term"].clone();
+        let slowest = std::thread::scope(|scope| {
+            let (bystander, guard) = (scope.spawn(|| run_bystander(port, &stop)), StopOnDrop(&stop));
+            action();
+            drop(guard);
+            bystander.join().unwrap()
+        });
+        let (elapsed, disk) = (started.elapsed(), disk_usage(self.leader()) >> 20);
+        let memory =
+            self.group.workers.iter().map(|worker| peak_rss_bytes(worker.pid()) >> 20).max().unwrap();
+        println!(
+            "{name}: {elapsed:.1?}; bystander {slowest:.1?}; {disk} MiB on disk; peak memory {memory} MiB"
+        );
+        assert_eq!(worker_status(self.leader())["term"], term, "there was an election");
+    }
 }
 
 /// Tests one collection type. `load` returns the commands that add the given members. `commands` is a
 /// semicolon-separated list of the commands to test.
 fn check(load: fn(&[usize]) -> Vec<String>, commands: &str) {
     let count = std::env::var("CATSTORE_TEST_MEMBERS").map_or(DEFAULT_MEMBERS, |text| text.parse().unwrap());
-    assert!(count >= 400_000, "the collection must be large enough that the commands do not empty it");
-    let cluster = Cluster::start_with(&["--watch-history", "2s"]);
-    let (worker, mut redis) = (&cluster.worker, Redis::connect(cluster.worker.port).unwrap());
-    redis.pipeline(&[fill_set(), format!("HSET {{k}}hash {}", neighbor_members())]);
-
-    phase("load", worker, || {
+    assert!(count >= 1_000_000, "the collection must be large enough that the commands do not empty it");
+    let target = Target::start(None);
+    let (worker, mut redis) = (target.leader(), target.connect());
+    target.phase("load", || {
         for start in (1..=count).step_by(PIPELINE_MEMBERS) {
             let numbers: Vec<_> = (start..=count).take(PIPELINE_MEMBERS).collect();
             let replies = redis.pipeline(&load(&numbers));
             assert_eq!(replies.iter().find(|reply| matches!(reply, Value::Error(_))), None);
         }
     });
-    phase("commands", worker, || {
-        let page = worker.get("/kv/%7Bk%7Dhuge?limit=10000").assert_status(200).json();
-        assert!(page["length"] == count && page["cursor"].is_string());
-        assert_eq!(cluster.run(&["stat", KEY, "--json"]).assert_exit(0).json()["length"], count);
-        for command in GENERIC_COMMANDS.split("; ").chain(commands.split("; ")) {
-            let (expanded, started) = (expand(command, count), Instant::now());
-            let error = match redis.query(&expanded).unwrap() {
-                Value::Error(error) => error,
-                _ => String::new(),
-            };
-            println!("{:>8} ms  {command}  {error}", started.elapsed().as_millis());
-            assert!(
-                error.is_empty() || LIMIT_ERRORS.iter().any(|text| error.contains(text)),
-                "unclear error"
-            );
-        }
-    });
-    phase("delete", worker, || {
+    let page = worker.get("/kv/%7Bk%7Dhuge?limit=10000").assert_status(200).json();
+    assert!(page["length"] == count && page["cursor"].is_string());
+    // The bystander would add to the number of rows.
+    for command in commands.split("; ").filter_map(|command| command.strip_prefix('#')) {
+        let before = target.rows_read();
+        count_scalars(&mut redis, &expand(command, count)).unwrap();
+        let rows = target.rows_read() - before;
+        println!("{command}: {rows} rows");
+        assert!((1.0..=MAX_ROWS).contains(&rows));
+    }
+    for command in GENERIC_COMMANDS.split("; ").chain(commands.split("; ")) {
+        let expanded = expand(command.trim_start_matches(['!', '#']), count);
+        target.phase(command, || {
+            if let Err(error) = count_scalars(&mut redis, &expanded) {
+                println!("{error}");
+                assert!(!command.starts_with(['!', '#']) && error.contains("--max-transaction-"));
+            }
+        });
+    }
+    target.phase("delete", || {
         assert_eq!(redis.call(&["DEL", KEY]), Value::Integer(1));
-        assert_eq!(redis.call(&["EXISTS", KEY]), Value::Integer(0));
         redis.call(&["DEL", "{k}other"]);
-    });
-    phase("cleanup", worker, || {
         wait_up_to(RECLAIM_TIMEOUT, "the rows are deleted", || {
             sleep_ms(200);
             (worker_status(worker)["unreferenced_bytes"] == 0).then_some(())
@@ -230,4 +331,5 @@ fn check(load: fn(&[usize]) -> Vec<String>, commands: &str) {
         (disk_usage(worker) < MAX_EMPTY_BYTES).then_some(())
     });
     println!("reclaim: {:.1?}; {} MiB on disk", started.elapsed(), disk_usage(worker) >> 20);
+    target.group.env.run_at(worker, &["verify"]).assert_exit(0);
 }

@@ -39,8 +39,10 @@ fn a_sparse_bitmap_of_the_maximum_length_is_cheap() {
     assert_eq!(query("BITCOUNT copy 1 -1"), Value::Integer(1));
     assert_eq!(query("BITPOS copy 1"), Value::Integer(u32::MAX.into()));
     query("APPEND bits x").assert_error("maximum allowed size");
-    query("GET bits").assert_error("GETRANGE");
-    query("BITOP NOT copy bits").assert_error("limited to 8 MiB");
+    assert_eq!(query("SETBIT shorter 600000000 1"), Value::Integer(0));
+    assert!(
+        matches!(query("GET shorter"), Value::Bulk(bits) if bits.len() == 75_000_001 && bits.ends_with(&[0, 128]))
+    );
     let last = cluster.master.request("GET", "/kv/bits", &[("Range", "bytes=-2")], None);
     assert_eq!(last.assert_status(206).body, [0, 1]);
 }

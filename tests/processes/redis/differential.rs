@@ -185,6 +185,45 @@ const SCRIPT_COMMANDS: &[&str] = &[
     // Each node has its own cache, so no sequence depends on what another client loaded.
     "SCRIPT FLUSH ; SCRIPT LOAD return(1)|return(2) ; SCRIPT EXISTS $digest x ; EVALSHA|EVALSHA_RO $digest 0",
 ];
+/// Commands for collections that grow past every threshold: packing, the levels of a tree, overflow rows, background
+/// deletion, moving members, long transactions and streamed replies. A leading `~` repeats an item.
+const LARGE_COMMANDS: &[&str] = &[
+    "LPUSH|RPUSH l ~$blob",
+    "LPUSH|RPUSH l ~$element",
+    "LPOP|RPOP l $count",
+    "LINDEX l $position ; LSET l $position $blob ; LLEN l",
+    "LINSERT l BEFORE|AFTER $long $blob",
+    "LREM l $position $element",
+    "LPOS l $element RANK $count COUNT $count",
+    "LRANGE l $position $position ; LRANGE l 0 -1",
+    "LTRIM l $count -1|-2|-100|-900",
+    "ZADD z ~$position+$long",
+    "ZADD z GT|NX|CH ~$position+$long",
+    "ZADD lex ~0+$long",
+    "ZREM|ZMSCORE z ~$long",
+    "ZRANK|ZREVRANK z|lex $long ; ZCOUNT z $position $position ; ZRANGE z 0 -1 WITHSCORES",
+    "ZRANGE z $position $position ?BYSCORE ?REV ?WITHSCORES",
+    "ZRANGEBYSCORE|ZREVRANGEBYSCORE z $position $position LIMIT $count $count",
+    "ZREMRANGEBYRANK|ZREMRANGEBYSCORE z $position $position",
+    "ZLEXCOUNT|ZRANGEBYLEX|ZREVRANGEBYLEX|ZREMRANGEBYLEX lex $between $between",
+    "ZPOPMIN|ZPOPMAX z $count",
+    "ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE z 2 z lex|s",
+    "HSET h ~$long+$blob",
+    "HDEL|HMGET h ~$long ; HLEN h ; HGETALL|HKEYS h",
+    "SADD s ~$long",
+    "SREM|SMISMEMBER s ~$long ; SMEMBERS s",
+    "EVAL $churn 2 h s $count",
+    "EVAL $append 1 x $count $blob ; XGROUP CREATE x g 0",
+    "XREADGROUP GROUP g a|b COUNT $count STREAMS x > ; XPENDING x g",
+    "XACK x g ~$entry ; XPENDING x g $entry + $count ?a",
+    "XAUTOCLAIM x g a|b 0 $entry COUNT $count JUSTID",
+    "XDEL x ~$entry ; XRANGE x - +",
+    "XREVRANGE x $entry - COUNT $count ; XLEN x",
+    "XTRIM x MAXLEN+$count|MINID+$entry",
+    "XGROUP DELCONSUMER+x+g+a|DESTROY+x+g",
+    "COPY l copy REPLACE ; RENAME copy l ; COPY z copy ; RENAME copy z ; COPY x copy ; RENAME copy x",
+    "DEL l|z|h|s|x|lex|missing",
+];
 /// Each command is drawn from one of these lists.
 const FAMILIES: &[&[&str]] = &[
     COMMANDS,
@@ -234,6 +273,12 @@ type Command = Vec<String>;
 
 fn pick<'a>(rng: &mut Rng, choices: &[&'a str]) -> &'a str {
     choices[rng.below(choices.len() as u64) as usize]
+}
+
+/// Returns a number below 4,096. Each order of magnitude is about equally likely.
+fn magnitude(rng: &mut Rng) -> u64 {
+    let limit = 4 << rng.below(11);
+    rng.below(limit)
 }
 
 fn argument(rng: &mut Rng, template: &str) -> String {
@@ -296,6 +341,21 @@ fn argument(rng: &mut Rng, template: &str) -> String {
         // No key may expire during the run, and relative times must be far from the absolute ones.
         "$ttl" => pick(rng, &["10000000", "20000000", "30000000", "0", "-5", "9223372036854775807", "x"]),
         "$time" => pick(rng, &["4000000000", "4100000000", "4200000000", "x"]),
+        "$count" => return (1 + magnitude(rng)).to_string(),
+        "$position" => return format!("{}{}", pick(rng, &["", "-"]), 1 + magnitude(rng)),
+        "$entry" => return format!("1-{}", magnitude(rng)),
+        "$long" => {
+            let number = magnitude(rng);
+            return "m".repeat([1, 1, 1, 1, 1, 70, 70, 300][number as usize % 8]) + &number.to_string();
+        }
+        "$between" => return pick(rng, &["[", "("]).to_owned() + &argument(rng, "$long"),
+        "$blob" if rng.below(300) == 0 => return "b".repeat(400_000),
+        "$blob" => return argument(rng, "$long"),
+        "$append" => "for i = 1, ARGV[1] + 0 do redis.call('xadd', KEYS[1], '1-*', i, ARGV[2]:sub(-400)) end",
+        "$churn" => {
+            "for i = 1, 4 * ARGV[1] do redis.call('hset', KEYS[1], i, i) redis.call('hdel', KEYS[1], i) \
+             redis.call('sadd', KEYS[2], 'c' .. i) redis.call('srem', KEYS[2], 'c' .. i) end"
+        }
         literal => literal,
     }
     .to_owned()
@@ -312,9 +372,10 @@ fn expand(rng: &mut Rng, template: &str) -> Command {
         if item.starts_with('?') && rng.below(3) > 0 {
             continue;
         }
+        let (count, item) = item.strip_prefix('~').map_or((1, item), |item| (1 + magnitude(rng), item));
         let choices: Vec<&str> = item.strip_prefix('?').unwrap_or(item).split('|').collect();
-        for template in pick(rng, &choices).split('+') {
-            command.push(argument(rng, template));
+        for _ in 0..count {
+            command.extend(pick(rng, &choices).split('+').map(|template| argument(rng, template)));
         }
     }
     command
@@ -634,6 +695,30 @@ fn random_commands_get_the_same_replies_as_from_redis_in_resp2() {
 #[test]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
     compare_random_commands("3");
+}
+
+#[test]
+fn large_collections_get_the_same_replies_as_from_redis() {
+    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let mut clients = [(&servers.cluster.worker, "2"), (&servers.cluster.master, "3")]
+        .map(|(node, protocol)| servers.connect(node.port, protocol));
+    let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
+    // One transaction that spans entries, and a reply that is streamed.
+    let fill = ["RPUSH".to_owned(), "l".into()]
+        .into_iter()
+        .chain((0..30_000).map(|number| format!("{number:0200}")));
+    let read = expand(&mut rng, "LRANGE l 0 -1");
+    let mut pipeline = vec![fill.collect(), read.clone()];
+    for step in 0..steps {
+        let [ours, theirs] = clients[step % 2].send(&pipeline);
+        let difference = first_difference(&pipeline, &ours, &theirs);
+        assert!(difference.is_none(), "step {step}: {:.3000}", difference.unwrap());
+        pipeline = match step {
+            0 => vec![read.clone(), expand(&mut rng, "LTRIM l 100 2000")],
+            _ => generate(&mut rng, LARGE_COMMANDS),
+        };
+    }
+    servers.cluster.run(&["verify"]).assert_exit(0);
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn add_group(cluster: &Cluster) -> Node {
 
 #[test]
 fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let mut redis = connect(&cluster.worker);
     fill(&mut redis, "plain", 100, &["x"]);
     fill(&mut redis, "plain", 30, &["x", "EX", "1000"]);
@@ -94,7 +94,7 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     for command in ["PERSIST plain0", "DEL plain1", "COPY plain2 copy DB 3"] {
         assert_eq!(redis.query(command).unwrap(), Value::Integer(1));
     }
-    // This transaction exceeds the work limit halfway and is rolled back.
+    // This transaction exceeds the size limit halfway and is rolled back.
     assert_eq!(redis.query("MULTI").unwrap(), ok());
     redis.query("SETRANGE sparse 1000000 x").unwrap();
     (0..50).for_each(|index| drop(redis.query(&format!("BITOP NOT aborted{index} sparse")).unwrap()));

@@ -2,7 +2,7 @@
 //! available.
 
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Cluster, Group, TestEnv, slot_counts, wait_until};
+use catstore_harness::{Cluster, Node, TestEnv, slot_counts, wait_until};
 
 const MIB: usize = 1 << 20;
 
@@ -12,36 +12,52 @@ fn with_keys(command: &str, count: usize, length: usize, value: Option<&str>) ->
     [command.to_owned()].into_iter().chain((0..count).flat_map(arguments).flatten()).collect()
 }
 
+/// Starts a master and a worker with the smallest `--max-transaction-size`.
+fn start_limited(env: &TestEnv) -> [Node; 2] {
+    let limit = ["--max-transaction-size", "16MiB"];
+    let master = env.start("master", &limit);
+    [env.worker_with(&master, &limit), master]
+}
+
 #[test]
 fn oversized_requests_are_rejected_before_they_reach_the_log() {
-    let group = Group::start(3, &[]);
-    let value = "v".repeat(MIB);
-    for node in [&group.workers[0], &group.master] {
+    let (env, value) = (TestEnv::new(), "v".repeat(MIB));
+    let nodes = start_limited(&env);
+    for node in &nodes {
         let mut client = Redis::connect(node.port).unwrap();
         for command in ["MSET", "MSETNX"] {
-            client.call(&with_keys(command, 17, 4, Some(&value))).assert_error("limited to 8 MiB");
+            client.call(&with_keys(command, 17, 4, Some(&value))).assert_error("limited to 16 MiB");
         }
         for command in ["DEL", "WATCH"] {
-            client.call(&with_keys(command, 4200, 4000, None)).assert_error("limited to 8 MiB");
-            client.call(&with_keys(command, 40_000, 6, None)).assert_error("limited to 32768 keys");
+            client.call(&with_keys(command, 4400, 4000, None)).assert_error("limited to 16 MiB");
+            client.call(&with_keys(command, 140_000, 6, None)).assert_error("limited to 131072 keys");
         }
         client.transaction(&["SET a 1"]).assert_error("EXECABORT");
         let huge = "v".repeat(17 * MIB);
         for command in [&["APPEND", "a", &huge][..], &["GETSET", "a", &huge], &["SET", "a", &huge, "KEEPTTL"]]
         {
-            client.call(command).assert_error("limited to 8 MiB");
+            client.call(command).assert_error("limited to 16 MiB");
         }
         // Watched keys and queued commands are each within the limit, but not together.
-        assert_eq!(client.call(&with_keys("WATCH", 1500, 4000, None)), Value::ok());
-        client.transaction(&vec![format!("SET a {value}"); 4]).assert_error("limited to 8 MiB");
+        assert_eq!(client.call(&with_keys("WATCH", 3000, 4000, None)), Value::ok());
+        client.transaction(&vec![format!("SET a {value}"); 8]).assert_error("limited to 16 MiB");
 
-        let mut expanding = vec![format!("SET source {}", "v".repeat(MIB))];
-        expanding.extend((0..2000).map(|number| format!("COPY source k{number}")));
-        client.transaction(&expanding).assert_error("at most 32 MiB");
+        let mut expanding = vec!["SETRANGE source 1000000 x".to_owned()];
+        expanding.extend((0..20).map(|number| format!("BITOP NOT k{number} source")));
+        client.transaction(&expanding).assert_error("--max-transaction-size");
         assert_eq!(client.query("DBSIZE").unwrap(), Value::Integer(0));
     }
-    group.wait_stable();
-    group.workers[1].put("after", "1").assert_status(201);
+    nodes[1].put("after", "1").assert_status(201);
+}
+
+/// Bloom filters and the pipelines of redis-py, which are transactions by default, look like this.
+#[test]
+fn transaction_may_have_many_commands_on_one_key() {
+    let cluster = Cluster::start();
+    let commands: Vec<_> = (0..48_000).map(|bit| format!("SETBIT filter {bit} 1")).collect();
+    let mut client = Redis::connect(cluster.master.port).unwrap();
+    assert!(client.transaction(&commands) == Value::Array(vec![Value::Integer(0); commands.len()]));
+    assert_eq!(client.query("BITCOUNT filter").unwrap(), Value::Integer(48_000));
 }
 
 #[test]
@@ -54,19 +70,17 @@ fn expensive_commands_in_a_pipeline_are_spread_over_log_entries() {
 }
 
 #[test]
-fn replies_are_limited() {
-    let cluster = Cluster::start();
-    cluster.worker.put("chunked", "v".repeat(8 * MIB));
-    cluster.worker.put("inline", "v".repeat(MIB));
-    for node in [&cluster.worker, &cluster.master] {
+fn replies_that_cannot_be_streamed_are_limited() {
+    let env = TestEnv::new();
+    let nodes = start_limited(&env);
+    nodes[0].put("inline", "v".repeat(MIB));
+    for node in &nodes {
         let mut client = Redis::connect(node.port).unwrap();
-        for key in ["chunked", "inline"] {
-            let mget = format!("MGET{}", format!(" {key}").repeat(80));
-            client.query(&mget).unwrap().assert_error("limited to 64 MiB");
-            client.transaction(&[&format!("EXPIRE {key} 1000"), &mget]).assert_error("EXECABORT");
-            assert_eq!(client.query(&format!("TTL {key}")).unwrap(), Value::Integer(-1));
-        }
-        client.transaction(&["COMMAND"; 10_000]).assert_error("limited to 8 MiB");
+        let mget = format!("MGET{}", " inline".repeat(20));
+        client.query(&mget).unwrap().assert_error("16 MiB");
+        client.transaction(&["EXPIRE inline 1000", &mget]).assert_error("EXECABORT");
+        assert_eq!(client.query("TTL inline").unwrap(), Value::Integer(-1));
+        client.transaction(&["COMMAND"; 10_000]).assert_error("limited to 16 MiB");
     }
 }
 
@@ -90,11 +104,11 @@ fn max_value_applies_to_every_command() {
 }
 
 #[test]
-fn largest_row_can_be_migrated_and_cloned() {
+fn large_value_of_a_transaction_can_be_migrated_and_cloned() {
     let env = TestEnv::new();
     let master = env.master();
     let first = env.worker(&master);
-    let value = "v".repeat(8 * MIB - 100);
+    let value = "v".repeat(20 * MIB);
     let mut client = Redis::connect(first.port).unwrap();
     for key in ["{a}1", "{a}2", "{a}3"] {
         assert_eq!(client.call(&["MSET", key, &value, "{a}", "1"]), Value::ok());

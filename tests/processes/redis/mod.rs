@@ -7,6 +7,7 @@ mod differential;
 mod keyspace;
 mod limits;
 mod linearizability;
+mod long_transactions;
 mod malformed_requests;
 mod pubsub;
 mod scripts;

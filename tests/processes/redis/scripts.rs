@@ -184,7 +184,7 @@ fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
 
 #[test]
 fn looping_scripts_cause_no_election_and_no_errors_for_others() {
-    let cluster = TenantCluster::start(3);
+    let cluster = TenantCluster::start_with(3, |_, spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "1s"));
     let log_in = |token: Token| {
         let mut redis = connect(&cluster.master);
         assert_eq!(redis.call(&["AUTH", token.secret]), Value::ok());
@@ -193,7 +193,8 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
     let (terms, stopped, until) =
         (cluster.terms(), AtomicUsize::new(0), Instant::now() + Duration::from_secs(6));
     std::thread::scope(|scope| {
-        for (token, command) in [(WRITER, "EVAL"), (PREFIX_WRITER, "EVAL"), (READER, "EVAL_RO")].repeat(20) {
+        let restricted = [(PREFIX_WRITER, "EVAL"), (READER, "EVAL_RO")].repeat(20);
+        for (token, command) in restricted.into_iter().chain([(WRITER, "EVAL"); 2]) {
             let (mut redis, stopped) = (log_in(token), &stopped);
             scope.spawn(move || {
                 while Instant::now() < until {

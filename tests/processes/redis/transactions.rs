@@ -167,11 +167,11 @@ fn multi_across_groups_can_be_split_per_group() {
 
 #[test]
 fn aborted_transaction_does_not_flush_the_database() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let mut redis = Redis::connect(cluster.worker.port).unwrap();
     redis.query("SET k v").unwrap();
     redis.query(&format!("CLIENT SETNAME {}", "n".repeat(1000))).unwrap();
-    let commands = [vec!["FLUSHALL"], vec!["CLIENT GETNAME"; 9000]].concat();
+    let commands = [vec!["FLUSHALL"], vec!["CLIENT GETNAME"; 18_000]].concat();
     redis.transaction(&commands).assert_error("EXECABORT");
     assert_eq!(redis.query("GET k").unwrap(), bulk("v"));
 

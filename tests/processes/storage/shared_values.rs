@@ -14,8 +14,7 @@ fn shared_value_is_counted_and_relocated_once() {
     let (shared, garbage) = ("s".repeat(MIB), "g".repeat(MIB));
     assert_eq!(redis.call(&["SET", "shared", &shared]), Value::ok());
     let copies: Vec<String> = (0..500).map(|number| format!("COPY shared copy{number}")).collect();
-    redis.transaction(&copies).assert_error("at most 32 MiB");
-    assert_eq!(redis.pipeline(&copies), vec![Value::Integer(1); 500]);
+    assert_eq!(redis.transaction(&copies), Value::Array(vec![Value::Integer(1); 500]));
 
     // The small values keep every file in use, so space can only be reclaimed by relocation.
     for number in 0..200 {

@@ -148,15 +148,31 @@ fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     group.workers.iter().for_each(|node| node.assert_value("large", &large));
 }
 
-/// Deletes the key or the member of a sorted set that is named `lost` from a worker's index, which no checksum reveals.
+/// Adds a sorted set of 200 members, one of which is named `lost`.
+fn add_ranking(node: &Node) -> Redis {
+    let members: String = (1..200).map(|number| format!(" {number} member{number}")).collect();
+    let mut redis = Redis::connect(node.port).expect("connect");
+    assert_eq!(redis.query(&format!("ZADD ranking 0 lost{members}")).ok(), Some(Value::Integer(200)));
+    redis
+}
+
+/// Deletes the key or the member that is named `lost`.
 fn lose_row(node: &mut Node) {
+    delete_row(node, |row| row.ends_with(b"lost"));
+}
+
+/// Deletes the first matching row from a worker's index, which no checksum reveals.
+fn delete_row(node: &mut Node, matches: fn(&[u8]) -> bool) {
+    change_row(node, |rows| (rows.into_iter().find(|row| matches(row)).expect("the row"), None));
+}
+
+/// Writes the change that `choose` returns, given the keys of all rows, directly to a worker's index.
+fn change_row(node: &mut Node, choose: impl Fn(Vec<Vec<u8>>) -> (Vec<u8>, Option<Vec<u8>>)) {
     node.stop();
     let mut dir = DataDir::open(&node.data, NodeKind::Worker).expect("open the data directory");
     let stores = dir.open_stores(1 << 20).expect("open the stores");
     let rows = stores.state.live().scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX).expect("list the rows");
-    let row = rows.into_iter().find(|row| row.ends_with(b"lost"));
-    let changes = vec![(row.expect("the row"), None)];
-    stores.state.live().write(&WriteBatch { changes }).expect("delete the row");
+    stores.state.live().write(&WriteBatch { changes: vec![choose(rows)] }).expect("change the row");
     dir.close_stores(stores).expect("close the stores");
     drop(dir);
     node.restart();
@@ -165,8 +181,7 @@ fn lose_row(node: &mut Node) {
 #[test]
 fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     let mut group = Group::start(3, &[]);
-    let mut redis = Redis::connect(group.master.port).unwrap();
-    assert_eq!(redis.query("ZADD ranking 1 first 2 lost 3 last").unwrap(), Value::Integer(3));
+    let mut redis = add_ranking(&group.master);
     group.wait_stable();
     lose_row(&mut group.workers[0]);
     wait_until("the damaged worker is the leader", || {
@@ -196,7 +211,7 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     assert_eq!(group.workers[0].wait(WAIT_TIMEOUT), 5);
     group.master.put("two against one", "still available");
     assert!(
-        matches!(redis.query("ZRANGE ranking 0 -1").unwrap(), Value::Array(members) if members.len() == 3)
+        matches!(redis.query("ZRANGE ranking 0 -1").unwrap(), Value::Array(members) if members.len() == 200)
     );
     group.workers[0].spec.expect_failure().assert_exit(5);
 }
@@ -205,7 +220,7 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
 #[test]
 fn intact_replica_is_not_outvoted_by_damaged_ones() {
     let mut group = Group::start(3, &[]);
-    Redis::connect(group.master.port).unwrap().query("ZADD ranking 1 first 2 lost").unwrap();
+    add_ranking(&group.master);
     group.wait_stable();
     for index in [0, 1] {
         lose_row(&mut group.workers[index]);
@@ -229,8 +244,8 @@ fn key_that_has_disappeared_is_reported() {
 #[test]
 fn collection_that_does_not_match_its_header_is_reported() {
     let mut cluster = Cluster::start();
-    Redis::connect(cluster.worker.port).unwrap().query("ZADD ranking 1 first 2 lost").unwrap();
-    lose_row(&mut cluster.worker);
+    add_ranking(&cluster.worker);
+    delete_row(&mut cluster.worker, |row| keys::kind_of(row).is_some_and(|kind| kind.name == "page"));
     let output = cluster.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("could not be repaired: ranking;"), "{output}");
     cluster.worker.stop();
@@ -238,6 +253,13 @@ fn collection_that_does_not_match_its_header_is_reported() {
     cluster.worker.restart();
     cluster.run(&["delete", "ranking"]).assert_exit(0);
     cluster.run(&["verify"]).assert_exit(0);
+}
+
+#[test]
+fn rows_without_a_collection_are_reported() {
+    let mut cluster = Cluster::start();
+    change_row(&mut cluster.worker, |_| (keys::page(1, 2, 3).to_vec(), Some(vec![0; 3])));
+    assert!(cluster.run(&["verify"]).assert_exit(5).text().contains("without a key"));
 }
 
 #[test]
