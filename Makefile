@@ -48,7 +48,7 @@ help:
 	@echo '  make test-deb           Install, run and purge the Debian package (needs root)'
 	@echo '  make test-job-loss      Count the jobs that catstore and Redis lose while leaders are killed'
 	@echo '  make test-huge-collections'
-	@echo '                          Run every command on collections of MEMBERS=$(MEMBERS) members'
+	@echo '                          Run huge transactions, and commands on collections of MEMBERS=$(MEMBERS) members'
 	@echo '  make test-many-groups   Measure a master with GROUP_COUNT=$(GROUP_COUNT) simulated groups'
 	@echo '  make test-overwrite     Check disk use while OVERWRITE_GIB=$(OVERWRITE_GIB) of data is overwritten five times'
 	@echo '  make test-million-keys  Kill leaders while half of a million keys migrate'
@@ -172,7 +172,8 @@ test-deb: deb
 
 test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \
-	    $(CARGO) test --locked --release --test processes huge_collections:: -- --ignored --nocapture --test-threads 1
+	    $(CARGO) test --locked --release --features jemalloc --test processes huge_collections:: -- \
+	    --ignored --nocapture --test-threads 1
 
 test-job-loss: setup
 	@scripts/test-clients job-loss
@@ -198,6 +199,7 @@ test-web-ui: build-test-binary
 # fails.
 bench: $(if $(CATSTORE_BIN),,build)
 	@scripts/setup bench
+	@[ -d target/bullmq ] || npm install --silent --no-audit --no-fund --prefix target/bullmq bullmq@6.9.0 ioredis@6.2.0
 	@CATSTORE_BIN="$${CATSTORE_BIN:-$${CARGO_TARGET_DIR:-target}/release/catstore}" \
 	    python3 -m benches.compare measure $(if $(QUICK),--quick) $(SECTIONS); \
 	status=$$?; [ $$status -gt 1 ] || $(MAKE) --no-print-directory bench-report || exit; exit $$status

@@ -13,7 +13,7 @@ from .sections import COMPARISON, SCALE
 from .system import GIB, KIB, MIB
 
 TEMPLATES = Path(__file__).parent
-THROUGHPUT_SECTIONS = "strings", "connections", "replicas", "collections", "mixed"
+THROUGHPUT_SECTIONS = "strings", "connections", "replicas", "collections", "leaderboard", "bullmq", "mixed"
 REDIS_PEERS = "Redis", "Redis 8", "Valkey"
 DURABLE_PEERS = *REDIS_PEERS, "Kvrocks", "etcd", "cp"
 # Smaller differences are within the noise of a shared machine.

@@ -10,7 +10,7 @@ from dataclasses import replace
 from . import resp
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
-from .workloads import JobQueue, Mix, PerWorker, RedisBenchmark, get_or_set, string_command, text_value
+from .workloads import BullMQ, JobQueue, Mix, PerWorker, RedisBenchmark, get_or_set, string_command, text_value
 
 VALUE_SIZES = {"100 B": 100, "1 KiB": KIB, "10 KiB": 10 * KIB, "60 KiB": 60 * KIB}
 # About the size of a record in YCSB.
@@ -102,6 +102,28 @@ def collections(runner):
         cause = "small-writes" if command[0] == "EVAL" else "collection-writes"
         runner.compare(title, cause, _same(RedisBenchmark(command, keys // 10), servers["GET"]))
     runner.compare("Job queue: LPUSH, BLMOVE, LREM", "collection-writes", _same(JobQueue(), servers["SET"]))
+
+
+def leaderboard(runner):
+    """A sorted set of a million members with random scores."""
+    servers = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS, Kvrocks)]
+    count, number = 10 * runner.settings.keys, "__rand_int__"
+    for server in servers:
+        for start in range(0, count, 2000):
+            pairs = ((random.randrange(count), f"{index:012}") for index in range(start, start + 2000))
+            resp.call(server.port, "ZADD", "board", *itertools.chain.from_iterable(pairs))
+        server.settle(timeout=10)
+    # Kvrocks scans the set to find a rank, which takes most of a second.
+    rank = RedisBenchmark(("ZRANK", "board", number), count)
+    runner.compare("ZRANK among a million members", "reads", _same(rank, servers[:-1]))
+    add = RedisBenchmark(("ZADD", "board", number, number), count)
+    runner.compare("ZADD among a million members", "collection-writes", _same(add, servers))
+
+
+def bullmq(runner):
+    """Adding and processing jobs with BullMQ."""
+    servers, jobs = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS)], runner.settings.keys // 5
+    runner.compare("BullMQ, jobs/s", "scripts", _same(BullMQ(jobs), servers))
 
 
 def mixed(runner):
@@ -227,5 +249,5 @@ def groups(runner):
         runner.compare(f"{name} {route}", None, contenders, duration=1.5)
 
 
-COMPARISON = [strings, connections, replicas, collections, mixed, disk, files, footprint]
+COMPARISON = [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]

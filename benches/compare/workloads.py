@@ -9,6 +9,7 @@ import resource
 import struct
 import time
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from . import resp
 from .servers import Dataset, Etcd
@@ -231,3 +232,15 @@ class JobQueue(Scripted):
             return iter(steps * max(1, count // len(steps) // self.connections))
 
         return [script(client) for client in range(self.connections)]
+
+
+@dataclass(frozen=True)
+class BullMQ(Workload):
+    """Adds a fixed number of jobs, and then processes them, both with a concurrency of 50."""
+
+    jobs: int
+
+    def run(self, server, count):
+        script, cpu = Path(__file__).with_name("bullmq.cjs"), _children_cpu_seconds()
+        seconds, p99_ms = map(float, run("node", script, server.port, self.jobs, self.connections).split())
+        return Run(self.jobs, seconds, p99_ms, _children_cpu_seconds() - cpu)
