@@ -14,7 +14,7 @@ use crate::kv::{
     self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request,
     Response, Snapshot, Stop, Transaction,
 };
-use crate::limits::{GaugeGuard, Reservation, UNCHARGED_BYTES, blocking, pools};
+use crate::limits::{GaugeGuard, Pool, Reservation, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::Replica;
 use std::pin::pin;
 use std::sync::Arc;
@@ -134,8 +134,28 @@ impl Router {
         replica: &Arc<Replica<Keyspace>>,
         request: Arc<Request>,
         clock: Clock,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<(Response, ReadProgress)> {
+        let mut share = None;
+        loop {
+            if let Some(read) =
+                self.try_read_large(replica, Arc::clone(&request), clock, deadline, share).await?
+            {
+                return Ok(read);
+            }
+            share = Some(self.wait_for(&pools::STREAMED_REPLIES, &request, &mut deadline).await?);
+        }
+    }
+
+    /// Returns `None` if the reply has to be streamed, and there is no `share` for that.
+    async fn try_read_large(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        request: Arc<Request>,
+        clock: Clock,
+        deadline: Instant,
+        share: Option<Reservation>,
+    ) -> Result<Option<(Response, ReadProgress)>> {
         let budget = ReadBudget::escalated(&request);
         let permit = self.admit_large_read(&request, deadline).await?;
         let (_slow, cancellation) = (GaugeGuard::new(&self.slow_operations), CancelOnDrop::default());
@@ -151,8 +171,9 @@ impl Router {
                     read(&replica, &snapshot, &request, &mut response, budget, clock, Some(&cancelled))?;
                 let has_more = progress == ReadProgress::OutOfBudget && budget == ReadBudget::Script;
                 if !has_more || started.elapsed() >= SCRIPT_TURN {
-                    pin_snapshot(&replica, &snapshot, request.caller.tenant(), &mut response)?;
-                    return Ok((response, progress));
+                    let is_pinned =
+                        pin_snapshot(&replica, &snapshot, (request.caller.tenant(), share), &mut response)?;
+                    return Ok(is_pinned.then_some((response, progress)));
                 }
             }
         };
@@ -163,25 +184,32 @@ impl Router {
     async fn admit_large_read(&self, request: &Request, mut deadline: Instant) -> Result<Reservation> {
         let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
         let is_page = matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))));
-        let tenant = request.caller.tenant();
-        let overloaded =
-            || Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress");
         let pool = match ReadBudget::escalated(request) {
             ReadBudget::Script => &pools::SCRIPT_THREADS,
             ReadBudget::Small | ReadBudget::Large if is_page => &pools::PAGE_READS,
             ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
         };
         if !is_page {
-            let room = tokio::time::timeout_at(deadline.into(), pools::REPLIES.acquire(tenant, 1));
-            drop(room.await.map_err(|_| overloaded())?);
+            drop(self.wait_for(&pools::REPLIES, request, &mut deadline).await?);
         }
-        let mut permit = pin!(pool.acquire(tenant, 1));
+        self.wait_for(pool, request, &mut deadline).await
+    }
+
+    /// Acquires one unit of `pool`. Extends `deadline` for as long as the reads ahead of this one make progress.
+    async fn wait_for(
+        &self,
+        pool: &'static Pool,
+        request: &Request,
+        deadline: &mut Instant,
+    ) -> Result<Reservation> {
+        let overloaded =
+            || Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress");
+        let mut permit = pin!(pool.acquire(request.caller.tenant(), 1));
         loop {
-            if let Ok(permit) = tokio::time::timeout_at(deadline.into(), &mut permit).await {
+            if let Ok(permit) = tokio::time::timeout_at((*deadline).into(), &mut permit).await {
                 return Ok(permit);
             }
-            // The reads ahead of this one end within the time limit.
-            deadline =
+            *deadline =
                 self.min_deadline().filter(|_| !request.caller.is_restricted()).ok_or_else(overloaded)?;
         }
     }

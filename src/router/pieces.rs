@@ -6,7 +6,7 @@ use crate::access::Tenant;
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Key, Keyspace, Pin, PinLease, Reply, Response, Selection, Snapshot, StreamedReply};
-use crate::limits::{Reservation, blocking, pools};
+use crate::limits::{GaugeGuard, Reservation, blocking, pools};
 use crate::replica::{HeldSnapshot, Replica};
 use crate::rpc::CallError;
 use std::sync::Arc;
@@ -23,30 +23,33 @@ struct Source {
     _share: Reservation,
 }
 
-/// Keeps `snapshot` for as long as the streamed replies in `response` exist, if there are any.
+/// Keeps `snapshot` for as long as the streamed replies in `response` exist, if there are any. They use up `share`, or
+/// else a new share of [`pools::STREAMED_REPLIES`]. Returns `false` if none is free, and `response` must then be dropped.
 ///
 /// # Errors
 ///
-/// `Overloaded` if too many replies are being streamed.
+/// Fails if the replica has stopped.
 pub(super) fn pin_snapshot(
     replica: &Replica<Keyspace>,
     snapshot: &Arc<Snapshot>,
-    tenant: Tenant,
+    (tenant, share): (Tenant, Option<Reservation>),
     response: &mut Response,
-) -> Result<()> {
+) -> Result<bool> {
     let mut is_streamed = false;
     response.for_each_pin(|_, needs_snapshot| is_streamed |= needs_snapshot);
     if !is_streamed {
-        return Ok(());
+        return Ok(true);
     }
-    let share = pools::STREAMED_REPLIES.reserve(tenant, 1)?;
+    let Some(share) = share.or_else(|| pools::STREAMED_REPLIES.reserve(tenant, 1).ok()) else {
+        return Ok(false);
+    };
     let source = Arc::new(Source { snapshot: replica.hold(snapshot)?, _share: share });
     response.for_each_pin(|pin, needs_snapshot| {
         if needs_snapshot {
             pin.guard = Some(source.clone());
         }
     });
-    Ok(())
+    Ok(true)
 }
 
 impl Router {
@@ -90,6 +93,7 @@ impl Router {
             pin.guard.clone().and_then(|guard| guard.downcast::<Source>().ok()).ok_or_else(released)?;
         let mut backoff = Backoff::up_to(REPAIR_POLL_INTERVAL).within(REPAIR_TIMEOUT);
         loop {
+            let _slow = GaugeGuard::new(&self.slow_operations);
             let permit = pools::PIECE_READS.acquire(tenant, 1).await;
             let (replica, source, key, mut rest) =
                 (self.replica()?, source.clone(), key.clone(), selection.clone());

@@ -379,7 +379,12 @@ impl Txn<'_> {
                 self.replace(destination, meta, body, Change::RenamedTo).map(drop)
             }
             _ => {
-                self.duplicate(source, destination, Change::RenamedTo)?;
+                self.duplicate(source, destination, Change::RenamedTo).map_err(|failure| match failure {
+                    Failure::Abort(error) if error.code() == ErrorCode::RequestTooLarge => Failure::Abort(
+                        error.hint("RENAME copies nothing if the keys share a {hash tag}, or are in databases 1 to 15"),
+                    ),
+                    failure => failure,
+                })?;
                 self.delete(source, Change::RenamedFrom).map(drop)
             }
         }
