@@ -17,7 +17,7 @@ pub const PREAMBLE: &[u8; 16] = b"\xCAtstore rpc \r\n\r\n";
 /// Maximum size of a frame's body during the handshake.
 pub const MAX_HANDSHAKE_BYTES: usize = 4 << 10;
 
-/// Returns `true` if a connection that starts with `first_bytes` should be handled by [`serve`](super::serve()).
+/// Returns `true` if a connection that starts with `first_bytes` should be handled by [`super::accept`].
 /// One byte is enough to tell.
 pub fn is_rpc(first_bytes: &[u8]) -> bool {
     !first_bytes.is_empty() && first_bytes.iter().zip(PREAMBLE).all(|(byte, expected)| byte == expected)
