@@ -249,7 +249,8 @@ pub trait StateMachine: Send + Sized + 'static {
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Self::Batch<'a>;
 
     /// Applies a committed entry deterministically. An empty payload only advances the position. The
-    /// parts of a transaction are all applied at the position of the last one, to the rows as they were before the first.
+    /// parts of a transaction are all applied at the position of the last one, to the rows as they were before the
+    /// first.
     ///
     /// # Errors
     ///

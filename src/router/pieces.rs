@@ -24,7 +24,8 @@ struct Source {
 }
 
 /// Keeps `snapshot` for as long as the streamed replies in `response` exist, if there are any. They use up `share`, or
-/// else a new share of [`pools::STREAMED_REPLIES`]. Returns `false` if none is free, and `response` must then be dropped.
+/// else a new share of [`pools::STREAMED_REPLIES`]. Returns `false` if none is free, and `response` must then be
+/// dropped.
 ///
 /// # Errors
 ///

@@ -17,7 +17,8 @@ use crate::rpc::{self, Method};
 use std::time::Instant;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `PubSub` or `Changes`.
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `PubSub`
+    /// or `Changes`.
     ///
     /// # Errors
     ///

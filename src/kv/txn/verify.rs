@@ -197,8 +197,8 @@ pub fn layout_of(record: &[u8]) -> Option<Layout> {
     Layout::decode(&record[offset..]).map(|(layout, _)| layout)
 }
 
-/// Reads the value of `key`, including all of its chunks or elements, through `read`, and adds its size to `stats`. Rows
-/// that are missing are skipped, because the key may be deleted concurrently; see [`check_parts`].
+/// Reads the value of `key`, including all of its chunks or elements, through `read`, and adds its size to `stats`.
+/// Rows that are missing are skipped, because the key may be deleted concurrently; see [`check_parts`].
 ///
 /// # Errors
 ///

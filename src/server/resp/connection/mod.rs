@@ -94,8 +94,8 @@ fn size_of_request(arguments: &[Bytes]) -> usize {
     arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum()
 }
 
-/// Waits for `execution`. Returns `None` if that is slow and the client disconnects. It has then given up and may retry,
-/// so a write that is still queued must not be executed.
+/// Waits for `execution`. Returns `None` if that is slow and the client disconnects. It has then given up and may
+/// retry, so a write that is still queued must not be executed.
 async fn unless_abandoned<F: Future>(
     execution: F,
     transport: &mut Transport,
