@@ -532,7 +532,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn MemberHost) {
+        // Followers apply a long transaction after the leader. Otherwise, a watcher could learn of it from a follower,
+        // and then read the earlier state from the leader.
+        let max_commit = if self.is_busy() { self.machine.position().index } else { u64::MAX };
         for message in &mut messages {
+            if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat) {
+                message.commit = message.commit.min(max_commit);
+            }
             if has_trailer(message) {
                 let trailer = match message.get_msg_type() {
                     MessageType::MsgHeartbeatResponse => self.machine.max_effect_bytes(),
