@@ -121,8 +121,7 @@ pub fn encode(cell: &impl Serialize) -> Vec<u8> {
     postcard::to_io(cell, Vec::with_capacity(64)).unwrap_or_default()
 }
 
-/// The rest of an encoded cell. Decoding it with serde would take three times as long, and most of the time of a
-/// search.
+/// The rest of an encoded cell. It is decoded by hand, because serde was the largest cost in profiles of searches.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
