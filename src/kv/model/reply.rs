@@ -69,7 +69,7 @@ pub enum Reply {
     BigNumber(String),
     /// The end of one group's log.
     Head(Box<super::summary::Head>),
-    /// An aggregate or a byte string that is read as it is sent.
+    /// An aggregate that is read as it is sent.
     Streamed(Box<StreamedReply>),
 }
 
@@ -91,7 +91,11 @@ impl Reply {
                     pairs.iter().map(|(key, value)| key.size() + value.size()).sum()
                 }
                 Reply::Value(value) => {
-                    let inline = if let ValueData::Inline(bytes) = &value.data { bytes.len() } else { 0 };
+                    let inline = match &value.data {
+                        ValueData::Inline(bytes) => bytes.len(),
+                        ValueData::Streamed(streamed) => streamed.head.size(),
+                        ValueData::Chunked(_) | ValueData::Omitted => 0,
+                    };
                     size_of::<Value>() + value.meta.content_type.len() + inline
                 }
                 Reply::Page(page) => page.entries.iter().map(super::summary::ListEntry::weight).sum(),
@@ -183,6 +187,8 @@ pub enum ValueData {
     Chunked(ChunkedValue),
     /// The command requested only the metadata.
     Omitted,
+    /// The bytes of a long string that is stored as blocks.
+    Streamed(Box<StreamedReply>),
 }
 
 /// The result of a transaction that was not aborted.
@@ -226,11 +232,11 @@ impl Outcome {
         for reply in replies {
             reply.for_each_element(&mut |reply| match reply {
                 Reply::Streamed(streamed) => visit(&mut streamed.pin, true),
-                Reply::Value(value) => {
-                    if let ValueData::Chunked(chunked) = &mut value.data {
-                        visit(&mut chunked.pin, false);
-                    }
-                }
+                Reply::Value(value) => match &mut value.data {
+                    ValueData::Chunked(chunked) => visit(&mut chunked.pin, false),
+                    ValueData::Streamed(streamed) => visit(&mut streamed.pin, true),
+                    ValueData::Inline(_) | ValueData::Omitted => {}
+                },
                 _ => {}
             });
         }

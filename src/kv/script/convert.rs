@@ -30,7 +30,7 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, context: &Context) -> mlua::Result
         Reply::Bytes(bytes) => string(&bytes),
         Reply::Value(value) => match value.data {
             ValueData::Inline(bytes) => string(&bytes),
-            ValueData::Chunked(_) | ValueData::Omitted => Err(no_representation()),
+            ValueData::Chunked(_) | ValueData::Streamed(_) | ValueData::Omitted => Err(no_representation()),
         },
         Reply::Set(members) if resp3 => {
             let table = lua.create_table()?;

@@ -137,7 +137,7 @@ impl Group {
                 let chunk = |number| chunks::read_chunk(&*self.snapshot().view, value, number, None).unwrap();
                 Some((0..value.chunk_count()).map(chunk).collect::<Vec<_>>().concat())
             }
-            ValueData::Omitted => None,
+            ValueData::Omitted | ValueData::Streamed(_) => None,
         }
     }
 

@@ -11,7 +11,9 @@ use super::Txn;
 use super::collection::{Collection, HeaderState};
 use super::records::{KeyEntry, store_plain};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Reply, Selection, ValueData, check_value_size, malformed};
+use crate::kv::model::{
+    CommandError, Failure, Pin, Reply, Selection, StreamedReply, ValueData, check_value_size, malformed,
+};
 use crate::store::record::{CHUNK_SIZE, Meta, ValueType, checksum};
 use crc32fast::Hasher;
 use serde::{Deserialize, Serialize};
@@ -65,25 +67,22 @@ pub(crate) fn read(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>) -> Re
     Ok(bytes.into())
 }
 
-/// Replies with the metadata of a block string and the bytes in `range`.
+/// Replies with the metadata of a block string and the bytes in `range`, which are streamed if they are many.
 pub(crate) fn value_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Reply, Failure> {
     let meta = visible_meta(txn, entry)?.ok_or_else(malformed)?;
-    txn.charge_reply(range.end - range.start)?;
+    let count = range.end - range.start;
+    if txn.may_stream && count > txn.config().max_unstreamed_bytes {
+        let (key, mut rest) = (entry.key().clone(), Selection::Bytes(range));
+        let head = read_piece(txn, entry, &mut rest)?;
+        let streamed = StreamedReply { head, count, key, rest, pin: Pin::default() };
+        return Ok(txn.describe(meta, ValueData::Streamed(Box::new(streamed))));
+    }
+    txn.charge_reply(count)?;
     let bytes = read(txn, entry, range)?;
     if bytes.len() as u64 == meta.size && checksum(&bytes) != meta.checksum {
         return Err(malformed());
     }
     Ok(txn.describe(meta, ValueData::Inline(bytes)))
-}
-
-/// Replies with the bytes of a block string, which are streamed if they are many.
-pub(crate) fn bytes_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Reply, Failure> {
-    if entry.size() <= txn.config().max_unstreamed_bytes {
-        return value_reply(txn, entry, 0..entry.size());
-    }
-    txn.reply_with(entry.key(), Selection::Bytes(0..entry.size()), |selection, _| {
-        read_piece(txn, entry, selection)
-    })
 }
 
 /// Reads the next piece of a [`Selection::Bytes`].

@@ -274,7 +274,6 @@ impl Txn<'_> {
                 self.charge_reply(meta.size)?;
                 self.read_body(meta, body).map(Reply::Bytes)
             }
-            _ if blocks::is_block_string(&entry) && self.may_stream => blocks::bytes_reply(self, &entry),
             _ => self.value_reply(entry),
         }
     }

@@ -29,7 +29,7 @@ pub enum StringCommand {
         /// The new TTL. As in Redis, an invalid one is reported only if the key holds a string.
         ttl: Result<Ttl, CommandError>,
     },
-    /// `GETRANGE`. Replies with bytes. Negative offsets count from the end.
+    /// `GETRANGE`. Replies with bytes, or like `GetPart` if they are many. Negative offsets count from the end.
     GetRange {
         key: Key,
         /// The offset of the first byte.
@@ -254,6 +254,9 @@ fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: &Result<Ttl, CommandError>) -> 
 fn get_range(txn: &mut Txn<'_>, key: &Key, start: i64, end: i64) -> Result<Reply, Failure> {
     let entry = txn.lookup_string(key)?;
     let range = byte_range(start, end, entry.size());
+    if blocks::is_block_string(&entry) && range.end - range.start > txn.config().max_unstreamed_bytes {
+        return blocks::value_reply(txn, &entry, range);
+    }
     txn.charge_reply(range.end - range.start)?;
     txn.read_range(&entry, range).map(Reply::Bytes)
 }

@@ -17,10 +17,10 @@ use crate::access::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::types::export::PageQuery;
 use crate::kv::{
-    ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply, StringCommand,
-    Transaction, Ttl, UploadCommand, UploadId, ValueData,
+    ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply, StreamedReply,
+    StringCommand, Transaction, Ttl, UploadCommand, UploadId, ValueData,
 };
-use crate::limits::blocking;
+use crate::limits::{blocking, pools};
 use crate::router::Put;
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
@@ -33,6 +33,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 const MAX_UPLOAD_ID_LEN: usize = 128;
 const DEFAULT_PAGE_LEN: usize = 1000;
@@ -96,6 +97,12 @@ async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -
                 {
                     return Box::pin(read_part(call, key, None)).await;
                 }
+                (ValueData::Streamed(bytes), Some(range)) if bytes.count == range.end - range.start => {
+                    response.set_body(streamed_body(call, *bytes))
+                }
+                (ValueData::Streamed(_), Some(_)) if offsets.is_some() => {
+                    return Box::pin(read_part(call, key, None)).await;
+                }
                 (ValueData::Inline(bytes), Some(range)) => response.set_body(inline_body(bytes.0, range)),
                 (ValueData::Chunked(chunks), Some(range)) => {
                     response.set_body(Box::pin(chunked_body(call, &key, chunks, range)).await?)
@@ -148,6 +155,27 @@ async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Ra
         }
     });
     Ok(BoxBody::new(SizedStream::new(length, first.chain(rest))))
+}
+
+/// Streams a string that is stored as blocks. A failure closes the connection.
+fn streamed_body(call: &Call<'_>, reply: StreamedReply) -> BoxBody {
+    let (router, tenant, length) = (Arc::clone(&call.node.router), call.caller.tenant(), reply.count);
+    let state = (router, reply, pools::REPLIES.empty(tenant));
+    let pieces = stream::try_unfold(state, move |(router, mut reply, mut memory)| async move {
+        let piece = match std::mem::replace(&mut reply.head, Reply::Nil) {
+            Reply::Nil if reply.rest.count() == 0 => return Ok(None),
+            Reply::Nil => router.next_piece(tenant, &mut reply).await,
+            head => Ok(head),
+        };
+        match piece.inspect_err(|error| log::warn!("cannot complete a reply: {error}")) {
+            Ok(Reply::Bytes(bytes)) => {
+                memory.set_unchecked(bytes.len());
+                Ok(Some((bytes.0, (router, reply, memory))))
+            }
+            _ => Err(io::Error::from(io::ErrorKind::Interrupted)),
+        }
+    });
+    BoxBody::new(SizedStream::new(length, pieces))
 }
 
 /// `PUT /kv/KEY`.

@@ -97,6 +97,7 @@ impl Encoder {
             Reply::Value(value) => match value.data {
                 ValueData::Inline(bytes) => return write_bulk(out, bytes.0),
                 ValueData::Chunked(chunked) => return Some(Step::Chunked(chunked)),
+                ValueData::Streamed(streamed) => return Some(Step::Streamed(streamed)),
                 ValueData::Omitted => return self.encode_element(Reply::Nil, out),
             },
             Reply::Set(elements) if self.resp3 => self.open(out, b'~', 1, elements.len(), elements),

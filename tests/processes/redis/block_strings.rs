@@ -31,7 +31,7 @@ fn http_reads_ranges_and_the_checksum_of_a_modified_string() {
 
 #[test]
 fn a_sparse_bitmap_of_the_maximum_length_is_cheap() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(&["--max-transaction-size", "32MiB"]);
     let mut redis = Redis::connect(cluster.worker.port).unwrap();
     let mut query = |command| redis.query(command).unwrap();
     assert_eq!(query("SETBIT bits 4294967295 1"), Value::Integer(0));
@@ -43,6 +43,8 @@ fn a_sparse_bitmap_of_the_maximum_length_is_cheap() {
     assert!(
         matches!(query("GET shorter"), Value::Bulk(bits) if bits.len() == 75_000_001 && bits.ends_with(&[0, 128]))
     );
+    assert!(matches!(query("GETRANGE shorter 1 -1"), Value::Bulk(bits) if bits.len() == 75_000_000));
+    assert_eq!(cluster.master.get("/kv/shorter").assert_status(200).body.len(), 75_000_001);
     let last = cluster.master.request("GET", "/kv/bits", &[("Range", "bytes=-2")], None);
     assert_eq!(last.assert_status(206).body, [0, 1]);
 }
