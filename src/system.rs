@@ -50,6 +50,23 @@ fn scale_budget(full: usize, memory: u64) -> usize {
     (full as u64 * memory.min(FULL_BUDGET_MEMORY) / FULL_BUDGET_MEMORY) as usize
 }
 
+/// Returns unused memory to the operating system. The allocators keep what a thread has freed for that thread, so the
+/// peaks of work that runs on different threads would otherwise add up. Takes milliseconds.
+pub fn release_free_memory() {
+    #[cfg(feature = "jemalloc")]
+    // SAFETY: this command takes no arguments. 4096 stands for all arenas; see jemalloc(3).
+    unsafe {
+        use std::ptr::null_mut;
+        tikv_jemalloc_sys::mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0);
+    }
+    // LevelDB always uses the system's allocator.
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the function has no preconditions, and is thread-safe.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Lowers the CPU priority of the calling thread and of any threads it spawns, so that background work yields
 /// to request handling. An unprivileged process cannot undo this.
 pub fn lower_thread_priority() {

@@ -292,6 +292,13 @@ impl LevelDbState {
         self.put(batch, false)
     }
 
+    fn count_changes(&self, batch: &WriteBatch) {
+        let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| {
+            row.len() + value.as_ref().map_or(TYPICAL_ROW_SIZE, Vec::len)
+        };
+        self.changed_bytes.fetch_add(batch.changes.iter().map(size).sum::<usize>() as u64, Ordering::Relaxed);
+    }
+
     fn put(&self, batch: &WriteBatch, sync: bool) -> Result<()> {
         let long = long_rows::translate(&KeysAt { state: self, snapshot: None }, batch);
         let long = long.inspect_err(|error| self.latch(error.clone()))?;
@@ -488,10 +495,7 @@ impl State for LevelDbState {
     }
 
     fn write_owned(&self, batch: WriteBatch) -> Result<()> {
-        let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| {
-            row.len() + value.as_ref().map_or(TYPICAL_ROW_SIZE, Vec::len)
-        };
-        self.changed_bytes.fetch_add(batch.changes.iter().map(size).sum::<usize>() as u64, Ordering::Relaxed);
+        self.count_changes(&batch);
         self.put(&batch, false)?;
         for (row, value) in batch.changes {
             let row = RowKey::from_slice(&row);
@@ -508,6 +512,14 @@ impl State for LevelDbState {
                 None => drop(self.cache.remove(&row)),
             }
         }
+        Ok(())
+    }
+
+    /// Does not cache the rows, because they would displace all others.
+    fn write_large(&self, batch: WriteBatch) -> Result<()> {
+        self.count_changes(&batch);
+        self.put(&batch, false)?;
+        batch.changes.into_iter().for_each(|(row, _)| drop(self.cache.remove(&row[..])));
         Ok(())
     }
 

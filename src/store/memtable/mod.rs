@@ -178,7 +178,7 @@ impl State for Memtable {
         let mut layers = Layers::clone(&self.layers.read());
         layers.rotations += 1;
         self.rotations.store(layers.rotations, SeqCst);
-        self.state.write_owned(batch)?;
+        self.state.write_large(batch)?;
         *replaced_base = layers.base.as_ref().ok().map(Arc::downgrade);
         layers.base = Ok(self.state.unpinned_view()?);
         self.publish(layers);

@@ -16,7 +16,7 @@ use crate::replica::runtime::{digest, fetch};
 use crate::store::gc::{self, Relocation};
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
 use crate::store::state::Generations;
-use crate::system::{lower_thread_priority, spawn};
+use crate::system::{lower_thread_priority, release_free_memory, spawn};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -142,6 +142,7 @@ where
         spawn("transaction", move || {
             let started = Instant::now();
             task.run(&|| started.elapsed().as_micros() as u64);
+            release_free_memory();
             inbox.post(Job::Wake);
         });
     }
