@@ -7,9 +7,11 @@
 //!
 //! The leader's evaluation time is the only resource that is divided differently, by its fair queue.
 
+mod offload;
 mod pool;
 pub mod pools;
 
+pub use offload::{MAX_INLINE_ARGUMENTS, offload};
 pub use pool::{Capacity, Pool, Reservation, is_within_share};
 pub use pools::UNCHARGED_BYTES;
 

@@ -18,7 +18,9 @@ macro_rules! pools {
 pools! {
     /// It must hold the largest Redis request on a node with 512 MiB of memory.
     REQUESTS: Bytes(256 << 20), "requests that are being received or executed";
-    /// Uploads can wait for memory, so they are kept apart from the requests that cannot.
+    /// Each may be as large as all of [`REQUESTS`].
+    OVERDRAFTS: Fixed(1), "requests that exceed that memory, while others wait";
+    /// Kept apart from requests, so that they cannot keep a node from reading.
     UPLOADS: Bytes(128 << 20), "chunks of uploads";
     /// Kept apart from requests, so that unread replies cannot keep a node from reading.
     REPLIES: Bytes(256 << 20), "unsent replies";

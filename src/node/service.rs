@@ -10,7 +10,7 @@ use super::{Node, admin, health};
 use crate::access::Role;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::limits::{GaugeGuard, blocking};
+use crate::limits::{GaugeGuard, blocking, offload};
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest};
 use crate::store::identity;
 use std::io;
@@ -37,13 +37,15 @@ impl Node {
             draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
             admit(peer)
         };
+        let reattach = move |stream: &mut T| {
+            reregister(stream).map_err(|error| Error::new(ErrorCode::Io, error.to_string()))
+        };
         let served = match rpc::accept(stream, &Service(self), admit).await {
             // A network thread can be held up by a client, and a late heartbeat causes an election.
             Ok(mut accepted) if accepted.channel() == Channel::RaftControl => {
                 let (node, (_running, stopped)) = (Arc::clone(self), oneshot::channel::<()>());
                 let task = self.peers.client().spawn(async move {
-                    reregister(accepted.stream())
-                        .map_err(|error| Error::new(ErrorCode::Io, error.to_string()))?;
+                    reattach(accepted.stream())?;
                     let service = RaftService(Service(&node));
                     tokio::select! {
                         served = accepted.serve(&service) => served,
@@ -51,6 +53,14 @@ impl Node {
                     }
                 });
                 task.await.unwrap_or(Ok(()))
+            }
+            Ok(mut accepted) if accepted.channel() == Channel::ForwardLarge => {
+                let node = Arc::clone(self);
+                let serve = async move || {
+                    reattach(accepted.stream())?;
+                    accepted.serve(&Service(&node)).await
+                };
+                offload(serve).await.flatten()
             }
             Ok(accepted) => accepted.serve(&Service(self)).await,
             Err(error) => Err(error),

@@ -8,14 +8,14 @@ use super::Router;
 use super::compile::needs_compiler;
 use super::dispatcher::result_size;
 use super::pieces::pin_snapshot;
-use crate::access::{Role, Tenant};
+use crate::access::{Caller, Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request,
     Response, Snapshot, Stop, Transaction,
 };
 use crate::limits::{GaugeGuard, Pool, Reservation, UNCHARGED_BYTES, blocking, pools};
-use crate::replica::Replica;
+use crate::replica::{BUSY_GRACE_MS, Replica};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -136,15 +136,46 @@ impl Router {
         clock: Clock,
         mut deadline: Instant,
     ) -> Result<(Response, ReadProgress)> {
-        let mut share = None;
+        let (mut share, mut memory) = (None, None);
         loop {
-            if let Some(read) =
-                self.try_read_large(replica, Arc::clone(&request), clock, deadline, share).await?
-            {
-                return Ok(read);
+            // Listings bound their own memory.
+            if memory.is_none() && !is_page(&request) {
+                drop(self.wait_for(&pools::REPLIES, &request, &mut deadline).await?);
             }
-            share = Some(self.wait_for(&pools::STREAMED_REPLIES, &request, &mut deadline).await?);
+            match self.try_read_large(replica, Arc::clone(&request), clock, deadline, share.take()).await? {
+                None => share = Some(self.wait_for(&pools::STREAMED_REPLIES, &request, &mut deadline).await?),
+                Some((mut response, progress)) => {
+                    let is_final = progress != ReadProgress::NeedsLog && !is_page(&request);
+                    if !is_final || self.admit_read_reply(&request.caller, &mut response, &mut memory).await?
+                    {
+                        return Ok((response, progress));
+                    }
+                    deadline = deadline.max(Instant::now() + Duration::from_millis(BUSY_GRACE_MS));
+                }
+            }
         }
+    }
+
+    /// Charges the response to a read, using `memory` if there is any. If nothing of it fits, this empties it, waits
+    /// for `memory`, and returns `false`. The read must then be repeated.
+    pub(super) async fn admit_read_reply(
+        &self,
+        caller: &Caller,
+        response: &mut Response,
+        memory: &mut Option<Reservation>,
+    ) -> Result<bool> {
+        response.memory = memory.take();
+        let error = match charge_response(caller.tenant(), response, true) {
+            Ok(()) => return Ok(true),
+            Err(error) if caller.is_restricted() => return Err(error),
+            Err(error) => error,
+        };
+        let bytes: usize = std::mem::take(response).results.iter().map(result_size).sum();
+        let _slow = GaugeGuard::new(&self.slow_operations);
+        // A reply may be larger than any share.
+        let room = pools::REPLIES.acquire(caller.tenant(), bytes.min(pools::REPLIES.limit() / 3 * 2));
+        *memory = Some(Box::pin(tokio::time::timeout(self.limits.time, room)).await.map_err(|_| error)?);
+        Ok(false)
     }
 
     /// Returns `None` if the reply has to be streamed, and there is no `share` for that.
@@ -153,11 +184,16 @@ impl Router {
         replica: &Arc<Replica<Keyspace>>,
         request: Arc<Request>,
         clock: Clock,
-        deadline: Instant,
+        mut deadline: Instant,
         share: Option<Reservation>,
     ) -> Result<Option<(Response, ReadProgress)>> {
         let budget = ReadBudget::escalated(&request);
-        let permit = self.admit_large_read(&request, deadline).await?;
+        let pool = match budget {
+            ReadBudget::Script => &pools::SCRIPT_THREADS,
+            ReadBudget::Small | ReadBudget::Large if is_page(&request) => &pools::PAGE_READS,
+            ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
+        };
+        let permit = self.wait_for(pool, &request, &mut deadline).await?;
         let (_slow, cancellation) = (GaugeGuard::new(&self.slow_operations), CancelOnDrop::default());
         let deadline = self.min_deadline().map_or(deadline, |extended| extended.max(deadline));
         // Snapshots pin storage, so this one is taken only after the wait.
@@ -180,21 +216,6 @@ impl Router {
         if budget == ReadBudget::Script { self.script_threads.run(work).await } else { blocking(work).await }
     }
 
-    /// Waits until the caller's reply budget has room, and then acquires a permit.
-    async fn admit_large_read(&self, request: &Request, mut deadline: Instant) -> Result<Reservation> {
-        let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
-        let is_page = matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))));
-        let pool = match ReadBudget::escalated(request) {
-            ReadBudget::Script => &pools::SCRIPT_THREADS,
-            ReadBudget::Small | ReadBudget::Large if is_page => &pools::PAGE_READS,
-            ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
-        };
-        if !is_page {
-            drop(self.wait_for(&pools::REPLIES, request, &mut deadline).await?);
-        }
-        self.wait_for(pool, request, &mut deadline).await
-    }
-
     /// Acquires one unit of `pool`. Extends `deadline` for as long as the reads ahead of this one make progress.
     async fn wait_for(
         &self,
@@ -213,6 +234,11 @@ impl Router {
                 self.min_deadline().filter(|_| !request.caller.is_restricted()).ok_or_else(overloaded)?;
         }
     }
+}
+
+fn is_page(request: &Request) -> bool {
+    let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
+    matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))))
 }
 
 /// Makes [`Response::memory`] cover the replies, unless they are small.

@@ -7,6 +7,7 @@ use super::dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
     REPLY_MARGIN, result_size,
 };
+use super::endpoints::ExecuteRequest;
 use super::errors::{moved, unexpected_reply};
 use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
 use super::request_ids::RequestId;
@@ -19,7 +20,7 @@ use crate::kv::{Outcome, Request, Response, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use futures_util::future::join_all;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Transactions that are being executed in order. Created by [`Router::pipeline`].
 ///
@@ -142,14 +143,15 @@ impl Router {
         if !pools::REPLIES.admits(tenant, request.reply_target_bytes) {
             (request.small_replies_only, request.reply_target_bytes) = (true, UNCHARGED_BYTES);
         }
-        let deadline = Instant::now() + timeout;
         let mut result = match destination {
             Destination::Local => into_attempt_result(match self.replica() {
-                Ok(replica) => self.execute_locally(&replica, request.into(), deadline).await,
+                Ok(replica) => self.execute_locally(&replica, request.into(), Instant::now() + timeout).await,
                 Err(error) => Err(error),
             }),
             Destination::Remote(index) => match address_of(view, group, index) {
-                Some(address) => self.execute_remotely(address, group, request, relay, deadline).await,
+                Some(address) => {
+                    self.forward(address, ExecuteRequest { group, relay, request }, timeout).await
+                }
                 None => AttemptResult::Failed(moved()),
             },
         };
@@ -157,6 +159,24 @@ impl Router {
         match charge_response(tenant, response, is_read_only).map(|()| response.memory.take()) {
             Ok(reservation) => (result, reservation),
             Err(error) => (AttemptResult::Failed(error), None),
+        }
+    }
+
+    /// Executes `request` on another node. A read is repeated if its reply had to be dropped for lack of memory.
+    async fn forward(&self, address: &str, request: ExecuteRequest, timeout: Duration) -> AttemptResult {
+        let mut memory = None;
+        loop {
+            let mut result = self.execute_remotely(address, &request, Instant::now() + timeout).await;
+            match &mut result {
+                AttemptResult::Executed { response, .. } if request.request.is_read_only() => {
+                    match self.admit_read_reply(&request.request.caller, response, &mut memory).await {
+                        Ok(true) => return result,
+                        Ok(false) => {}
+                        Err(error) => return AttemptResult::Failed(error),
+                    }
+                }
+                _ => return result,
+            }
         }
     }
 }

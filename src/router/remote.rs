@@ -4,7 +4,8 @@ use super::Router;
 use super::dispatcher::AttemptResult;
 use super::endpoints::{Execute, ExecuteBlocking, ExecuteLarge, ExecuteRequest, ExecuteResponse};
 use crate::error::ErrorCode;
-use crate::kv::{Request, Transaction};
+use crate::kv::Transaction;
+use crate::limits::MAX_INLINE_ARGUMENTS;
 use crate::rpc::CallError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -13,22 +14,23 @@ use std::time::Instant;
 const MAX_SHARED_BYTES: usize = 4 << 20;
 
 impl Router {
-    /// Executes `request` on the member of `group` at `address`.
+    /// Executes `request` on the member at `address`.
     pub(super) async fn execute_remotely(
         &self,
         address: &str,
-        group: u32,
-        request: Request,
-        relay: bool,
+        request: &ExecuteRequest,
         deadline: Instant,
     ) -> AttemptResult {
         self.forwards.fetch_add(1, Ordering::Relaxed);
-        let is_large = request.transactions.iter().map(Transaction::size).sum::<usize>() > MAX_SHARED_BYTES;
-        let request = ExecuteRequest { group, relay, request };
+        let transactions = request.request.transactions.iter();
+        let bytes: usize = transactions.clone().map(Transaction::size).sum();
+        let is_large = bytes > MAX_SHARED_BYTES
+            || bytes > MAX_INLINE_ARGUMENTS
+                && transactions.flat_map(Transaction::keys).count() > MAX_INLINE_ARGUMENTS;
         let result = match request.request.as_blocking() {
-            _ if is_large => self.client.call::<ExecuteLarge>(address, &request, deadline).await,
-            Some(_) => self.client.call::<ExecuteBlocking>(address, &request, deadline).await,
-            None => self.client.call::<Execute>(address, &request, deadline).await,
+            _ if is_large => self.client.call::<ExecuteLarge>(address, request, deadline).await,
+            Some(_) => self.client.call::<ExecuteBlocking>(address, request, deadline).await,
+            None => self.client.call::<Execute>(address, request, deadline).await,
         };
         match result {
             Ok(ExecuteResponse::Executed { mut response, leader, lease }) => {

@@ -3,6 +3,7 @@
 //! It follows the Redis serialization protocol specification, and uses the same error messages as Redis.
 
 use crate::kv::parse_integer;
+use crate::limits::MAX_INLINE_ARGUMENTS;
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 
@@ -19,7 +20,7 @@ pub const MAX_RETAINED_ARGUMENTS: usize = 64;
 const MAX_LINE_BYTES: usize = 64 << 10;
 /// Maximum number and length of arguments before the client has authenticated.
 const ANONYMOUS_LIMITS: (i64, i64) = (10, 16 << 10);
-/// The same for a token with a prefix. Parsing a request holds up the other connections of its thread.
+/// The same for a token with a prefix.
 const STRICT_LIMITS: (i64, i64) = (1 << 17, 64 << 20);
 
 /// The arguments of a request, starting with the command name.
@@ -30,6 +31,10 @@ pub type Arguments = Vec<Bytes>;
 pub struct Parser {
     /// Whether the client's token has a prefix.
     pub is_restricted: bool,
+    /// Whether the connection is [offloaded](crate::limits::offload). If not, parsing stops before a large request.
+    pub is_offloaded: bool,
+    /// Whether the current request has more than [`MAX_INLINE_ARGUMENTS`].
+    pub is_large: bool,
     /// The unparsed input. It starts at the beginning of a request.
     pub buffer: BytesMut,
     /// The offset in `buffer` at which parsing resumes.
@@ -44,7 +49,7 @@ impl Parser {
     /// Creates a parser with some initial input.
     #[cfg(test)]
     pub fn new(buffer: BytesMut) -> Parser {
-        Parser { buffer, ..Parser::default() }
+        Parser { buffer, is_offloaded: true, ..Parser::default() }
     }
 
     /// Returns the memory used by incomplete requests, in bytes.
@@ -87,7 +92,14 @@ impl Parser {
                         self.buffer.advance(std::mem::take(&mut self.position));
                         continue;
                     }
-                    Some(count) if count <= max_arguments => self.missing = count as usize,
+                    Some(count) if count <= max_arguments => {
+                        self.is_large = count > MAX_INLINE_ARGUMENTS as i64;
+                        if self.is_large && !self.is_offloaded {
+                            self.position = 0;
+                            return Ok(false);
+                        }
+                        self.missing = count as usize;
+                    }
                     Some(count) if count <= i32::MAX.into() => {
                         return Err(match anonymous {
                             true => "unauthenticated multibulk length".into(),
@@ -132,6 +144,7 @@ impl Parser {
             }
             let request = self.buffer.split_to(std::mem::take(&mut self.position)).freeze();
             arguments.extend(self.arguments.iter().map(|argument| request.slice(argument.clone())));
+            self.is_large = false;
             self.arguments.clear();
             self.arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
             if request.len() > MAX_RETAINED_BYTES && self.buffer.len() < request.len() {
@@ -301,6 +314,19 @@ mod tests {
             let mut parser = Parser::new(bytes.into());
             assert_eq!(parser.next(true, &mut Arguments::new()).unwrap_err(), error);
         }
+    }
+
+    #[test]
+    fn a_large_request_is_parsed_only_off_the_network_thread_and_not_for_a_token_with_a_prefix() {
+        let request = format!("*200000\r\n{}", "$1\r\nk\r\n".repeat(200_000));
+        let (mut parser, mut arguments) = (Parser::default(), Arguments::new());
+        parser.buffer.extend_from_slice(request.as_bytes());
+        assert_eq!((parser.next(false, &mut arguments), parser.is_large), (Ok(false), true));
+        parser.is_offloaded = true;
+        assert_eq!((parser.next(false, &mut arguments), arguments.len()), (Ok(true), 200_000));
+
+        let mut parser = Parser { is_restricted: true, ..Parser::new(request.as_bytes().into()) };
+        assert!(parser.next(false, &mut arguments).unwrap_err().contains("the limit is 131072 arguments"));
     }
 
     proptest! {

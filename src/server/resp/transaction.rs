@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     Atomicity, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
 };
-use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
+use crate::limits::{MAX_INLINE_ARGUMENTS, Reservation, UNCHARGED_BYTES, pools};
 use crate::router::Options;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +109,11 @@ impl TransactionState {
     /// Returns whether the connection is between `MULTI` and `EXEC`.
     pub(super) fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Returns whether `EXEC` would take so long that the connection must be [offloaded](crate::limits::offload).
+    pub(super) fn is_large(&self) -> bool {
+        self.queue.as_ref().map_or(0, |queue| queue.arguments) + self.watched.len() > MAX_INLINE_ARGUMENTS
     }
 
     /// Returns whether the command is queued rather than executed.
@@ -312,7 +317,7 @@ impl TransactionState {
             atomicity,
             ..Transaction::default()
         };
-        let executed = execute_queued(&mut updated, &commands, transaction).await;
+        let executed = execute_queued(&mut updated, commands, transaction).await;
         let (replies, result) = executed.map_err(|error| exec_error(&error))?;
         let reply = replies.finish(result)?;
         if reply != Reply::NilArray {
@@ -325,7 +330,7 @@ impl TransactionState {
 /// Answers the `queued` commands that this node handles itself, adds the others to `transaction`, and executes it.
 async fn execute_queued(
     session: &mut Session,
-    queued: &[(&'static Spec, Arguments)],
+    queued: Vec<(&'static Spec, Arguments)>,
     mut transaction: Transaction,
 ) -> Result<(ExecReplies, Result<Outcome>)> {
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
@@ -353,7 +358,7 @@ async fn execute_queued(
     transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {
         let reply = match spec.handler {
-            Handler::Data(parse) => match parse(&Args::new(arguments, session)) {
+            Handler::Data(parse) => match parse(&Args::new(&arguments, session)) {
                 Ok(command) => {
                     // The sources of scripts are kept alive too, and `EVALSHA` can name one in a few bytes.
                     let script = command.script().filter(|script| !scripts.contains(script.digest()));
@@ -368,7 +373,9 @@ async fn execute_queued(
                 deferred = Some((session.clone(), spec, arguments));
                 None
             }
-            _ => Some(commands::execute_locally(session, spec, arguments).await.unwrap_or_else(Reply::Error)),
+            _ => {
+                Some(commands::execute_locally(session, spec, &arguments).await.unwrap_or_else(Reply::Error))
+            }
         };
         reply_bytes += reply.as_ref().map_or(0, Reply::size);
         if reply_bytes > limits.bytes {
@@ -383,7 +390,7 @@ async fn execute_queued(
     let replies = ExecReplies::new(&transaction, replies);
     let result = match deferred {
         Some((mut session, spec, arguments)) => {
-            let reply = commands::execute_locally(&mut session, spec, arguments).await;
+            let reply = commands::execute_locally(&mut session, spec, &arguments).await;
             Ok(Outcome::Executed([reply.unwrap_or_else(Reply::Error)].into()))
         }
         None => submit(session, transaction).await,

@@ -7,7 +7,7 @@
 
 use super::encoder::{Encoder, Step, write_line, write_number, write_simple};
 use super::parser::Parser;
-use crate::access::{Caller, Tenant};
+use crate::access::{Caller, Role, Tenant};
 use crate::kv::{ChunkedValue, Reply, StreamedReply};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Execution pauses while this much output is unsent.
 const OUTPUT_HIGH_WATER: usize = 64 << 10;
@@ -29,8 +29,9 @@ const OUTPUT_HIGH_WATER: usize = 64 << 10;
 /// continues until [`MAX_UNSENT_BYTES`] of output are buffered, because replies are often smaller than requests.
 const LONG_PIPELINE_BYTES: usize = 1 << 20;
 const MAX_UNSENT_BYTES: usize = 16 << 20;
-/// Maximum input that is read ahead while execution is paused.
-const MAX_READ_AHEAD_BYTES: usize = 64 << 20;
+/// How long a request may wait for memory, and how often it checks for some.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The minimum free capacity for a read between requests.
 const IDLE_READ_BYTES: usize = 1024;
 /// While the reply budget is exceeded, a client that accepts no output for this long is disconnected.
@@ -58,7 +59,10 @@ pub(super) struct Transport {
     /// TLS may hold back written data until it is flushed.
     needs_flush: bool,
     tenant: Tenant,
+    may_overdraw: bool,
     input_memory: Option<Reservation>,
+    /// Held while the input exceeds `input_memory`.
+    overdraft: Option<Reservation>,
     output_memory: Option<Reservation>,
 }
 
@@ -76,15 +80,21 @@ impl Transport {
             sent: 0,
             needs_flush: false,
             tenant: Tenant::ADMIN,
+            may_overdraw: false,
             input_memory: None,
+            overdraft: None,
             output_memory: None,
         }
     }
 
-    /// Sets the tenant that is charged for the buffers from now on.
-    pub(super) fn set_tenant(&mut self, tenant: Tenant) {
+    /// Sets the caller whose limits apply from now on.
+    pub(super) fn set_caller(&mut self, caller: Option<&Caller>) {
+        let tenant = caller.map_or(Tenant::ADMIN, Caller::tenant);
+        self.parser.is_restricted = caller.is_some_and(Caller::is_restricted);
+        self.may_overdraw =
+            !self.parser.is_restricted && caller.is_some_and(|caller| caller.role != Role::Read);
         if std::mem::replace(&mut self.tenant, tenant) != tenant {
-            (self.input_memory, self.output_memory) = (None, None);
+            (self.input_memory, self.overdraft, self.output_memory) = (None, None, None);
         }
     }
 
@@ -104,13 +114,34 @@ impl Transport {
         if bytes <= UNCHARGED_BYTES {
             // An idle connection must not keep the allocation of its last large request.
             if self.input_memory.take().is_some() {
-                self.parser.buffer = BytesMut::from(&self.parser.buffer[..]);
+                (self.parser.buffer, self.overdraft) = (BytesMut::from(&self.parser.buffer[..]), None);
             }
             return true;
         }
         let reserve = || pools::REQUESTS.empty(self.tenant);
         let memory = self.input_memory.get_or_insert_with(reserve);
-        memory.resize(bytes).is_ok()
+        if memory.resize(bytes).is_ok() {
+            self.overdraft = None;
+            return true;
+        }
+        self.overdraft.is_some() && bytes <= pools::REQUESTS.limit()
+    }
+
+    /// Like [`Transport::charge_input`], but waits for the memory. Requests that have each received a part could wait
+    /// for one another forever, so they take turns to overdraw the budget.
+    pub(super) fn wait_for_input_memory(&mut self) -> impl Future<Output = bool> {
+        // Boxed because it is rarely needed, and would enlarge every connection's future.
+        Box::pin(async {
+            let deadline = Instant::now() + MEMORY_TIMEOUT;
+            let mut turn = pin!(pools::OVERDRAFTS.acquire(self.tenant, 1));
+            while !self.charge_input() {
+                if !self.may_overdraw || self.overdraft.is_some() || Instant::now() > deadline {
+                    return false;
+                }
+                self.overdraft = timeout(MEMORY_POLL_INTERVAL, &mut turn).await.ok();
+            }
+            true
+        })
     }
 
     /// Updates the memory reservation for buffered output. The memory is reserved even if that exceeds the
@@ -290,7 +321,7 @@ impl Transport {
             if within_budget && buffered >= LONG_PIPELINE_BYTES && self.unsent() < MAX_UNSENT_BYTES {
                 break;
             }
-            let may_read = buffered < MAX_READ_AHEAD_BYTES && self.charge_input();
+            let may_read = self.charge_input();
             let transfer = self.transfer(if may_read { u64::MAX } else { 0 });
             let is_input = if within_budget {
                 transfer.await?

@@ -1,7 +1,7 @@
 //! Redis requests that exceed a limit get an error that names the limit, change nothing, and leave the group
 //! available.
 
-use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::{Cluster, Node, TestEnv, slot_counts, wait_until};
 
 const MIB: usize = 1 << 20;
@@ -82,6 +82,37 @@ fn replies_that_cannot_be_streamed_are_limited() {
         assert_eq!(client.query("TTL inline").unwrap(), Value::Integer(-1));
         client.transaction(&["COMMAND"; 10_000]).assert_error("limited to 16 MiB");
     }
+}
+
+#[test]
+fn requests_that_exceed_the_memory_together_take_turns() {
+    let cluster = Cluster::start();
+    let value = vec![0; 100 * MIB];
+    // The command fails without reaching the log, which keeps the test fast.
+    let request = encode_command(&[&b"GET"[..], b"key", &value]);
+    let (most, rest) = request.split_at(request.len() - 2);
+    let connect = || Redis::connect(cluster.worker.port).unwrap();
+    let mut slow_clients = [connect(), connect()];
+    slow_clients.iter_mut().for_each(|redis| redis.send(most).unwrap());
+    let finish = |redis: &mut Redis, bytes| {
+        redis.send(bytes).unwrap();
+        redis.read().unwrap().assert_error("wrong number of arguments");
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..2 {
+            scope.spawn(|| finish(&mut connect(), &request));
+        }
+    });
+    slow_clients.iter_mut().for_each(|redis| finish(redis, rest));
+}
+
+#[test]
+fn client_may_send_a_large_pipeline_before_it_reads() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let message = vec![b'x'; MIB];
+    redis.send(&encode_command(&[&b"ECHO"[..], &message]).repeat(120)).unwrap();
+    assert!((0..120).all(|_| matches!(redis.read().unwrap(), Value::Bulk(echo) if echo == message)));
 }
 
 #[test]

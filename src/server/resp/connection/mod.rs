@@ -13,12 +13,11 @@ use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
-use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
-use crate::limits::{GaugeGuard, UNCHARGED_BYTES};
+use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber};
 use crate::server::socket::Socket;
@@ -59,10 +58,28 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
         last_command: None,
         subscriber: None,
     };
-    match client.run(&node).await {
-        Ok(()) => client.transport.close().await,
-        Err(error) => log::debug!("Redis connection {id} closed: {error}"),
-    }
+    let error = loop {
+        let mut exit = client.run().await;
+        if let Ok(Exit::ChangeThread) = exit {
+            match Box::pin(offload(async move || (client.run_offloaded().await, client))).await {
+                Ok(returned) => (exit, client) = returned,
+                Err(error) => break io::Error::other(error),
+            }
+        }
+        match exit {
+            Ok(Exit::ChangeThread) => {}
+            Ok(Exit::Close) => return client.transport.close().await,
+            Err(error) => break error,
+        }
+    };
+    log::debug!("Redis connection {id} closed: {error}");
+}
+
+/// Why [`Client::run`] has returned.
+enum Exit {
+    Close,
+    /// A large request or transaction begins, or has ended.
+    ChangeThread,
 }
 
 struct Client {
@@ -118,17 +135,35 @@ async fn unless_abandoned<F: Future>(
 }
 
 impl Client {
-    async fn run(&mut self, node: &Node) -> io::Result<()> {
-        let mut stopping = node.stopping.subscribe();
+    async fn run_offloaded(&mut self) -> io::Result<Exit> {
+        self.transport.parser.is_offloaded = true;
+        self.process_input().await?;
+        let exit = self.run().await;
+        self.transport.parser.is_offloaded = false;
+        exit
+    }
+
+    async fn run(&mut self) -> io::Result<Exit> {
+        let mut stopping = self.session.node.stopping.subscribe();
         let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
         loop {
             self.transport.write_now().transpose()?;
-            self.check_limits();
-            if self.session.closing || self.transport.end_of_input {
-                return Ok(());
+            if !self.check_limits() && !self.transport.wait_for_input_memory().await {
+                self.fail(NO_MEMORY);
             }
-            let max_read = if self.session.caller.is_some() { u64::MAX } else { ANONYMOUS_READ_BYTES };
+            if !self.session.closing && self.has_large_request() != self.transport.parser.is_offloaded {
+                return Ok(Exit::ChangeThread);
+            }
+            if self.session.closing || self.transport.end_of_input {
+                return Ok(Exit::Close);
+            }
             let is_mid_request = !self.transport.parser.buffer.is_empty();
+            let max_read = match self.session.caller {
+                None => ANONYMOUS_READ_BYTES,
+                // The connection keeps what it has read if it then has to wait for memory.
+                Some(_) if is_mid_request && !pools::REQUESTS.is_idle() => UNCHARGED_BYTES as u64,
+                Some(_) => u64::MAX,
+            };
             tokio::select! {
                 biased;
                 arrived = self.transport.transfer(max_read) => {
@@ -139,7 +174,7 @@ impl Client {
                 // Requests that have already arrived are still answered.
                 _ = async { stop.as_mut().await.is_ok() } => {
                     self.transport.read_now();
-                    return self.process_input().await;
+                    return self.process_input().await.map(|()| Exit::Close);
                 }
                 () = next_delivery(self.subscriber.as_deref()) => self.process_input().await?,
                 // The `async` block delays creating the timer until the branch is enabled.
@@ -150,12 +185,16 @@ impl Client {
         }
     }
 
+    fn has_large_request(&self) -> bool {
+        self.transport.parser.is_large || self.transaction.is_large()
+    }
+
     /// Updates the connection's admission slot to match its authentication state, and charges its buffers to the
-    /// memory budgets.
-    fn check_limits(&mut self) {
+    /// memory budgets. Returns `false` if it has to wait for memory.
+    fn check_limits(&mut self) -> bool {
         let Client { session, transport, .. } = self;
         if session.closing {
-            return;
+            return true;
         }
         if !session.connection.is_admitted() && !session.token.is_empty() {
             // The token was revoked, and may have been restored since.
@@ -164,7 +203,8 @@ impl Client {
         if let Some(caller) = &session.caller {
             transport.traffic = 0;
             if session.connection.admit_client(caller.tenant()).is_err() {
-                return self.fail(NO_SLOT);
+                self.fail(NO_SLOT);
+                return true;
             }
         } else {
             // The client is no longer authenticated after `RESET`, or after its token is revoked.
@@ -174,14 +214,13 @@ impl Client {
             }
             if transport.traffic + transport.unsent() + transport.parser.buffer.len() > MAX_ANONYMOUS_TRAFFIC
             {
-                return self.fail("NOAUTH too much traffic before authentication; send AUTH first");
+                self.fail("NOAUTH too much traffic before authentication; send AUTH first");
+                return true;
             }
         }
         transport.trim();
         transport.charge_output();
-        if !transport.charge_input() {
-            self.fail(NO_MEMORY);
-        }
+        transport.charge_input()
     }
 
     /// Closes the connection with an error.
@@ -193,8 +232,7 @@ impl Client {
     /// Looks up the token again, because changes to the token file also affect open connections.
     fn refresh_caller(&mut self) {
         self.session.caller = self.session.node.authenticate(&self.session.token);
-        self.transport.set_tenant(self.session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant));
-        self.transport.parser.is_restricted = self.session.caller.as_ref().is_some_and(Caller::is_restricted);
+        self.transport.set_caller(self.session.caller.as_ref());
     }
 
     /// Delivers pending messages, and executes all complete requests in the input buffer.
@@ -205,6 +243,10 @@ impl Client {
         }
         let (before, mut arguments) = (self.requests, Arguments::new());
         while !self.session.closing {
+            if self.transaction.is_large() && !self.transport.parser.is_offloaded {
+                self.execute_pipeline(true).await?;
+                break;
+            }
             let is_anonymous = self.session.caller.is_none() && self.session.token.is_empty();
             match self.transport.parser.next(is_anonymous, &mut arguments) {
                 Ok(true) => {
@@ -308,7 +350,9 @@ impl Client {
             Request::NextPipeline(next) => next.0.size(),
             _ => size_of_request(&arguments),
         };
-        if self.transport.pending_request_bytes > UNCHARGED_BYTES && !self.transport.charge_input() {
+        if self.transport.pending_request_bytes > UNCHARGED_BYTES
+            && !self.transport.wait_for_input_memory().await
+        {
             self.fail(NO_MEMORY);
             return Ok(());
         }

@@ -105,7 +105,7 @@ impl Client {
         let (router, transactions) = (&session.node.router, std::mem::take(&mut pipeline.transactions));
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         (pipeline.has_exec, pipeline.expected_len) = (false, transactions.len().min(IDLE_CAPACITY));
-        if !transport.charge_input() {
+        if !transport.charge_input() && !transport.wait_for_input_memory().await {
             for slot in pipeline.slots.drain(..).filter(|_| send_replies) {
                 match slot {
                     Slot::Ready(reply) => Box::pin(transport.write_reply(reply, session.resp3, None)).await?,
