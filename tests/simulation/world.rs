@@ -220,12 +220,25 @@ impl World {
     fn on_member_changed(&mut self, endpoint: Endpoint) {
         if let Endpoint::Worker(id) = endpoint {
             self.check_slot_ownership(id);
+            self.check_leader_applies_first(id);
             self.drive_migration(id);
             self.release_owned_key(id);
         }
         let mut triggers = std::mem::take(&mut self.triggers);
         triggers.retain_mut(|trigger| self.sys.faults_enabled && !trigger(self));
         self.triggers.append(&mut triggers);
+    }
+
+    /// Checks that a follower does not show a long transaction while its leader still serves the earlier state.
+    fn check_leader_applies_first(&mut self, id: u64) {
+        let Some((node, follower)) = self.workers.process(id) else { return };
+        let Some((_, leader)) = self.workers.leader(node.group) else { return };
+        let [ahead, behind] = [follower, leader].map(|process| process.member.machine().position());
+        // Without a lease, a read waits until the leader has applied everything that is committed.
+        let is_serving = leader.member.is_applying() && leader.member.status().lease > 0;
+        if is_serving && ahead.term == leader.status.term && ahead.index > behind.index {
+            self.sys.fail(format!("worker {id} has applied entry {} before its leader", ahead.index));
+        }
     }
 
     /// Checks that no two groups serve the same slot, according to both their newest applied state and the
