@@ -50,7 +50,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.queue.len()
     }
 
-    /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy).
+    /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy)
+    /// or a voter has been [throttled](Member::is_throttled).
     pub fn min_deadline(&self) -> u64 {
         self.min_deadline
     }
@@ -104,7 +105,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
-        if self.is_busy() {
+        let is_peer_throttled = now < self.peer_throttled_until;
+        if self.is_busy() || self.core.is_leader() && (is_peer_throttled || self.is_throttled()) {
             self.min_deadline = now + BUSY_GRACE_MS;
         }
         self.continue_long(now)?;
@@ -125,7 +127,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.reject_parked(&error);
             return Ok(());
         }
-        if check_background {
+        if check_background && !is_peer_throttled {
             self.queue_background_work(now, time.clock);
         }
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {

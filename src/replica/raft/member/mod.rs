@@ -56,6 +56,8 @@ const MAX_FOLLOWER_BACKLOG: usize = MAX_WRITE_BACKLOG / 2;
 /// Throttling ends if the index makes no progress for this many ticks. The member then either writes to the index
 /// itself or blocks on it, in which case it is reported as stalled and another member takes over.
 const MAX_THROTTLED_TICKS: u32 = 30;
+/// Set in the trailer of a response to a heartbeat if the sender [is throttled](Member::is_throttled).
+const THROTTLED_FLAG: u64 = 1 << 63;
 
 /// A Raft snapshot that is being transferred to this member.
 struct IncomingSnapshot<B> {
@@ -90,6 +92,8 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     expiry_check_due: bool,
     /// The number of ticks since the write backlog was last below [`MAX_LEADER_BACKLOG`].
     backlogged_ticks: u32,
+    /// Until this time, another voter counts as throttled.
+    peer_throttled_until: u64,
     space: DiskAdmission,
     reads: PendingReads,
     desired: Option<DesiredMembership>,
@@ -159,6 +163,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             background_check_due: false,
             expiry_check_due: false,
             backlogged_ticks: 0,
+            peer_throttled_until: 0,
             space: DiskAdmission::default(),
             reads: PendingReads::default(),
             desired: None,
@@ -207,7 +212,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 }
                 MessageType::MsgRequestVoteResponse => self.clock.limit(now, trailer),
                 MessageType::MsgHeartbeatResponse => {
-                    self.peer_effect_bytes.insert(message.from, trailer);
+                    self.peer_effect_bytes.insert(message.from, trailer & !THROTTLED_FLAG);
+                    if trailer & THROTTLED_FLAG != 0 && self.core.membership().voters.contains(&message.from)
+                    {
+                        self.peer_throttled_until = now + 5 * super::core::TICK_MS;
+                    }
                 }
                 _ => {}
             }
@@ -541,7 +550,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             }
             if has_trailer(message) {
                 let trailer = match message.get_msg_type() {
-                    MessageType::MsgHeartbeatResponse => self.machine.max_effect_bytes(),
+                    MessageType::MsgHeartbeatResponse => {
+                        let flag = if self.is_throttled() { THROTTLED_FLAG } else { 0 };
+                        self.machine.max_effect_bytes() & !THROTTLED_FLAG | flag
+                    }
                     _ => self.clock.estimate(now, self.machine.time()),
                 };
                 message.context = [&message.context[..], &trailer.to_be_bytes()].concat().into();
@@ -588,7 +600,8 @@ fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
 }
 
 /// Whether a number is appended to the context of `message`, where Raft never sees it: the sender's
-/// [`StateMachine::max_effect_bytes`] in a response to a heartbeat, and otherwise its group clock.
+/// [`StateMachine::max_effect_bytes`] and [`THROTTLED_FLAG`] in a response to a heartbeat, and otherwise its group
+/// clock.
 fn has_trailer(message: &Message) -> bool {
     let kind = message.get_msg_type();
     matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)

@@ -228,6 +228,7 @@ fn slow_index_delays_writes_without_blocking_the_member() {
 
         (1..MAX_THROTTLED_TICKS).for_each(|_| group.tick());
         assert!(group.response(delayed).is_none());
+        assert!(group.members[&1].min_deadline() > group.now, "the write waits instead of timing out");
         // The write must complete eventually even if the background task never runs.
         if does_drain {
             DRAINS.take().into_iter().for_each(|drain| drain());
