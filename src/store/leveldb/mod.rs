@@ -32,8 +32,8 @@ use leveldb::options::{Options, ReadOptions, WriteOptions};
 use leveldb::snapshots::{Snapshot, Snapshots};
 use leveldb_sys as sys;
 use parking_lot::Mutex;
-use quick_cache::Weighter;
-use quick_cache::sync::{Cache as RowCache, GuardResult};
+use quick_cache::sync::GuardResult;
+use quick_cache::{OptionsBuilder, Weighter};
 use rustix::process::{Resource, getrlimit};
 use std::borrow::Cow;
 use std::ffi::{CStr, c_char, c_void};
@@ -80,6 +80,9 @@ const FILTER_LOAD_BATCH: usize = 1 << 14;
 
 /// Estimated size of an average row in memory, in bytes.
 const TYPICAL_ROW_SIZE: usize = 256;
+/// A shard of the row cache is locked while its hash table grows. With a million rows, that would block the replica
+/// thread for long enough to cause an election.
+const MAX_CACHE_SHARD_SIZE: usize = 4 << 20;
 
 /// An iterator step that takes this long has probably skipped thousands of tombstones.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(5);
@@ -119,6 +122,20 @@ impl Weighter<RowKey, Bytes> for RowWeighter {
     }
 }
 
+type RowCache = quick_cache::sync::Cache<RowKey, Bytes, RowWeighter, RandomState>;
+
+/// Creates a row cache of `size` bytes.
+fn new_row_cache(size: usize) -> Result<RowCache> {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let options = OptionsBuilder::new()
+        .estimated_items_capacity(size / TYPICAL_ROW_SIZE)
+        .weight_capacity(size as u64)
+        .shards((size / MAX_CACHE_SHARD_SIZE).max(4 * cpus))
+        .build()
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot create the row cache").cause(error))?;
+    Ok(RowCache::with_options(options, RowWeighter, RandomState::default(), Default::default()))
+}
+
 /// Settings and resources shared by all generations in a data directory.
 #[derive(Clone)]
 pub struct LevelDbContext {
@@ -134,7 +151,7 @@ pub struct LevelDbContext {
 pub struct LevelDbState {
     database: Database<RawKey<'static>>,
     /// Recently read or written rows. A hit avoids reading and checksumming a block.
-    cache: RowCache<RowKey, Bytes, RowWeighter, RandomState>,
+    cache: RowCache,
     /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
     dir: PathBuf,
@@ -181,15 +198,10 @@ impl LevelDbState {
 
         // LevelDB starts its background thread lazily and aborts the process if that fails, so start it now.
         database.compact(&past_last_row(), &past_last_row());
+        let cache = new_row_cache(context.cache_size)?;
         let state = Arc::new_cyclic(|this| LevelDbState {
             database,
-            cache: RowCache::with(
-                context.cache_size / TYPICAL_ROW_SIZE,
-                context.cache_size as u64,
-                RowWeighter,
-                RandomState::default(),
-                Default::default(),
-            ),
+            cache,
             filter: BloomFilter::new(scale_to_memory(MAX_FILTER_SIZE)),
             dir: dir.to_owned(),
             failure: OnceLock::new(),
