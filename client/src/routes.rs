@@ -279,7 +279,7 @@ mod tests {
             voter: true,
             alive: None,
             vote_eligible: true,
-            data: String::new(),
+            ..MemberView::default()
         }
     }
 

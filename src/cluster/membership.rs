@@ -6,7 +6,8 @@
 //! # Rules
 //!
 //! - The number of voters is the largest odd number that does not exceed the number of members. The other members
-//!   are learners.
+//!   are learners. It decreases only if an operator removes members.
+//! - The voters are spread over zones, and then over hosts. This preference never reduces their number.
 //! - The voter set changes from one odd size to another through joint consensus (Ongaro, "Consensus: Bridging
 //!   Theory and Practice", section 4.3). The group leaves the joint configuration through an explicit proposal.
 //! - A voter that is down keeps its vote. Once the topology marks it ineligible, it swaps roles with a live
@@ -18,9 +19,12 @@
 //! All IDs in this module are Raft IDs: the node's index plus one.
 
 use super::topology::Topology;
-use crate::api::ClusterView;
+use crate::api::{ClusterView, Location};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+/// Every server runs a master, but more voters than this would only slow the masters down.
+const MAX_SERVER_MASTER_VOTERS: usize = 3;
 
 /// The membership that the topology prescribes for a group, as Raft IDs.
 ///
@@ -34,6 +38,10 @@ pub struct DesiredMembership {
     pub removed: BTreeSet<u64>,
     /// Members that have been down for too long to vote.
     pub ineligible: BTreeSet<u64>,
+    /// Where the members run.
+    pub locations: BTreeMap<u64, Location>,
+    /// The limit on the number of voters, if there is one.
+    pub max_voters: Option<usize>,
 }
 
 /// Converts a worker or master index to its Raft ID.
@@ -47,25 +55,32 @@ pub fn index_of(raft_id: u64) -> Option<u32> {
 }
 
 impl DesiredMembership {
-    /// Creates a desired membership from node indices. `members` yields `(index, is_ineligible)` pairs.
+    /// Creates a desired membership from node indices. `members` yields `(index, is_ineligible, location)`.
     fn new(
-        members: impl Iterator<Item = (u32, bool)>,
+        members: impl Iterator<Item = (u32, bool, Location)>,
         removed: impl Iterator<Item = u32>,
     ) -> DesiredMembership {
         let mut desired =
             DesiredMembership { removed: removed.map(raft_id).collect(), ..DesiredMembership::default() };
-        for (index, is_ineligible) in members {
+        for (index, is_ineligible, location) in members {
+            desired.locations.insert(raft_id(index), location);
             desired.members.insert(raft_id(index));
             desired.ineligible.extend(is_ineligible.then(|| raft_id(index)));
         }
         desired
+    }
+
+    /// Returns the number of voters that the group has if all its members are up.
+    pub fn voter_count(&self) -> usize {
+        round_down_to_odd(self.members.len().min(self.max_voters.unwrap_or(usize::MAX)))
     }
 }
 
 /// Returns the desired membership of a worker group. It is empty if `view` does not contain the group.
 pub fn desired_membership(view: &ClusterView, group: u32) -> DesiredMembership {
     let Some(group) = view.group(group) else { return DesiredMembership::default() };
-    let members = group.members.iter().map(|member| (member.index, !member.vote_eligible));
+    let members =
+        group.members.iter().map(|member| (member.index, !member.vote_eligible, member.location.clone()));
     DesiredMembership::new(members, group.removed.iter().copied())
 }
 
@@ -73,10 +88,13 @@ pub fn desired_membership(view: &ClusterView, group: u32) -> DesiredMembership {
 /// member.
 pub fn desired_master_membership(topology: &Topology) -> DesiredMembership {
     let nodes = &topology.master_nodes;
-    let first = nodes.is_empty().then_some((0, false));
-    let members = topology.master_indices().map(|index| (index, nodes[&index].dead)).chain(first);
+    let first = nodes.is_empty().then(|| (0, false, Location::default()));
+    let members =
+        topology.master_indices().map(|index| (index, nodes[&index].dead, nodes[&index].location.clone()));
+    let standalone = topology.master_indices().filter(|index| !nodes[index].server).count();
     let removed = nodes.iter().filter(|(_, master)| master.removal_reason.is_some()).map(|(index, _)| *index);
-    DesiredMembership::new(members, removed)
+    let max_voters = Some(standalone.max(MAX_SERVER_MASTER_VOTERS));
+    DesiredMembership { max_voters, ..DesiredMembership::new(members.chain(first), removed) }
 }
 
 /// A member's replication state, as seen by the leader.
@@ -210,18 +228,21 @@ impl Reconciler<'_> {
     /// not change.
     fn choose_voters(&self) -> Option<BTreeSet<u64>> {
         let CurrentMembership { voters, learners, .. } = self.current;
-        let ranking = self.ranking();
-        let max_size = round_down_to_odd(ranking.len());
-        let min_size = if max_size >= voters.len() {
+        let mut ranking = self.ranking();
+        let min_size = if round_down_to_odd(ranking.len()) >= voters.len() {
             voters.len()
         } else if learners.iter().any(|id| self.may_vote(*id) && !self.ready(*id)) {
             // Wait for the learner to catch up. Shrinking the voter set in the meantime would store
             // acknowledged writes on fewer disks.
             return None;
         } else {
-            round_down_to_odd(ranking.iter().filter(|id| !self.desired.ineligible.contains(id)).count())
-                .max(1)
+            self.desired.voter_count().clamp(1, voters.len())
         };
+        // A removed voter keeps its place for as long as no member can take it.
+        let mut removed: Vec<u64> = voters.iter().copied().filter(|id| self.is_removed(*id)).collect();
+        removed.sort_by_key(|id| !self.ready(*id));
+        ranking.extend(removed.into_iter().take(min_size.saturating_sub(ranking.len())));
+        let max_size = round_down_to_odd(ranking.len());
         let sizes = (min_size..=max_size).rev().step_by(2);
         let chosen = sizes
             .map(|size| ranking[..size].iter().copied().collect::<BTreeSet<u64>>())
@@ -229,16 +250,29 @@ impl Reconciler<'_> {
         (chosen != *voters).then_some(chosen)
     }
 
-    /// Ranks potential voters, best first: eligible voters, promotable learners, then ineligible voters.
-    /// Within its category, the leader comes first.
+    /// Ranks potential voters, best first. Eligible members come first, and among those the ones that share the fewest
+    /// zones and hosts with better ones. Ties go to voters, so that the voters change only for a reason. The
+    /// ranking ends at the limit on the number of voters.
     fn ranking(&self) -> Vec<u64> {
         let CurrentMembership { leader_id, voters, .. } = self.current;
         let voting = voters.iter().copied().filter(|id| !self.is_removed(*id));
-        let mut ranking: Vec<u64> = voting.chain(self.candidates()).collect();
-        ranking.sort_by_key(|id| {
-            let category = (self.desired.ineligible.contains(id), !voters.contains(id));
-            (category, id != leader_id, !self.ready(*id), !self.peer(*id).active, *id)
-        });
+        let (mut remaining, mut ranking): (BTreeSet<u64>, Vec<u64>) =
+            (voting.chain(self.candidates()).collect(), Vec::new());
+        let location = |id: &u64| self.desired.locations.get(id);
+        while Some(ranking.len()) != self.desired.max_voters
+            && let Some(best) = remaining.iter().copied().min_by_key(|id| {
+                let crowding = location(id).map(|own| own.crowding(ranking.iter().filter_map(location)));
+                let category = (
+                    self.desired.ineligible.contains(id),
+                    crowding.unwrap_or_default(),
+                    !voters.contains(id),
+                );
+                (category, id != leader_id, !self.ready(*id), !self.peer(*id).active)
+            })
+        {
+            remaining.remove(&best);
+            ranking.push(best);
+        }
         ranking
     }
 

@@ -1,8 +1,8 @@
 //! Messages exchanged with the masters: registration, heartbeats and recovery.
 
 use super::topology::{Topology, TopologyDelta};
-use crate::api::WorkerReport;
 use crate::api::slots::SlotRange;
+use crate::api::{Location, WorkerReport};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +36,12 @@ pub struct RegisterRequest {
     /// The latest [`Topology::version`] that the node has seen. A master leader with a lower version is
     /// stale.
     pub topology_version: (u64, u64),
+    /// The node's zone and host.
+    pub location: Location,
+    /// The name of the group, if the node is one half of a server.
+    pub server_group: Option<String>,
+    /// The port on which a worker answers Sentinel commands.
+    pub sentinel_port: Option<u16>,
 }
 
 /// The master leader's reply to a [`RegisterRequest`].
@@ -98,6 +104,9 @@ pub struct HeartbeatReply {
     pub alive: BTreeMap<u32, bool>,
     /// Set if the worker was permanently removed. The worker reports this reason and exits.
     pub rejection: Option<String>,
+    /// Whether the worker was removed in order to move to another group. It then starts again with an empty directory.
+    #[serde(default)]
+    pub is_displaced: bool,
     /// Whether this master is the leader. `must_register` and `rejection` are authoritative only if it is.
     pub is_leader: bool,
     /// The masters' incarnation. 0 means unset and is treated as 1.

@@ -6,7 +6,7 @@
 //!
 //! Workers report their state in heartbeats. [`overview`] combines these reports with the topology for
 //! operators, [`planning`] uses them to schedule slot migrations, and [`membership`] tells a group's leader
-//! which Raft configuration change to propose next.
+//! which Raft configuration change to propose next. [`founding`] decides when servers create a cluster.
 //!
 //! # Invariants
 //!
@@ -18,6 +18,7 @@
 //! This module performs no I/O. Replication and persistence are in `replica`; transport is in `rpc` and
 //! `client`.
 
+pub mod founding;
 pub mod membership;
 pub mod messages;
 pub mod overview;

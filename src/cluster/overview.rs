@@ -1,7 +1,8 @@
 //! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
 use super::reports::{confirmed_leader, latest_config_report};
-use crate::api::{GroupStatus, GroupView, WorkerReport, WorkerStatus};
+use crate::api::{GroupStatus, GroupView, Location, WorkerReport, WorkerStatus};
+use std::collections::BTreeSet;
 
 /// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index.
 pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {
@@ -21,6 +22,10 @@ pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> 
     };
     let with_size = reports(true).filter(|report| report.keys.is_some());
     let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
+    let live_voters =
+        members.iter().filter(|member| voters.contains(&member.index) && has_live_replica(member));
+    let critical_domains =
+        critical_domains(live_voters.map(|member| &member.entry.location).collect(), voters.len());
     GroupStatus {
         group: group.group,
         slots,
@@ -33,15 +38,43 @@ pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> 
             0 => "no slots assigned".to_owned(),
             _ => {
                 let is_joint = latest.is_some_and(|report| !report.outgoing_voters.is_empty());
-                describe_fault_tolerance(group.group, &members, &voters, is_joint, leader.is_some())
+                describe_fault_tolerance(
+                    group.group,
+                    &members,
+                    &voters,
+                    is_joint,
+                    leader.is_some(),
+                    &critical_domains,
+                )
             }
         },
+        critical_domains,
+        name: None,
         voters,
         members: members.iter().map(|member| member.index).collect(),
         draining: group.draining,
         waiting_reason: None,
         migration: None,
     }
+}
+
+/// Returns the zones and hosts whose loss would leave no majority of `voters` among the `live` ones. A host in such a zone
+/// is omitted. The result is empty if there is no majority to lose.
+pub fn critical_domains(live: Vec<&Location>, voters: usize) -> Vec<String> {
+    let is_critical = |lost: usize| 2 * live.len() > voters && 2 * (live.len() - lost) <= voters;
+    let domain = |location: &&Location| {
+        let (in_zone, on_host) = location.crowding(live.iter().copied());
+        match &location.zone {
+            Some(zone) if is_critical(in_zone) => Some(format!("zone {zone}")),
+            _ => is_critical(on_host).then(|| format!("host {}", location.host)),
+        }
+    };
+    live.iter().filter_map(domain).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Continues a statement about the failures that are tolerated.
+pub fn describe_critical_domains(domains: &[String]) -> String {
+    if domains.is_empty() { String::new() } else { format!(", but not the loss of {}", domains.join(" or ")) }
 }
 
 fn has_live_replica(worker: &WorkerStatus) -> bool {
@@ -81,7 +114,9 @@ fn describe_fault_tolerance(
     voters: &[u32],
     is_joint: bool,
     has_leader: bool,
+    critical_domains: &[String],
 ) -> String {
+    let except = describe_critical_domains(critical_domains);
     let is_live =
         |index: &&u32| members.iter().any(|member| member.index == **index && has_live_replica(member));
     let live_voters = voters.iter().filter(is_live).count();
@@ -113,8 +148,8 @@ fn describe_fault_tolerance(
             let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
             return format!("degraded: {cause}one more failure makes group {group} unavailable");
         }
-        (Some(1), _, _) => format!("tolerates 1 failure among {live_voters} voters"),
-        (Some(spare), _, _) => format!("tolerates {spare} failures among {live_voters} voters"),
+        (Some(1), _, _) => format!("tolerates 1 failure among {live_voters} voters{except}"),
+        (Some(spare), _, _) => format!("tolerates {spare} failures among {live_voters} voters{except}"),
     };
     if problems.is_empty() { summary } else { format!("{summary} ({problems})") }
 }
@@ -161,7 +196,10 @@ mod tests {
         };
         WorkerStatus {
             index,
-            entry: NodeEntry::default(),
+            entry: NodeEntry {
+                location: Location { zone: None, host: format!("h{index}") },
+                ..NodeEntry::default()
+            },
             alive: (condition != "silent").then_some(condition != "down"),
             heartbeat_age_ms: Some(1),
             report: Some(report),
@@ -222,7 +260,7 @@ mod tests {
                 .collect();
             let members: Vec<&WorkerStatus> = members.iter().collect();
             assert_eq!(
-                describe_fault_tolerance(0, &members, voters, false, true),
+                describe_fault_tolerance(0, &members, voters, false, true, &[]),
                 *expected,
                 "{conditions:?}"
             );
@@ -245,19 +283,18 @@ mod tests {
         set_report(3, "leader", 9, 99, Some(3), &[3]);
         // Worker 3 belongs to another incarnation.
         workers[3].report.as_mut().unwrap().incarnation = 7;
-        let view = |index| MemberView {
-            index,
-            address: String::new(),
-            voter: false,
-            alive: None,
-            vote_eligible: true,
-            data: String::new(),
-        };
+        let view = |index| MemberView { index, ..MemberView::default() };
         let group = GroupView::new(0, None, (0..4).map(view).collect());
         let status = group_status(&group, 16384, &workers);
         assert_eq!((status.leader, status.keys), (Some(1), Some(9)));
         assert_eq!((status.voters.as_slice(), status.learners.as_slice()), (&[0, 1, 2][..], &[3][..]));
         assert_eq!(status.fault_tolerance, "tolerates 1 failure among 3 voters");
+        let mut crowded = workers.clone();
+        crowded[2].entry.location.host = "h0".into();
+        let describe = |workers: &[WorkerStatus]| group_status(&group, 16384, workers).fault_tolerance;
+        assert_eq!(describe(&crowded), "tolerates 1 failure among 3 voters, but not the loss of host h0");
+        crowded.iter_mut().for_each(|worker| worker.entry.location.zone = Some("a".into()));
+        assert!(describe(&crowded).ends_with("but not the loss of zone a"));
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
         assert!(group_status(&group, 16384, &workers).fault_tolerance.starts_with("membership change"));
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();

@@ -12,6 +12,7 @@
 //! All functions are pure. Groups run migrations independently of the masters, so a master that was offline can
 //! catch up using only the latest heartbeats.
 
+use super::membership::round_down_to_odd;
 use super::reports::{latest_config_report, reported_leader};
 use super::topology::{RebalanceOptions, Topology, TopologyCommand};
 use crate::api::slots::SlotTable;
@@ -172,7 +173,7 @@ fn leader(reports: &BTreeMap<u32, GroupReports>, group: u32) -> Option<&WorkerRe
 pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
     let mut commands: Vec<TopologyCommand> =
         topology.migrations.values().filter_map(|task| migration_update(task, reports)).collect();
-    let starts = start_commands(topology, reports);
+    let starts = if topology.forming.is_some() { Vec::new() } else { start_commands(topology, reports) };
     // A rebalance is not finished while a group has no leader: it may still have slots to send or receive.
     let mut groups = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
     let is_finished = starts.is_empty() && topology.migrations.is_empty();
@@ -185,6 +186,20 @@ pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>)
     commands.extend(starts);
     commands.extend(drained_members(topology, reports).map(|index| TopologyCommand::DrainMember { index }));
     commands
+}
+
+/// Returns whether all servers that created the cluster have joined it, and its groups have all their voters.
+/// `master_voters` is the number of masters that vote, outside a joint configuration.
+pub fn has_formed(topology: &Topology, reports: &BTreeMap<u32, GroupReports>, master_voters: usize) -> bool {
+    let (sizes, founders) = (topology.group_sizes(), topology.forming.unwrap_or_default());
+    let is_complete = |(group, members): (&u32, &usize)| {
+        let voters = round_down_to_odd(founders.min(*members));
+        leader(reports, *group)
+            .is_some_and(|leader| leader.voters.len() >= voters && leader.outgoing_voters.is_empty())
+    };
+    sizes.values().sum::<usize>() >= founders
+        && master_voters >= founders.min(3)
+        && sizes.iter().all(is_complete)
 }
 
 /// Returns the command that records a migration's progress, if the topology is behind. If the target reports that

@@ -190,7 +190,7 @@ mod tests {
             voter: false,
             alive: None,
             vote_eligible: true,
-            data: String::new(),
+            ..MemberView::default()
         };
         GroupView::new(group, None, members.iter().map(member).collect())
     }

@@ -2,8 +2,8 @@
 //! its arguments and its output.
 //!
 //! `main` parses a [`Cli`] and calls [`Cli::run`], which dispatches to the subcommand. Client commands build a
-//! client from [`options::ClientArgs`] and print through [`output`]. `master` and `worker` convert their arguments
-//! to server options and run a node. Exit codes are defined in `main`, and retries are handled by
+//! client from [`options::ClientArgs`] and print through [`output`]. `server`, `master` and `worker` convert
+//! their arguments to options and run a node. Exit codes are defined in `main`, and retries are handled by
 //! [`crate::client`].
 //!
 //! All commands follow these rules:
@@ -54,6 +54,11 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
+    /// Run a complete store, alone or as one server of a cluster
+    ///
+    /// A server is a master and a worker in one process. For a cluster, run the same command with the same --peers on
+    /// each of three machines. A server that has lost its data directory rejoins when it is started again.
+    Server(nodes::ServerArgs),
     /// Run a master, which manages the cluster topology
     Master(nodes::MasterArgs),
     /// Run a worker, which stores keys and values
@@ -164,6 +169,7 @@ impl Cli {
     /// The error is a [`crate::error::Error`] unless it comes directly from another library.
     pub fn run(self) -> anyhow::Result<()> {
         match self.command {
+            CliCommand::Server(args) => args.run(),
             CliCommand::Master(args) => args.run(),
             CliCommand::Worker(args) => args.run(),
             CliCommand::Put(args) => args.run(),
@@ -204,6 +210,7 @@ impl Cli {
     /// Returns the log format if the command runs a node, or `None` for client commands.
     pub fn log_format(&self) -> Option<LogFormat> {
         match &self.command {
+            CliCommand::Server(args) => Some(args.node.log_format),
             CliCommand::Master(args) => Some(args.node.log_format),
             CliCommand::Worker(args) => Some(args.node.log_format),
             _ => None,

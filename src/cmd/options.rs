@@ -74,19 +74,22 @@ impl DatabaseArgs {
     }
 }
 
-/// Options shared by masters and workers.
+/// Options shared by servers, masters and workers.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Node options")]
 pub struct NodeArgs {
-    /// Address to listen on
-    #[arg(long, value_name = "HOST", env = "CATSTORE_HOST", default_value = "127.0.0.1")]
-    pub host: String,
+    /// Address to listen on [default: 127.0.0.1, or 0.0.0.0 for a server with peers on other machines]
+    #[arg(long, value_name = "HOST", env = "CATSTORE_HOST")]
+    pub host: Option<String>,
     /// Data directory [default: catstore/ROLE-PORT in $XDG_DATA_HOME or ~/.local/share]
     #[arg(long, value_name = "DIR", env = "CATSTORE_DATA")]
     pub data: Option<PathBuf>,
     /// Address at which other nodes and clients reach this node
     #[arg(long, value_name = "ADDR", env = "CATSTORE_ADVERTISE")]
     pub advertise: Option<String>,
+    /// Failure domain, such as a rack or an availability zone. Voters are spread over zones, and then over hosts
+    #[arg(long, value_name = "NAME", env = "CATSTORE_ZONE", value_parser = parse_name)]
+    pub zone: Option<String>,
     /// Additional names to accept in the Host header; repeatable or comma-separated
     #[arg(long, value_name = "NAME", value_delimiter = ',', env = "CATSTORE_ALLOW_HOST")]
     pub allow_host: Vec<String>,
@@ -208,7 +211,7 @@ impl NodeArgs {
             }
         };
         Ok(NodeOptions {
-            host: self.host.clone(),
+            host: self.host.clone().unwrap_or_else(|| "127.0.0.1".to_owned()),
             port,
             data,
             advertise: self.advertise.as_deref().map(parse_advertised).transpose()?,
@@ -220,6 +223,9 @@ impl NodeArgs {
             threads: self.threads.map(usize::from),
             cache: self.cache.unwrap_or_else(default_row_cache_size),
             transactions: self.transaction_limits()?,
+            zone: self.zone.clone(),
+            server_group: None,
+            sentinel: None,
         })
     }
 
@@ -235,6 +241,17 @@ impl NodeArgs {
             return usage("--max-transaction-time must be between 1s and 1h");
         }
         Ok(TransactionLimits { bytes, time: self.max_transaction_time })
+    }
+}
+
+/// Parses the name of a zone, a group or a Sentinel service.
+pub fn parse_name(text: &str) -> Result<String, &'static str> {
+    let is_name = (1..=63).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if is_name {
+        Ok(text.to_owned())
+    } else {
+        Err("expected 1 to 63 letters, digits, dots, dashes or underscores")
     }
 }
 

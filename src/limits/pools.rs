@@ -73,7 +73,7 @@ mod tests {
             let (first, rest) = pool.holders.split_at(1);
             format!("| {}{rest} | {limit} |\n", first.to_uppercase())
         };
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations/limits.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, table) = page.split_once(HEADER).unwrap();
         let after = table.split_once("\n\n").unwrap().1;

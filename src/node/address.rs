@@ -44,6 +44,11 @@ pub(super) fn check_same_scope(worker: &str, master: &str) -> Result<()> {
         .hint("start both with --host 127.0.0.1, or both with --host 0.0.0.0 --token-file FILE"))
 }
 
+/// Returns whether `address` has an IP address. Blocks.
+pub(super) fn resolves(address: &str) -> bool {
+    resolves_to_loopback(address).is_some()
+}
+
 /// Returns whether `address` resolves to a loopback address, or `None` if it does not resolve.
 fn resolves_to_loopback(address: &str) -> Option<bool> {
     let (host, _) = split(address);

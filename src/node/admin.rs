@@ -17,6 +17,7 @@ use crate::limits::blocking;
 use crate::replica::Leader;
 use crate::router::{DEFAULT_TIMEOUT, no_leader};
 use crate::rpc::{CallError, Json};
+use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use serde::Serialize;
 use std::sync::Arc;
@@ -39,6 +40,28 @@ impl AdminRequest {
             | AdminRequest::Metrics
             | AdminRequest::VerificationStatus { .. } => Role::Read,
             _ => Role::Admin,
+        }
+    }
+
+    /// Returns the half of the server `node` that handles this request.
+    fn recipient(&self, node: &Node) -> NodeKind {
+        match self {
+            AdminRequest::MasterStatus
+            | AdminRequest::Close { index: None }
+            | AdminRequest::Promote(_)
+            | AdminRequest::Rebalance(_)
+            | AdminRequest::Drain(_) => NodeKind::Master,
+            AdminRequest::Cluster if node.check_routes().is_err() => NodeKind::Master,
+            AdminRequest::WorkerStatus { .. }
+            | AdminRequest::Close { index: Some(_) }
+            | AdminRequest::Cluster
+            | AdminRequest::Health
+            | AdminRequest::Metrics
+            | AdminRequest::StartVerification { .. }
+            | AdminRequest::VerificationStatus { .. }
+            | AdminRequest::BeginBackup { .. }
+            | AdminRequest::ReadBackup { .. }
+            | AdminRequest::EndBackup { .. } => NodeKind::Worker,
         }
     }
 }
@@ -70,7 +93,10 @@ impl Node {
             (_, AdminRequest::BeginBackup { group }) => {
                 begin_backup_on_leader(self, group, Instant::now() + client_timeout).await
             }
-            (Some(target), request) => relay(self, target, role, request, deadline).await,
+            (Some(target), request) => {
+                relay(&self.half(AdminRequest::Cluster.recipient(self)), target, role, request, deadline)
+                    .await
+            }
             (None, request) => execute(self, role, request, deadline).await,
         }
     }
@@ -117,6 +143,7 @@ async fn execute(
     request: AdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
+    let node = &*node.half(request.recipient(node));
     match request {
         AdminRequest::WorkerStatus { index } => worker_status(node, role, index).await,
         AdminRequest::MasterStatus => master_status(node, role).await,
@@ -129,7 +156,7 @@ async fn execute(
             health::check(node)?;
             json(&serde_json::json!({
                 "ok": true,
-                "role": if node.is_worker() { "worker" } else { "master" },
+                "role": if node.server.is_some() { "server" } else { node.kind().as_str() },
                 "state": node.store_state(),
                 "address": node.address(),
                 "software_version": SOFTWARE_VERSION,
@@ -186,7 +213,7 @@ async fn worker_status(node: &Arc<Node>, role: Role, index: Option<u32>) -> Resu
     pretty_json(&WorkerDocument {
         report: worker.report(node),
         error: health::check(node).err().map(|error| error.to_string()),
-        masters: &worker.masters,
+        masters: worker.configured_masters(),
         heartbeat: worker.heartbeat.describe(),
     })
 }

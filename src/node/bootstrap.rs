@@ -19,13 +19,18 @@ const TOPOLOGY_FILE: &str = "routes.json";
 /// The index of the master that creates a cluster.
 const FIRST_MASTER: u32 = 0;
 
-/// Creates a cluster with a new ID and secret. The master at `address` is its only node. Does nothing if
-/// `dir` is already initialized.
+/// Creates a cluster with a new secret. The master at `address` is its only node. Does nothing if `dir` is already
+/// initialized. If servers create the cluster, `founders` is the ID that they have agreed on and their number.
 ///
 /// # Errors
 ///
 /// Returns [`ErrorCode::Conflict`] if a master recovery into `dir`, or a join, was interrupted.
-pub fn bootstrap_master(dir: &mut DataDir, address: &str, cache: usize) -> Result<()> {
+pub fn bootstrap_master(
+    dir: &mut DataDir,
+    address: &str,
+    founders: Option<(String, usize)>,
+    cache: usize,
+) -> Result<()> {
     if dir.is_bootstrapped() {
         return Ok(());
     }
@@ -37,8 +42,9 @@ pub fn bootstrap_master(dir: &mut DataDir, address: &str, cache: usize) -> Resul
         let detail = format!("{} belongs to a master that has not finished joining", dir.path().display());
         return Err(Error::new(ErrorCode::Conflict, detail).hint("start the master with --join"));
     }
+    let (agreed_id, founders) = founders.unzip();
     if dir.identity().cluster.is_none() {
-        let (cluster, index) = (Some(identity::random_id()?), Some(FIRST_MASTER));
+        let (cluster, index) = (Some(agreed_id.map_or_else(identity::random_id, Ok)?), Some(FIRST_MASTER));
         dir.save_identity(Identity { cluster, index, ..dir.identity().clone() })?;
     }
     let topology = Topology {
@@ -47,9 +53,16 @@ pub fn bootstrap_master(dir: &mut DataDir, address: &str, cache: usize) -> Resul
         epoch: 1,
         incarnation: 1,
         masters: vec![address.to_owned()],
+        forming: founders.filter(|founders| *founders > 1),
         ..Topology::default()
     };
     dir.bootstrap(single_voter(FIRST_MASTER), &topology::initial_rows(&topology)?, cache)
+}
+
+/// Returns whether [`bootstrap_master`] was interrupted in `dir`.
+pub fn is_creating_cluster(dir: &DataDir) -> bool {
+    let Identity { index, incarnation, bootstrapped, .. } = *dir.identity();
+    index == Some(FIRST_MASTER) && incarnation == FIRST_INCARNATION && !bootstrapped
 }
 
 /// Initializes `dir` with a recovered topology, whose only master is `index`.

@@ -3,6 +3,7 @@
 use super::NodeInfo;
 use crate::access::Role;
 use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest};
+use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
 };
@@ -11,6 +12,7 @@ use crate::kv::TargetState;
 use crate::kv::migration::Step;
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
+use crate::store::identity::NodeKind;
 use serde::{Deserialize, Serialize};
 
 /// Declares an endpoint for the [`Method`] of the same name.
@@ -51,8 +53,10 @@ endpoints! {
     Heartbeat on Control: Json<HeartbeatRequest> => Json<HeartbeatReply>;
     /// Fetches a worker's status and cached topology.
     Recovery on Control: () => Json<RecoveryReport>;
-    /// Identifies the node that is listening at an address.
-    Identify on Control: () => Json<Identification>;
+    /// Identifies the node that is listening at an address. A server answers with its half of the given kind.
+    Identify on Control: NodeKind => Json<Identification>;
+    /// Tells a starting server whether a node belongs to a cluster.
+    Announce on Control: () => Announcement;
     /// Succeeds if the node is healthy.
     Ready on Control: () => ();
 }
@@ -60,6 +64,8 @@ endpoints! {
 /// A batch of Raft messages for one member.
 #[derive(Serialize, Deserialize)]
 pub struct RaftEnvelope {
+    /// The kind of the sender and the recipient. The Raft IDs of masters and workers overlap.
+    pub kind: NodeKind,
     /// The sender's Raft ID.
     pub from: u64,
     pub bytes: Blob,
@@ -67,6 +73,7 @@ pub struct RaftEnvelope {
 
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotChunkRequest {
+    pub kind: NodeKind,
     pub snapshot_id: u64,
     /// The Raft ID of the receiving member.
     pub member: u64,
@@ -111,6 +118,11 @@ pub struct Identification {
     /// `None` until the node has opened its data directory.
     pub info: Option<NodeInfo>,
     pub standing: Standing,
+    pub kind: NodeKind,
+    /// Whether the node is one half of a server.
+    pub is_half: bool,
+    /// Whether the node is a master that is in contact with a quorum.
+    pub has_leader: bool,
 }
 
 /// Whether a node belongs to a cluster.

@@ -10,7 +10,7 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use super::endpoints::Ready;
+use super::server::Server;
 use super::worker::awaits_slots;
 use super::{Node, spawn_thread};
 use crate::error::{Error, ErrorCode, Result};
@@ -33,6 +33,8 @@ pub fn check(node: &Node) -> Result<()> {
     if node.is_stopping() {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
+    node.state.check_formed()?;
+    node.server.as_ref().map_or(Ok(()), Server::check_ready)?;
     node.store().check_health()?;
     if !node.is_worker() {
         node.check_routes()?;
@@ -53,9 +55,15 @@ pub fn check(node: &Node) -> Result<()> {
 
 /// Starts the threads that probe the disk and the upstream nodes until the node stops.
 pub fn start_probes(node: &Arc<Node>) -> Result<()> {
-    let (for_disk, for_upstream) = (Arc::clone(node), Arc::clone(node));
-    spawn_thread("disk-probe", move || probe_disk(&for_disk))?;
-    spawn_thread("upstream-probe", move || probe_upstream(&for_upstream)).map(drop)
+    start_disk_probe(node)?;
+    let node = Arc::clone(node);
+    spawn_thread("upstream-probe", move || probe_upstream(&node)).map(drop)
+}
+
+/// Starts the thread that probes the disk until the node stops.
+pub fn start_disk_probe(node: &Arc<Node>) -> Result<()> {
+    let node = Arc::clone(node);
+    spawn_thread("disk-probe", move || probe_disk(&node)).map(drop)
 }
 
 fn probe_disk(node: &Node) {
@@ -66,7 +74,7 @@ fn probe_disk(node: &Node) {
 }
 
 fn probe_upstream(node: &Node) {
-    let responds = |address: &String| node.peers.call::<Ready>(address, &(), UPSTREAM_PROBE_TIMEOUT).is_ok();
+    let responds = |address: &String| node.probe(address, UPSTREAM_PROBE_TIMEOUT).is_ok();
     let mut last_good = None;
     *node.upstream_seen.lock() = Some(Instant::now());
     while !node.is_stopping() {

@@ -9,9 +9,11 @@
 
 use super::address::host_of;
 use super::options::NodeOptions;
+use super::server::Server;
 use super::{Event, Node, health, spawn_thread};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
+use crate::parallel::parallel_map;
 use crate::{stderr, system};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -19,7 +21,6 @@ use signal_hook::iterator::Signals;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -40,6 +41,15 @@ const ROUTER_TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Binds the node's port and serves it on background threads.
 pub type Listen = fn(&NodeOptions, &Arc<Node>) -> Result<Box<dyn Listener>>;
 
+/// What the process does after a node has stopped without an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// It exits.
+    Done,
+    /// It executes its command line again, because the worker is moving to another group.
+    StartAgain,
+}
+
 /// A running network listener.
 pub trait Listener {
     /// Returns the bound port.
@@ -58,10 +68,9 @@ pub trait Listener {
 pub(super) fn run(
     options: &NodeOptions,
     node: &Arc<Node>,
-    events: &Receiver<Event>,
     listen: Listen,
     start: impl FnOnce(&Arc<Node>, u16) -> Result<String> + Send + 'static,
-) -> Result<()> {
+) -> Result<Exit> {
     raise_open_file_limit();
     stderr::init_non_blocking()
         .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;
@@ -77,27 +86,27 @@ pub(super) fn run(
         }
         Err(error) => starting.fail(error),
     })?;
-    let outcome = supervise(node, &*listener, events);
+    let outcome = supervise(node, &*listener);
     shut_down(node, listener);
     outcome
 }
 
 /// Does periodic housekeeping until the node must stop.
-fn supervise(node: &Node, listener: &dyn Listener, events: &Receiver<Event>) -> Result<()> {
+fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
     let mut next_warning = Instant::now();
     let mut next_router_tick = Instant::now();
     let mut was_stalled = false;
     loop {
-        match events.recv_timeout(POLL_INTERVAL) {
-            Ok(Event::Fatal(error)) => return Err(error),
-            Ok(Event::Stop) => {
+        match node.next_event(POLL_INTERVAL) {
+            Some(Event::Fatal(error)) => return Err(error),
+            Some(Event::Stop(exit)) => {
                 log::info!("stopping");
-                return Ok(());
+                return Ok(exit);
             }
-            Ok(Event::ListenerStopped) | Err(RecvTimeoutError::Disconnected) => {
+            Some(Event::ListenerStopped) => {
                 return Err(Error::new(ErrorCode::Io, "the HTTP server stopped unexpectedly"));
             }
-            Err(RecvTimeoutError::Timeout) => {}
+            None => {}
         }
         system::retry_pending_spawns();
         node.failed_logins.tick();
@@ -143,11 +152,16 @@ fn supervise(node: &Node, listener: &dyn Listener, events: &Receiver<Event>) -> 
 fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     // The node still accepts connections: its group needs them, and new requests go to the next leader.
-    transfer_leadership(node, TRANSFER_TIMEOUT);
+    let halves: Vec<_> =
+        [Arc::clone(node)].into_iter().chain(node.server.as_ref().map(Server::master)).collect();
+    parallel_map(&halves, |half| {
+        transfer_leadership(half, TRANSFER_TIMEOUT);
+        Ok(())
+    });
     // Stop accepting before closing connections, because a client whose connection is closed reconnects
     // immediately.
     listener.stop_accepting();
-    node.stopping.send_replace(true);
+    halves.iter().for_each(|half| _ = half.stopping.send_replace(true));
     let mut idle_polls = 0;
     wait_until((Instant::now() + DRAIN_TIMEOUT).min(deadline - CLOSE_RESERVE), || {
         let connections = [&node.metrics.connections, &node.draining_connections];
@@ -156,11 +170,12 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
         idle_polls >= IDLE_POLLS
     });
     listener.stop();
-    let closing = spawn_thread("close", {
-        let node = Arc::clone(node);
-        move || match node.store().close() {
-            Ok(()) => log::info!("closed"),
-            Err(error) => log::debug!("cannot close the store: {error}"),
+    let closing = spawn_thread("close", move || {
+        for half in halves {
+            match half.store().close() {
+                Ok(()) => log::info!("closed the {}", half.kind().as_str()),
+                Err(error) => log::debug!("cannot close the store: {error}"),
+            }
         }
     });
     if !wait_until(deadline, || closing.as_ref().map_or(true, JoinHandle::is_finished)) {
@@ -190,7 +205,7 @@ fn handle_signals(node: &Node) -> Result<()> {
     let events = node.events.clone();
     let listen = move || {
         for (count, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
-            if count > 0 || events.send(Event::Stop).is_err() {
+            if count > 0 || events.send(Event::Stop(Exit::Done)).is_err() {
                 std::process::exit(130);
             }
         }

@@ -1,13 +1,15 @@
-//! A running master or worker process.
+//! A running master, worker or server.
 //!
 //! [`Node`] is the state that all threads share. Protocol adapters use its [`Router`] for data requests and
 //! [`Node::admin`] for everything else. Other nodes reach it through [`Node::serve_rpc`]. This module does
-//! not listen on the network itself: the caller of [`run_master`] or [`run_worker`] supplies a [`Listener`].
+//! not listen on the network itself: the caller of [`run_master`], [`run_worker`] or [`run_server`] supplies a
+//! [`Listener`].
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | `lifecycle` | Startup, supervision and graceful shutdown |
 //! | `master`, `worker` | The two roles and their background threads |
+//! | `server` | Both roles in one process |
 //! | `store` | A replica that can be closed and reopened |
 //! | [`bootstrap`], `registration` | Initializing a data directory and joining the cluster |
 //! | `endpoints`, `peers`, `service` | The node-to-node protocol, its client and its server |
@@ -26,6 +28,7 @@ pub mod metrics;
 mod options;
 mod peers;
 mod registration;
+mod server;
 mod service;
 mod store;
 mod tls;
@@ -35,10 +38,12 @@ mod worker;
 
 pub use endpoints::{AdminRequest, AdminResponse};
 pub use failed_logins::FailedLogins;
-pub use lifecycle::{Listen, Listener, wait_until};
+pub use lifecycle::{Exit, Listen, Listener, wait_until};
 pub use master::recovery::recover_topology;
 pub use metrics::Metrics;
-pub use options::{MasterOptions, NodeOptions, WorkerOptions, shell_quote};
+pub use options::{
+    ConfirmRecovery, MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, shell_quote,
+};
 pub use tls::NodeTls;
 pub use tokens::{TokenFile, Tokens};
 
@@ -51,18 +56,21 @@ use crate::kv::{self, Keyspace};
 use crate::replica::{self, Replica, ReplicaStats};
 use crate::router::{self, Router, WorkerIdentity};
 use crate::store::data_dir::DataDir;
+use crate::store::identity::NodeKind;
 use endpoints::Standing;
 use master::Master;
 use parking_lot::{Mutex, RwLock};
 use peers::Peers;
 use serde::{Deserialize, Serialize};
+use server::Server;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
-use std::sync::mpsc::{Sender, channel};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use store::{Lifecycle, Store};
 use tokio::sync::watch;
 use worker::Worker;
@@ -81,21 +89,12 @@ const MASTER_DISK_RESERVE: u64 = 192 << 20;
 /// Fails if the options are invalid, the port or the data directory is unusable, or the cluster rejects the
 /// node.
 pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
-    options.node.check()?;
-    let peers = Arc::new(Peers::new(&options.node)?);
-    let replica = replica::ReplicaOptions {
-        cache: options.node.cache,
-        transport: peers.clone(),
-        quorum_reads: false,
-        reserve: MASTER_DISK_RESERVE,
-        history: replica::HistoryLimits::NONE,
+    let node = Node::new_master(&options)?;
+    let start = {
+        let options = options.clone();
+        move |node: &Arc<Node>, port| master::start::start(node, &options, port)
     };
-    let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
-    let (sender, events) = channel();
-    let node = Node::new(&options.node, role, peers, sender);
-    lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
-        master::start::start(node, &options, port)
-    })
+    lifecycle::run(&options.node, &node, listen, start).map(drop)
 }
 
 /// Runs a worker until SIGINT or SIGTERM. Prints the ready line on standard output. `handler` parses the commands
@@ -104,44 +103,34 @@ pub fn run_master(options: MasterOptions, listen: Listen) -> Result<()> {
 /// # Errors
 ///
 /// Fails under the same conditions as [`run_master`]. A new worker also fails if no master is reachable.
-pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<()> {
-    options.node.check()?;
-    let peers = Arc::new(Peers::new(&options.node)?);
-    let WorkerOptions { quorum_reads, reserve, max_value, .. } = options;
-    let millis = options.watch_history.as_millis() as u64;
-    let history = replica::HistoryLimits { millis, ..Default::default() };
-    let replica = replica::ReplicaOptions {
-        cache: options.node.cache,
-        transport: peers.clone(),
-        quorum_reads,
-        reserve,
-        history,
+pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<Exit> {
+    let node = Node::new_worker(&options, handler, None)?;
+    let start = {
+        let options = options.clone();
+        move |node: &Arc<Node>, port| worker::start::start(node, &options, port)
     };
-    let scripts = kv::ScriptConfig {
-        handler: (!options.node.no_scripts).then_some(handler),
-        real_time: true,
-        isolates_compiler: true,
-    };
-    let long = kv::Limits::long(options.node.transactions);
-    let config = move |dir: &DataDir| kv::Config {
-        max_value,
-        long,
-        scripts,
-        promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
-        ..kv::Config::default()
-    };
-    let role = NodeRole::Worker(Box::new(Worker::new(&options, Store::new("worker", replica, config))?));
-    let (sender, events) = channel();
-    let node = Node::new(&options.node, role, peers, sender);
-    lifecycle::run(&options.node.clone(), &node, &events, listen, move |node, port| {
-        worker::start::start(node, &options, port)
-    })
+    let exit = lifecycle::run(&options.node, &node, listen, start)?;
+    if exit == Exit::StartAgain {
+        node.worker()?.store.discard()?;
+    }
+    Ok(exit)
+}
+
+/// Runs a server until SIGINT or SIGTERM, like [`run_worker`].
+///
+/// # Errors
+///
+/// Fails if the options are invalid, the port or the data directory is unusable, the directory belongs to another
+/// cluster, or the cluster rejects the data in it.
+pub fn run_server(options: &ServerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<()> {
+    let node = Node::new_worker(&options.worker, handler, Some(Server::new(options.clone())?))?;
+    lifecycle::run(&options.worker.node, &node, listen, server::start::start).map(drop)
 }
 
 /// A reason for the main thread to shut the node down.
 enum Event {
-    /// A signal arrived, or the worker was drained.
-    Stop,
+    /// A signal arrived, or the worker has left its group.
+    Stop(Exit),
     /// The process must exit with this error.
     Fatal(Error),
     /// The listener stopped accepting connections.
@@ -193,6 +182,8 @@ struct RoutingState {
     view: RwLock<Arc<ClusterView>>,
     /// Set together with the first view, but stored separately because clients can read the view.
     cursor_key: OnceLock<CursorKey>,
+    /// A copy of [`ClusterView::forming`], which every request checks.
+    is_forming: AtomicBool,
     stopping: watch::Receiver<bool>,
 }
 
@@ -202,6 +193,14 @@ impl RoutingState {
             NodeRole::Worker(worker) => Some(worker),
             NodeRole::Master(_) => None,
         }
+    }
+
+    fn check_formed(&self) -> Result<()> {
+        if !self.is_forming.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorCode::Starting, "the cluster is new, and not all of its peers have joined yet")
+            .hint("start every server in --peers"))
     }
 
     fn store(&self) -> &dyn Lifecycle {
@@ -222,7 +221,7 @@ impl router::Host for RoutingState {
     }
 
     fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>> {
-        self.as_worker().map(|worker| worker.store.replica())
+        self.as_worker().map(|worker| self.check_formed().and_then(|()| worker.store.replica()))
     }
 
     fn identity(&self) -> Option<WorkerIdentity> {
@@ -286,17 +285,73 @@ pub struct Node {
     /// When an upstream node was last found healthy. `None` before the probes start.
     upstream_seen: Mutex<Option<Instant>>,
     standing: Mutex<Standing>,
+    zone: Option<String>,
+    /// See [`NodeOptions::server_group`].
+    server_group: Option<String>,
+    /// Set on the worker half of a server.
+    server: Option<Server>,
     events: Sender<Event>,
+    pending_events: Mutex<Receiver<Event>>,
 }
 
 impl Node {
-    fn new(options: &NodeOptions, role: NodeRole, peers: Arc<Peers>, events: Sender<Event>) -> Arc<Node> {
+    fn new_master(options: &MasterOptions) -> Result<Arc<Node>> {
+        options.node.check()?;
+        let peers = Arc::new(Peers::new(NodeKind::Master, &options.node)?);
+        let replica = replica::ReplicaOptions {
+            cache: options.node.cache,
+            transport: peers.clone(),
+            quorum_reads: false,
+            reserve: MASTER_DISK_RESERVE,
+            history: replica::HistoryLimits::NONE,
+        };
+        let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
+        Ok(Node::new(&options.node, role, peers, None))
+    }
+
+    fn new_worker(
+        options: &WorkerOptions,
+        handler: kv::ScriptHandler,
+        server: Option<Server>,
+    ) -> Result<Arc<Node>> {
+        options.node.check()?;
+        let peers = Arc::new(Peers::new(NodeKind::Worker, &options.node)?);
+        let WorkerOptions { quorum_reads, reserve, max_value, .. } = *options;
+        let millis = options.watch_history.as_millis() as u64;
+        let history = replica::HistoryLimits { millis, ..Default::default() };
+        let replica = replica::ReplicaOptions {
+            cache: options.node.cache,
+            transport: peers.clone(),
+            quorum_reads,
+            reserve,
+            history,
+        };
+        let scripts = kv::ScriptConfig {
+            handler: (!options.node.no_scripts).then_some(handler),
+            real_time: true,
+            isolates_compiler: true,
+        };
+        let long = kv::Limits::long(options.node.transactions);
+        let config = move |dir: &DataDir| kv::Config {
+            max_value,
+            long,
+            scripts,
+            promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
+            ..kv::Config::default()
+        };
+        let role = NodeRole::Worker(Box::new(Worker::new(options, Store::new("worker", replica, config))?));
+        Ok(Node::new(&options.node, role, peers, server))
+    }
+
+    fn new(options: &NodeOptions, role: NodeRole, peers: Arc<Peers>, server: Option<Server>) -> Arc<Node> {
+        let (events, pending_events) = channel();
         let (stopping, receiver) = watch::channel(false);
         let state = Arc::new(RoutingState {
             role,
             info: OnceLock::new(),
             view: RwLock::default(),
             cursor_key: OnceLock::new(),
+            is_forming: AtomicBool::new(false),
             stopping: receiver,
         });
         let weak_state = Arc::downgrade(&state);
@@ -321,8 +376,24 @@ impl Node {
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
             standing: Mutex::new(Standing::Opening),
+            zone: options.zone.clone(),
+            server_group: options.server_group.clone(),
+            server,
             events,
+            pending_events: Mutex::new(pending_events),
         })
+    }
+
+    /// Returns the half of a server that has the given kind. Any other node returns itself.
+    fn half(self: &Arc<Node>, kind: NodeKind) -> Cow<'_, Arc<Node>> {
+        match (&self.server, kind) {
+            (Some(server), NodeKind::Master) => Cow::Owned(server.master()),
+            (Some(_), NodeKind::Worker) | (None, _) => Cow::Borrowed(self),
+        }
+    }
+
+    fn kind(&self) -> NodeKind {
+        if self.is_worker() { NodeKind::Worker } else { NodeKind::Master }
     }
 
     /// Returns the current permissions of `token`, or `None` if it is unknown. A node without tokens treats
@@ -354,6 +425,12 @@ impl Node {
         router::Host::address(&*self.state)
     }
 
+    /// Succeeds if the node at `address` is healthy. Fails with [`ErrorCode::Unreachable`] if it does not respond within
+    /// `timeout`. Blocks.
+    pub fn probe(&self, address: &str, timeout: Duration) -> Result<()> {
+        self.peers.call::<endpoints::Ready>(address, &(), timeout)
+    }
+
     /// Returns the address of the member with this index in the node's own Raft group.
     pub fn member_address(&self, index: u32) -> Option<String> {
         self.peers.address(crate::cluster::membership::raft_id(index)).ok().map(|address| address.to_string())
@@ -365,8 +442,12 @@ impl Node {
     }
 
     /// Returns the cluster ID, once the node is able to route requests.
-    pub fn cluster_id(&self) -> Option<&str> {
-        self.peers.cluster().filter(|_| self.is_worker() || !self.state.view.read().cluster.is_empty())
+    pub fn cluster_id(&self) -> Option<Cow<'_, str>> {
+        let own =
+            self.peers.cluster().filter(|_| self.is_worker() || !self.state.view.read().cluster.is_empty());
+        // The worker of a server may be waiting for a command that its master has to serve.
+        own.map(Cow::Borrowed)
+            .or_else(|| Some(self.server.as_ref()?.master().cluster_id()?.into_owned().into()))
     }
 
     /// Returns the cached routes.
@@ -518,6 +599,7 @@ impl Node {
         let is_newer = cached.cluster.is_empty() || view.version() > cached.version();
         if is_newer {
             view.set_leaders(&cached.leaders());
+            self.state.is_forming.store(view.forming, Ordering::Relaxed);
             *cached = Arc::new(view);
         }
         is_newer
@@ -549,13 +631,17 @@ impl Node {
         self.notify(Event::Fatal(error));
     }
 
-    /// Makes the process shut down and exit successfully.
-    fn request_stop(&self) {
-        self.notify(Event::Stop);
+    /// Makes the process shut down without an error.
+    fn request_stop(&self, exit: Exit) {
+        self.notify(Event::Stop(exit));
+    }
+
+    fn next_event(&self, timeout: Duration) -> Option<Event> {
+        self.pending_events.lock().recv_timeout(timeout).ok()
     }
 
     fn notify(&self, event: Event) {
-        // Sending fails only if the main thread has already shut the node down.
+        // The node owns the receiver, so sending cannot fail.
         let _ = self.events.send(event);
     }
 }

@@ -1,4 +1,4 @@
-//! Startup options of masters and workers.
+//! Startup options of masters, workers and servers.
 
 use super::address::{self, is_loopback};
 use super::tls::NodeTls;
@@ -39,6 +39,39 @@ pub struct NodeOptions {
     pub no_scripts: bool,
     /// The size and the duration that a transaction may have.
     pub transactions: TransactionLimits,
+    /// The node's failure domain.
+    pub zone: Option<String>,
+    /// The name of the group, if the node is one half of a server.
+    pub server_group: Option<String>,
+    /// If set, a worker answers Sentinel commands.
+    pub sentinel: Option<SentinelOptions>,
+}
+
+/// How a worker answers the discovery commands of Redis Sentinel.
+#[derive(Debug, Clone)]
+pub struct SentinelOptions {
+    /// The port to listen on.
+    pub port: u16,
+    /// The service names to list, in addition to those of the databases.
+    pub names: Vec<String>,
+}
+
+/// Asks the operator whether to start with a recovered topology.
+pub type ConfirmRecovery = fn(&RecoveredTopology) -> Result<()>;
+
+/// The options of a server.
+#[derive(Debug, Clone)]
+pub struct ServerOptions {
+    /// The directory that contains those of the two halves.
+    pub data: PathBuf,
+    /// The servers that create the cluster, as `host:port`, sorted.
+    pub peers: Vec<String>,
+    /// If set, the server rebuilds the topology from the workers and replaces all masters.
+    pub recover: Option<ConfirmRecovery>,
+    /// The options of the master half.
+    pub master: MasterOptions,
+    /// The options of the worker half, which the listener uses too.
+    pub worker: WorkerOptions,
 }
 
 /// The options of a master.
@@ -169,6 +202,9 @@ mod tests {
             cache: 0,
             no_scripts: false,
             transactions: TransactionLimits::default(),
+            zone: None,
+            server_group: None,
+            sentinel: None,
         }
     }
 

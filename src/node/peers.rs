@@ -1,10 +1,11 @@
 //! Calls to other nodes, and the addresses of the other members of this node's Raft group.
 
 use super::endpoints::{
-    self, Identification, Identify, RaftAppend, RaftControl, RaftEnvelope, Recovery, Register,
+    self, Announce, Identification, Identify, RaftAppend, RaftControl, RaftEnvelope, Recovery, Register,
     RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
 };
 use super::options::NodeOptions;
+use crate::cluster::founding::Announcement;
 use crate::cluster::membership::index_of;
 use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
@@ -28,6 +29,7 @@ type LossHandler = Arc<dyn Fn(u64) + Send + Sync>;
 
 /// A node's connections to other nodes. Members are identified by Raft ID.
 pub struct Peers {
+    kind: NodeKind,
     client: rpc::Client,
     /// A client that sends no cluster ID in its handshake. Used to find out which cluster another node belongs to,
     /// and for calls where the master returns its own, more detailed error on a cluster mismatch.
@@ -51,11 +53,12 @@ struct Members {
 }
 
 impl Peers {
-    pub fn new(options: &NodeOptions) -> Result<Peers> {
+    pub fn new(kind: NodeKind, options: &NodeOptions) -> Result<Peers> {
         let tokens = options.tokens.clone();
         let token = move || tokens.as_ref().map(|tokens| tokens.get().own.clone());
         let client = rpc::Client::new(options.tls.as_ref().map(|tls| &tls.authorities), token)?;
         Ok(Peers {
+            kind,
             discovery_client: client.without_cluster(),
             client,
             cluster: OnceLock::new(),
@@ -99,9 +102,15 @@ impl Peers {
         call::<E>(&self.client, address, request, timeout)
     }
 
-    /// Returns the routes and identity of the node at `address`, which may belong to any cluster. Blocks.
-    pub fn identify(&self, address: &str, timeout: Duration) -> Result<Identification> {
-        Ok(call::<Identify>(&self.discovery_client, address, &(), timeout)?.0)
+    /// Returns the routes and identity of the node at `address`, which may belong to any cluster. `kind` selects a
+    /// half of a server. Blocks.
+    pub fn identify(&self, kind: NodeKind, address: &str, timeout: Duration) -> Result<Identification> {
+        Ok(call::<Identify>(&self.discovery_client, address, &kind, timeout)?.0)
+    }
+
+    /// Returns the announcement of the node at `address`, which may belong to any cluster. Blocks.
+    pub fn announcement(&self, address: &str, timeout: Duration) -> Result<Announcement> {
+        call::<Announce>(&self.discovery_client, address, &(), timeout)
     }
 
     /// Returns the status and topology of the worker at `address`, which may belong to any cluster. Blocks.
@@ -181,15 +190,15 @@ impl Peers {
     fn observer(&self, member: u64, is_append: bool) -> Observer {
         let create = || -> Observer {
             let (on_loss, last_code) = (self.on_loss.get().cloned(), Mutex::new(None));
-            let index = index_of(member).unwrap_or_default();
+            let (kind, index) = (self.kind.as_str(), index_of(member).unwrap_or_default());
             Arc::new(move |result: Result<(), &Error>| {
                 let previous = std::mem::replace(&mut *last_code.lock(), result.err().map(Error::code));
                 match result {
-                    Ok(()) if previous.is_some() => log::info!("member {index} is reachable again"),
+                    Ok(()) if previous.is_some() => log::info!("{kind} {index} is reachable again"),
                     Ok(()) => {}
                     Err(error) => {
                         if previous != Some(error.code()) {
-                            log::warn!("member {index}: {error}");
+                            log::warn!("{kind} {index}: {error}");
                         }
                         on_loss.iter().for_each(|on_loss| on_loss(member));
                     }
@@ -215,7 +224,7 @@ fn call<E: Endpoint>(
 impl PeerTransport for Peers {
     fn send(&self, to: u64, is_append: bool, envelope: Bytes) {
         let observer = self.observer(to, is_append);
-        let envelope = RaftEnvelope { from: self.local_member(), bytes: Blob(envelope) };
+        let envelope = RaftEnvelope { kind: self.kind, from: self.local_member(), bytes: Blob(envelope) };
         match self.address(to) {
             Ok(address) if is_append => {
                 self.client.notify::<RaftAppend>(&address, &envelope, Some(&observer))
@@ -227,7 +236,8 @@ impl PeerTransport for Peers {
 
     fn fetch_snapshot_chunk(&self, from: u64, snapshot_id: u64, after: Option<&[u8]>) -> Result<Bytes> {
         let after = after.map(|row| Blob(Bytes::copy_from_slice(row)));
-        let request = SnapshotChunkRequest { snapshot_id, member: self.local_member(), after };
+        let request =
+            SnapshotChunkRequest { kind: self.kind, snapshot_id, member: self.local_member(), after };
         Ok(self.call::<SnapshotChunk>(&self.address(from)?, &request, FETCH_TIMEOUT)?.0)
     }
 

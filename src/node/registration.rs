@@ -1,8 +1,8 @@
 //! Registration with the master leader, and detection of copied data directories. All functions block.
 
 use super::endpoints::Identification;
-use super::{Node, NodeInfo};
-use crate::backoff::Backoff;
+use super::{Node, NodeInfo, address};
+use crate::api::Location;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
@@ -13,10 +13,45 @@ use std::time::{Duration, Instant};
 /// How long a new node waits for a master.
 const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay between attempts, during the first seconds of a wait and afterwards.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(40), Duration::from_millis(200)];
+/// A wait is first logged after this long, and then whenever the reason changes, but no more often than this.
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval at which an unchanged reason is logged.
+const MAX_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a starting node waits for a reply from its previous address.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Paces the attempts of a starting node, and logs what it is waiting for.
+pub struct Waiter<'a> {
+    node: &'a Node,
+    since: Instant,
+    logged: (Instant, String),
+}
+
+impl Waiter<'_> {
+    pub fn new(node: &Node) -> Waiter<'_> {
+        Waiter { node, since: Instant::now(), logged: (Instant::now(), String::new()) }
+    }
+
+    pub fn elapsed(&self) -> Duration {
+        self.since.elapsed()
+    }
+
+    /// Sleeps until the next attempt. Fails with `Closed` if the node is stopping.
+    pub fn wait(&mut self, reason: &str) -> Result<()> {
+        if self.node.is_stopping() {
+            return Err(Error::new(ErrorCode::Closed, "this node is stopping"));
+        }
+        if self.logged.0.elapsed() > if self.logged.1 == reason { MAX_LOG_INTERVAL } else { MIN_LOG_INTERVAL }
+        {
+            log::warn!("waiting: {reason}");
+            self.logged = (Instant::now(), reason.to_owned());
+        }
+        std::thread::sleep(RETRY_DELAYS[usize::from(self.elapsed() > MIN_LOG_INTERVAL)]);
+        Ok(())
+    }
+}
 
 /// Builds a registration request. The current start count must already have been persisted.
 pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> RegisterRequest {
@@ -28,13 +63,16 @@ pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> Regist
         data: node.data_dir(),
         index: identity.index,
         cluster: identity.cluster.clone(),
+        location: Location { zone: node.zone.clone(), host: address::host_of(node.address()).to_owned() },
+        server_group: node.server_group.clone(),
         ..RegisterRequest::default()
     }
 }
 
 /// Registers a node that cannot serve without the masters' reply, retrying until a leader responds.
 ///
-/// Fails with `Conflict` if the node is rejected, or with an `Unreachable` error that includes `hint` on timeout.
+/// Fails with `Conflict` if the node is rejected, or with an `Unreachable` error that includes `hint` on timeout. A
+/// server never gives up, because it has no data to lose and the operator can remove the obstacle elsewhere.
 pub fn register_new(
     node: &Node,
     role: NodeKind,
@@ -43,8 +81,7 @@ pub fn register_new(
     hint: &str,
 ) -> Result<RegisterReply> {
     use ErrorCode::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
-    let mut backoff = Backoff::up_to(RETRY_DELAY).within(FIRST_REGISTRATION_TIMEOUT);
-    let mut logged_at: Option<Instant> = None;
+    let (mut waiter, may_give_up) = (Waiter::new(node), node.server_group.is_none());
     loop {
         let last_error =
             match register(node, role, configured, &node.view().masters, request, ATTEMPT_TIMEOUT) {
@@ -56,20 +93,17 @@ pub fn register_new(
             };
         let is_permanent =
             [NotFound, BadRequest, Unauthorized, Forbidden, MethodNotAllowed].contains(&last_error.code());
-        if is_rejection(&last_error) || is_permanent {
+        if may_give_up && (is_rejection(&last_error) || is_permanent) {
             // All rejections result in the same exit code.
             return Err(Error::new(ErrorCode::Conflict, last_error.to_string()));
         }
-        if !backoff.sleep() {
+        if may_give_up && waiter.elapsed() > FIRST_REGISTRATION_TIMEOUT {
             let (seconds, masters) = (FIRST_REGISTRATION_TIMEOUT.as_secs(), configured.join(", "));
             let detail =
                 format!("cannot register with a master within {seconds} s; tried {masters} ({last_error})");
             return Err(Error::new(ErrorCode::Unreachable, detail).hint(hint));
         }
-        if !last_error.code().is_misdirected() && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL) {
-            log::warn!("waiting for a master: {last_error}");
-            logged_at = Some(Instant::now());
-        }
+        waiter.wait(&format!("cannot register with a master: {last_error}"))?;
     }
 }
 
@@ -89,7 +123,8 @@ pub fn register(
     let mut masters = union(configured, cached);
     let mut last_error = Error::new(ErrorCode::Unreachable, "no master address is known");
     let is_own_cluster_up = || {
-        let replies = parallel_map(configured, |address| node.peers.identify(address, timeout));
+        let replies =
+            parallel_map(configured, |address| node.peers.identify(NodeKind::Master, address, timeout));
         let mut others = replies
             .into_iter()
             .flatten()
@@ -99,7 +134,7 @@ pub fn register(
     let mut next = 0;
     while let Some(master) = masters.get(next).cloned() {
         next += 1;
-        if master == request.address {
+        if master == request.address && (role == NodeKind::Master || node.server_group.is_none()) {
             continue;
         }
         last_error = match node.peers.register(role, &master, request, timeout) {
@@ -118,7 +153,7 @@ pub fn register(
         };
         if (last_error.code().is_misdirected()
             || matches!(last_error.code(), ErrorCode::NotFound | ErrorCode::Closed))
-            && let Ok(Identification { view, .. }) = node.peers.identify(&master, timeout)
+            && let Ok(Identification { view, .. }) = node.peers.identify(NodeKind::Master, &master, timeout)
         {
             // The node is a follower, a closed master or a worker, and may know a leader that this node does not.
             masters = union(&masters, &view.masters);
@@ -144,16 +179,25 @@ pub fn is_rejection(error: &Error) -> bool {
 }
 
 /// Returns whether another process serves the data directory `uuid`, or a copy of it, at `address`.
-pub fn is_served_elsewhere(node: &Node, uuid: &str, address: &str, timeout: Duration) -> bool {
+pub fn is_served_elsewhere(
+    node: &Node,
+    kind: NodeKind,
+    uuid: &str,
+    address: &str,
+    timeout: Duration,
+) -> bool {
     let local = node.info().map(|info| info.instance_id);
     let is_other = |info: NodeInfo| info.uuid == uuid && local != Some(info.instance_id);
-    address != node.address()
-        && node.peers.identify(address, timeout).is_ok_and(|reply| reply.info.is_some_and(is_other))
+    (address != node.address() || kind != node.kind())
+        && node.peers.identify(kind, address, timeout).is_ok_and(|reply| reply.info.is_some_and(is_other))
 }
 
 /// Fails with `Conflict` if the original of this node's data directory is being served at `address`.
 pub fn check_not_a_copy(node: &Node, address: &str) -> Result<()> {
-    if !node.info().is_some_and(|info| is_served_elsewhere(node, &info.uuid, address, COPY_CHECK_TIMEOUT)) {
+    if !node
+        .info()
+        .is_some_and(|info| is_served_elsewhere(node, node.kind(), &info.uuid, address, COPY_CHECK_TIMEOUT))
+    {
         return Ok(());
     }
     let detail =

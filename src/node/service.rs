@@ -1,18 +1,20 @@
 //! Serves the requests of other nodes.
 
 use super::endpoints::{
-    Admin, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl, RaftEnvelope,
-    Ready, Recovery, Register, RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest, Standing,
+    Admin, Announce, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
+    RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
+    Standing,
 };
 use super::master::requests;
+use super::store::has_current_state;
 use super::worker::{migration, verify};
-use super::{Node, admin, health};
+use super::{Node, admin, health, server};
 use crate::access::Role;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{GaugeGuard, blocking, offload};
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest};
-use crate::store::identity;
+use crate::store::identity::NodeKind;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -84,7 +86,9 @@ struct Service<'a>(&'a Arc<Node>);
 
 impl rpc::Service for Service<'_> {
     fn cluster(&self) -> Option<String> {
-        self.0.peers.cluster().map(str::to_owned)
+        [NodeKind::Worker, NodeKind::Master]
+            .into_iter()
+            .find_map(|kind| Some(self.0.half(kind).peers.cluster()?.to_owned()))
     }
 
     fn authenticate(&self, token: Option<&str>) -> Result<()> {
@@ -165,8 +169,8 @@ impl rpc::Service for RaftService<'_> {
 }
 
 /// Passes Raft messages to the replica, which rejects senders from another cluster, group or incarnation.
-fn receive_raft(node: &Node, peer: &Peer, envelope: &RaftEnvelope) -> Result<()> {
-    let address = peer.address.as_deref();
+fn receive_raft(node: &Arc<Node>, peer: &Peer, envelope: &RaftEnvelope) -> Result<()> {
+    let (node, address) = (node.half(envelope.kind), peer.address.as_deref());
     if let Some(address) = address.filter(|_| node.is_worker()) {
         node.peers.check_address(envelope.from, address)?;
     }
@@ -179,11 +183,12 @@ fn receive_raft(node: &Node, peer: &Peer, envelope: &RaftEnvelope) -> Result<()>
 }
 
 async fn handle_control(node: &Arc<Node>, request: RpcRequest) -> Result<RpcReply> {
-    let deadline = request.deadline;
+    let (deadline, master) = (request.deadline, node.half(NodeKind::Master));
     Ok(match request.method {
         Method::SnapshotChunk => {
-            let SnapshotChunkRequest { snapshot_id, member, after } = request.decode::<SnapshotChunk>()?;
-            let node = Arc::clone(node);
+            let SnapshotChunkRequest { kind, snapshot_id, member, after } =
+                request.decode::<SnapshotChunk>()?;
+            let node = node.half(kind).into_owned();
             let chunk = blocking(move || node.store().snapshot_chunk(snapshot_id, member, after.as_deref()));
             RpcReply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
         }
@@ -202,24 +207,37 @@ async fn handle_control(node: &Arc<Node>, request: RpcRequest) -> Result<RpcRepl
         }
         Method::Register => {
             let request = request.decode::<Register>()?.0;
-            let reply = requests::register(node, identity::NodeKind::Worker, request, deadline).await?;
+            let reply = requests::register(&master, NodeKind::Worker, request, deadline).await?;
             RpcReply::new::<Register>(&Json(reply))
         }
         Method::RegisterMaster => {
             let request = request.decode::<RegisterMaster>()?.0;
-            let reply = requests::register(node, identity::NodeKind::Master, request, deadline).await?;
+            let reply = requests::register(&master, NodeKind::Master, request, deadline).await?;
             RpcReply::new::<RegisterMaster>(&Json(reply))
         }
         Method::Heartbeat => {
-            RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(node, request.decode::<Heartbeat>()?.0)?))
+            let request = request.decode::<Heartbeat>()?.0;
+            node.server.iter().for_each(|server| server.record_contact(&request.report.address));
+            RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(&master, request)?))
         }
         Method::Recovery => RpcReply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
         Method::Identify => {
-            let standing = node.peers.cluster().map_or_else(|| *node.standing.lock(), |_| Standing::Member);
-            let (view, info) = (node.current_view(), node.info().cloned());
-            RpcReply::new::<Identify>(&Json(Identification { view, info, standing }))
+            RpcReply::new::<Identify>(&Json(identify(&node.half(request.decode::<Identify>()?))))
         }
+        Method::Announce => RpcReply::new::<Announce>(&server::announce(node)),
         Method::Ready => RpcReply::new::<Ready>(&health::check(node)?),
         method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),
     })
+}
+
+fn identify(node: &Node) -> Identification {
+    let replica = node.master().and_then(|master| master.store.replica());
+    Identification {
+        view: node.current_view(),
+        info: node.info().cloned(),
+        standing: node.peers.cluster().map_or_else(|| *node.standing.lock(), |_| Standing::Member),
+        kind: node.kind(),
+        is_half: node.server_group.is_some(),
+        has_leader: replica.is_ok_and(|replica| has_current_state(&replica)),
+    }
 }

@@ -6,6 +6,7 @@
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Replica, ReplicaOptions, ReplicaStats, StateMachine};
 use crate::store::data_dir::DataDir;
+use crate::store::identity::Identity;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,6 +117,14 @@ impl<M: StateMachine> Store<M> {
         dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
         dir.as_mut().map_or(Ok(()), change)?;
         self.open_locked(&mut dir).map(drop)
+    }
+
+    /// Makes the directory of a closed store empty and anonymous. Blocks.
+    pub fn discard(&self) -> Result<()> {
+        let mut dir = self.dir.lock();
+        let dir = dir.as_mut().ok_or_else(|| Error::new(ErrorCode::Io, "the store was not closed"))?;
+        // The stores of a directory that is not bootstrapped are ignored, and later removed.
+        dir.save_identity(Identity::generate(dir.identity().role)?)
     }
 
     fn open_locked(&self, dir: &mut Option<DataDir>) -> Result<bool> {

@@ -41,6 +41,14 @@ impl NodeTls {
         self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
     }
 
+    /// Returns the first DNS name in the certificate, unless it is a wildcard.
+    pub(super) fn first_name(&self) -> Option<String> {
+        let certificate = self.certificate.get();
+        let parsed = webpki::EndEntityCert::try_from(&certificate.0[0]).ok()?;
+        let name = parsed.valid_dns_names().next()?;
+        (!name.starts_with('*') && name != "localhost").then(|| name.to_owned())
+    }
+
     /// Reloads the certificate and the CA bundle. A new certificate is ignored if other nodes would reject it for
     /// `host`, or if it is about to expire and the current one is not. A new CA bundle is used only if the node's
     /// certificate can be verified against it.

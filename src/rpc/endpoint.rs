@@ -120,6 +120,8 @@ pub enum Method {
     Changes,
     /// Reads the next piece of a streamed reply.
     ReadPiece,
+    /// Tells a starting server whether a node belongs to a cluster.
+    Announce,
 }
 
 impl Method {
@@ -145,6 +147,7 @@ impl Method {
         Method::PubSub,
         Method::Changes,
         Method::ReadPiece,
+        Method::Announce,
     ];
 }
 

@@ -3,6 +3,7 @@
 //! actix provides the acceptor and the network threads. A connection stays on the thread it was assigned to.
 
 use super::admission::{Admission, OpenConnection};
+use super::resp::sentinel::{self, Sentinel};
 use super::socket::{Duplex, Socket};
 use super::{http, resp};
 use crate::error::{Error, ErrorCode, Result};
@@ -73,18 +74,21 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The first byte that a TLS client sends (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Binds the node's port and serves it on background threads.
+/// Binds the node's port, and its Sentinel port if it has one, and serves them on background threads.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::Io`] if the port cannot be bound or a thread cannot be started.
 pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
     let NodeOptions { host, port, .. } = options;
-    let failed = |error: io::Error| {
-        Error::new(ErrorCode::Io, format!("cannot listen on port {port} of {host}"))
-            .cause(error)
-            .hint("choose another port or --host, or stop the process that is using it")
+    let failed_on = |port: u16| {
+        move |error: io::Error| {
+            Error::new(ErrorCode::Io, format!("cannot listen on port {port} of {host}"))
+                .cause(error)
+                .hint("choose another port or --host, or stop the process that is using it")
+        }
     };
+    let failed = failed_on(*port);
     let sockets = bind(host, *port).map_err(failed)?;
     let address = sockets.first().map(TcpListener::local_addr).transpose().map_err(failed)?;
     // One CPU is left for the replica thread and LevelDB. A network thread that competes with them is often
@@ -94,15 +98,30 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let slots = client_slots(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission = Arc::new(Admission::new(slots, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
     let handler = Arc::new(http::Handler::new(Arc::clone(node)));
+    // Sentinel connections are never admitted, so the oldest ones make room for new ones.
+    let sentinel_admission = Arc::new(Admission::new(slots / 10, None));
+    let capacity =
+        admission.capacity() + options.sentinel.as_ref().map_or(0, |_| sentinel_admission.capacity());
 
     let mut server = Server::build()
         .workers(threads)
-        .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
+        .max_concurrent_connections((capacity + ACCEPT_HEADROOM).div_ceil(threads))
         .disable_signals();
     for socket in &sockets {
         let (node, admission, handler) = (Arc::clone(node), Arc::clone(&admission), Arc::clone(&handler));
         let factory = move || service(Arc::clone(&node), Arc::clone(&admission), Arc::clone(&handler));
         server = server.listen("catstore", socket.try_clone().map_err(failed)?, factory).map_err(failed)?;
+    }
+    if let Some(options) = &options.sentinel {
+        let (sentinel, failed) = (Sentinel::start(node, options)?, failed_on(options.port));
+        for socket in bind(host, options.port).map_err(failed)? {
+            let shared = (Arc::clone(node), Arc::clone(&sentinel_admission), Arc::clone(&sentinel));
+            let factory = move || {
+                let shared = shared.clone();
+                fn_service(move |tcp| serve_sentinel(shared.clone(), tcp))
+            };
+            server = server.listen("sentinel", socket, factory).map_err(failed)?;
+        }
     }
     let server = server.run();
     let handle = server.handle();
@@ -111,6 +130,7 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
         move || {
             let system = System::new();
             system.runtime().spawn(admission.enforce());
+            system.runtime().spawn(sentinel_admission.enforce());
             if let Err(error) = system.block_on(server) {
                 log::error!("HTTP server error: {error}");
             }
@@ -310,6 +330,28 @@ where
             }
         }
         Ok(())
+    }
+}
+
+/// Serves a connection to the Sentinel port until it ends or is evicted.
+async fn serve_sentinel(
+    (node, admission, sentinel): (Arc<Node>, Arc<Admission>, Arc<Sentinel>),
+    tcp: TcpStream,
+) -> Result<(), ()> {
+    let connection = admission.register(tcp.peer_addr().map_err(drop)?);
+    let _registration = Registration { connection: &connection, idle_tracked: &IdleTracked::default() };
+    let serve = async {
+        configure(&tcp)?;
+        match negotiate(&node, &connection, tcp).await? {
+            (stream, Protocol::Resp) => {
+                sentinel::serve(&sentinel, Socket::new(stream, Arc::clone(&connection))).await
+            }
+            (_, Protocol::Http | Protocol::Rpc) => Ok(()),
+        }
+    };
+    tokio::select! {
+        () = connection.aborted() => Ok(()),
+        served = serve => served.map_err(|error| log::debug!("Sentinel connection closed: {error}")),
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) fn io_error(action: &str, path: &Path, cause: io::Error) -> Error {
 
 /// The hint attached to errors about a corrupt data directory.
 pub const CORRUPTION_HINT: &str = "do not modify the data directory; replace the worker with \
-    `catstore worker PORT --replace IDX`, or see docs/operations.md for how to restore a backup";
+    `catstore worker PORT --replace IDX`, or see docs/operations/back-up.md for how to restore a backup";
 
 /// Returns an error that reports corruption in `path`.
 pub(super) fn corruption_error(path: &Path, reason: impl std::fmt::Display) -> Error {

@@ -73,34 +73,15 @@ impl NodeSpec {
         command
     }
 
+    /// Starts the node without waiting for it.
+    pub fn launch(&self) -> Node {
+        Node::spawn(self.clone(), self.command())
+    }
+
     /// Starts the node and waits for its ready line. If the node exits first, returns its output as the error.
     pub fn try_spawn(&self) -> Result<Node, CmdOutput> {
-        let mut node = Node::spawn(self.clone(), self.command());
-        let start = Instant::now();
-        loop {
-            let lines = node.stdout.text();
-            if let Some(line) =
-                lines.lines().find(|line| line.starts_with("ready ") && line.contains(" data "))
-            {
-                node.ready_line = line.to_owned();
-                return Ok(node);
-            }
-            if let Some(code) = node.exit_code() {
-                // Wait for the reader threads, so that the output is complete.
-                let (stdout, stderr) = node.collect_output();
-                node.check_on_drop = false;
-                return Err(CmdOutput { code, stdout: stdout.into_bytes(), stderr });
-            }
-            if start.elapsed() > self.startup_timeout {
-                let stderr = node.stderr.text();
-                node.check_on_drop = false;
-                panic!(
-                    "{:?} printed no ready line within {:?}\nstdout: {lines}\nstderr: {stderr}",
-                    self.args, self.startup_timeout
-                );
-            }
-            sleep_ms(5);
-        }
+        let mut node = self.launch();
+        node.try_wait_ready().map(|()| node)
     }
 
     /// Starts the node, and panics if it exits before it is ready.
@@ -146,6 +127,43 @@ impl Node {
         let stderr = CapturedPipe::from(child.stderr.take().expect("stderr"));
         let (port, data) = (spec.port, spec.data.clone());
         Node { port, data, spec, ready_line: String::new(), child, stdout, stderr, check_on_drop: true }
+    }
+
+    /// Waits for the ready line. If the node exits first, returns its output as the error.
+    pub fn try_wait_ready(&mut self) -> Result<(), CmdOutput> {
+        let start = Instant::now();
+        loop {
+            let lines = self.stdout.text();
+            if let Some(line) =
+                lines.lines().find(|line| line.starts_with("ready ") && line.contains(" data "))
+            {
+                self.ready_line = line.to_owned();
+                return Ok(());
+            }
+            if let Some(code) = self.exit_code() {
+                // Wait for the reader threads, so that the output is complete.
+                let (stdout, stderr) = self.collect_output();
+                self.check_on_drop = false;
+                return Err(CmdOutput { code, stdout: stdout.into_bytes(), stderr });
+            }
+            if start.elapsed() > self.spec.startup_timeout {
+                let stderr = self.stderr.text();
+                self.check_on_drop = false;
+                panic!(
+                    "{:?} printed no ready line within {:?}\nstdout: {lines}\nstderr: {stderr}",
+                    self.spec.args, self.spec.startup_timeout
+                );
+            }
+            sleep_ms(5);
+        }
+    }
+
+    /// Waits for the ready line, and panics if the node exits first.
+    #[track_caller]
+    pub fn wait_ready(&mut self) {
+        if let Err(CmdOutput { code, stderr, .. }) = self.try_wait_ready() {
+            panic!("{:?} exited with code {code} during startup:\n{stderr}", self.spec.args)
+        }
     }
 
     /// Returns the process ID.

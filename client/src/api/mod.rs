@@ -7,6 +7,7 @@ mod changed_key;
 mod deletion;
 mod items;
 mod json;
+mod location;
 mod slot_migration;
 pub mod slots;
 mod status;
@@ -23,6 +24,7 @@ pub use items::{CollectionPage, Item, KeyType};
 pub use json::{
     BatchBody, BatchOp, BatchReply, Condition, JsonBytes, ListPage, ListedKey, MAX_BATCH_OPERATIONS, Problem,
 };
+pub use location::Location;
 pub use slot_migration::{
     MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
 };

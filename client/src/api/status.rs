@@ -1,5 +1,6 @@
 //! The status of workers, groups and masters.
 
+use super::Location;
 use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
 use serde::{Deserialize, Serialize};
@@ -155,6 +156,13 @@ pub struct GroupStatus {
     /// A description of the failures that the group can survive, such as
     /// `tolerates 1 failure among 3 voters`.
     pub fault_tolerance: String,
+    /// The zones and hosts that hold a majority of the group's voters, or as many as would leave it without one now,
+    /// such as `zone a` or `host alpha`.
+    #[serde(default)]
+    pub critical_domains: Vec<String>,
+    /// The name with which servers join the group.
+    #[serde(default)]
+    pub name: Option<String>,
     /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
     /// The reason the group owns fewer slots than its share, such as
@@ -203,6 +211,12 @@ pub struct MasterStatus {
     /// Whether this master started so recently that a running worker may not have sent it a heartbeat yet.
     #[serde(default)]
     pub warming_up: bool,
+    /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
+    #[serde(default)]
+    pub forming: bool,
+    /// The zones and hosts whose loss would leave the masters without a quorum.
+    #[serde(default)]
+    pub critical_domains: Vec<String>,
 }
 
 /// The status of one master, as reported by any master.
@@ -216,6 +230,9 @@ pub struct MasterStatusEntry {
     pub address: String,
     /// The path of the master's data directory.
     pub data: String,
+    /// The master's zone and host.
+    #[serde(flatten)]
+    pub location: Location,
     /// Whether the master is the leader.
     pub leader: bool,
     /// Whether the master has responded recently, or `None` if unknown. Only the leader is in contact with
@@ -254,4 +271,15 @@ pub struct NodeEntry {
     pub removal_reason: Option<String>,
     /// Whether the node has been down for too long to vote.
     pub dead: bool,
+    /// The node's zone and host.
+    #[serde(flatten)]
+    pub location: Location,
+    /// Whether the node is one half of a `catstore server`.
+    pub server: bool,
+    /// The port on which a worker answers Sentinel commands.
+    pub sentinel_port: Option<u16>,
+    /// Whether the masters chose the worker's group, and may therefore move the worker to another one.
+    pub movable: bool,
+    /// Whether the worker will move to another group, because a worker in a better location has joined its group.
+    pub displaced: bool,
 }

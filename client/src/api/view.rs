@@ -1,5 +1,6 @@
 //! The routing view of the cluster.
 
+use super::Location;
 use super::slot_migration::MigrationTask;
 use super::slots::{SlotTable, slot};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,9 @@ pub struct ClusterView {
     /// rejected.
     #[serde(default)]
     pub split_transactions: bool,
+    /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
+    #[serde(default)]
+    pub forming: bool,
 }
 
 /// A group and its members.
@@ -57,7 +61,7 @@ pub struct GroupView {
 }
 
 /// One member of a group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberView {
     /// The worker's index.
     pub index: u32,
@@ -72,6 +76,12 @@ pub struct MemberView {
     pub vote_eligible: bool,
     /// The path of the worker's data directory on its host.
     pub data: String,
+    /// The worker's zone and host.
+    #[serde(flatten)]
+    pub location: Location,
+    /// The port on which the worker answers Sentinel commands.
+    #[serde(default)]
+    pub sentinel_port: Option<u16>,
 }
 
 impl ClusterView {
@@ -167,7 +177,7 @@ mod tests {
             voter: false,
             alive: None,
             vote_eligible: true,
-            data: String::new(),
+            ..MemberView::default()
         };
         GroupView::new(group, None, members.iter().map(member).collect())
     }

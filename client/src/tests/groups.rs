@@ -26,7 +26,7 @@ fn start_group(mut handlers: [Handler; 3]) -> [MockNode; 3] {
             voter: true,
             alive: None,
             vote_eligible: true,
-            data: "/d".into(),
+            ..MemberView::default()
         };
         view.groups[0].members.push(member);
     }

@@ -166,7 +166,7 @@ fn view(cluster: &str, masters: &[&str], workers: &[&str]) -> ClusterView {
             voter: true,
             alive: None,
             vote_eligible: true,
-            data: "/d".into(),
+            ..MemberView::default()
         };
         GroupView::new(index, Some(index), vec![member])
     };

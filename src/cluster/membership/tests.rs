@@ -4,7 +4,7 @@ use super::{
     CurrentMembership, DesiredMembership, MembershipChange, PeerProgress, desired_master_membership,
     desired_membership, index_of, next_change, raft_id, round_down_to_odd,
 };
-use crate::api::{ClusterView, GroupView, MemberView, NodeEntry};
+use crate::api::{ClusterView, GroupView, Location, MemberView, NodeEntry};
 use crate::cluster::topology::Topology;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ fn removed_voter_leaves_the_configuration() {
         "the voter stays until its replacement catches up"
     );
     let ineligible = DesiredMembership { ineligible: set(&[4]), ..removed(&[1, 2, 4]) };
-    assert_eq!(step(&ineligible, &copying), enter_joint(&[], &[2], &[3]), "no eligible replacement exists");
+    assert_eq!(step(&ineligible, &copying), None, "only an operator lowers the number of voters");
     assert_eq!(step(&removed(&[1, 2]), &led_by_1(&[1, 2, 3], &[])), enter_joint(&[], &[2], &[3]));
     assert_eq!(step(&removed(&[1, 2]), &led_by_1(&[1], &[2, 3])), Some(MembershipChange::RemoveLearner(3)));
     assert_eq!(step(&removed(&[1, 2, 3]), &led_by_1(&[1], &[2])), None, "a removed member is not added back");
@@ -203,34 +203,41 @@ fn desired_membership_follows_the_view_and_topology() {
         voter: false,
         alive: None,
         vote_eligible: eligible,
-        data: String::new(),
+        ..MemberView::default()
     };
     let mut group = GroupView::new(0, None, vec![member(0, true), member(2, false)]);
     group.removed = vec![1];
     let view = ClusterView { groups: vec![group], ..ClusterView::default() };
-    let expected = DesiredMembership { members: set(&[1, 3]), removed: set(&[2]), ineligible: set(&[3]) };
-    assert_eq!(desired_membership(&view, 0), expected);
+    let sets = |desired: DesiredMembership| [desired.members, desired.removed, desired.ineligible];
+    assert_eq!(sets(desired_membership(&view, 0)), [set(&[1, 3]), set(&[2]), set(&[3])]);
     assert_eq!(desired_membership(&view, 1), DesiredMembership::default());
     let mut topology = Topology::default();
-    assert_eq!(desired_master_membership(&topology), members(1));
-    for (index, removed, dead) in [(0, None, true), (1, Some("lost".to_owned()), false), (2, None, false)] {
-        let (uuid, address, data) = (String::new(), String::new(), String::new());
-        let entry = NodeEntry {
-            uuid,
-            group: 0,
-            address,
-            data,
-            start_count: 1,
-            run_id: 1,
-            removal_reason: removed,
-            dead,
-        };
-        topology.master_nodes.insert(index, entry);
+    assert_eq!(sets(desired_master_membership(&topology)), sets(members(1)));
+    for (index, removal_reason, dead) in
+        [(0, None, true), (1, Some("lost".to_owned()), false), (2, None, false)]
+    {
+        topology.master_nodes.insert(index, NodeEntry { removal_reason, dead, ..NodeEntry::default() });
     }
-    assert_eq!(
-        desired_master_membership(&topology),
-        DesiredMembership { members: set(&[1, 3]), removed: set(&[2]), ineligible: set(&[1]) }
-    );
+    assert_eq!(sets(desired_master_membership(&topology)), [set(&[1, 3]), set(&[2]), set(&[1])]);
+}
+
+#[test]
+fn voters_are_spread_over_zones_without_becoming_fewer() {
+    let in_zones = |zones: &str| {
+        let location =
+            |(id, zone): (u64, char)| (id, Location { zone: Some(zone.into()), host: id.to_string() });
+        DesiredMembership {
+            locations: (1..).zip(zones.chars()).map(location).collect(),
+            ..members(zones.len() as u64)
+        }
+    };
+    assert_eq!(step(&in_zones("aaa"), &led_by_1(&[1], &[2, 3])), enter_joint(&[2, 3], &[], &[]));
+    assert_eq!(step(&in_zones("aabc"), &led_by_1(&[1, 2, 3], &[4])), enter_joint(&[4], &[2], &[]));
+    assert_eq!(step(&in_zones("aabc"), &with_peers(led_by_1(&[1, 2, 3], &[4]), &[(4, BEHIND)])), None);
+    assert_eq!(step(&in_zones("abab"), &led_by_1(&[1, 2, 4], &[3])), None);
+    let masters = DesiredMembership { max_voters: Some(3), ..in_zones("aaabbc") };
+    assert_eq!(step(&masters, &led_by_1(&[1, 2, 3], &[4, 5, 6])), enter_joint(&[4, 6], &[2, 3], &[]));
+    assert_eq!(step(&masters, &led_by_1(&[1, 4, 6], &[2, 3, 5])), None);
 }
 
 /// A simulated group that applies every proposed change. Peer states stay fixed.
@@ -320,7 +327,7 @@ impl Model {
     }
 
     fn may_vote(&self, id: u64) -> bool {
-        let DesiredMembership { members, removed, ineligible } = &self.desired;
+        let DesiredMembership { members, removed, ineligible, .. } = &self.desired;
         members.contains(&id) && !removed.contains(&id) && !ineligible.contains(&id)
     }
 
@@ -339,7 +346,7 @@ impl Model {
 
     /// Asserts the invariants that must hold once the group has converged.
     fn check(&self) {
-        let DesiredMembership { members, removed, ineligible } = &self.desired;
+        let DesiredMembership { members, removed, ineligible, .. } = &self.desired;
         let CurrentMembership { leader_id, voters, learners, outgoing_voters: outgoing, .. } = &self.current;
         if !outgoing.is_empty() || !voters.contains(leader_id) {
             let stuck = voters.iter().all(|id| id == leader_id || !self.ready(*id));
@@ -373,6 +380,7 @@ impl Model {
             let smaller = !may_wait
                 && count_removed(&other) < count_removed(voters)
                 && dead(&other) <= dead(voters)
+                && other.len() >= self.desired.voter_count().min(voters.len())
                 && keeps;
             assert!(!smaller, "{other:?} would have fewer removed voters");
         }

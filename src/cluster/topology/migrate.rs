@@ -124,6 +124,7 @@ impl Topology {
             self.groups.insert(group, entry);
         }
         self.remove_worker(index, REMOVAL_REASON_DRAINED.into());
+        self.remove_master_half(index);
         self.epoch += 1;
         Ok(TopologyReply::Done)
     }

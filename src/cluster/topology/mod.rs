@@ -1,8 +1,8 @@
 //! The topology: the deterministic state machine that the masters replicate with Raft.
 //!
-//! The submodules implement node registration (`register`), replacement and forced promotion (`promote`),
-//! slot migration and draining (`migrate`), and recovery after the loss of all masters (`recover`). Inputs
-//! that are not part of the topology, such as which nodes are alive, are carried in the command (see
+//! The submodules implement node registration (`register`), the choice of a group (`placement`), replacement and forced
+//! promotion (`promote`), slot migration and draining (`migrate`), and recovery after the loss of all masters
+//! (`recover`). Inputs that are not part of the topology, such as which nodes are alive, are carried in the command (see
 //! [`GroupHealth`]). Every worker stores the latest topology that it has received.
 //!
 //! # Invariants
@@ -19,6 +19,7 @@
 
 mod delta;
 mod migrate;
+mod placement;
 mod promote;
 mod recover;
 mod register;
@@ -40,6 +41,9 @@ use std::fmt;
 /// persisted and compared, so it is part of the on-disk format.
 pub const REMOVAL_REASON_DRAINED: &str = "drained";
 
+/// The name of the group that a server joins unless it names another.
+pub const DEFAULT_GROUP: &str = "default";
+
 /// Node roles, as they appear in messages.
 const WORKER: &str = "worker";
 const MASTER: &str = "master";
@@ -58,6 +62,8 @@ pub struct GroupEntry {
     pub draining: bool,
     /// Whether the last member has left. Dissolution is permanent.
     pub dissolved: bool,
+    /// The name with which servers join the group.
+    pub name: Option<String>,
 }
 
 impl Default for GroupEntry {
@@ -68,6 +74,7 @@ impl Default for GroupEntry {
             bootstrap_worker: None,
             draining: false,
             dissolved: false,
+            name: None,
         }
     }
 }
@@ -76,8 +83,8 @@ impl Default for GroupEntry {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settings {
-    /// The target group size, at least 1. A new worker that does not specify a group joins the first group
-    /// below this size.
+    /// The target group size, at least 1. A new worker that does not specify a group joins one that is below this
+    /// size.
     pub replicas: u32,
     /// Milliseconds without contact after which a node becomes ineligible to vote.
     pub dead_after_ms: u64,
@@ -196,6 +203,8 @@ pub enum TopologyCommand {
     },
     /// Requests a rebalance, even if automatic rebalancing is disabled. `None` marks it as finished.
     Rebalance(Option<RebalanceOptions>),
+    /// Lets a new cluster serve requests.
+    FinishForming,
 }
 
 /// The result of applying a [`TopologyCommand`].
@@ -304,6 +313,9 @@ pub struct Topology {
     pub next_migration_id: u64,
     /// The manually requested rebalance, if one is in progress.
     pub requested_rebalance: Option<RebalanceOptions>,
+    /// The number of servers that created the cluster, until they vote. Until then, the cluster serves no requests, so
+    /// that no acknowledged write depends on a single disk.
+    pub forming: Option<usize>,
 }
 
 impl Topology {
@@ -325,6 +337,10 @@ impl Topology {
             TopologyCommand::DrainGroup { group, undo } => self.drain_group(*group, *undo),
             TopologyCommand::DrainMember { index } => self.drain_member(*index),
             TopologyCommand::Rebalance(options) => self.rebalance(*options),
+            TopologyCommand::FinishForming => {
+                self.epoch += u64::from(self.forming.take().is_some());
+                Ok(TopologyReply::Done)
+            }
         };
         debug_assert_eq!(self.validate(), Ok(()));
         reply.unwrap_or_else(|rejection| rejection)
@@ -432,6 +448,21 @@ impl Topology {
         }
     }
 
+    /// Removes the master half of a server whose worker has left for good, unless it is the last master.
+    fn remove_master_half(&mut self, worker: u32) {
+        let Some(worker) = self.workers.get(&worker).filter(|worker| worker.server) else { return };
+        let is_half = |index: &u32| self.master_nodes[index].address == worker.address;
+        let half = self.master_indices().find(is_half).filter(|_| self.master_indices().count() > 1);
+        if let Some(master) = half.and_then(|index| self.master_nodes.get_mut(&index)) {
+            master.removal_reason = Some("its server has left the cluster".into());
+            self.update_master_addresses();
+        }
+    }
+
+    fn update_master_addresses(&mut self) {
+        self.masters = self.master_indices().map(|index| self.master_nodes[&index].address.clone()).collect();
+    }
+
     /// Builds the routing view. Leaders and voters are set only for single-member groups; use
     /// [`super::reports::apply_reports`] to fill in the others.
     pub fn view(&self) -> ClusterView {
@@ -448,6 +479,8 @@ impl Topology {
                 alive: None,
                 vote_eligible: !worker.dead,
                 data: worker.data.clone(),
+                location: worker.location.clone(),
+                sentinel_port: worker.sentinel_port,
             };
             match worker.removal_reason.as_deref() {
                 None => group.members.push(member),
@@ -471,6 +504,7 @@ impl Topology {
             next_migration_id: self.next_migration_id.max(1),
             move_rate: self.settings.move_rate,
             split_transactions: self.settings.split_transactions,
+            forming: self.forming.is_some(),
         }
     }
 

@@ -154,6 +154,14 @@ impl Topology {
         let survivor = health.most_up_to_date(Some(lost));
         if survivor.is_some() || !request.accept_data_loss {
             let alternative = match survivor {
+                Some(survivor) if request.server_group.is_some() => {
+                    return reject(format!(
+                        "group {group} has no quorum without worker {lost}, whose data this server has lost; \
+                         start the other members ({}), or, if a majority of them has lost its data too, run \
+                         `catstore promote {survivor} --accept-data-loss`",
+                        format_ids(others())
+                    ));
+                }
                 Some(survivor) => format!("run `catstore promote {survivor}`, then use --clone {survivor}"),
                 None => "add --accept-data-loss to reset the group, which loses ALL of its keys".into(),
             };
@@ -235,7 +243,7 @@ impl Topology {
             self.remove_worker(other, reason.to_owned());
         }
         if let Some(worker) = self.workers.get_mut(&member) {
-            worker.dead = false;
+            (worker.dead, worker.displaced) = (false, false);
         }
         // Skip ahead so that masters with a stale topology cannot catch up to this epoch.
         self.epoch += INCARNATION_EPOCH_GAP;

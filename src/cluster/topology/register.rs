@@ -2,10 +2,10 @@
 //!
 //! A node that starts with an empty data directory at the address and path of a lost node replaces it, under a new
 //! index so that no vote is forgotten. This loses nothing: a quorum of the remaining masters must commit the
-//! replacement, and a worker's group must have a quorum without it.
+//! replacement, and a worker's group must have a quorum without it. For a server, the address alone suffices.
 
 use super::promote::GroupHealth;
-use super::{CommandResult, MASTER, Topology, TopologyReply, WORKER, format_ids, reject};
+use super::{CommandResult, DEFAULT_GROUP, MASTER, Topology, TopologyReply, WORKER, format_ids, reject};
 use crate::api::NodeEntry;
 use crate::api::slots::SlotTable;
 use crate::cluster::messages::RegisterRequest;
@@ -20,6 +20,8 @@ pub(super) struct GroupAssignment {
     pub(super) resets_group: bool,
     /// An informational message for the operator.
     pub(super) note: Option<String>,
+    /// The member that will move to another group.
+    pub(super) displaces: Option<u32>,
 }
 
 /// Inserts or updates a node's entry. Returns whether the change is visible to other nodes.
@@ -29,19 +31,36 @@ fn upsert_node(
     group: u32,
     request: &RegisterRequest,
 ) -> bool {
-    let RegisterRequest { uuid, address, data, start_count, run_id, .. } = request.clone();
-    let entry =
-        NodeEntry { uuid, group, address, data, start_count, run_id, removal_reason: None, dead: false };
-    let visible_fields = |entry: &NodeEntry| (entry.address.clone(), entry.data.clone(), entry.dead);
+    let displaced = nodes.get(&index).is_some_and(|before| before.displaced);
+    let entry = request.entry(group);
+    let entry = NodeEntry { displaced: displaced && entry.movable, ..entry };
+    let visible_fields = |entry: &NodeEntry| NodeEntry { start_count: 0, run_id: 0, ..entry.clone() };
     let after = visible_fields(&entry);
     nodes.insert(index, entry).is_none_or(|before| visible_fields(&before) != after)
+}
+
+impl RegisterRequest {
+    /// Returns the entry of the node as a member of `group`.
+    pub fn entry(&self, group: u32) -> NodeEntry {
+        let RegisterRequest { uuid, address, data, start_count, run_id, location, sentinel_port, .. } =
+            self.clone();
+        let server = self.server_group.is_some();
+        let movable = !server && self.clone.is_none() && self.replace.is_none();
+        let entry = NodeEntry { uuid, group, address, data, start_count, run_id, ..NodeEntry::default() };
+        NodeEntry { location, server, sentinel_port, movable, ..entry }
+    }
+
+    /// Returns whether a node at this node's address with the directory `data` is its predecessor.
+    fn succeeds(&self, data: &str) -> bool {
+        self.server_group.is_some() || self.data == data
+    }
 }
 
 impl Topology {
     /// Returns the worker that a new worker would replace: the one that has lost its data directory at the same
     /// address and path, unless the request asks for something else, or the one given by `--replace`.
     pub fn replaced_worker(&self, request: &RegisterRequest) -> Option<u32> {
-        let lost = node_at_address(&self.workers, request).filter(|(_, data)| **data == request.data);
+        let lost = node_at_address(&self.workers, request).filter(|(_, data)| request.succeeds(data));
         let agrees = |lost: &u32| {
             let group = self.workers[lost].group;
             let in_group = |index| self.workers.get(&index).filter(|worker| worker.group == group);
@@ -72,18 +91,20 @@ impl Topology {
                      {group}`"
                 ));
             }
+            self.check_group_name(index, group, request)?;
             self.epoch += u64::from(upsert_node(&mut self.workers, index, group, request));
             let note = (request.replace == Some(index))
                 .then(|| format!("ignoring --replace, because this is the data directory of worker {index}"));
             return Ok(self.registration_reply(index, group, note));
         }
-        // Only an explicit `--replace` may go on to reset a group.
+        // Only a server or an explicit `--replace` may go on to reset a group, and only with `--accept-data-loss`.
         let is_safe = |lost: u32| {
             let group = self.workers[&lost].group;
             self.has_majority(group, &self.discard_stale_health(group, health), Some(lost))
         };
         let replaced = self.replaced_worker(request);
-        let lost = replaced.filter(|lost| request.replace == Some(*lost) || is_safe(*lost));
+        let is_server = request.server_group.is_some();
+        let lost = replaced.filter(|lost| is_server || request.replace == Some(*lost) || is_safe(*lost));
         let occupant = node_at_address(&self.workers, request).filter(|(index, _)| lost != Some(*index));
         if let Some((index, data)) = occupant {
             let advice = match *data == request.data {
@@ -98,16 +119,18 @@ impl Topology {
                 "worker {index} is registered at this address with data directory {data}; {advice}"
             ));
         }
-        let assignment = match (lost, request.clone) {
-            (Some(lost), _) => self.replacement_assignment(lost, request, alive, health)?,
-            (None, Some(source)) => self.clone_assignment(source)?,
-            (None, None) => {
-                let (sizes, replicas) = (self.group_sizes(), self.settings.replicas as usize);
-                let is_undersized = |group: &u32| sizes.get(group).copied().unwrap_or_default() < replicas;
-                GroupAssignment {
-                    group: self.active_groups().find(is_undersized),
-                    ..GroupAssignment::default()
-                }
+        let assignment = match (lost, request.clone, &request.server_group) {
+            (Some(lost), ..) => {
+                let assignment = self.replacement_assignment(lost, request, alive, health)?;
+                self.check_group_name(lost, self.workers[&lost].group, request)?;
+                assignment
+            }
+            (None, Some(source), _) => self.clone_assignment(source)?,
+            (None, None, Some(name)) => self.named_assignment(name)?,
+            (None, None, None) => {
+                let place = self.place(&request.location);
+                let (group, displaces) = place.map(|place| (place.group, place.displaces)).unzip();
+                GroupAssignment { group, displaces: displaces.flatten(), ..GroupAssignment::default() }
             }
         };
         let index = self.next_worker_index;
@@ -117,6 +140,15 @@ impl Topology {
         upsert_node(&mut self.workers, index, group, request);
         if let Some(lost) = lost {
             self.remove_worker(lost, format!("replaced by worker {index}"));
+            if self.workers[&lost].address != request.address {
+                self.remove_master_half(lost);
+            }
+        }
+        if let Some(displaced) = assignment.displaces.and_then(|index| self.workers.get_mut(&index)) {
+            displaced.displaced = true;
+        }
+        if let Some(name) = request.server_group.as_ref().filter(|name| self.named_group(name).is_none()) {
+            self.groups.entry(group).or_default().name = Some(name.clone());
         }
         if assignment.resets_group {
             let reason = format!("group {group} was reset by worker {index}");
@@ -152,8 +184,7 @@ impl Topology {
         }
         self.epoch += u64::from(upsert_node(&mut self.master_nodes, index, 0, request));
         self.next_master_index = self.next_master_index.max(index + 1);
-        let current = self.master_nodes.values().filter(|master| master.removal_reason.is_none());
-        self.masters = current.map(|master| master.address.clone()).collect();
+        self.update_master_addresses();
         let note = lost.map(|lost| format!("this node replaces master {lost}, which was lost"));
         let incarnation = self.incarnation;
         Ok(TopologyReply::Registered {
@@ -192,7 +223,7 @@ impl Topology {
                  just stopped",
                 request.address
             )),
-            Some((index, data)) if *data != request.data => reject(format!(
+            Some((index, data)) if !request.succeeds(data) => reject(format!(
                 "master {index} is registered at this address with data directory {data}; use --data {data}, \
                  or --replace {index} if its data is lost"
             )),
@@ -231,6 +262,7 @@ impl Topology {
         let NodeEntry { group, start_count: known_start_count, .. } = node;
         if let Some(reason) = &node.removal_reason {
             let advice = match self.members(*group).next().filter(|_| role == WORKER) {
+                _ if request.server_group.is_some() => "start the server with an empty --data".to_owned(),
                 Some(member) => {
                     format!("rejoin group {group} with a new --data and --clone {member}")
                 }
@@ -283,6 +315,45 @@ impl Topology {
              group {group}",
             request.data
         ))
+    }
+
+    /// Returns the group with this name, unless it was dissolved.
+    fn named_group(&self, name: &str) -> Option<u32> {
+        let mut groups = self.groups.iter().filter(|(_, entry)| !entry.dissolved);
+        groups.find(|(_, entry)| entry.name.as_deref() == Some(name)).map(|(group, _)| *group)
+    }
+
+    /// Assigns a new server to the group `name`. In a cluster of workers, the first group becomes the default one.
+    fn named_assignment(&self, name: &str) -> Result<GroupAssignment, TopologyReply> {
+        let unnamed = self.active_groups().find(|group| self.group(*group).name.is_none());
+        match self.named_group(name).or(unnamed.filter(|_| name == DEFAULT_GROUP)) {
+            Some(group) if self.group(group).draining => reject(format!(
+                "group {group} ({name}) is draining; use another --group, or run \
+                 `catstore drain --group {group} --undo`"
+            )),
+            group => Ok(GroupAssignment { group, ..GroupAssignment::default() }),
+        }
+    }
+
+    /// Rejects a server that is or replaces worker `index` of `group`, but names another group.
+    fn check_group_name(
+        &self,
+        index: u32,
+        group: u32,
+        request: &RegisterRequest,
+    ) -> Result<(), TopologyReply> {
+        let Some(name) = &request.server_group else { return Ok(()) };
+        match (self.group(group).name, self.named_group(name)) {
+            (Some(actual), _) if actual != *name => reject(format!(
+                "worker {index} at {} belongs to the group \"{actual}\", not to \"{name}\"; use --group {actual}, or \
+                 run `catstore drain {index}` and start with an empty --data",
+                self.workers[&index].address
+            )),
+            (None, Some(other)) if name != DEFAULT_GROUP => reject(format!(
+                "worker {index} belongs to group {group}, but \"{name}\" is group {other}; omit --group"
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Assigns a new worker to the group of worker `source`. That worker may have been removed: `--clone 0` stays in

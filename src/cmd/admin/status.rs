@@ -4,6 +4,8 @@
 use crate::api::{GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus};
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::cluster::overview::describe_critical_domains;
+use crate::cluster::topology::DEFAULT_GROUP;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
@@ -129,7 +131,7 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
                 addresses.join(", ")
             );
             Error::new(ErrorCode::Unreachable, detail)
-                .hint("restart each master with its original command: catstore master PORT")
+                .hint("restart each server or master with its original command, such as: catstore master PORT")
         }));
     };
     for master in &mut status.masters {
@@ -171,12 +173,13 @@ pub fn render(status: &MasterStatus) -> String {
     if workers.is_empty() {
         return out + "no workers yet: start one with `catstore worker 3001`\n";
     }
-    let header = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION";
-    out += &text::format_table(
-        header,
-        &[0, 1, 5, 6, 7],
-        workers.iter().map(|worker| worker_row(status, worker)),
-    );
+    let has_zones = workers.iter().any(|worker| worker.entry.location.zone.is_some());
+    let zone = |zone: &str| if has_zones { format!("\t{zone}") } else { String::new() };
+    let header = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION".to_owned() + &zone("ZONE");
+    let row = |worker: &&WorkerStatus| {
+        worker_row(status, worker) + &zone(&or_dash(worker.entry.location.zone.as_ref()))
+    };
+    out += &text::format_table(&header, &[0, 1, 5, 6, 7], workers.iter().map(row));
     out.extend(workers.iter().map(|worker| worker_notes(worker)));
     for WorkerStatus { index, entry: NodeEntry { removal_reason, .. }, .. } in removed {
         out += &format!("removed: worker {index} ({})\n", or_dash(removal_reason.as_ref()));
@@ -184,16 +187,23 @@ pub fn render(status: &MasterStatus) -> String {
     out.push('\n');
     let header = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tFAULT TOLERANCE";
     out += &text::format_table(header, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
-    for GroupStatus { group, members, draining, waiting_reason, .. } in &status.groups {
+    if status.forming {
+        out += "the cluster is new, and serves requests once every server in --peers has joined it\n";
+    }
+    for GroupStatus { group, members, draining, waiting_reason, name, .. } in &status.groups {
         if *draining {
             out += &format!("group {group} is draining: its slots are moving to other groups\n");
         }
         if let Some(reason) = waiting_reason {
             let (master, member) = (&status.address, members.first().unwrap_or(group));
+            let command = match name {
+                Some(name) => format!("catstore server --group {name}, with the same --peers"),
+                None => format!("catstore worker PORT --master {master} --clone {member}"),
+            };
             out += &format!(
                 "{reason}\n  \
                  moving slots to a group with fewer voters would reduce their fault tolerance\n  \
-                 add a replica: catstore worker PORT --master {master} --clone {member}\n  \
+                 add a replica: {command}\n  \
                  or move them anyway: catstore rebalance --accept-fewer-copies\n"
             );
         }
@@ -231,9 +241,14 @@ fn masters(status: &MasterStatus) -> String {
     if !masters.iter().any(|master| master.leader) {
         out +=
             "the masters have no leader: the topology cannot change, but reads and writes do not need one\n";
+        if status.workers.iter().any(|worker| worker.entry.server) {
+            out += "  if a majority of the servers has lost its data, restart one of the others with --recover\n";
+        }
     } else if masters.len() > 1 {
         let tolerated = text::pluralize(up.saturating_sub(voters.len() / 2 + 1) as u64, "failure");
-        out += &format!("the {} masters tolerate {tolerated}\n", masters.len());
+        let except =
+            describe_critical_domains(if up > voters.len() / 2 + 1 { &status.critical_domains } else { &[] });
+        out += &format!("the {} masters tolerate {tolerated}{except}\n", masters.len());
     }
     out
 }
@@ -316,7 +331,9 @@ fn group_row(status: &GroupStatus) -> String {
         .map(|members| or_dash(Some(members.iter().map(u32::to_string).collect::<Vec<_>>().join(" "))));
     let (leader, keys) = (or_dash(status.leader), or_dash(status.keys));
     let size = or_dash(status.bytes.map(text::format_bytes));
-    format!("{group}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{fault_tolerance}")
+    let name = status.name.as_ref().filter(|name| *name != DEFAULT_GROUP).map(|name| format!(" ({name})"));
+    let name = name.unwrap_or_default();
+    format!("{group}{name}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{fault_tolerance}")
 }
 
 #[cfg(test)]
@@ -375,6 +392,8 @@ mod tests {
             learners: Vec::new(),
             incarnation: 1,
             fault_tolerance: "degraded".into(),
+            critical_domains: Vec::new(),
+            name: None,
             draining: false,
             waiting_reason: None,
             migration: None,

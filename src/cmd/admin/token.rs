@@ -37,6 +37,9 @@ pub struct Args {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "role")]
     #[arg(value_parser = parse_host)]
     tls: Vec<String>,
+    /// Add these names to every certificate: a name that all nodes share, or a wildcard such as *.db.example.com
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "tls", value_parser = parse_shared_name)]
+    san: Vec<String>,
 }
 
 impl Args {
@@ -56,7 +59,7 @@ impl Args {
             return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
         }
         let Some(role) = &self.role else {
-            self.tls.iter().try_for_each(|name| issue_certificate(&self.file, name))?;
+            self.tls.iter().try_for_each(|name| issue_certificate(&self.file, name, &self.san))?;
             output::eprint_if_terminal(
                 "pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:",
             );
@@ -98,6 +101,16 @@ fn parse_host(name: &str) -> Result<String, &'static str> {
     if is_host { Ok(name.to_owned()) } else { Err("expected a host name or IP address without a port") }
 }
 
+fn parse_shared_name(name: &str) -> Result<String, &'static str> {
+    match name.strip_prefix("*.") {
+        // TLS clients reject a wildcard that covers a whole top-level domain.
+        Some(domain) if !domain.contains('.') => {
+            Err("a wildcard needs two labels after it, as in *.example.com")
+        }
+        domain => parse_host(domain.unwrap_or(name)).map(|_| name.to_owned()),
+    }
+}
+
 fn new_token() -> Result<String> {
     let mut random = [0; 32];
     getrandom::fill(&mut random)
@@ -105,11 +118,11 @@ fn new_token() -> Result<String> {
     Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Issues a certificate for `name` and the loopback address, in the directory of `file`.
+/// Issues a certificate for `name`, the `shared` names and the loopback address, in the directory of `file`.
 ///
 /// If the CA key is missing, a new CA is created and appended to the CA bundle. Certificates from both CAs
 /// are then valid during a rotation.
-fn issue_certificate(file: &Path, name: &str) -> Result<()> {
+fn issue_certificate(file: &Path, name: &str, shared: &[String]) -> Result<()> {
     let certificate_error =
         |error| Error::new(ErrorCode::Io, "cannot issue a certificate with catstore-ca.key").cause(error);
     let [ca_pem, ca_key, pem, key] =
@@ -127,8 +140,9 @@ fn issue_certificate(file: &Path, name: &str) -> Result<()> {
     }
     let signer =
         KeyPair::from_pem(&fs::read_to_string(&ca_key).unwrap_or_default()).map_err(certificate_error)?;
-    let params = CertificateParams::new([name, "localhost", "127.0.0.1"].map(str::to_owned))
-        .map_err(certificate_error)?;
+    let params =
+        CertificateParams::new([&[name, "localhost", "127.0.0.1"].map(str::to_owned), shared].concat())
+            .map_err(certificate_error)?;
     // Apple platforms reject server certificates that are valid for more than 825 days.
     let (mut params, node_key) =
         (with_validity(params, name, 800), KeyPair::generate().map_err(certificate_error)?);

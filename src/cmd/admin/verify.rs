@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::node::is_data_dir;
 use crate::parallel::parallel_map;
 use crate::store::inspect::{InspectionReport, inspect};
 use crate::text;
@@ -39,6 +40,8 @@ impl Args {
     /// Runs the verification and prints the result.
     pub fn run(self) -> Result<()> {
         let (outcome, document, text) = match &self.data {
+            // A server replaces a damaged master by itself.
+            Some(data) if is_data_dir(&data.join("worker")) => verify_dir(&data.join("worker"))?,
             Some(data) => verify_dir(data)?,
             None => verify_workers(&self.client.connect()?, self.index)?,
         };
@@ -148,7 +151,7 @@ fn verify_dir(data: &Path) -> Result<Report> {
     let index = index.map_or_else(|| "IDX".to_owned(), |index| index.to_string());
     let replace_hint = match *role {
         "worker" => format!("replace the worker with catstore worker PORT --replace {index}"),
-        _ => "see docs/operations.md for how to replace a lost master".to_owned(),
+        _ => "see docs/operations/recover.md for how to replace a lost master".to_owned(),
     };
     let repair_hint = format!(
         "start or open worker {index} and run `catstore verify {index}` to repair it, or {replace_hint}"
@@ -217,7 +220,7 @@ fn check_agreement(Verification { worker, stats, .. }: &Verification) -> Result<
         format!("the data of worker {worker} differs from that of {others}, and no worker was stopped");
     Err(Error::new(ErrorCode::Corrupt, detail).hint(
         "start any members that are down and run `catstore verify` for all workers; if there is still no \
-         intact majority, see \"Verifying data\" in docs/operations.md",
+         intact majority, see \"Verifying data\" in docs/operations/back-up.md",
     ))
 }
 

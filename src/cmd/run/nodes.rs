@@ -1,20 +1,63 @@
-//! `catstore master [PORT]` and `catstore worker PORT`, the commands that run a node.
+//! `catstore server [PORT]`, `catstore master [PORT]` and `catstore worker PORT`, the commands that run a node.
 
 use super::demo;
 use crate::client::parse_address;
-use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_size};
+use crate::cluster::topology::{DEFAULT_GROUP, RecoveredTopology};
+use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_size};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
-use crate::node::{MasterOptions, WorkerOptions, recover_topology, run_master, run_worker};
+use crate::node::{
+    Exit, MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, address,
+    recover_topology, run_master, run_server, run_worker,
+};
 use crate::server::{SCRIPT_HANDLER, listen};
+use crate::stderr;
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 /// Lower bound of `--dead-after`. Detecting a failure takes several missed heartbeats.
 const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
+/// The row cache of a server's master, which stores only the topology.
+const MASTER_HALF_CACHE: usize = 8 << 20;
+
+/// Arguments of `catstore server`.
+#[derive(Debug, clap::Args)]
+pub struct ServerArgs {
+    /// Port to listen on; 0 selects a free port
+    #[arg(value_name = "PORT", env = "CATSTORE_PORT", default_value = "3000")]
+    port: u16,
+    /// The servers that create the cluster, and through which any other joins it: at least three, the same on every
+    /// machine. The default port is this server's own
+    #[arg(long, value_name = "HOST[:PORT],…", env = "CATSTORE_PEERS", value_delimiter = ',')]
+    peers: Vec<String>,
+    /// The replica group to join or create. Each group stores a share of the keys
+    #[arg(long, value_name = "NAME", env = "CATSTORE_GROUP", default_value = DEFAULT_GROUP, value_parser = parse_name)]
+    group: String,
+    /// Replace this lost worker, which had another name than this server
+    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE")]
+    replace: Option<u32>,
+    /// If no replica of this server's group remains, restart the group with no data
+    #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", value_parser = BoolishValueParser::new())]
+    accept_data_loss: bool,
+    /// After a majority of the servers has lost its data, rebuild the topology on this one. Shows the result and prompts
+    /// for confirmation
+    #[arg(long, env = "CATSTORE_RECOVER", value_parser = BoolishValueParser::new())]
+    recover: bool,
+    /// Skip the confirmation prompt of --recover
+    #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
+    yes: bool,
+    #[command(flatten)]
+    store: StoreArgs,
+    #[command(flatten)]
+    settings: SettingsArgs,
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
 
 /// Arguments of `catstore master`.
 #[derive(Debug, clap::Args)]
@@ -33,15 +76,6 @@ pub struct MasterArgs {
     /// Replace this lost master; the new master gets its own address and index
     #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE", requires = "join")]
     replace: Option<u32>,
-    /// Target group size. A new worker started without --clone joins the first group with fewer than N members.
-    /// Applies to the whole cluster, so use the same value on every master [default: 1]
-    #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
-    replicas: Option<u32>,
-    /// Replace a voter with a live learner after the voter has been down this long. Applies to the whole
-    /// cluster [default: 10m]
-    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
-    dead_after: Option<Duration>,
     /// If the data of all masters is lost, rebuild the topology from these workers and any other workers that
     /// they know about. Shows the result and prompts for confirmation
     #[arg(long, value_name = "ADDR,…", env = "CATSTORE_RECOVER", conflicts_with = "join")]
@@ -50,18 +84,8 @@ pub struct MasterArgs {
     /// Skip the confirmation prompt of --recover
     #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
     yes: bool,
-    /// Move slots only when you run `catstore rebalance` or `catstore drain`. Applies to the whole cluster
-    #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
-    no_rebalance: bool,
-    /// Maximum migration bandwidth per group, in bytes per second. Applies to the whole cluster [default: half
-    /// of the achievable rate]
-    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
-    move_rate: Option<usize>,
-    /// How to handle a Redis MULTI whose keys span groups: reject it with CROSSSLOT, or split it into one
-    /// transaction per group, which is not atomic. Applies to the whole cluster [default: reject]
-    #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
-    #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
-    cross_group_multi: Option<String>,
+    #[command(flatten)]
+    settings: SettingsArgs,
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -86,6 +110,41 @@ pub struct WorkerArgs {
     #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", requires = "replace")]
     #[arg(value_parser = BoolishValueParser::new())]
     accept_data_loss: bool,
+    #[command(flatten)]
+    store: StoreArgs,
+    #[command(flatten)]
+    pub node: NodeArgs,
+}
+
+/// The options of a master that apply to the whole cluster.
+#[derive(Debug, clap::Args)]
+struct SettingsArgs {
+    /// Target group size. A new worker started without --clone joins a group with fewer than N members.
+    /// Applies to the whole cluster, so use the same value on every master [default: 1]
+    #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
+    replicas: Option<u32>,
+    /// Replace a voter with a live learner after the voter has been down this long. Applies to the whole
+    /// cluster [default: 10m]
+    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
+    dead_after: Option<Duration>,
+    /// Move slots only when you run `catstore rebalance` or `catstore drain`. Applies to the whole cluster
+    #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
+    no_rebalance: bool,
+    /// Maximum migration bandwidth per group, in bytes per second. Applies to the whole cluster [default: half
+    /// of the achievable rate]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
+    move_rate: Option<usize>,
+    /// How to handle a Redis MULTI whose keys span groups: reject it with CROSSSLOT, or split it into one
+    /// transaction per group, which is not atomic. Applies to the whole cluster [default: reject]
+    #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
+    #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
+    cross_group_multi: Option<String>,
+}
+
+/// The options of a node that stores keys.
+#[derive(Debug, clap::Args)]
+struct StoreArgs {
     /// Directory that `/put_file` may read from [default: the current directory, if listening on loopback]
     #[arg(long, value_name = "DIR", env = "CATSTORE_FILES")]
     files: Option<PathBuf>,
@@ -105,8 +164,14 @@ pub struct WorkerArgs {
     #[arg(long, value_name = "DURATION", env = "CATSTORE_WATCH_HISTORY", default_value = "5m")]
     #[arg(value_parser = parse_duration)]
     watch_history: Duration,
-    #[command(flatten)]
-    pub node: NodeArgs,
+    /// Answer the discovery commands of Redis Sentinel on this port, usually 26379
+    #[arg(long, value_name = "PORT", env = "CATSTORE_SENTINEL_PORT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    sentinel_port: Option<u16>,
+    /// Service names to list for Sentinel clients that, like redis-py, look for theirs in the list
+    #[arg(long, value_name = "NAME,…", env = "CATSTORE_SENTINEL_NAME", default_value = "mymaster,catstore")]
+    #[arg(value_delimiter = ',', value_parser = parse_name)]
+    sentinel_name: Vec<String>,
 }
 
 /// A worker index, or `None` for an empty string. The alias stops clap from treating the value as optional.
@@ -122,9 +187,82 @@ fn parse_legacy_clone(text: &str) -> Result<Index> {
     })
 }
 
-impl MasterArgs {
-    /// Runs the master until a signal stops it.
+/// Parses and sorts `--peers`. `port` is the default port.
+fn parse_peers(peers: &[String], port: u16) -> Result<Vec<String>> {
+    let parse = |text: &str| {
+        let has_port =
+            text.bytes().all(|byte| byte.is_ascii_digit()) || text.contains(':') && !text.ends_with(']');
+        parse_address(&if has_port { text.to_owned() } else { format!("{text}:{port}") }.to_ascii_lowercase())
+    };
+    let texts = peers.iter().map(|text| text.trim()).filter(|text| !text.is_empty());
+    let mut peers: Vec<String> = texts.map(parse).collect::<Result<_>>()?;
+    peers.sort_unstable();
+    let usage = |detail: String, hint: &str| Err(Error::new(ErrorCode::Usage, detail).hint(hint));
+    if let Some([peer, _]) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
+        return usage(format!("--peers names {peer} twice"), "list each server once");
+    }
+    if peers.len() == 2 {
+        return usage("--peers names two servers, which tolerate no failure".into(), "list at least three");
+    }
+    match (peers.iter().find(|peer| is_local(peer)), peers.iter().find(|peer| !is_local(peer))) {
+        (Some(local), Some(remote)) => usage(
+            format!("--peers names {local}, which {remote} could not reach"),
+            "use names or addresses that every server can reach",
+        ),
+        _ => Ok(peers),
+    }
+}
+
+fn is_local(peer: &str) -> bool {
+    address::is_loopback(address::host_of(peer))
+}
+
+fn show_recovery(recovered: &RecoveredTopology) -> Result<()> {
+    recovered.notes.iter().for_each(output::eprint_line);
+    Ok(())
+}
+
+fn confirm_recovery(recovered: &RecoveredTopology) -> Result<()> {
+    show_recovery(recovered)?;
+    output::confirm("--recover", "Start with this topology and permanently fence the previous masters?")
+}
+
+impl ServerArgs {
+    /// Runs the server until a signal stops it.
     pub fn run(self) -> Result<()> {
+        let options = self.options()?;
+        demo::exit_with_parent();
+        run_server(&options, listen, SCRIPT_HANDLER)
+    }
+
+    fn options(mut self) -> Result<ServerOptions> {
+        let peers = parse_peers(&self.peers, self.port)?;
+        if peers.iter().any(|peer| !is_local(peer)) {
+            self.node.host.get_or_insert_with(|| "0.0.0.0".to_owned());
+        }
+        let mut node =
+            NodeOptions { server_group: Some(self.group), ..self.node.node_options("server", self.port)? };
+        node.allow_hosts.extend(peers.iter().cloned());
+        let data = node.data.clone();
+        let master = NodeOptions { data: data.join("master"), cache: MASTER_HALF_CACHE, ..node.clone() };
+        let worker = self.store.options(NodeOptions { data: data.join("worker"), ..node })?;
+        Ok(ServerOptions {
+            data,
+            peers,
+            recover: self.recover.then_some(if self.yes { show_recovery } else { confirm_recovery }),
+            master: self.settings.options(master)?,
+            worker: WorkerOptions {
+                replace: self.replace,
+                accept_data_loss: self.accept_data_loss,
+                ..worker
+            },
+        })
+    }
+}
+
+impl SettingsArgs {
+    /// Returns the options of a master that creates a cluster.
+    fn options(self, node: NodeOptions) -> Result<MasterOptions> {
         let usage = |detail: &str| Err(Error::new(ErrorCode::Usage, detail));
         if self.dead_after.is_some_and(|after| after < MIN_DEAD_AFTER) {
             return usage(&format!("--dead-after must be at least {MIN_DEAD_AFTER:?}"));
@@ -134,29 +272,62 @@ impl MasterArgs {
                 "--move-rate must be at least 1; use --no-rebalance to disable automatic migrations",
             );
         }
-        // Client commands read the same variable, and accept `https://` in it.
-        let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
-        let mut options = MasterOptions {
-            known_nodes: known.filter(|text| !text.is_empty()).map(parse_address).collect::<Result<_>>()?,
-            node: self.node.node_options("master", self.port)?,
-            join: self.join,
-            replace: self.replace,
-            recover: self.recover,
+        Ok(MasterOptions {
+            node,
+            join: Vec::new(),
+            known_nodes: Vec::new(),
+            replace: None,
+            recover: Vec::new(),
             recovered: None,
             replicas: self.replicas,
             dead_after: self.dead_after,
             rebalance: self.no_rebalance.then_some(false),
             move_rate: self.move_rate.map(|rate| rate as u64),
             split_transactions: self.cross_group_multi.map(|mode| mode == "split"),
+        })
+    }
+}
+
+impl StoreArgs {
+    /// Returns the options of a worker that names no masters and no group.
+    fn options(self, node: NodeOptions) -> Result<WorkerOptions> {
+        if self.max_value as u64 > MAX_VALUE_SIZE {
+            let detail =
+                format!("--max-value {} exceeds the limit of {MAX_VALUE_SIZE} bytes", self.max_value);
+            return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
+        }
+        let sentinel = self.sentinel_port.map(|port| SentinelOptions { port, names: self.sentinel_name });
+        Ok(WorkerOptions {
+            node: NodeOptions { sentinel, ..node },
+            masters: Vec::new(),
+            clone: None,
+            replace: None,
+            accept_data_loss: false,
+            files: self.files,
+            max_value: self.max_value as u64,
+            reserve: self.reserve as u64,
+            watch_history: self.watch_history,
+            quorum_reads: self.reads == "quorum",
+        })
+    }
+}
+
+impl MasterArgs {
+    /// Runs the master until a signal stops it.
+    pub fn run(self) -> Result<()> {
+        // Client commands read the same variable, and accept `https://` in it.
+        let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
+        let mut options = MasterOptions {
+            known_nodes: known.filter(|text| !text.is_empty()).map(parse_address).collect::<Result<_>>()?,
+            join: self.join,
+            replace: self.replace,
+            recover: self.recover,
+            ..self.settings.options(self.node.node_options("master", self.port)?)?
         };
         demo::exit_with_parent();
         if !options.recover.is_empty() {
             let recovered = recover_topology(&options)?;
-            recovered.notes.iter().for_each(output::eprint_line);
-            if !self.yes {
-                const QUESTION: &str = "Start with this topology and permanently fence the previous masters?";
-                output::confirm("--recover", QUESTION)?;
-            }
+            if self.yes { show_recovery(&recovered) } else { confirm_recovery(&recovered) }?;
             options.recovered = Some(recovered);
         }
         run_master(options, listen)
@@ -171,23 +342,28 @@ impl WorkerArgs {
         }
         let options = self.options(std::env::var("MASTER").ok())?;
         demo::exit_with_parent();
-        run_worker(options, listen, SCRIPT_HANDLER)
+        match run_worker(options, listen, SCRIPT_HANDLER)? {
+            Exit::Done => Ok(()),
+            Exit::StartAgain => {
+                stderr::flush();
+                let mut arguments = std::env::args_os();
+                let name = arguments.next().unwrap_or_default();
+                let error = Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
+                Err(Error::new(ErrorCode::Io, "cannot start this worker again")
+                    .cause(error)
+                    .hint("restart it"))
+            }
+        }
     }
 
     /// Builds the server options. `legacy_master` is the value of `$MASTER`.
     fn options(self, legacy_master: Option<String>) -> Result<WorkerOptions> {
-        if self.max_value as u64 > MAX_VALUE_SIZE {
-            let detail =
-                format!("--max-value {} exceeds the limit of {MAX_VALUE_SIZE} bytes", self.max_value);
-            return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
-        }
         let mut masters = self.master.clone();
         masters.retain(|text| !text.trim().is_empty());
         if masters.is_empty() {
             masters.extend(legacy_master.iter().flat_map(|list| list.split(',')).map(str::to_owned));
         }
         Ok(WorkerOptions {
-            node: self.node.node_options("worker", self.port)?,
             masters: masters_or_default(&masters)
                 .iter()
                 .map(|text| parse_address(text))
@@ -195,11 +371,7 @@ impl WorkerArgs {
             clone: self.clone.flatten(),
             replace: self.replace,
             accept_data_loss: self.accept_data_loss,
-            files: self.files,
-            max_value: self.max_value as u64,
-            reserve: self.reserve as u64,
-            watch_history: self.watch_history,
-            quorum_reads: self.reads == "quorum",
+            ..self.store.options(self.node.node_options("worker", self.port)?)?
         })
     }
 }
@@ -225,6 +397,21 @@ mod tests {
         assert_eq!(masters("3001 --data /x", Some("3005,b:1")), ["127.0.0.1:3005", "b:1"]);
         assert_eq!(masters("3001 --data /x --master 3006,c:2", Some("3005")), ["127.0.0.1:3006", "c:2"]);
         assert_eq!(options("3001 --data /x --master x", None).unwrap_err().code(), ErrorCode::Usage);
+    }
+
+    #[test]
+    fn peers_are_completed_sorted_and_checked() {
+        let parse = |list: &str| {
+            let peers: Vec<_> = list.split(',').map(str::to_owned).collect();
+            parse_peers(&peers, 7).map(|peers| peers.join(",")).map_err(|error| error.to_string())
+        };
+        assert_eq!(parse("c, B:1,[fe80::1],").unwrap(), "[fe80::1]:7,b:1,c:7");
+        assert_eq!(parse("3,2,localhost").unwrap(), "127.0.0.1:2,127.0.0.1:3,localhost:7");
+        for (list, expected) in
+            [("a,b", "two servers"), ("a,b,a:7", "twice"), ("a,b,localhost", "could not reach")]
+        {
+            assert!(parse(list).unwrap_err().contains(expected), "{list}");
+        }
     }
 
     #[test]

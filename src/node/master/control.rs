@@ -67,7 +67,8 @@ impl ControlLoop {
         while !node.is_stopping() {
             master.refresh(&node);
             if Instant::now() >= next {
-                next = Instant::now() + ROUND_INTERVAL;
+                let is_forming = master.topology().forming.is_some();
+                next = Instant::now() + if is_forming { Duration::ZERO } else { ROUND_INTERVAL };
                 match self.round(master) {
                     Err(error) if is_rejection(&error) => return node.fail(error),
                     Err(error) => log::debug!("master control loop: {error}"),
@@ -112,7 +113,7 @@ impl ControlLoop {
             let is_unreachable = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Unreachable);
             if !is_unreachable
                 && let Ok(Identification { view, info: Some(info), .. }) =
-                    peers.identify(address, PEER_TIMEOUT)
+                    peers.identify(NodeKind::Master, address, PEER_TIMEOUT)
             {
                 master.record_address(&self.node, &info.uuid, address);
                 discovered.lock().extend(view.masters);
@@ -126,6 +127,8 @@ impl ControlLoop {
             for result in parallel_map(&addresses, |address| attempt(address)) {
                 match result {
                     Ok(_) => return Ok(()),
+                    // A node of another cluster has taken over the address.
+                    Err(error) if error.code() == ErrorCode::ClusterMismatch => {}
                     Err(error) if !is_rejection(&last) => last = error,
                     Err(_) => {}
                 }
@@ -158,17 +161,31 @@ impl ControlLoop {
         }
         self.apply_settings(master, &replica)?;
         self.update_liveness(master, &replica)?;
+        self.finish_forming(master, &replica)?;
         self.migrate_slots(master, &replica);
         Ok(())
     }
 
-    /// Starts migrations, records their progress, and removes the members of drained groups.
+    fn finish_forming(&self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+        let (topology, stats) = (master.topology(), replica.stats());
+        let voters = if stats.outgoing.is_empty() { stats.voters.len() } else { 0 };
+        if topology.forming.is_some() && planning::has_formed(&topology, &master.group_reports(), voters) {
+            self.submit(master, replica, TopologyCommand::FinishForming)?;
+            log::info!("all peers have joined the new cluster");
+        }
+        Ok(())
+    }
+
+    /// Starts migrations, records their progress, and removes displaced workers and the members of drained groups.
     fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) {
         // A worker that has not reported yet is not necessarily down.
         if master.check_warmed_up().is_err() {
             return;
         }
-        let commands = planning::next_commands(&master.topology(), &master.group_reports());
+        let mut commands = planning::next_commands(&master.topology(), &master.group_reports());
+        commands.extend(
+            master.dispensable_workers().into_iter().map(|index| TopologyCommand::DrainMember { index }),
+        );
         for (command, reply) in commands.iter().zip(self.submit_all(master, replica, &commands)) {
             match reply {
                 Ok(TopologyReply::Rejected { detail, .. }) => {
@@ -276,7 +293,7 @@ fn describe(command: &TopologyCommand) -> String {
         TopologyCommand::MigrationSwitched { id } => format!("migration {id}: the target now owns the slots"),
         TopologyCommand::MigrationDone { id, aborted: false } => format!("migration {id} finished"),
         TopologyCommand::MigrationDone { id, aborted: true } => format!("migration {id} was aborted"),
-        TopologyCommand::DrainMember { index } => format!("removing worker {index} from its drained group"),
+        TopologyCommand::DrainMember { index } => format!("removing worker {index} from its group"),
         TopologyCommand::Rebalance(None) => "rebalancing finished".to_owned(),
         TopologyCommand::SetWorkerDead { index, dead } => format!("worker {index} {}", liveness(*dead)),
         TopologyCommand::SetMasterDead { index, dead } => format!("master {index} {}", liveness(*dead)),

@@ -11,6 +11,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::endpoints::{Identification, Standing};
 use crate::node::{Node, address};
 use crate::parallel::parallel_map;
+use crate::store::identity::NodeKind;
 use std::error::Error as _;
 use std::io;
 use std::time::Duration;
@@ -38,7 +39,9 @@ pub fn masters_to_join(node: &Node, addresses: &[String]) -> Result<Vec<String>>
     let instance_id = node.info().map_or(0, |info| info.instance_id);
     let (mut backoff, mut creator) = (Backoff::up_to(POLL_INTERVAL).within(DECISION_TIMEOUT), None);
     loop {
-        let replies = parallel_map(addresses, |address| node.peers.identify(address, IDENTIFY_TIMEOUT));
+        let replies = parallel_map(addresses, |address| {
+            node.peers.identify(NodeKind::Master, address, IDENTIFY_TIMEOUT)
+        });
         let answers: Vec<_> = addresses.iter().map(String::as_str).zip(replies).collect();
         let awaited = match decide(node.address(), instance_id, &answers)? {
             Decision::Join(masters) => return Ok(masters),
@@ -74,7 +77,7 @@ fn decide(
     let (mut members, mut decision, mut unidentified) = (Vec::new(), Decision::Create, None);
     let mut is_listed = answers.iter().any(|(address, _)| *address == own_address);
     for (address, answer) in answers.iter().filter(|(address, _)| *address != own_address) {
-        let Identification { view, info, standing } = match answer {
+        let Identification { view, info, standing, .. } = match answer {
             Ok(identification) => identification,
             Err(error) => {
                 match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind)
@@ -156,7 +159,14 @@ mod tests {
         let masters = masters.iter().map(|master| (*master).to_owned()).collect();
         let info = NodeInfo { address: String::new(), data: "/d".into(), uuid: "u".into(), instance_id };
         let view = ClusterView { cluster: cluster.into(), masters, ..ClusterView::default() };
-        Ok(Identification { view, info: Some(info), standing })
+        Ok(Identification {
+            view,
+            info: Some(info),
+            standing,
+            kind: NodeKind::Master,
+            is_half: false,
+            has_leader: false,
+        })
     }
 
     #[test]

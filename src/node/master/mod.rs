@@ -20,7 +20,7 @@ use crate::api::{
 };
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
-use crate::cluster::overview::{describe_promotion_loss, group_status};
+use crate::cluster::overview::{critical_domains, describe_promotion_loss, group_status};
 use crate::cluster::planning::{self, GroupReports};
 use crate::cluster::reports::{apply_reports, is_still_needed};
 use crate::cluster::topology::{DeltaSource, GroupHealth, REMOVAL_REASON_DRAINED, Topology, TopologyReply};
@@ -178,8 +178,13 @@ impl Master {
         self.store.replica().is_ok_and(|replica| replica.leader() == Leader::Local)
     }
 
+    /// Returns the index of this master, once it is known.
+    pub fn index(&self) -> Option<u32> {
+        self.index.get().copied()
+    }
+
     /// Returns the last applied topology. It remains available while the master is closed.
-    fn topology(&self) -> Arc<Topology> {
+    pub fn topology(&self) -> Arc<Topology> {
         Arc::clone(&self.topology.lock())
     }
 
@@ -220,6 +225,13 @@ impl Master {
         planning::collect_reports(&self.topology(), reports_of(&self.heartbeats()))
     }
 
+    fn dispensable_workers(&self) -> Vec<u32> {
+        let (topology, heartbeats) = (self.topology(), self.heartbeats());
+        topology.dispensable_workers(|index| {
+            heartbeats.get(&index).filter(|last| last.is_alive())?.report.as_ref()
+        })
+    }
+
     /// Returns whether `group` still depends on worker `index`, or `None` if the reports are inconclusive. `report`
     /// is the worker's own report.
     fn is_needed(&self, index: u32, group: u32, report: Option<&WorkerReport>) -> Option<bool> {
@@ -235,14 +247,21 @@ impl Master {
     }
 
     /// Returns whether a removed worker must keep running. If there are no reports, it must keep running unless it
-    /// belongs to an earlier incarnation of its group.
-    fn must_keep_running(&self, index: u32, group: u32, report: &WorkerReport) -> bool {
-        let incarnation = self.topology().group(group).incarnation;
-        self.is_needed(index, group, Some(report)).unwrap_or_else(|| report.belongs_to(group, incarnation))
+    /// belongs to an earlier incarnation of its group. A server also keeps running while its removed master votes.
+    fn must_keep_running(&self, index: u32, entry: &NodeEntry, report: &WorkerReport) -> bool {
+        let (topology, stats, group) = (self.topology(), self.store.stats().unwrap_or_default(), entry.group);
+        let mut voters =
+            stats.voters.iter().chain(&stats.outgoing).filter_map(|voter| topology.master_nodes.get(voter));
+        let incarnation = topology.group(group).incarnation;
+        voters.any(|master| master.address == entry.address && master.removal_reason.is_some())
+            || self
+                .is_needed(index, group, Some(report))
+                .unwrap_or_else(|| report.belongs_to(group, incarnation))
     }
 
     /// Fails with `NoQuorum` if the registering worker was drained but its group may still need it. The worker then
-    /// keeps running unregistered until a heartbeat reply tells it to stop.
+    /// keeps running unregistered until a heartbeat reply tells it to stop. So does a displaced worker, which learns from
+    /// that reply that it must start again.
     fn check_not_departing(&self, request: &RegisterRequest) -> Result<()> {
         let topology = self.topology();
         let is_departing = |entry: &NodeEntry| {
@@ -250,7 +269,9 @@ impl Master {
             is_drained && entry.uuid == request.uuid && request.start_count > entry.start_count
         };
         let departing = topology.workers.iter().find(|(_, entry)| is_departing(entry));
-        match departing.filter(|(index, entry)| self.is_needed(**index, entry.group, None) != Some(false)) {
+        match departing.filter(|(index, entry)| {
+            entry.displaced || self.is_needed(**index, entry.group, None) != Some(false)
+        }) {
             None => Ok(()),
             Some((index, NodeEntry { group, .. })) => {
                 let detail =
@@ -337,6 +358,7 @@ impl Master {
             index,
             address: entry.address.clone(),
             data: entry.data.clone(),
+            location: entry.location.clone(),
             leader,
             alive,
             dead: entry.dead,
@@ -364,7 +386,12 @@ impl Master {
             })
             .collect();
         let masters = topology.master_nodes.iter().filter(|(_, master)| master.removal_reason.is_none());
+        let voting = stats.voters.iter().filter_map(|voter| topology.master_nodes.get(voter));
+        let locations =
+            voting.filter(|master| master.removal_reason.is_none()).map(|master| &master.location);
         MasterStatus {
+            critical_domains: critical_domains(locations.collect(), stats.voters.len()),
+            forming: topology.forming.is_some(),
             cluster: topology.cluster.clone(),
             epoch: topology.epoch,
             state: self.store.state().to_owned(),
@@ -434,6 +461,10 @@ fn worker_status(
 
 /// Returns the command that restarts a node on its host, with `masters` as the value of `option`.
 fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
+    if entry.server {
+        // Its options, such as its peers, are the same on every machine, but only the operator knows them.
+        return format!("catstore server, with its original options, on {}", entry.location.host);
+    }
     let (host, port) = address::split(&entry.address);
     let port = port.map_or_else(|| "PORT".to_owned(), |port| port.to_string());
     let mut command = format!("catstore {role} {port}");
@@ -456,6 +487,7 @@ fn group_statuses(
     let (view, slots) = (topology.view(), topology.slots.counts());
     let non_empty = view.groups.iter().filter(|group| !group.members.is_empty());
     let status = non_empty.map(|group| GroupStatus {
+        name: topology.group(group.group).name,
         waiting_reason: waiting.get(&group.group).cloned(),
         migration: topology.migration_of(group.group).map(|task| task.id),
         ..group_status(group, slots.get(&group.group).copied().unwrap_or_default(), workers)
@@ -475,8 +507,7 @@ mod tests {
             data: data.into(),
             start_count: 1,
             run_id: 5,
-            removal_reason: None,
-            dead: false,
+            ..NodeEntry::default()
         }
     }
 

@@ -5,16 +5,17 @@
 //! [`check_with_workers`] finds workers with a newer topology.
 
 use super::Master;
-use crate::api::ClusterView;
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::topology::{RecoveredTopology, Topology, recover};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::bootstrap::has_stores;
+use crate::node::endpoints::Identification;
 use crate::node::options::MasterOptions;
 use crate::node::peers::Peers;
 use crate::node::registration::check_not_a_copy;
 use crate::parallel::parallel_map;
+use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,17 +39,28 @@ const MAX_INCARNATION_STEP: u64 = 1000;
 pub fn recover_topology(options: &MasterOptions) -> Result<RecoveredTopology> {
     options.node.check()?;
     check_empty(options, has_stores(&options.node.data)?)?;
-    let peers = Peers::new(&options.node)?;
-    let reports = collect_reports(&options.recover, &peers)?;
+    rebuild_topology(&Peers::new(NodeKind::Master, &options.node)?, &options.recover)
+}
+
+/// Like [`recover_topology`], starting from `workers`. The masters of servers may keep running if they have no leader,
+/// because they replace themselves afterwards.
+pub fn rebuild_topology(peers: &Peers, workers: &[String]) -> Result<RecoveredTopology> {
+    let reports = collect_reports(workers, peers)?;
     let masters: BTreeSet<&String> = reports.iter().flat_map(|reply| &reply.topology.masters).collect();
     let masters: Vec<&String> = masters.into_iter().collect();
-    let views =
-        parallel_map(&masters, |master| peers.identify(master, REPORT_TIMEOUT).map(|reply| reply.view));
-    let is_same_cluster =
-        |view: &ClusterView| reports.iter().all(|reply| reply.report.cluster == view.cluster);
-    let is_master = |address: &str| reports.iter().all(|reply| reply.report.address != address);
-    for (master, view) in masters.iter().zip(views) {
-        if is_master(master) && view.is_ok_and(|view| is_same_cluster(&view)) {
+    let replies = parallel_map(&masters, |master| peers.identify(NodeKind::Master, master, REPORT_TIMEOUT));
+    for (master, reply) in masters.iter().zip(replies) {
+        let Ok(Identification { view, kind: NodeKind::Master, is_half, has_leader, .. }) = reply else {
+            continue;
+        };
+        if reports.iter().any(|reply| reply.report.cluster != view.cluster) {
+            continue;
+        }
+        if is_half && has_leader {
+            let detail = format!("the masters need no recovery: the one at {master} has a quorum");
+            return Err(Error::new(ErrorCode::Conflict, detail).hint("start without --recover"));
+        }
+        if !is_half {
             return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} is running")).hint(
                 "join it with --join; if a majority of the masters is permanently lost, stop the remaining \
                  ones before recovering",

@@ -102,12 +102,15 @@ pub async fn register(
     let (master, is_master) = (node.master()?, role == NodeKind::Master);
     let leader = LeadingMaster::new(node, deadline)?;
     let topology = master.topology();
+    if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
+        return Err(cluster_mismatch(node, &request.data, &request.address, cluster, &topology.cluster));
+    }
     if !is_master {
-        check_worker(node, master, &request)?;
+        check_worker(master, &request)?;
     }
     let nodes = if is_master { &topology.master_nodes } else { &topology.workers };
     let mut alive = if is_master { leader.live_masters() } else { master.live_workers() };
-    let departed = departed_node(node, nodes, &alive, &request).await?;
+    let departed = departed_node(node, role, nodes, &alive, &request).await?;
     alive.retain(|index| Some(*index) != departed);
     let (run_id, address) = (request.run_id, request.address.clone());
     let command = if is_master {
@@ -139,6 +142,7 @@ pub async fn register(
 /// the one that sent `request`.
 async fn departed_node(
     node: &Arc<Node>,
+    role: NodeKind,
     nodes: &BTreeMap<u32, NodeEntry>,
     alive: &[u32],
     request: &RegisterRequest,
@@ -153,20 +157,18 @@ async fn departed_node(
         Some(_) if !has_moved => false,
         // The node has restarted at a new address, unless its data directory is still served at the previous one.
         Some(_) => {
-            blocking(move || Ok(!is_served_elsewhere(&node, &uuid, &address, IDENTIFY_TIMEOUT))).await?
+            blocking(move || Ok(!is_served_elsewhere(&node, role, &uuid, &address, IDENTIFY_TIMEOUT))).await?
         }
         // A new node has taken over the address, provided that it is the one that answers there.
-        None => blocking(move || Ok(is_served_elsewhere(&node, &uuid, &address, IDENTIFY_TIMEOUT))).await?,
+        None => {
+            blocking(move || Ok(is_served_elsewhere(&node, role, &uuid, &address, IDENTIFY_TIMEOUT))).await?
+        }
     };
     Ok(has_departed.then_some(index))
 }
 
 /// Fails if this master is unable, or not yet ready, to decide on the worker's registration.
-fn check_worker(node: &Node, master: &Master, request: &RegisterRequest) -> Result<()> {
-    let topology = master.topology();
-    if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
-        return Err(cluster_mismatch(node, &request.data, &request.address, cluster, &topology.cluster));
-    }
+fn check_worker(master: &Master, request: &RegisterRequest) -> Result<()> {
     master.check_not_stale(request.topology_version)?;
     if request.accept_data_loss {
         master.check_warmed_up()?;
@@ -196,7 +198,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
     let removed = known.is_some_and(|entry| entry.removal_reason.is_some());
     // The group may not have applied the removal yet, or may have just made the worker a voter.
     let rejection = known
-        .filter(|entry| removed && !master.must_keep_running(index, entry.group, &request.report))
+        .filter(|entry| removed && !master.must_keep_running(index, entry, &request.report))
         .and_then(|entry| entry.removal_reason.clone());
     if !must_register && !removed {
         master.record_heartbeat(index, request.run_id, Some(request.report));
@@ -221,6 +223,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         voters,
         alive,
         rejection,
+        is_displaced: known.is_some_and(|entry| entry.displaced),
         is_leader,
         incarnation: topology.version().0,
     })

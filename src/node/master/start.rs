@@ -4,7 +4,6 @@ use super::control::ControlLoop;
 use super::founding::masters_to_join;
 use super::recovery::{check_empty, check_with_workers};
 use super::{Master, applied_topology};
-use crate::api::NodeEntry;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::RecoveredTopology;
@@ -27,7 +26,7 @@ use std::time::{Duration, Instant};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a restarted master waits for the other masters before it starts serving requests.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Starts the master and returns its ready line. Blocks.
 pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<String> {
@@ -49,15 +48,21 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     }
     if let Some(recovered) = &options.recovered {
         check_empty(options, dir.is_bootstrapped())?;
-        initialize_recovered(&mut dir, recovered, &address, run_id, options.node.cache)?;
+        initialize_recovered(node, &mut dir, recovered, run_id, options.node.cache)?;
     } else if !dir.is_bootstrapped() {
         create_or_join(node, options, &mut dir, run_id)?;
     }
-    let identity = dir.identity().clone();
+    serve(node, options, dir, run_id)?;
+    Ok(format!("ready master at {} data {}", node.url(&address), node.data_dir()))
+}
+
+/// Opens the store in the initialized directory `dir`, registers the master, and starts its background loop. Blocks.
+pub fn serve(node: &Arc<Node>, options: &MasterOptions, dir: DataDir, run_id: u64) -> Result<()> {
+    let (master, identity) = (node.master()?, dir.identity().clone());
     if let (Some(index), Some(cluster)) = (identity.index, &identity.cluster) {
-        // A master starts once per process.
+        // A master starts only once.
         let _ = master.index.set(index);
-        node.peers.set_identity(cluster, raft_id(index), &address);
+        node.peers.set_identity(cluster, raft_id(index), node.address());
     }
     master.store.start(dir)?;
     master.refresh(node);
@@ -69,8 +74,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     await_registration(node, master, &mut control)?;
     master.refresh(node);
     master.has_started.store(true, Ordering::Release);
-    spawn_thread("master", move || control.run())?;
-    Ok(format!("ready master at {} data {}", node.url(&address), node.data_dir()))
+    spawn_thread("master", move || control.run()).map(drop)
 }
 
 /// Initializes the empty directory `dir`, as a member of an existing cluster or else of a new one.
@@ -87,7 +91,7 @@ fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_i
         ),
     };
     if masters.is_empty() {
-        return bootstrap_master(dir, node.address(), options.node.cache);
+        return bootstrap_master(dir, node.address(), None, options.node.cache);
     }
     if masters.iter().all(|master| master == node.address()) {
         let detail = format!("the master at {} cannot join itself", node.address());
@@ -102,26 +106,18 @@ fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_i
 }
 
 /// Initializes `dir` as the first master of a recovered topology.
-fn initialize_recovered(
+pub fn initialize_recovered(
+    node: &Node,
     dir: &mut DataDir,
     recovered: &RecoveredTopology,
-    address: &str,
     run_id: u64,
     cache: usize,
 ) -> Result<()> {
     let mut topology = recovered.topology.clone();
-    let identity = dir.identity();
-    let entry = NodeEntry {
-        uuid: identity.uuid.clone(),
-        address: address.to_owned(),
-        data: dir.path().display().to_string(),
-        start_count: identity.start_count,
-        run_id,
-        ..NodeEntry::default()
-    };
+    let entry = register_request(node, run_id, dir.identity()).entry(0);
     let index = topology.next_master_index;
     topology.next_master_index += 1;
-    topology.masters = vec![address.to_owned()];
+    topology.masters = vec![node.address().to_owned()];
     topology.master_nodes.insert(index, entry);
     recover_master(dir, &topology, index, cache)?;
     log::warn!("recovered the topology; starting master incarnation {}", topology.incarnation);
@@ -132,7 +128,7 @@ fn initialize_recovered(
 /// them if this master's own cluster answers, because then it is the other node that is misplaced.
 fn check_cluster(node: &Node, options: &MasterOptions, dir: &DataDir) -> Result<()> {
     let cluster = dir.identity().cluster.clone().unwrap_or_default();
-    let identify = |address: &String| node.peers.identify(address, LEADER_TIMEOUT);
+    let identify = |address: &String| node.peers.identify(NodeKind::Master, address, LEADER_TIMEOUT);
     let is_own_cluster_up = || {
         let addresses = union(&options.join, &options.known_nodes);
         parallel_map(&addresses, identify).into_iter().flatten().any(|other| other.view.cluster == cluster)
@@ -156,7 +152,7 @@ fn check_cluster(node: &Node, options: &MasterOptions, dir: &DataDir) -> Result<
 ///
 /// A single master registers with itself. If there are several, it waits briefly for the leader, so that a stale
 /// copy of a data directory is rejected, and missed changes are applied, before it serves requests. A joining master
-/// waits until it has the current topology.
+/// waits until it has the current topology, without a time limit if it is part of a server.
 fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -> Result<()> {
     let replica = master.store.replica()?;
     let is_joining = applied_topology(&replica)?.epoch == 0;
@@ -182,7 +178,7 @@ fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -
         if is_registered && has_current_state(&replica) {
             return Ok(());
         }
-        if Instant::now() > deadline && !is_alone {
+        if Instant::now() > deadline && !is_alone && !(is_joining && node.server_group.is_some()) {
             let timeout = Error::new(
                 ErrorCode::Unreachable,
                 "timed out waiting for the topology from the leader of the masters",

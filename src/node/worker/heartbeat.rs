@@ -8,7 +8,7 @@ use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::bootstrap::{read_topology, save_topology};
 use crate::node::registration::{excluded_master_error, is_rejection, register, union};
-use crate::node::{Node, spawn_thread};
+use crate::node::{Exit, Node, spawn_thread};
 use crate::parallel::parallel_map;
 use crate::rpc::Json;
 use crate::stderr;
@@ -66,7 +66,9 @@ impl Heartbeat {
                     return node.fail(error);
                 }
                 std::thread::sleep(MIN_INTERVAL);
-                worker.heartbeat.wakeup.wait(INTERVAL.saturating_sub(start.elapsed()));
+                if !node.view().forming {
+                    worker.heartbeat.wakeup.wait(INTERVAL.saturating_sub(start.elapsed()));
+                }
             }
         };
         spawn_thread("heartbeat", run).map(drop)
@@ -75,6 +77,11 @@ impl Heartbeat {
     /// Sends the next heartbeat immediately.
     pub fn wake(&self) {
         self.wakeup.wake();
+    }
+
+    /// Returns whether the masters have accepted this process.
+    pub fn is_registered(&self) -> bool {
+        self.registered.lock().is_some()
     }
 
     /// Returns whether a master has replied to a heartbeat that was sent at or after `since`.
@@ -98,7 +105,7 @@ impl Heartbeat {
 
     /// Returns the heartbeat status for `/worker`.
     pub fn describe(&self) -> serde_json::Value {
-        let (registered, error) = (self.registered.lock().is_some(), self.last_error.lock().clone());
+        let (registered, error) = (self.is_registered(), self.last_error.lock().clone());
         serde_json::json!({ "registered": registered, "last_error": error })
     }
 
@@ -231,15 +238,22 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
     }
     let Some(reply) = from_leader else { return outcome };
     match reply.rejection {
+        Some(reason) if reason == REMOVAL_REASON_DRAINED && reply.is_displaced => {
+            log::info!(
+                "a worker in another zone or on another host has taken this one's place; joining another group"
+            );
+            node.request_stop(Exit::StartAgain);
+            return Ok(false);
+        }
         Some(reason) if reason == REMOVAL_REASON_DRAINED => {
             let (index, data) = (worker.index().unwrap_or_default(), node.data_dir());
             stderr::write(format!(
                 "worker {index} has left its group; its data directory can be deleted: {data}\n"
             ));
-            node.request_stop();
+            node.request_stop(Exit::Done);
             return Ok(false);
         }
-        Some(reason) => return Err(worker.removal_error(&reason)),
+        Some(reason) => return Err(worker.removal_error(node, &reason)),
         None if !reply.must_register => worker.promote_if_requested(node),
         None => {}
     }
@@ -268,5 +282,5 @@ fn update_topology(node: &Node, worker: &Worker, topology: &Topology) {
 
 /// Returns the masters from the command line, followed by those in the topology.
 fn master_addresses(node: &Node, worker: &Worker) -> Vec<String> {
-    union(&worker.masters, &node.view().masters)
+    union(worker.configured_masters(), &node.view().masters)
 }

@@ -39,8 +39,8 @@ pub struct Assignment {
 /// Worker-specific node state.
 pub struct Worker {
     pub store: Store<Keyspace>,
-    /// The masters given on the command line.
-    pub masters: Vec<String>,
+    /// The masters given on the command line, or a server's peers and its own address. Set during startup.
+    pub masters: OnceLock<Vec<String>>,
     /// The directory that `/put_file` may read, with symbolic links resolved.
     pub files_dir: Option<PathBuf>,
     /// Maximum size of a value, in bytes.
@@ -59,7 +59,7 @@ impl Worker {
     pub fn new(options: &WorkerOptions, store: Store<Keyspace>) -> Result<Worker> {
         Ok(Worker {
             store,
-            masters: options.masters.clone(),
+            masters: OnceLock::new(),
             files_dir: files_dir(options)?,
             max_value: options.max_value,
             heartbeat: Heartbeat::default(),
@@ -68,6 +68,10 @@ impl Worker {
             assignment: OnceLock::new(),
             incarnation: AtomicU64::new(0),
         })
+    }
+
+    pub fn configured_masters(&self) -> &[String] {
+        self.masters.get().map_or(&[], Vec::as_slice)
     }
 
     pub fn assignment(&self) -> Option<&Assignment> {
@@ -209,11 +213,16 @@ impl Worker {
     }
 
     /// Returns the error that a worker exits with after it has been permanently removed.
-    pub fn removal_error(&self, reason: &str) -> Error {
-        let (index, masters) = (self.index().unwrap_or_default(), self.masters.join(","));
+    pub fn removal_error(&self, node: &Node, reason: &str) -> Error {
+        let (index, masters) = (self.index().unwrap_or_default(), self.configured_masters().join(","));
+        let remedy = match node.server {
+            Some(_) => "move it away, and start the server again".to_owned(),
+            None => format!(
+                "start a new one with a new --data: catstore worker PORT --master {masters} --clone IDX"
+            ),
+        };
         Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {reason}")).hint(format!(
-            "keep its data directory, which may contain writes that the group lost; to replace the worker, \
-             start a new one with a new --data: catstore worker PORT --master {masters} --clone IDX"
+            "keep its data directory, which may contain writes that the group lost; to replace the worker, {remedy}"
         ))
     }
 }

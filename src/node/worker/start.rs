@@ -27,13 +27,28 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts the worker and returns the line to print once it is ready. Blocks.
 pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<String> {
-    let worker = node.worker()?;
     let address = options.node.advertised_address(port, options.masters.first().map(String::as_str));
     options.masters.iter().try_for_each(|master| check_same_scope(&address, master))?;
     node.check_certificate(&address, 0)?;
-    let mut dir = DataDir::open(&options.node.data, NodeKind::Worker)?;
-    let instance_id = random_u64()?;
-    node.set_info(&address, &dir, instance_id, Standing::Joining);
+    let dir = DataDir::open(&options.node.data, NodeKind::Worker)?;
+    node.set_info(&address, &dir, random_u64()?, Standing::Joining);
+    // A worker starts once per process.
+    let _ = node.worker()?.masters.set(options.masters.clone());
+    serve(node, options, dir, None)?;
+    let index = node.index().unwrap_or_default();
+    Ok(format!("ready worker {index} at {} data {}", node.url(&address), node.data_dir()))
+}
+
+/// Registers the worker, opens its store in `dir`, and waits until that has a replica. If `cluster` is set, an empty
+/// directory joins no other. Blocks.
+pub fn serve(
+    node: &Arc<Node>,
+    options: &WorkerOptions,
+    mut dir: DataDir,
+    cluster: Option<String>,
+) -> Result<()> {
+    let (worker, instance_id) = (node.worker()?, node.info().map_or(0, |info| info.instance_id));
+    let masters = worker.configured_masters();
     let cached = read_topology(dir.path());
     let is_same_cluster = |topology: &Topology| dir.identity().cluster.as_ref() == Some(&topology.cluster);
     if let Some(topology) = cached.filter(is_same_cluster) {
@@ -53,6 +68,8 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let identity = dir.identity();
     let mut request = RegisterRequest {
         group_incarnation: identity.incarnation,
+        cluster: identity.cluster.clone().or(cluster),
+        sentinel_port: options.node.sentinel.as_ref().map(|sentinel| sentinel.port),
         clone: options.clone,
         replace: options.replace,
         accept_data_loss: options.accept_data_loss,
@@ -63,9 +80,9 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     let reply = if identity.index.is_none() || !dir.is_bootstrapped() || identity.pending_promotion.is_some()
     {
         const HINT: &str = "start a master with `catstore master PORT`, or specify one with --master ADDR";
-        Some(register_new(node, NodeKind::Worker, &options.masters, &request, HINT)?)
+        Some(register_new(node, NodeKind::Worker, masters, &request, HINT)?)
     } else {
-        match register(node, NodeKind::Worker, &options.masters, &view.masters, &request, RESTART_TIMEOUT) {
+        match register(node, NodeKind::Worker, masters, &view.masters, &request, RESTART_TIMEOUT) {
             Err(error) if is_rejection(&error) => return Err(error),
             reply => reply.ok(),
         }
@@ -88,13 +105,13 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
         return Err(Error::new(ErrorCode::Corrupt, detail));
     };
     (request.index, request.cluster) = (Some(index), Some(cluster.clone()));
-    node.peers.set_identity(&cluster, raft_id(index), &address);
+    node.peers.set_identity(&cluster, raft_id(index), node.address());
     // A worker starts once per process.
     let _ = worker.assignment.set(Assignment { cluster, index, group });
     worker.incarnation.store(identity.incarnation, Ordering::Relaxed);
     // A fenced worker would serve stale data, and lose any write that it acknowledged.
     if node.view().is_fenced(group, index, identity.incarnation) {
-        return Err(worker.removal_error(&format!("fenced: group {group} has continued without it")));
+        return Err(worker.removal_error(node, &format!("fenced: group {group} has continued without it")));
     }
     worker.apply_view(node);
     worker.store.start(dir)?;
@@ -106,7 +123,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
         await_first_snapshot(node)?;
     }
     explain_missing_slots(node, group, index);
-    Ok(format!("ready worker {index} at {} data {}", node.url(&address), node.data_dir()))
+    Ok(())
 }
 
 /// Logs what to do if `group` has no slots and too few members to receive any.
@@ -119,10 +136,13 @@ fn explain_missing_slots(node: &Node, group: u32, index: u32) {
     let missing = view.group(group).map_or(0, |group| voters.saturating_sub(group.members.len()));
     if missing > 0 && view.slots.count(group) == 0 {
         let master = view.masters.first().map_or("ADDR", String::as_str);
+        let command = match &node.server_group {
+            Some(name) => format!("catstore server --group {name}"),
+            None => format!("catstore worker PORT --master {master} --clone {index}"),
+        };
         log::info!(
             "group {group} receives no slots until it has {voters} voters like the existing groups; add \
-             {missing} more with `catstore worker PORT --master {master} --clone {index}`, or run \
-             `catstore rebalance --accept-fewer-copies`"
+             {missing} more with `{command}`, or run `catstore rebalance --accept-fewer-copies`"
         );
     }
 }

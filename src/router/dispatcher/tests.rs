@@ -98,7 +98,7 @@ impl TestNode {
     fn new(in_group_3: &[&str]) -> TestNode {
         let member = |index| {
             let address = format!("w{index}:1");
-            MemberView { index, address, voter: true, alive: None, vote_eligible: true, data: String::new() }
+            MemberView { index, address, voter: true, vote_eligible: true, ..MemberView::default() }
         };
         let mut slots = SlotTable::with_single_owner(0);
         let spans =

@@ -94,7 +94,7 @@ impl Handler {
         let is_authenticated = !endpoint.is_public() && response.status() != StatusCode::UNAUTHORIZED;
         if is_authenticated
             && request.headers().contains_key(CLUSTER)
-            && let Some(Ok(cluster)) = node.cluster_id().map(HeaderValue::try_from)
+            && let Some(Ok(cluster)) = node.cluster_id().map(|cluster| HeaderValue::try_from(&*cluster))
         {
             response.headers_mut().insert(CLUSTER, cluster);
             response.headers_mut().insert(EPOCH, node.view().epoch.into());
@@ -154,7 +154,7 @@ impl Handler {
     fn check_cluster(&self, expected: &HeaderValue) -> Result<()> {
         // A starting node may turn out to belong to another cluster.
         let own = self.node.cluster_id().ok_or_else(starting_error)?;
-        if expected == own {
+        if *expected == *own {
             return Ok(());
         }
         let expected = printable(expected.as_bytes());

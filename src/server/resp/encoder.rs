@@ -171,7 +171,7 @@ fn write_bulk(out: &mut Vec<u8>, bytes: Bytes) -> Option<Step> {
     None
 }
 
-fn copy_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(super) fn copy_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     write_number(out, b'$', bytes.len() as i64);
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");

@@ -5,6 +5,7 @@
 //! - `connection` executes the requests of one client. Consecutive commands on keys, `MULTI` blocks and messages
 //!   form one pipeline.
 //! - `transport` buffers input and output, and applies backpressure.
+//! - `sentinel` answers the discovery commands of Redis Sentinel, on a port of its own.
 //!
 //! Replies are sent in the order of the requests. A command on keys gets a reply within about two seconds of
 //! being submitted, because many clients retry if it takes longer. `docs/redis.md` describes the protocol
@@ -17,6 +18,7 @@ mod connection;
 mod encoder;
 mod errors;
 pub mod parser;
+pub(super) mod sentinel;
 mod session;
 mod transaction;
 mod transport;

@@ -1,5 +1,6 @@
 //! `/health`, `/readyz`, `PING`, `ROLE`, the metrics and `catstore status` report whether a node can serve.
 
+use catstore_harness::group::role;
 use catstore_harness::net::LinkState;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Cluster, Fleet, Node, TestEnv, counter, free_port, wait_until};
@@ -11,7 +12,7 @@ fn redis(node: &Node, command: &str) -> Value {
     Redis::connect(node.port).unwrap().query(command).unwrap()
 }
 
-fn reports_leader_role(node: &Node) -> bool {
+fn reports_master_role(node: &Node) -> bool {
     matches!(redis(node, "ROLE"), Value::Array(fields) if fields[0] == Value::Bulk("master".into()))
 }
 
@@ -22,7 +23,7 @@ fn wait_for_health(node: &Node, healthy: bool) {
         node.get("/livez").assert_status(200);
         let http_status_matches = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
         let pong = redis(node, "PING") == Value::Simple("PONG".into());
-        (http_status_matches && pong == healthy && (healthy || !reports_leader_role(node))).then_some(())
+        (http_status_matches && pong == healthy && reports_master_role(node) == healthy).then_some(())
     });
 }
 
@@ -83,7 +84,7 @@ fn leader_with_a_hung_disk_steps_down_and_forwards_requests() {
     wait_for_health(&first, false);
     assert_eq!(counter(&first.get("/metrics").text(), "catstore_leader"), 0.0);
     wait_until("exactly one member is the leader", || {
-        (clones.iter().filter(|node| reports_leader_role(node)).count() == 1).then_some(())
+        (clones.iter().filter(|node| role(node) == "leader").count() == 1).then_some(())
     });
     wait_until("status reports the stalled node", || {
         env.run_at(&master, &["status"]).text().contains("worker 0 is stalled").then_some(())
@@ -122,7 +123,6 @@ fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
     let without_slots = env.worker(master);
     let forwarders = [master, &learner, &without_slots];
     forwarders.iter().for_each(|node| wait_for_health(node, true));
-    assert!(reports_leader_role(worker) && !reports_leader_role(&learner));
     worker.signal(Signal::STOP);
     forwarders.iter().for_each(|node| wait_for_health(node, false));
     worker.signal(Signal::CONT);

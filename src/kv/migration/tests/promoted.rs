@@ -37,8 +37,7 @@ impl World {
             data: "/d".into(),
             start_count: 1,
             run_id: 1,
-            removal_reason: None,
-            dead: false,
+            ..NodeEntry::default()
         };
         let workers = (0..GROUPS).map(|index| (index, worker(index))).collect();
         let topology = Topology {

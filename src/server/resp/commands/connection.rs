@@ -23,7 +23,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 /// The Redis version that catstore reports. Clients use it to decide which commands to send.
-pub(super) const VERSION: &str = "7.0.15";
+pub(in crate::server::resp) const VERSION: &str = "7.0.15";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
 

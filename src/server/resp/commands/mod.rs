@@ -21,6 +21,7 @@ mod stream;
 mod string;
 
 pub(super) use args::{Args, excerpt};
+pub(super) use connection::VERSION;
 pub use script::{execute_script_call, parse_script_call};
 
 use super::session::Session;

@@ -50,20 +50,19 @@ fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
     Ok(Reply::Array(vec![bulk((now / 1000).to_string()), bulk((now % 1000 * 1000).to_string())]))
 }
 
-/// `ROLE`: `master` on the healthy leader of a Raft group, and `slave` on every other node. The offset is the
-/// index of the last applied entry.
+/// `ROLE`: `master` on a healthy node, because it accepts writes, and `slave` on any other. The offset is the index of
+/// the last applied entry.
 fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
     let node = &session.node;
     let (stats, healthy) = (node.stats().raft, node.check_health().is_ok());
     let offset = Reply::Integer(stats.applied as i64);
-    if healthy && stats.role == "leader" {
+    if healthy {
         return Ok(Reply::Array(vec![bulk("master"), offset, Reply::Array(Vec::new())]));
     }
     let leader = stats.leader.filter(|_| stats.role != "leader");
     let address = leader.and_then(|leader| node.member_address(leader));
     let (host, port) = host_and_port(address.as_deref().unwrap_or("?:0"));
-    let link = if healthy { "connected" } else { "connect" };
-    Ok(Reply::Array(vec![bulk("slave"), bulk(host), Reply::Integer(port), bulk(link), offset]))
+    Ok(Reply::Array(vec![bulk("slave"), bulk(host), Reply::Integer(port), bulk("connect"), offset]))
 }
 
 /// The fields of `INFO replication`, separated by spaces. Client libraries refuse to write to a node that

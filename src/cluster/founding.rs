@@ -1,0 +1,135 @@
+//! Decides whether a server with an empty data directory joins a cluster, creates one, or waits.
+//!
+//! The server repeatedly asks its peers for their [`Announcement`]s, and passes each round of answers to [`decide`].
+//!
+//! 1. If any peer belongs to a cluster, the server joins it.
+//! 2. If every listed peer has opened its directory and found it empty, the server *promises* itself to a new cluster,
+//!    whose ID is derived from the UUIDs of all those directories. A server promises only between its attempts to join.
+//! 3. The first peer in the list creates that cluster once every peer has made the same promise.
+//!
+//! A peer that does not answer never counts as empty. Neither does one that a member of a cluster has contacted
+//! recently, which covers the members that are not in the list. See `docs/decisions/bootstrap.md`.
+
+use serde::{Deserialize, Serialize};
+
+/// What a node tells a starting server about itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Announcement {
+    /// A random ID of the process, by which a server finds itself among its peers.
+    pub instance_id: u64,
+    /// The node's `--peers`, sorted.
+    pub peers: Vec<String>,
+    pub state: DirectoryState,
+}
+
+/// What a node has found in its data directory.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DirectoryState {
+    /// The node has not read its directory yet, or is not a server and has no cluster.
+    Unknown,
+    Empty {
+        uuid: String,
+        /// The ID of the cluster that the server has agreed to create.
+        promise: Option<String>,
+        /// Whether the server has listened for long enough to have heard from any member of a cluster, and has not.
+        is_quiet: bool,
+    },
+    Member {
+        cluster: String,
+        /// The addresses of the cluster's masters, as far as they are known.
+        masters: Vec<String>,
+    },
+}
+
+/// An address, and the answer from it or the reason why there was none.
+pub type Answer = (String, Result<Announcement, String>);
+
+/// What a server does after a round of answers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    /// Try to join `cluster` through these addresses.
+    Join { cluster: String, masters: Vec<String> },
+    /// Announce a promise to the cluster with this ID.
+    Promise(String),
+    /// Create the cluster with this ID.
+    Create(String),
+    /// Ask again, for this reason.
+    Wait(String),
+    /// This server's list of peers is in the minority, for this reason.
+    Refuse(String),
+}
+
+/// Decides for the server at `own_address`. `answers` has an entry for each of the sorted `peers`, including the server
+/// itself if it is one of them. Any further entries can only lead to a cluster.
+pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decision {
+    if let Some(decision) = find_cluster(answers) {
+        return decision;
+    }
+    if !peers.iter().any(|peer| peer == own_address) {
+        let silent = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
+        let reason = "none of the peers belongs to a cluster yet, and a server that is not one of them cannot create one";
+        return Decision::Wait(silent.fold(reason.to_owned(), |reason, error| format!("{reason}; {error}")));
+    }
+    let listed = || answers.iter().filter(|(address, _)| peers.contains(address));
+    if let Some(decision) = compare_lists(peers, listed()).filter(|_| peers.len() > 1) {
+        return decision;
+    }
+    let (mut id, mut promises) = (blake3::Hasher::new(), Vec::new());
+    for (address, answer) in listed() {
+        let reason = match answer.as_ref().map(|announcement| &announcement.state) {
+            Ok(DirectoryState::Empty { uuid, promise, is_quiet: true }) => {
+                id.update(uuid.as_bytes());
+                promises.push((address, promise));
+                continue;
+            }
+            Ok(DirectoryState::Empty { .. }) => {
+                format!("{address} is listening for members of an existing cluster")
+            }
+            Ok(_) => format!("{address} is starting, or is not a server"),
+            Err(error) => error.clone(),
+        };
+        return Decision::Wait(format!("a new cluster needs every peer, and {reason}"));
+    }
+    let id = id.finalize().to_hex()[..32].to_owned();
+    let pending: Vec<_> = promises.iter().filter(|(_, promise)| promise.as_ref() != Some(&id)).collect();
+    match pending.first() {
+        _ if pending.iter().any(|(address, _)| *address == own_address) => Decision::Promise(id),
+        Some((address, _)) => Decision::Wait(format!("{address} has not reached all of its peers yet")),
+        None if peers[0] == own_address => Decision::Create(id),
+        None => Decision::Wait(format!("{} is creating the cluster", peers[0])),
+    }
+}
+
+/// Returns the address, the cluster and the masters of each member among `answers`.
+pub fn members(answers: &[Answer]) -> impl Iterator<Item = (&String, &String, &Vec<String>)> + Clone {
+    answers.iter().filter_map(|(address, answer)| match &answer.as_ref().ok()?.state {
+        DirectoryState::Member { cluster, masters } => Some((address, cluster, masters)),
+        DirectoryState::Unknown | DirectoryState::Empty { .. } => None,
+    })
+}
+
+fn find_cluster(answers: &[Answer]) -> Option<Decision> {
+    let (first, cluster, _) = members(answers).next()?;
+    if let Some((other, ..)) = members(answers).find(|(_, other, _)| *other != cluster) {
+        return Some(Decision::Wait(format!(
+            "{first} and {other} belong to different clusters; stop the wrong one"
+        )));
+    }
+    let known = members(answers).flat_map(|(address, _, masters)| masters.iter().chain([address]));
+    let mut masters: Vec<String> = known.cloned().collect();
+    masters.sort_unstable();
+    masters.dedup();
+    Some(Decision::Join { cluster: cluster.clone(), masters })
+}
+
+/// Returns a decision if a server among `answers` has other peers than `peers`.
+fn compare_lists<'a>(peers: &[String], answers: impl Iterator<Item = &'a Answer>) -> Option<Decision> {
+    let announcements = answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
+    let servers = announcements.filter(|(_, other)| other.state != DirectoryState::Unknown);
+    let (same, different): (Vec<_>, Vec<_>) = servers.partition(|(_, other)| other.peers == peers);
+    let (address, other) = different.first()?;
+    let theirs = if other.peers.is_empty() { "no --peers".to_owned() } else { other.peers.join(",") };
+    let reason =
+        format!("the lists of peers differ: this server has {}, but {address} has {theirs}", peers.join(","));
+    Some(if same.len() > different.len() { Decision::Wait(reason) } else { Decision::Refuse(reason) })
+}

@@ -1,0 +1,427 @@
+//! The discovery commands of Redis Sentinel, with which clients find the leader of a group.
+//!
+//! They have a port of their own, because clients expect `redis_mode:sentinel` there and trust every message on its
+//! channels. The port reveals only addresses, so it needs no token; applications rarely configure one for Sentinel.
+//!
+//! Any node can serve a client, so a change of leader alone is no reason to reconnect. `+switch-master` is published
+//! only when a former leader has become unusable.
+
+use super::commands::{VERSION, excerpt};
+use super::encoder::{Encoder, Step, copy_bulk, write_number};
+use super::errors::wrong_arity;
+use super::parser::{Arguments, Parser};
+use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::api::{ClusterView, MemberView};
+use crate::error::{ErrorCode, Result};
+use crate::kv::{CommandError, Reply, glob};
+use crate::node::{Node, SentinelOptions, address, spawn_thread};
+use crate::parallel::parallel_map;
+use crate::server::auth;
+use crate::server::socket::Socket;
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::broadcast;
+
+const SWITCH_CHANNEL: &[u8] = b"+switch-master";
+const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A former leader that answers may be unhealthy for this long, as every member is during an election.
+const UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limits on the service names that are remembered because a client has asked for them.
+const MAX_NAMES: usize = 64;
+const MAX_NAME_BYTES: usize = 128;
+const MAX_SUBSCRIPTIONS: usize = 64;
+const MAX_MATCHING_STEPS: u64 = 10_000;
+const READ_BYTES: u64 = 1024;
+
+/// What a node tells Sentinel clients.
+pub struct Sentinel {
+    node: Arc<Node>,
+    /// The listed services: the configured names, those of the databases, and others that clients have asked for.
+    names: Mutex<BTreeSet<String>>,
+    /// A recent [`Node::current_view`].
+    view: RwLock<Arc<ClusterView>>,
+    /// The nodes that clients may have been sent to, by group and address, and when each was last healthy.
+    named: Mutex<BTreeMap<(u32, String), Instant>>,
+    /// Each element holds the messages for all services of one group.
+    switches: broadcast::Sender<Arc<Vec<String>>>,
+}
+
+impl Sentinel {
+    /// Starts tracking the leaders until the node stops.
+    pub fn start(node: &Arc<Node>, options: &SentinelOptions) -> Result<Arc<Sentinel>> {
+        let databases = (1..DATABASE_COUNT).map(|database| format!("db{database}"));
+        let sentinel = Arc::new(Sentinel {
+            node: Arc::clone(node),
+            names: Mutex::new(options.names.iter().cloned().chain(databases).collect()),
+            view: RwLock::default(),
+            named: Mutex::default(),
+            switches: broadcast::channel(16).0,
+        });
+        let repeat = |name, interval, step: fn(&Sentinel)| {
+            let sentinel = Arc::clone(&sentinel);
+            spawn_thread(name, move || {
+                while !sentinel.node.is_stopping() {
+                    step(&sentinel);
+                    std::thread::sleep(interval);
+                }
+            })
+        };
+        repeat("sentinel", REFRESH_INTERVAL, Sentinel::refresh)?;
+        repeat("sentinel-probe", PROBE_INTERVAL, Sentinel::probe_former_leaders)?;
+        Ok(sentinel)
+    }
+
+    fn refresh(&self) {
+        let view = self.node.current_view();
+        let leaders = view.groups.iter().filter_map(|group| Some((group.group, leader(&view, group.group)?)));
+        self.named
+            .lock()
+            .extend(leaders.map(|(group, address)| ((group, address.to_owned()), Instant::now())));
+        *self.view.write() = Arc::new(view);
+    }
+
+    fn probe_former_leaders(&self) {
+        let view = self.view();
+        let has_successor =
+            |(group, address): &(u32, String)| leader(&view, *group).is_some_and(|now| now != address);
+        let former: Vec<_> =
+            self.named.lock().clone().into_iter().filter(|(key, _)| has_successor(key)).collect();
+        let probes = parallel_map(&former, |((_, address), _)| self.node.probe(address, PROBE_TIMEOUT));
+        for ((key, healthy_at), probe) in former.into_iter().zip(probes) {
+            match probe.map_err(|error| error.code()) {
+                Ok(()) => drop(self.named.lock().insert(key, Instant::now())),
+                Err(ErrorCode::NoQuorum) if healthy_at.elapsed() < UNHEALTHY_TIMEOUT => {}
+                Err(_) => {
+                    self.named.lock().remove(&key);
+                    self.publish_switch(&view, key.0, &key.1);
+                }
+            }
+        }
+    }
+
+    fn publish_switch(&self, view: &ClusterView, group: u32, old: &str) {
+        let ((old_host, old_port), (host, port)) =
+            (split(old), split(leader(view, group).unwrap_or_default()));
+        let names = self.names.lock();
+        let services = names.iter().filter(|name| group_of(view, name) == Some(group));
+        let messages = services.map(|name| format!("{name} {old_host} {old_port} {host} {port}"));
+        // Sending fails if there are no subscribers.
+        let _ = self.switches.send(Arc::new(messages.collect()));
+    }
+
+    fn view(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.view.read())
+    }
+
+    /// Returns the address of the leader for the service `name`, and lists the service from now on.
+    fn look_up(&self, name: &str) -> Option<String> {
+        let mut names = self.names.lock();
+        if names.len() < MAX_NAMES
+            && name.len() <= MAX_NAME_BYTES
+            && name.bytes().all(|byte| byte.is_ascii_graphic())
+        {
+            names.insert(name.to_owned());
+        }
+        let view = self.view();
+        leader(&view, group_of(&view, name)?).map(str::to_owned)
+    }
+
+    /// Returns the hosts and Sentinel ports of the other nodes that have one, unless they have been down for long.
+    fn others(&self) -> Vec<(String, u16, bool)> {
+        let view = self.view();
+        let members = view.groups.iter().flat_map(|group| &group.members);
+        let others = members.filter(|member| Some(member.index) != self.node.index() && member.vote_eligible);
+        let describe = |member: &MemberView| {
+            Some((split(&member.address).0.to_owned(), member.sentinel_port?, member.alive == Some(false)))
+        };
+        others.filter_map(describe).collect()
+    }
+
+    fn describe_service(&self, name: &str) -> Reply {
+        let leader = self.look_up(name);
+        let (host, port) = split(leader.as_deref().unwrap_or(self.node.address()));
+        record(&[
+            ("name", name),
+            ("ip", host),
+            ("port", &port.to_string()),
+            ("runid", self.node.cluster_id().as_deref().unwrap_or_default()),
+            ("flags", if leader.is_some() { "master" } else { "s_down,o_down,master" }),
+            ("role-reported", "master"),
+            ("num-slaves", "0"),
+            ("num-other-sentinels", &self.others().len().to_string()),
+            ("quorum", "1"),
+        ])
+    }
+
+    fn execute(&self, subcommand: &str, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+        let name = arguments.first().map(|name| String::from_utf8_lossy(name)).unwrap_or_default();
+        Ok(match (subcommand, arguments.len()) {
+            ("get-master-addr-by-name", 1) => self.look_up(&name).map_or(Reply::NilArray, |leader| {
+                let (host, port) = split(&leader);
+                Reply::Array(vec![bulk(host), bulk(&port.to_string())])
+            }),
+            ("master", 1) => self.describe_service(&name),
+            ("masters", 0) => {
+                let names = self.names.lock().clone();
+                Reply::Array(names.iter().map(|name| self.describe_service(name)).collect())
+            }
+            ("replicas" | "slaves", 1) => Reply::Array(Vec::new()),
+            ("sentinels", 1) => {
+                let describe = |(host, port, is_down): (String, u16, bool)| {
+                    let flags = if is_down { "s_down,sentinel" } else { "sentinel" };
+                    let name = address::join(&host, port);
+                    record(&[("name", &name), ("ip", &host), ("port", &port.to_string()), ("flags", flags)])
+                };
+                Reply::Array(self.others().into_iter().map(describe).collect())
+            }
+            ("get-master-addr-by-name" | "master" | "masters" | "replicas" | "slaves" | "sentinels", _) => {
+                return Err(wrong_arity(&format!("sentinel|{subcommand}")));
+            }
+            _ => {
+                return Err(format!(
+                    "ERR unknown subcommand '{subcommand}'; catstore supports only discovery"
+                )
+                .into());
+            }
+        })
+    }
+
+    fn info(&self) -> String {
+        let names = self.names.lock().clone();
+        let mut text = format!(
+            "# Server\r\nredis_version:{VERSION}\r\nredis_mode:sentinel\r\n\r\n# Sentinel\r\nsentinel_masters:{}\r\n",
+            names.len()
+        );
+        for (number, name) in names.iter().enumerate() {
+            let (leader, sentinels) = (self.look_up(name), self.others().len() + 1);
+            let (status, address) =
+                leader.as_deref().map_or(("odown", self.node.address()), |leader| ("ok", leader));
+            text += &format!(
+                "master{number}:name={name},status={status},address={address},slaves=0,sentinels={sentinels}\r\n"
+            );
+        }
+        text
+    }
+}
+
+/// Returns the group of the service `name`: the one that stores the database of that name, or else the first slot.
+fn group_of(view: &ClusterView, name: &str) -> Option<u32> {
+    match name.strip_prefix("db").and_then(|number| number.parse().ok()) {
+        Some(database @ 1..DATABASE_COUNT) => Some(view.group_of_key(&database_prefix(database))?.group),
+        _ => view.slots.owner(0),
+    }
+}
+
+fn leader(view: &ClusterView, group: u32) -> Option<&str> {
+    let group = view.group(group).filter(|_| !view.forming)?;
+    Some(&group.member(group.leader?)?.address)
+}
+
+fn split(address: &str) -> (&str, u16) {
+    (address::host_of(address), address::split(address).1.unwrap_or_default())
+}
+
+fn bulk(text: &str) -> Reply {
+    Reply::Bytes(text.to_owned().into())
+}
+
+fn record(fields: &[(&str, &str)]) -> Reply {
+    Reply::Map(fields.iter().map(|(name, value)| (bulk(name), bulk(value))).collect())
+}
+
+/// Serves a client until it disconnects. The client has the limits of one that has not authenticated.
+pub(in crate::server) async fn serve(sentinel: &Sentinel, socket: Socket) -> io::Result<()> {
+    let (mut parser, mut arguments, mut switches) =
+        (Parser::default(), Arguments::new(), sentinel.switches.subscribe());
+    let mut client =
+        Client { sentinel, socket, output: Vec::new(), resp3: false, subscriptions: BTreeSet::new() };
+    loop {
+        loop {
+            arguments.clear();
+            let is_last = match parser.next(true, &mut arguments) {
+                Ok(false) => break,
+                Ok(true) => {
+                    let name = excerpt(&arguments[0]).to_ascii_lowercase();
+                    client
+                        .execute(&name, &arguments[1..])
+                        .unwrap_or_else(|error| client.write(Reply::Error(error)));
+                    name == "quit"
+                }
+                Err(reason) => {
+                    client.write(Reply::Error(format!("ERR Protocol error: {reason}").into()));
+                    true
+                }
+            };
+            client.flush().await?;
+            if is_last {
+                return Ok(());
+            }
+        }
+        let mut input = (&mut client.socket).take(READ_BYTES);
+        tokio::select! {
+            read = input.read_buf(&mut parser.buffer) => if read? == 0 {
+                return Ok(());
+            },
+            // A client that has missed messages is disconnected, and then asks for the leader again.
+            messages = switches.recv() => {
+                client.deliver(&messages.map_err(io::Error::other)?);
+                client.flush().await?;
+            }
+        }
+    }
+}
+
+struct Client<'a> {
+    sentinel: &'a Sentinel,
+    socket: Socket,
+    output: Vec<u8>,
+    resp3: bool,
+    /// Whether each subscription is a pattern, and its name.
+    subscriptions: BTreeSet<(bool, Vec<u8>)>,
+}
+
+impl Client<'_> {
+    fn execute(&mut self, name: &str, arguments: &[Bytes]) -> Result<(), CommandError> {
+        let subcommand =
+            arguments.first().map(|first| excerpt(first).to_ascii_lowercase()).unwrap_or_default();
+        let reply = match (name, arguments) {
+            ("sentinel", [_, rest @ ..]) => self.sentinel.execute(&subcommand, rest)?,
+            ("subscribe" | "psubscribe", [_, ..]) | ("unsubscribe" | "punsubscribe", _) => {
+                return self.change_subscriptions(name, arguments);
+            }
+            ("ping", [] | [_]) if !self.resp3 && !self.subscriptions.is_empty() => {
+                Reply::Array(vec![bulk("pong"), Reply::Bytes(arguments.concat().into())])
+            }
+            ("ping", []) => Reply::Status("PONG".into()),
+            ("ping" | "echo", [message]) => Reply::Bytes(message.clone().into()),
+            ("auth", [password] | [_, password]) => self.log_in(password).map(|()| Reply::Ok)?,
+            ("hello", _) => self.hello(arguments)?,
+            ("client", [_]) if subcommand == "id" => Reply::Integer(self.socket.connection.id as i64),
+            ("client", [_]) if subcommand == "getname" => Reply::Nil,
+            ("client", [_, _, ..]) if ["setname", "setinfo"].contains(&&*subcommand) => Reply::Ok,
+            ("quit", _) => Reply::Ok,
+            ("info", _) => bulk(&self.sentinel.info()),
+            ("role", []) => {
+                let names = self.sentinel.names.lock().iter().map(|name| bulk(name)).collect();
+                Reply::Array(vec![bulk("sentinel"), Reply::Array(names)])
+            }
+            _ => {
+                let hint = format!(
+                    "this is the Sentinel port; send commands on keys to {}",
+                    self.sentinel.node.address()
+                );
+                return Err(format!("ERR unknown command '{name}', or wrong arguments; {hint}").into());
+            }
+        };
+        self.write(reply);
+        Ok(())
+    }
+
+    /// Checks a password, although none is needed, so that a misconfigured client is noticed.
+    fn log_in(&self, password: &[u8]) -> Result<(), CommandError> {
+        let caller = auth::login(&self.sentinel.node, &self.socket.connection, "Sentinel", password);
+        caller
+            .map(drop)
+            .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))
+    }
+
+    fn hello(&mut self, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+        let resp3 = match arguments.first().map(|version| &version[..]) {
+            None => self.resp3,
+            Some(version @ (b"2" | b"3")) => version == b"3",
+            Some(_) => return Err(CommandError::new("NOPROTO unsupported protocol version")),
+        };
+        if let Some([_, _, password]) =
+            arguments.windows(3).find(|option| option[0].eq_ignore_ascii_case(b"auth"))
+        {
+            self.log_in(password)?;
+        }
+        self.resp3 = resp3;
+        Ok(Reply::Map(vec![
+            (bulk("server"), bulk("redis")),
+            (bulk("version"), bulk(VERSION)),
+            (bulk("proto"), Reply::Integer(2 + i64::from(resp3))),
+            (bulk("id"), Reply::Integer(self.socket.connection.id as i64)),
+            (bulk("mode"), bulk("sentinel")),
+            (bulk("modules"), Reply::Array(Vec::new())),
+        ]))
+    }
+
+    fn change_subscriptions(&mut self, command: &str, names: &[Bytes]) -> Result<(), CommandError> {
+        let (is_pattern, is_removal) = (command.starts_with('p'), command.ends_with("unsubscribe"));
+        let mut names: Vec<Vec<u8>> = names.iter().map(|name| name.to_vec()).collect();
+        let is_too_long = |name: &Vec<u8>| name.len() > MAX_NAME_BYTES;
+        if !is_removal
+            && (self.subscriptions.len() + names.len() > MAX_SUBSCRIPTIONS || names.iter().any(is_too_long))
+        {
+            return Err(CommandError::new("ERR too many subscriptions, or a name is too long"));
+        }
+        if names.is_empty() {
+            names.extend(
+                self.subscriptions
+                    .iter()
+                    .filter(|(kind, _)| *kind == is_pattern)
+                    .map(|(_, name)| name.clone()),
+            );
+        }
+        if names.is_empty() {
+            self.push(vec![bulk(command), Reply::Nil, Reply::Integer(self.subscriptions.len() as i64)]);
+        }
+        for name in names {
+            match is_removal {
+                true => self.subscriptions.remove(&(is_pattern, name.clone())),
+                false => self.subscriptions.insert((is_pattern, name.clone())),
+            };
+            self.push(vec![
+                bulk(command),
+                Reply::Bytes(name.into()),
+                Reply::Integer(self.subscriptions.len() as i64),
+            ]);
+        }
+        Ok(())
+    }
+
+    fn deliver(&mut self, messages: &[String]) {
+        for (is_pattern, name) in self.subscriptions.clone() {
+            let header = match is_pattern {
+                false if name == SWITCH_CHANNEL => vec![bulk("message")],
+                true if glob::limited_to(MAX_MATCHING_STEPS)
+                    .matches(&name, SWITCH_CHANNEL)
+                    .unwrap_or(false) =>
+                {
+                    vec![bulk("pmessage"), Reply::Bytes(name.into())]
+                }
+                _ => continue,
+            };
+            for message in messages {
+                self.push(
+                    [&header[..], &[Reply::Bytes(SWITCH_CHANNEL.to_vec().into()), bulk(message)]].concat(),
+                );
+            }
+        }
+    }
+
+    fn push(&mut self, elements: Vec<Reply>) {
+        write_number(&mut self.output, if self.resp3 { b'>' } else { b'*' }, elements.len() as i64);
+        elements.into_iter().for_each(|element| self.write(element));
+    }
+
+    fn write(&mut self, reply: Reply) {
+        let mut encoder = Encoder::new(reply, self.resp3);
+        while let Step::Bulk(bytes) = encoder.encode(&mut self.output, usize::MAX) {
+            copy_bulk(&mut self.output, &bytes);
+        }
+    }
+
+    async fn flush(&mut self) -> io::Result<()> {
+        self.socket.write_all(&std::mem::take(&mut self.output)).await?;
+        self.socket.flush().await
+    }
+}
