@@ -19,8 +19,10 @@
 //! - `faults` injects failures according to the seed's entry in `profiles`.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
 //! - `watcher` follows changes through `watch_feed`, and `change_history` checks the delivered events.
+//! - `bootstrap` is a separate, smaller simulation of servers that create a cluster.
 //! - `injected_bugs` tests the simulator itself: it must detect each deliberately introduced bug.
 
+mod bootstrap;
 mod bug_hooks;
 mod change_history;
 mod checker_comparison;
