@@ -10,6 +10,7 @@ mod node_replacement;
 mod peer_protocol;
 mod port_mapping;
 mod rolling_upgrade;
+mod servers;
 mod stale_data_dir;
 mod status;
 mod wrong_data_dir;

@@ -1,0 +1,280 @@
+//! `catstore server`: a cluster that forms itself, replaces lost directories, grows, and rejects bad input.
+
+use catstore_harness::group::role;
+use catstore_harness::node_process::NodeSpec;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Node, Rng, TestEnv, WAIT_TIMEOUT, free_port, sleep_ms, slot_counts, wait_until};
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+struct Peers {
+    env: TestEnv,
+    ports: [u16; 3],
+}
+
+impl Peers {
+    fn new() -> Peers {
+        Peers { env: TestEnv::new(), ports: [free_port(), free_port(), free_port()] }
+    }
+
+    fn spec(&self, port: u16, args: &[&str]) -> NodeSpec {
+        let list = self.ports.map(|port| port.to_string()).join(",");
+        self.env.node_spec("server", port, &[&["--peers", &list, "--dead-after", "5s"], args].concat())
+    }
+
+    fn start(&self) -> [Node; 3] {
+        ready(self.ports.map(|port| self.spec(port, &[]).launch()))
+    }
+
+    /// Asserts, without waiting, that three masters and three workers of the first group vote.
+    #[track_caller]
+    fn assert_complete(&self, servers: &[Node]) {
+        let clusters: Vec<_> =
+            servers.iter().map(|server| server.get("/cluster").json()["cluster"].clone()).collect();
+        assert!(clusters.iter().all(|cluster| *cluster == clusters[0]), "{clusters:?}");
+        let newest = &servers[servers.len() - 1];
+        for path in ["/master", "/worker"] {
+            assert_eq!(newest.get(path).json()["voters"].as_array().map(Vec::len), Some(3), "{path}");
+        }
+    }
+}
+
+fn ready<const N: usize>(mut servers: [Node; N]) -> [Node; N] {
+    servers.iter_mut().for_each(Node::wait_ready);
+    servers
+}
+
+fn wipe(server: &mut Node) {
+    server.kill();
+    std::fs::remove_dir_all(&server.data).unwrap();
+}
+
+#[test]
+fn cluster_forms_once_although_its_servers_are_killed_at_random() {
+    let (peers, mut rng) = (Peers::new(), Rng::from_env());
+    let mut servers = peers.ports.map(|port| peers.spec(port, &[]).launch());
+    for _ in 0..4 {
+        // The servers create the cluster after they have all listened for 1.2 s.
+        sleep_ms(1100 + rng.below(700));
+        let victim = &mut servers[rng.below(3) as usize];
+        victim.kill();
+        *victim = victim.spec.launch();
+    }
+    let servers = ready(servers);
+    peers.assert_complete(&servers);
+    servers[0].put("key", "value");
+    let status = peers.env.status(&servers[1]);
+    assert_eq!(["masters", "workers"].map(|nodes| status[nodes].as_array().unwrap().len()), [3, 3]);
+}
+
+#[test]
+fn servers_wait_for_every_peer_before_they_create_a_cluster() {
+    let peers = Peers::new();
+    let [first, second] = [0, 1].map(|index| peers.spec(peers.ports[index], &[]).launch());
+    first.wait_for_log(&format!("a new cluster needs every peer, and 127.0.0.1:{}", peers.ports[2]));
+    second.get("/cluster").assert_problem(503, "starting");
+    peers.assert_complete(&ready([first, second, peers.spec(peers.ports[2], &[]).launch()]));
+}
+
+#[test]
+fn no_write_is_lost_while_each_server_in_turn_loses_its_directory() {
+    let peers = Peers::new();
+    let mut servers = peers.start();
+    let (stop, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for (number, port) in peers.ports.iter().cycle().enumerate().take_while(|_| !stop.load(Relaxed)) {
+                let reply =
+                    Redis::connect(*port).and_then(|mut redis| redis.query(&format!("SET {number} x")));
+                acknowledged.lock().extend(reply.is_ok_and(|reply| reply == Value::ok()).then_some(number));
+                sleep_ms(5);
+            }
+        });
+        let roll = std::panic::AssertUnwindSafe(|| {
+            for server in &mut servers {
+                wipe(server);
+                server.restart();
+            }
+        });
+        let result = std::panic::catch_unwind(roll);
+        stop.store(true, Relaxed);
+        result.unwrap();
+    });
+    peers.assert_complete(&servers);
+    assert!(!acknowledged.lock().is_empty());
+    acknowledged.lock().iter().for_each(|number| servers[0].assert_value(number.to_string(), "x"));
+}
+
+#[test]
+fn two_empty_servers_create_nothing_and_say_how_to_recover() {
+    let peers = Peers::new();
+    let [mut first, mut second, mut survivor] = peers.start();
+    survivor.put("key", "value");
+    let applied = |server: &Node| server.get("/worker").json()["keys"] == 1;
+    wait_until("the survivor has the key", || applied(&survivor).then_some(()));
+    let recovery = peers.spec(survivor.port, &["--recover", "--yes"]).data(&survivor.data);
+    survivor.stop();
+    wait_until("the others have a leader", || first.get("/master").json()["leader"].as_u64());
+    assert!(recovery.expect_failure().stderr.contains("the masters need no recovery"));
+    survivor.restart();
+
+    [&mut first, &mut second].into_iter().for_each(wipe);
+    let empty = [first.spec.launch(), second.spec.launch()];
+    for server in &empty {
+        server.wait_for_log(&format!(
+            "restart the server at {} with: catstore server --recover",
+            survivor.address()
+        ));
+        server.get("/kv/key").assert_status(503);
+    }
+    let index = survivor.get("/worker").json()["index"].to_string();
+    survivor.stop();
+    let survivor = recovery.spawn();
+    empty[0].wait_for_log(&format!("catstore promote {index} --accept-data-loss"));
+    peers.env.run_at(&survivor, &["promote", &index, "--accept-data-loss"]).assert_exit(0);
+    let servers = ready(empty);
+    servers[0].assert_value("key", "value");
+    wait_until("all three vote", || {
+        (survivor.get("/worker").json()["voters"].as_array()?.len() == 3).then_some(())
+    });
+}
+
+#[test]
+fn single_server_grows_to_three_and_then_to_two_groups() {
+    let peers = Peers::new();
+    let mut first = peers.env.node_spec("server", peers.ports[0], &["--dead-after", "5s"]).spawn();
+    first.put("key", "value");
+    let mut others = [1, 2].map(|index| peers.spec(peers.ports[index], &[]).spawn());
+    peers.assert_complete(&others);
+
+    // It has no --peers, but hears from the others.
+    wipe(&mut first);
+    first.restart();
+    first.assert_value("key", "value");
+
+    let fourth = peers.spec(free_port(), &[]).spawn();
+    assert_eq!(role(&fourth), "learner");
+    others[0].kill();
+    wait_until("the fourth server votes", || {
+        ["/worker", "/master"].iter().all(|path| fourth.get(path).json()["role"] != "learner").then_some(())
+    });
+    let mut group = ready([(); 3].map(|()| peers.spec(free_port(), &["--group", "b"]).launch()));
+    wait_until("the new group has half of the slots", || {
+        let (counts, migrations) = slot_counts(first.port);
+        (migrations == 0 && counts.iter().map(|(_, slots)| *slots).eq([8192, 8192])).then_some(())
+    });
+    group[0].assert_value("key", "value");
+    assert_eq!(peers.env.status(&first)["master_voters"].as_array().unwrap().len(), 3);
+
+    let id = group[0].get("/worker").json()["group"].to_string();
+    peers.env.run_at(&first, &["drain", "--group", &id]).assert_exit(0);
+    group.iter_mut().for_each(|server| assert_eq!(server.wait(WAIT_TIMEOUT), 0));
+    assert_eq!(peers.env.status(&first)["masters"].as_array().unwrap().len(), 4);
+}
+
+#[test]
+fn server_replaces_a_damaged_master_and_keeps_its_worker() {
+    let peers = Peers::new();
+    let mut servers = peers.start();
+    let index = servers[2].get("/worker").json()["index"].clone();
+    servers[2].stop();
+    std::fs::write(servers[2].data.join("master/identity.json"), "damaged").unwrap();
+    servers[2].restart();
+    wait_until("the new master votes", || {
+        let status = servers[2].get("/master").json();
+        status["voters"].as_array()?.contains(&status["index"]).then_some(())
+    });
+    assert_eq!(servers[2].get("/worker").json()["index"], index);
+}
+
+#[test]
+fn bad_input_is_rejected() {
+    let (peers, port) = (Peers::new(), free_port());
+    let assert_rejected = |spec: NodeSpec, expected: &str| {
+        let output = spec.expect_failure();
+        assert!(output.stderr.contains(expected), "{}", output.stderr);
+    };
+    let pair = peers.env.node_spec("server", port, &["--peers", &format!("{port},{}", free_port())]);
+    assert_rejected(pair.clone(), "two servers");
+    assert!(!pair.data.exists());
+
+    let [first, second] = [0, 1].map(|index| peers.spec(peers.ports[index], &[]).launch());
+    let typo = format!("{},{},{},{port}", peers.ports[0], peers.ports[1], peers.ports[2]);
+    let mistyped = peers.env.node_spec("server", peers.ports[2], &["--peers", &typo]);
+    assert_rejected(mistyped.clone(), "the lists of peers differ");
+    let mut servers = ready([first, second, peers.spec(peers.ports[2], &[]).data(&mistyped.data).launch()]);
+
+    let mut stranger = peers.env.start("server", &[]);
+    stranger.put("key", "value");
+    stranger.stop();
+    servers[2].stop();
+    assert_rejected(peers.spec(peers.ports[2], &[]).data(&stranger.data), "belongs to cluster");
+    assert_rejected(
+        peers.spec(peers.ports[2], &["--group", "b"]).data(&servers[2].data),
+        "use --group default",
+    );
+    assert_rejected(peers.spec(port, &[]).data(&stranger.data.join("worker")), "belongs to a worker");
+    stranger.restart();
+    stranger.assert_value("key", "value");
+    servers[2].restart();
+    peers.assert_complete(&servers);
+}
+
+#[test]
+fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
+    let env = TestEnv::new();
+    let master = env.start("master", &["--replicas", "3"]);
+    let start = |zone| [(); 3].map(|()| env.worker_with(&master, &["--zone", zone]));
+    let tolerances = || {
+        let status = env.status(&master);
+        let describe = |group: &serde_json::Value| {
+            format!("{} {}", group["members"].as_array().unwrap().len(), group["fault_tolerance"])
+        };
+        status["groups"].as_array().unwrap().iter().map(describe).collect::<Vec<_>>()
+    };
+    let mut first = start("a");
+    (0..30).for_each(|key| drop(master.put(key.to_string(), "value")));
+    wait_until("the status warns", || tolerances()[0].contains("but not the loss of zone a").then_some(()));
+    let _others = ["b", "c"].map(start);
+    wait_until("the groups span the zones", || {
+        let is_spread = tolerances() == [r#"3 "tolerates 1 failure among 3 voters""#; 3];
+        (is_spread && slot_counts(master.port).1 == 0).then_some(())
+    });
+    first.iter_mut().for_each(Node::kill);
+    for key in 0..30 {
+        wait_until("the key is readable", || (master.get(&format!("/kv/{key}")).status == 200).then_some(()));
+    }
+}
+
+#[test]
+fn sentinel_names_the_leader_and_announces_its_loss() {
+    let (peers, sentinel_ports) = (Peers::new(), [free_port(), free_port(), free_port()]);
+    let launch = |index: usize| {
+        peers.spec(peers.ports[index], &["--sentinel-port", &sentinel_ports[index].to_string()]).launch()
+    };
+    let mut servers = ready([0, 1, 2].map(launch));
+    let ask =
+        |index: usize, command: &str| Redis::connect(sentinel_ports[index]).unwrap().query(command).unwrap();
+    let bulk = |text: &str| Value::Bulk(text.into());
+    let named = |index: usize| {
+        let reply = ask(index, "SENTINEL get-master-addr-by-name jobs");
+        peers
+            .ports
+            .iter()
+            .position(|port| reply == Value::Array(vec![bulk("127.0.0.1"), bulk(&port.to_string())]))
+    };
+    let leader = wait_until("all name the same server", || {
+        named(0).filter(|leader| [named(1), named(2)] == [Some(*leader); 2])
+    });
+    let other = (leader + 1) % 3;
+    assert_eq!(role(&servers[leader]), "leader");
+    assert!(matches!(ask(other, "SENTINEL sentinels jobs"), Value::Array(others) if others.len() == 2));
+    ask(other, "GET key").assert_error("this is the Sentinel port");
+
+    let mut subscriber = Redis::connect(sentinel_ports[other]).unwrap();
+    subscriber.query("PSUBSCRIBE *").unwrap();
+    servers[leader].kill();
+    let new = wait_until("there is a new leader", || named(other).filter(|new| *new != leader));
+    let expected = bulk(&format!("jobs 127.0.0.1 {} 127.0.0.1 {}", peers.ports[leader], peers.ports[new]));
+    while !matches!(subscriber.read().unwrap(), Value::Array(message) if message[3] == expected) {}
+}
