@@ -45,4 +45,4 @@ HEALTHCHECK --interval=5s --timeout=3s --start-period=60s \
 
 # A node that listens beyond loopback does not start without CATSTORE_TOKEN_FILE or --insecure.
 ENTRYPOINT ["catstore"]
-CMD ["master", "--host", "0.0.0.0"]
+CMD ["server", "--host", "0.0.0.0"]
