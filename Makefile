@@ -22,7 +22,8 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
-    test-deb test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-upgrade test-web-ui
+    test-deb test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
+    test-upgrade test-web-ui
 
 help:
 	@echo 'Development:'
@@ -53,6 +54,8 @@ help:
 	@echo '  make test-overwrite     Check disk use while OVERWRITE_GIB=$(OVERWRITE_GIB) of data is overwritten five times'
 	@echo '  make test-million-keys  Kill leaders while half of a million keys migrate'
 	@echo '  make test-multi-host    Test a three-host TLS cluster in network namespaces (needs root)'
+	@echo '  make test-helm          Check the Helm chart, and run its pods in network namespaces (needs root)'
+	@echo '  make test-sentinel      Measure the outage of Sentinel clients, next to Redis (needs root)'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
@@ -183,7 +186,16 @@ test-million-keys: setup
 
 test-multi-host: build-test-binary
 	@scripts/setup multi-host
-	@tests/machines.sh '$(TEST_BIN)'
+	@tests/machines/guide.sh '$(TEST_BIN)'
+	@tests/machines/servers.py '$(TEST_BIN)'
+
+test-helm: build-test-binary
+	@scripts/setup multi-host
+	@tests/machines/helm.py '$(TEST_BIN)'
+
+test-sentinel: setup
+	@scripts/setup multi-host
+	@scripts/test-clients sentinel
 
 test-openapi: build-test-binary
 	@CATSTORE_BIN='$(TEST_BIN)' scripts/test-openapi

@@ -38,7 +38,7 @@ class Catstore(Cluster):
         return ["nodes", *(worker.port for worker in self.workers)]
 
     def leader(self):
-        return next((worker for worker in self.workers if redis_cli(worker, "ROLE")[:1] == ["master"]), None)
+        return next((worker for worker in self.workers if "raft_role:leader" in redis_cli(worker, "INFO")), None)
 
     def fail_over(self):
         leader = wait_until("there is a leader", self.leader)

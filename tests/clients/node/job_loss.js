@@ -2,6 +2,7 @@
 // empty, and prints the counts as JSON.
 //
 // Usage: node job_loss.js bullmq|blmove JOBS nodes|sentinels PORT...
+//        node job_loss.js bullmq|blmove JOBS sentinel-hosts HOST...      for tests/machines/sentinel.py
 import { once } from "node:events";
 import net from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -41,9 +42,20 @@ async function balance() {
   return { host: "127.0.0.1", port: server.address().port };
 }
 
-const sentinels = ports.map((port) => ({ host: "127.0.0.1", port: Number(port) }));
+const discover = {
+  nodes: balance,
+  sentinels: () => ({ sentinels: ports.map((port) => ({ host: "127.0.0.1", port: Number(port) })), name: "primary" }),
+  // The settings that docs/job-queues.md recommends.
+  "sentinel-hosts": () => ({
+    sentinels: ports.map((host) => ({ host, port: 26379 })),
+    name: "mymaster",
+    failoverDetector: true,
+    connectTimeout: 500,
+    sentinelCommandTimeout: 500,
+  }),
+};
 const connection = {
-  ...(discovery === "sentinels" ? { sentinels, name: "primary" } : await balance()),
+  ...(await discover[discovery]()),
   db: 1,
   maxRetriesPerRequest: null,
   retryStrategy: () => 100,
@@ -111,7 +123,8 @@ async function retry(operation) {
 }
 
 const queue = await { bullmq, blmove }[kind]();
-let [unclaimed, nextId] = [Number(jobCount), 0];
+if (discovery === "sentinel-hosts") console.log("started");
+let [unclaimed, nextId, outage, lastAcknowledged] = [Number(jobCount), 0, 0, performance.now()];
 async function produce() {
   while (unclaimed-- > 0) {
     const pause = sleep(PRODUCER_INTERVAL_MS);
@@ -120,6 +133,7 @@ async function produce() {
       const id = `job-${nextId++}`;
       await queue.add(id);
       acknowledged.add(id);
+      [outage, lastAcknowledged] = [Math.max(outage, performance.now() - lastAcknowledged), performance.now()];
     });
     await pause;
   }
@@ -134,6 +148,7 @@ const result = {
   lost: count((id) => !runs.has(id)),
   unrecorded: count((id) => !completed.has(id)),
   repeated: count((id) => runs.get(id) > 1),
+  outage: outage / 1000,
   errors: Object.fromEntries(errors),
 };
 process.stdout.write(`${JSON.stringify(result)}\n`, () => process.exit(0));

@@ -1,0 +1,126 @@
+"""Machines in network namespaces, connected by a bridge. The test itself runs on the bridge. Needs root."""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def sh(*command, **options):
+    """Runs a command that must succeed, and returns its standard output."""
+    result = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=120, **options)
+    if result.returncode != 0:
+        raise OSError(f"{' '.join(map(str, command))}: {result.stdout}{result.stderr}")
+    return result.stdout
+
+
+def wait_until(description, condition, timeout=90):
+    """Polls until `condition` returns a true value, and returns that value. An `OSError` counts as false."""
+    deadline, error = time.monotonic() + timeout, None
+    while time.monotonic() < deadline:
+        try:
+            if result := condition():
+                return result
+        except OSError as raised:
+            error = raised
+        time.sleep(0.05)
+    raise TimeoutError(f"timed out waiting until {description}") from error
+
+
+def isolate():
+    """Runs this program again as PID 1 of new namespaces, so that everything it starts is removed when it exits."""
+    if os.getpid() != 1:
+        unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "--net"]
+        os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv])
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]
+    sh("mount", "-t", "tmpfs", "none", "/run")
+    Path("/run/hosts").write_text("127.0.0.1 localhost\n")
+    Path("/run/resolv.conf").write_text("nameserver 127.0.0.1\n")
+    for name in ["hosts", "resolv.conf"]:
+        sh("mount", "--bind", f"/run/{name}", f"/etc/{name}")
+    sh("ip", "-batch", "-", input="link set lo up\nlink add switch up type bridge\naddress add 10.9.0.1/16 dev switch")
+
+
+class Machine:
+    """A network namespace with an IP address of its own, a home directory and processes."""
+
+    count = 1
+
+    def __init__(self, name, home):
+        Machine.count += 1
+        self.name, self.home, self.processes = name, home, []
+        self.namespace, self.ip = f"m{Machine.count}", f"10.9.{Machine.count // 250}.{Machine.count % 250 + 1}"
+        self.log = home / "log"
+        home.mkdir()
+        sh("ip", "netns", "add", self.namespace)
+        link = ["link", "add", self.namespace, "master", "switch", "up", "type", "veth"]
+        sh("ip", *link, "peer", "name", "eth0", "netns", self.namespace)
+        setup = f"address add {self.ip}/16 dev eth0\nlink set eth0 up\nlink set lo up"
+        sh("ip", "-n", self.namespace, "-batch", "-", input=setup)
+
+    def publish(self):
+        """Makes the name of this machine resolve to its address."""
+        with open("/etc/hosts", "r+") as hosts:
+            others = [line for line in hosts if line.split()[1:] != [self.name]]
+            hosts.seek(0)
+            # Padding instead of truncating keeps the file complete for concurrent readers.
+            hosts.write("".join([*others, f"{self.ip:15} {self.name}\n"]))
+
+    def start(self, *command, env=None):
+        with open(self.log, "ab") as log:
+            command = ["ip", "netns", "exec", self.namespace, *map(str, command)]
+            env = {"PATH": os.environ["PATH"], "HOME": str(self.home), **(env or {})}
+            self.processes.append(subprocess.Popen(command, cwd=self.home, env=env, stdout=log, stderr=log))
+        return self.processes[-1]
+
+    def wait_ready(self):
+        wait_until(f"{self.name} is ready", lambda: "ready server" in self.log.read_text())
+
+    def kill(self):
+        """Kills all processes, and starts a new log."""
+        while self.processes:
+            process = self.processes.pop()
+            process.kill()
+            process.wait()
+        if self.log.exists():
+            self.log.rename(self.home / "previous-log")
+
+    def disconnect(self):
+        """Drops all packets, as a machine that has lost power does."""
+        sh("ip", "link", "set", self.namespace, "nomaster")
+
+    def connect(self):
+        sh("ip", "link", "set", self.namespace, "master", "switch")
+
+
+class Site(contextlib.AbstractContextManager):
+    """A temporary directory and machines. If the `with` block fails, their logs are printed."""
+
+    def __init__(self):
+        self._directory = tempfile.TemporaryDirectory(prefix="catstore-machines-")
+        self.directory, self.machines = Path(self._directory.name), []
+        Path("/etc/hosts").write_text("127.0.0.1 localhost\n")
+
+    def add(self, name, publish=True):
+        self.machines.append(Machine(name, self.directory / f"home-{len(self.machines)}"))
+        if publish:
+            self.machines[-1].publish()
+        return self.machines[-1]
+
+    def __exit__(self, error_type, *_):
+        for machine in self.machines:
+            if error_type and machine.log.exists():
+                print(f"--- {machine.name}", *machine.log.read_text().splitlines()[-15:], sep="\n", file=sys.stderr)
+            machine.kill()
+        self._directory.cleanup()
+
+
+def status(binary, env):
+    return json.loads(sh(binary, "status", "--json", env=env))
