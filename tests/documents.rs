@@ -18,7 +18,7 @@ fn read(path: impl AsRef<Path>) -> String {
 
 /// Returns the Markdown files in the repository root and under `docs/`.
 fn documents() -> Vec<PathBuf> {
-    ["", "docs", "docs/architecture", "docs/decisions"]
+    ["", "docs", "docs/architecture", "docs/decisions", "docs/operations"]
         .iter()
         .flat_map(|dir| fs::read_dir(Path::new(ROOT).join(dir)).unwrap())
         .map(|entry| entry.unwrap().path())
@@ -77,7 +77,7 @@ fn make_targets_exist() {
 
 #[test]
 fn operations_guide_lists_every_metric() {
-    let (source, guide) = (read("src/node/metrics.rs"), read("docs/operations.md"));
+    let (source, guide) = (read("src/node/metrics.rs"), read("docs/operations/monitor.md"));
     let (source, _tests) = source.split_once("#[cfg(test)]").unwrap();
     // The encoder appends `_total` to the names of counters.
     let documented = names_after(&guide, "| `catstore_");

@@ -1,10 +1,10 @@
 //! Runs the shell commands in README.md in order, and checks their effects.
 //!
 //! Commands run as written, except that ports are replaced with free ones and the home and working directories are
-//! temporary. `make` and `docker` commands are not run; the test only checks that their targets and services exist.
+//! temporary. `make` commands are not run; the test only checks that their targets exist.
 //! Every other command needs an arm in [`Shell::check`], or the test fails.
 
-use catstore_harness::{Node, TestEnv, binary, free_port, run_command, slot_counts, wait_until};
+use catstore_harness::{Node, TestEnv, binary, free_port, run_command, wait_until};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
@@ -12,14 +12,13 @@ use std::path::Path;
 
 const README: &str = include_str!("../../../README.md");
 const MAKEFILE: &str = include_str!("../../../Makefile");
-const COMPOSE_FILE: &str = include_str!("../../../compose.yaml");
 const IMAGE: &[u8] = include_bytes!("../../../examples/cat.jpg");
 
 /// The ports that the README uses.
-const PORTS: RangeInclusive<u16> = 3000..=3006;
+const PORTS: RangeInclusive<u16> = 3000..=3003;
 const MASTER_PORT: u16 = 3000;
 /// The keys that the quick start creates, in byte order.
-const KEYS: [&str; 6] = ["A", "B", "cat", "lock", "session", "visits"];
+const KEYS: [&str; 5] = ["A", "B", "cat", "session", "visits"];
 
 /// Returns the commands in the `sh` code blocks of `markdown`, without comments.
 ///
@@ -92,10 +91,11 @@ impl Shell {
 
     /// Starts a node and waits for its ready line, which must begin with `ready {name}`.
     fn start(&mut self, command: &str, name: &str) {
-        let port: u16 = command.split(' ').nth(2).unwrap().parse().unwrap();
+        let port: u16 = command.split(' ').nth(2).map_or(MASTER_PORT, |port| port.parse().unwrap());
         let mut spec = self.env.node_spec("node", self.ports[&port], &[]);
         spec.program = "/bin/sh".to_owned();
         spec.args = vec!["-c".to_owned(), format!("exec {}", self.substitute_ports(command))];
+        spec = spec.env("CATSTORE_PORT", &self.ports[&port].to_string());
         let node = self.variables().iter().fold(spec, |spec, (key, value)| spec.env(key, value)).spawn();
         assert!(node.ready_line.starts_with(&format!("ready {name} at ")), "{}", node.ready_line);
         self.nodes.insert(port, node);
@@ -104,35 +104,28 @@ impl Shell {
     /// Runs one command of the README and checks its effect.
     fn check(&mut self, command: &str) {
         match command {
-            "catstore master 3000" => self.start(command, "master"),
+            "catstore server" => self.start(command, "server 0"),
+            "catstore master 3000" => {
+                self.nodes.remove(&MASTER_PORT).unwrap().stop();
+                self.start(command, "master");
+            }
             "catstore worker 3001 --master 3000" => self.start(command, "worker 0"),
             "catstore worker 3002 --master 3000 --clone 0" => self.start(command, "worker 1"),
             "catstore worker 3003 --master 3000 --clone 0" => self.start(command, "worker 2"),
-            "catstore worker 3004 --master 3000" => {
-                self.wait_for_groups(&[(0, 16384)]);
-                self.start(command, "worker 3");
-                wait_until("the status explains why the new group has no slots", || {
-                    self.run("catstore status").contains("group 3 needs 2 more members").then_some(())
-                });
-            }
-            "catstore worker 3005 --master 3000 --clone 3" => self.start(command, "worker 4"),
-            "catstore worker 3006 --master 3000 --clone 3" => self.start(command, "worker 5"),
             "catstore put A happy" => self.check_write(command, "A", b"happy"),
             "catstore get A" | "curl localhost:3000/kv/A" => assert_eq!(self.run(command), "happy"),
-            "curl -X PUT --data-binary hello localhost:3001/kv/B" => self.check_write(command, "B", b"hello"),
-            "redis-cli -p 3001 get B" => assert_eq!(self.run(command), "hello\n"),
-            "redis-cli -p 3001 incr visits" => self.check_write(command, "visits", b"1"),
+            "curl -X PUT --data-binary hello localhost:3000/kv/B" => self.check_write(command, "B", b"hello"),
+            "redis-cli -p 3000 get B" => assert_eq!(self.run(command), "hello\n"),
+            "redis-cli -p 3000 incr visits" => self.check_write(command, "visits", b"1"),
             "catstore put-file cat examples/cat.jpg" => self.check_write(command, "cat", IMAGE),
-            "catstore stat cat" => assert!(self.run(command).contains("image/jpeg")),
             "catstore put session abc --ttl 1h" => {
                 self.check_write(command, "session", b"abc");
                 let stat = self.env.run_at(self.master(), &["stat", "session", "--json"]).json();
                 assert!((3_000_000..=3_600_000).contains(&stat["ttl_ms"].as_u64().unwrap()), "{stat}");
             }
-            "catstore put lock owner-1 --if-absent" => self.check_write(command, "lock", b"owner-1"),
-            "catstore list --keys-only" => assert_eq!(self.run(command).lines().collect::<Vec<_>>(), KEYS),
             "catstore backup keys.tar" => {
                 self.run(command);
+                assert_eq!(self.run("catstore list --keys-only").lines().collect::<Vec<_>>(), KEYS);
                 self.run("catstore restore keys.tar --dry-run");
                 assert_eq!(self.run("tar -xOf keys.tar A"), "happy");
             }
@@ -149,31 +142,12 @@ impl Shell {
         self.run(command);
         self.master().assert_value(key, value);
     }
-
-    /// Waits until the `(group, slot count)` pairs are `expected` and each group tolerates one failure.
-    fn wait_for_groups(&self, expected: &[(u64, u64)]) {
-        wait_until(&format!("the slots are distributed as {expected:?}"), || {
-            let (counts, migrations) = slot_counts(self.master().port);
-            (counts == expected && migrations == 0).then_some(())
-        });
-        wait_until("every group tolerates one failure", || {
-            let status = self.run("catstore status");
-            (status.matches("tolerates 1 failure among 3 voters").count() == expected.len()).then_some(())
-        });
-    }
 }
 
-/// Checks that `command` refers to an existing make target or Compose service.
+/// Checks that `command` refers to an existing make target.
 fn check_without_running(command: &str) {
     match command.split(' ').collect::<Vec<_>>()[..] {
         ["make", target] => assert!(MAKEFILE.contains(&format!("\n{target}:")), "no make target {target}"),
-        ["docker", "compose", "up", ..] => {
-            assert!(Path::new(env!("CARGO_MANIFEST_DIR")).join("Dockerfile").is_file());
-        }
-        ["docker", "compose", "exec", service, "catstore", ..] => {
-            let (_, services) = COMPOSE_FILE.split_once("\nservices:").unwrap();
-            assert!(services.contains(&format!("\n  {service}:\n")), "no Compose service {service}");
-        }
         _ => panic!("README.md has a command that is not tested: {command}"),
     }
 }
@@ -185,20 +159,9 @@ fn commands_work_as_written() {
         println!("$ {command}");
         shell.check(command);
     }
-
-    // The last step moves half of the slots to the new group without losing a key.
-    shell.wait_for_groups(&[(0, 8192), (3, 8192)]);
-    wait_until("each key is stored in exactly one group, and both groups have keys", || {
-        let status = shell.env.status(shell.master());
-        let [old, new] = [0, 1].map(|position| status["groups"][position]["keys"].as_u64().unwrap_or(0));
-        (old > 0 && new > 0 && old + new == KEYS.len() as u64).then_some(())
+    wait_until("the group tolerates one failure", || {
+        shell.run("catstore status").contains("tolerates 1 failure among 3 voters").then_some(())
     });
-    assert_eq!(shell.run("catstore list --keys-only").lines().collect::<Vec<_>>(), KEYS);
-    for node in shell.nodes.values() {
-        node.assert_value("A", "happy");
-        node.assert_value("cat", IMAGE);
-    }
-    println!("{}", shell.run("catstore status"));
 }
 
 #[test]
