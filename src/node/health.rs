@@ -10,7 +10,6 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use super::server::Server;
 use super::worker::awaits_slots;
 use super::{Node, spawn_thread};
 use crate::error::{Error, ErrorCode, Result};
@@ -34,7 +33,7 @@ pub fn check(node: &Node) -> Result<()> {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
     node.state.check_formed()?;
-    node.server.as_ref().map_or(Ok(()), Server::check_ready)?;
+    node.check_server_ready()?;
     node.store().check_health()?;
     if !node.is_worker() {
         node.check_routes()?;

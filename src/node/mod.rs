@@ -477,6 +477,11 @@ impl Node {
         }
     }
 
+    /// Fails if this node is a server that is still starting.
+    fn check_server_ready(&self) -> Result<()> {
+        self.server.as_ref().map_or(Ok(()), Server::check_ready)
+    }
+
     /// Returns whether this node is a worker rather than a master.
     pub fn is_worker(&self) -> bool {
         self.as_worker().is_some()
