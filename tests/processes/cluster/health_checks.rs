@@ -75,7 +75,7 @@ fn leader_with_a_hung_disk_steps_down_and_forwards_requests() {
     let clones = [(); 2].map(|()| env.worker_with(&master, &["--clone", "0"]));
     wait_until("the group has three voters", || {
         let tolerance = env.status(&master)["groups"][0]["fault_tolerance"].clone();
-        (tolerance == "tolerates 1 failure among 3 voters").then_some(())
+        tolerance.as_str()?.starts_with("tolerates 1 failure among 3 voters").then_some(())
     });
     let frozen = disk.freeze();
     wait_until("another member takes over", || {

@@ -32,7 +32,8 @@ fn status_reports_failed_nodes_with_restart_commands() {
                 status["groups"][0]["voters"] == json!([0, 1, 2]) && master_leaders(&status).len() == 1;
             (is_stable && status["workers"].as_array()?.iter().all(has_reported)).then_some(status)
         });
-        assert_eq!(status["groups"][0]["fault_tolerance"], "tolerates 1 failure among 3 voters", "{status}");
+        let tolerance = "tolerates 1 failure among 3 voters, but not the loss of host 127.0.0.1";
+        assert_eq!(status["groups"][0]["fault_tolerance"], tolerance, "{status}");
         for (entry, master) in status["masters"].as_array().unwrap().iter().zip(&fleet.masters) {
             assert_eq!(
                 (&entry["state"], &entry["restart_command"]),
