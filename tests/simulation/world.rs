@@ -31,6 +31,8 @@ const MIN_OPERATIONS: u64 = 500;
 const RECOVERY_PERIOD: u64 = 30 * SECOND;
 /// Clients start no new writes during this final part of the recovery period.
 const READ_ONLY_PERIOD: u64 = 8 * SECOND;
+/// The longest extension of the recovery period for an entry that is in flight.
+const FINAL_GRACE_PERIOD: u64 = SECOND / 2;
 
 /// The recipient of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -274,6 +276,24 @@ impl World {
         }
     }
 
+    /// Runs the final checks. Time stands still during them, so an entry that only some members have applied, such as
+    /// that of a late expiry, first gets up to `grace` to reach the others.
+    fn finish(&mut self, grace: u64) {
+        let is_behind = |group: u32| {
+            let applied = self.sys.journal.lock().changes.group(group).applied;
+            self.workers
+                .running(group)
+                .any(|(_, process)| process.member.machine().position().index < applied)
+        };
+        if grace > 0 && self.workers.groups().into_iter().any(is_behind) {
+            return self.sys.after(10 * MS, move |world| world.finish(grace.saturating_sub(10 * MS)));
+        }
+        self.finished = true;
+        if let Err(reason) = self.check_final_state().and_then(|()| self.check_watchers()) {
+            self.sys.fail(reason);
+        }
+    }
+
     /// Ends the fault period: heals the network and disks and restarts all stopped nodes.
     fn start_recovery(&mut self) {
         if self.clients.iter().map(|client| client.done).sum::<u64>() < MIN_OPERATIONS {
@@ -282,12 +302,7 @@ impl World {
         self.sys.faults_enabled = false;
         self.sys.net = Default::default();
         self.sys.after(RECOVERY_PERIOD - READ_ONLY_PERIOD, |world| world.pause_writes(u64::MAX));
-        self.sys.after(RECOVERY_PERIOD, |world| {
-            world.finished = true;
-            if let Err(reason) = world.check_final_state().and_then(|()| world.check_watchers()) {
-                world.sys.fail(reason);
-            }
-        });
+        self.sys.after(RECOVERY_PERIOD, |world| world.finish(FINAL_GRACE_PERIOD));
         recover_nodes(&mut self.sys, &mut self.masters);
         recover_nodes(&mut self.sys, &mut self.workers);
         for replayable in std::mem::take(&mut self.history.replayable).into_iter().rev().take(30) {
