@@ -20,7 +20,7 @@ use crate::server::auth;
 use crate::server::socket::Socket;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -45,6 +45,8 @@ pub struct Sentinel {
     node: Arc<Node>,
     /// The listed services: the configured names, those of the databases, and others that clients have asked for.
     names: Mutex<BTreeSet<String>>,
+    /// Those others, starting with the one that was asked for least recently.
+    learned_names: Mutex<VecDeque<String>>,
     /// A recent [`Node::current_view`].
     view: RwLock<Arc<ClusterView>>,
     /// The nodes that clients may have been sent to, by group and address, and when each was last healthy.
@@ -60,6 +62,7 @@ impl Sentinel {
         let sentinel = Arc::new(Sentinel {
             node: Arc::clone(node),
             names: Mutex::new(options.names.iter().cloned().chain(databases).collect()),
+            learned_names: Mutex::default(),
             view: RwLock::default(),
             named: Mutex::default(),
             switches: broadcast::channel(16).0,
@@ -122,12 +125,15 @@ impl Sentinel {
 
     /// Returns the address of the leader for the service `name`, and lists the service from now on.
     fn look_up(&self, name: &str) -> Option<String> {
-        let mut names = self.names.lock();
-        if names.len() < MAX_NAMES
-            && name.len() <= MAX_NAME_BYTES
-            && name.bytes().all(|byte| byte.is_ascii_graphic())
-        {
-            names.insert(name.to_owned());
+        let (mut names, mut learned) = (self.names.lock(), self.learned_names.lock());
+        let is_valid = name.len() <= MAX_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic());
+        if is_valid && (names.insert(name.to_owned()) || learned.iter().any(|other| other == name)) {
+            learned.retain(|other| other != name);
+            learned.push_back(name.to_owned());
+            let excess = learned.len().saturating_sub(MAX_NAMES);
+            for oldest in learned.drain(..excess) {
+                names.remove(&oldest);
+            }
         }
         let view = self.view();
         leader(&view, group_of(&view, name)?).map(str::to_owned)
