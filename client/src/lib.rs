@@ -244,8 +244,10 @@ impl ClientBuilder {
         }
         let deadline = Instant::now() + client.timeout / 3;
         let backoff = Backoff::up_to(STARTUP_POLL_INTERVAL).until(deadline);
-        backoff
-            .retry(|error| error.code().is_unavailable(), || client.discover_routes(deadline, cross_check))?;
+        // The last attempt also needs time for a reply, or a starting node would be reported as absent.
+        let discover =
+            || client.discover_routes(deadline.max(Instant::now() + STARTUP_POLL_INTERVAL), cross_check);
+        backoff.retry(|error| error.code().is_unavailable(), discover)?;
         Ok(client)
     }
 }

@@ -209,7 +209,7 @@ impl Client {
             return error.cause(cause).hint("check the host name, and that the node is running");
         }
         error.hint(
-            "start the node or select another with --master ADDR; to create a cluster, run `catstore master 3000`",
+            "start the node or select another with --master ADDR; to create a cluster, run `catstore server`",
         )
     }
 
