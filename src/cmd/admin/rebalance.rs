@@ -1,7 +1,9 @@
 //! `catstore rebalance` distributes slots evenly across groups. `catstore drain` permanently removes a worker
 //! from its group, or moves a group's slots away and removes the group.
 
+use super::status;
 use crate::api::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
+use crate::client::Client;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
@@ -32,9 +34,9 @@ pub struct DrainArgs {
     /// Worker to remove from its group; the other replicas keep the data
     #[arg(value_name = "IDX", required_unless_present = "group", conflicts_with = "group")]
     index: Option<u32>,
-    /// Group to remove after moving its slots to the other groups
+    /// Group to remove after moving its slots to the other groups, by index or name
     #[arg(long, value_name = "IDX")]
-    group: Option<u32>,
+    group: Option<String>,
     /// Show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -78,6 +80,7 @@ impl DrainArgs {
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         let DrainArgs { index, group, dry_run, undo, .. } = self;
+        let group = group.map(|group| find_group(&client, &group)).transpose()?;
         let request = DrainRequest { index, group, dry_run, undo };
         let reply = client.drain(request)?;
         let group = reply.group;
@@ -116,6 +119,18 @@ impl DrainArgs {
         }
         output::write(done.as_bytes())
     }
+}
+
+/// Returns the index of the group that `text` identifies by index or name.
+fn find_group(client: &Client, text: &str) -> Result<u32> {
+    if let Ok(index) = text.parse() {
+        return Ok(index);
+    }
+    let named = status::fetch(client)?.groups.into_iter().find(|group| group.name.as_deref() == Some(text));
+    named.map(|group| group.group).ok_or_else(|| {
+        Error::new(ErrorCode::NotFound, format!("there is no group {text}"))
+            .hint("run `catstore status` to list the groups")
+    })
 }
 
 fn is_complete(plan: &Plan) -> bool {
