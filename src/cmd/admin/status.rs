@@ -248,7 +248,8 @@ fn masters(status: &MasterStatus) -> String {
         let tolerated = text::pluralize(up.saturating_sub(voters.len() / 2 + 1) as u64, "failure");
         let except =
             describe_critical_domains(if up > voters.len() / 2 + 1 { &status.critical_domains } else { &[] });
-        out += &format!("the {} masters tolerate {tolerated}{except}\n", masters.len());
+        let voting = if voters.len() < masters.len() { " voting" } else { "" };
+        out += &format!("the {}{voting} masters tolerate {tolerated}{except}\n", voters.len());
     }
     out
 }
