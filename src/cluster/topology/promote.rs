@@ -42,6 +42,8 @@ pub struct GroupHealth {
     pub available: Vec<u32>,
     /// The available members that are closed. Their log positions are unknown.
     pub closed: Vec<u32>,
+    /// The available members that have never held a replica.
+    pub empty: Vec<u32>,
     /// The term and index of the last log entry of each live, open member that holds a replica.
     pub last_entries: BTreeMap<u32, (u64, u64)>,
 }
@@ -72,6 +74,9 @@ impl Topology {
         let closed: Vec<u32> =
             live().filter(|report| report.state == "closed").map(|report| report.index).collect();
         let open = live().filter(|report| report.state == "open").map(|report| report.index);
+        let is_empty = |report: &&WorkerReport| {
+            report.state == "open" && report.voters.is_empty() && report.last_index == 0
+        };
         let replicas = live().filter(|report| report.has_replica() && report.last_index > 0);
         GroupHealth {
             incarnation,
@@ -79,6 +84,7 @@ impl Topology {
             outgoing_voters: configuration.map(|report| report.outgoing_voters.clone()).unwrap_or_default(),
             available: open.chain(closed.iter().copied()).collect(),
             closed,
+            empty: live().filter(is_empty).map(|report| report.index).collect(),
             last_entries: replicas
                 .map(|report| (report.index, (report.last_term, report.last_index)))
                 .collect(),
@@ -101,6 +107,7 @@ impl Topology {
         let mut health = health.clone();
         health.available.retain(&is_member);
         health.closed.retain(&is_member);
+        health.empty.retain(&is_member);
         health.last_entries.retain(|index, _| is_member(index));
         health
     }
@@ -123,7 +130,7 @@ impl Topology {
     /// Assigns a group to the worker that replaces `lost`.
     ///
     /// If the group has a quorum, the new worker simply joins it. Otherwise the group is reset, but only if
-    /// no replica survives, all other members are dead, and the request accepts data loss.
+    /// no replica survives, all other members are dead or empty, and the request accepts data loss.
     pub(super) fn replacement_assignment(
         &self,
         lost: u32,
@@ -172,7 +179,8 @@ impl Topology {
             ));
         }
         check_closed(health)?;
-        let may_return: Vec<u32> = others().filter(|index| !self.workers[index].dead).collect();
+        let may_return: Vec<u32> =
+            others().filter(|index| !self.workers[index].dead && !health.empty.contains(index)).collect();
         if !may_return.is_empty() {
             return reject(format!(
                 "cannot reset group {group} and lose all of its keys while other members ({}) may return; \

@@ -288,6 +288,17 @@ fn replacement_without_a_quorum_is_rejected_if_a_replica_survives() {
 }
 
 #[test]
+fn live_member_that_never_had_a_replica_does_not_prevent_a_reset() {
+    let mut topology = group_of(3);
+    run(&mut topology, &TopologyCommand::SetWorkerDead { index: 1, dead: true }).unwrap();
+    let accept = RegisterRequest { accept_data_loss: true, ..replace("x", 3001, 0) };
+    let installing = GroupHealth { available: vec![2], ..group_health(&[0, 1, 2], &[]) };
+    assert_rejected(join(&mut topology, accept.clone(), &[2], &installing), "members (2) may return");
+    join(&mut topology, accept, &[2], &GroupHealth { empty: vec![2], ..installing }).unwrap();
+    assert_eq!(topology.group(0).incarnation, 2);
+}
+
+#[test]
 fn group_without_replicas_can_be_reset() {
     let mut topology = group_of(3);
     let message = join(&mut topology, replace("x", 3001, 0), &[], &GroupHealth::default()).unwrap_err();
@@ -417,6 +428,7 @@ fn group_health_ignores_other_groups_and_incarnations() {
         outgoing_voters: vec![0],
         available: vec![0, 3, 2],
         closed: vec![2],
+        empty: Vec::new(),
         last_entries: BTreeMap::from([(0, (2, 7))]),
     };
     assert_eq!(topology.group_health(0, heartbeats), expected);
@@ -646,6 +658,7 @@ fn any_health() -> impl Strategy<Value = GroupHealth> {
             outgoing_voters,
             available,
             closed,
+            empty: Vec::new(),
             last_entries: last,
         })
 }
