@@ -46,7 +46,7 @@ pub type Listen = fn(&NodeOptions, &Arc<Node>) -> Result<Box<dyn Listener>>;
 pub enum Exit {
     /// It exits.
     Done,
-    /// It executes its command line again, because the worker is moving to another group.
+    /// It executes its command line again, because the worker has given up its place and needs a new one.
     StartAgain,
 }
 

@@ -109,7 +109,11 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHan
         let options = options.clone();
         move |node: &Arc<Node>, port| worker::start::start(node, &options, port)
     };
-    let exit = lifecycle::run(&options.node, &node, listen, start)?;
+    finish(&node, lifecycle::run(&options.node, &node, listen, start)?)
+}
+
+/// Discards the replica of a worker that will start again.
+fn finish(node: &Node, exit: Exit) -> Result<Exit> {
     if exit == Exit::StartAgain {
         node.worker()?.store.discard()?;
     }
@@ -122,9 +126,9 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHan
 ///
 /// Fails if the options are invalid, the port or the data directory is unusable, the directory belongs to another
 /// cluster, or the cluster rejects the data in it.
-pub fn run_server(options: &ServerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<()> {
+pub fn run_server(options: &ServerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<Exit> {
     let node = Node::new_worker(&options.worker, handler, Some(Server::new(options.clone())?))?;
-    lifecycle::run(&options.worker.node, &node, listen, server::start::start).map(drop)
+    finish(&node, lifecycle::run(&options.worker.node, &node, listen, server::start::start)?)
 }
 
 /// A reason for the main thread to shut the node down.
@@ -475,6 +479,11 @@ impl Node {
             NodeRole::Master(master) => master.view(),
             NodeRole::Worker(worker) => worker.view(self),
         }
+    }
+
+    /// Returns the topology that the master half of this server has, if this is a server.
+    fn master_half_topology(&self) -> Option<Arc<Topology>> {
+        Some(self.server.as_ref()?.master().master().ok()?.topology())
     }
 
     /// Fails if this node is a server that is still starting.

@@ -232,7 +232,7 @@ impl ServerArgs {
     pub fn run(self) -> Result<()> {
         let options = self.options()?;
         demo::exit_with_parent();
-        run_server(&options, listen, SCRIPT_HANDLER)
+        finish(run_server(&options, listen, SCRIPT_HANDLER)?)
     }
 
     fn options(mut self) -> Result<ServerOptions> {
@@ -334,6 +334,20 @@ impl MasterArgs {
     }
 }
 
+/// Runs the same command line again in this process, if `exit` asks for it.
+fn finish(exit: Exit) -> Result<()> {
+    match exit {
+        Exit::Done => Ok(()),
+        Exit::StartAgain => {
+            stderr::flush();
+            let mut arguments = std::env::args_os();
+            let name = arguments.next().unwrap_or_default();
+            let error = Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
+            Err(Error::new(ErrorCode::Io, "cannot start this node again").cause(error).hint("restart it"))
+        }
+    }
+}
+
 impl WorkerArgs {
     /// Runs the worker until a signal stops it.
     pub fn run(mut self) -> Result<()> {
@@ -342,18 +356,7 @@ impl WorkerArgs {
         }
         let options = self.options(std::env::var("MASTER").ok())?;
         demo::exit_with_parent();
-        match run_worker(options, listen, SCRIPT_HANDLER)? {
-            Exit::Done => Ok(()),
-            Exit::StartAgain => {
-                stderr::flush();
-                let mut arguments = std::env::args_os();
-                let name = arguments.next().unwrap_or_default();
-                let error = Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
-                Err(Error::new(ErrorCode::Io, "cannot start this worker again")
-                    .cause(error)
-                    .hint("restart it"))
-            }
-        }
+        finish(run_worker(options, listen, SCRIPT_HANDLER)?)
     }
 
     /// Builds the server options. `legacy_master` is the value of `$MASTER`.

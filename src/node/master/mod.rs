@@ -117,6 +117,7 @@ impl Master {
             node.peers.set_members(addresses.collect(), HashSet::new());
             node.update_view(&topology);
         }
+        self.store.replica().iter().for_each(|replica| replica.set_registered_runs(&topology.master_nodes));
         self.deltas.lock().observe(Topology::clone(&topology));
         *self.topology.lock() = topology;
     }
@@ -463,7 +464,10 @@ fn worker_status(
 fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
     if entry.server {
         // Its options, such as its peers, are the same on every machine, but only the operator knows them.
-        return format!("catstore server, with its original options, on {}", entry.location.host);
+        return format!(
+            "catstore server, with its original options, on {} (if it is running, see its log)",
+            entry.location.host
+        );
     }
     let (host, port) = address::split(&entry.address);
     let port = port.map_or_else(|| "PORT".to_owned(), |port| port.to_string());

@@ -13,7 +13,7 @@ use crate::node::bootstrap::has_stores;
 use crate::node::endpoints::Identification;
 use crate::node::options::MasterOptions;
 use crate::node::peers::Peers;
-use crate::node::registration::check_not_a_copy;
+use crate::node::registration::{check_not_a_copy, union};
 use crate::parallel::parallel_map;
 use crate::store::identity::NodeKind;
 use crate::system::random_u64;
@@ -39,13 +39,17 @@ const MAX_INCARNATION_STEP: u64 = 1000;
 pub fn recover_topology(options: &MasterOptions) -> Result<RecoveredTopology> {
     options.node.check()?;
     check_empty(options, has_stores(&options.node.data)?)?;
-    rebuild_topology(&Peers::new(NodeKind::Master, &options.node)?, &options.recover)
+    rebuild_topology(&Peers::new(NodeKind::Master, &options.node)?, &options.recover, &[])
 }
 
-/// Like [`recover_topology`], starting from `workers`. The masters of servers may keep running if they have no leader,
-/// because they replace themselves afterwards.
-pub fn rebuild_topology(peers: &Peers, workers: &[String]) -> Result<RecoveredTopology> {
-    let reports = collect_reports(workers, peers)?;
+/// Like [`recover_topology`], starting from `workers`, and from those `candidates` that respond. The masters of servers
+/// may keep running if they have no leader, because they replace themselves afterwards.
+pub fn rebuild_topology(
+    peers: &Peers,
+    workers: &[String],
+    candidates: &[String],
+) -> Result<RecoveredTopology> {
+    let reports = collect_reports(workers, candidates, peers)?;
     let masters: BTreeSet<&String> = reports.iter().flat_map(|reply| &reply.topology.masters).collect();
     let masters: Vec<&String> = masters.into_iter().collect();
     let replies = parallel_map(&masters, |master| peers.identify(NodeKind::Master, master, REPORT_TIMEOUT));
@@ -83,11 +87,11 @@ pub fn check_empty(options: &MasterOptions, has_stores: bool) -> Result<()> {
     .hint("start this master without --recover, or recover into an empty --data directory"))
 }
 
-/// Queries the `required` workers, which must respond, and then every worker that a report mentions.
-fn collect_reports(required: &[String], peers: &Peers) -> Result<Vec<RecoveryReport>> {
+/// Queries the `required` workers, which must respond, the `candidates`, and then every worker that a report mentions.
+fn collect_reports(required: &[String], candidates: &[String], peers: &Peers) -> Result<Vec<RecoveryReport>> {
     let mut queried: BTreeSet<String> = BTreeSet::new();
     let mut reports: Vec<RecoveryReport> = Vec::new();
-    let mut next: Vec<String> = required.to_vec();
+    let mut next: Vec<String> = union(required, candidates);
     while !next.is_empty() {
         let replies = parallel_map(&next, |address| peers.recovery_report(address, REPORT_TIMEOUT));
         for (address, result) in next.iter().zip(replies) {

@@ -96,7 +96,7 @@ pub fn create_or_join(
         if server.options.peers.is_empty() { &[own_address.to_owned()][..] } else { &server.options.peers };
     let (mut waiter, mut refused_at) = (Waiter::new(node), None);
     loop {
-        let known = union(&node.view().masters, &Vec::from_iter(server.recent_contact()));
+        let known = union(&node.view().masters, &Vec::from_iter(server.recent_contacts().pop()));
         let mut answers = ask(node, &union(peers, &union(&known, &[own_address.to_owned()])));
         // A server whose worker has a cluster ignores all others.
         if let Some(own) = server.cluster() {
@@ -146,7 +146,8 @@ fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str,
     let survivor = others.find(|address| *address != own_address).unwrap_or(own_address);
     format!(
         "cannot join cluster {cluster} without a majority of its masters ({}); start the other servers, or, if a \
-         majority has lost its data, restart the server at {survivor} with: catstore server --recover",
+         majority has lost its data, restart the server at {survivor} with: catstore server --recover. If the \
+         cluster was only just being created, start all servers with empty directories",
         error.detail()
     )
 }

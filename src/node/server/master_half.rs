@@ -56,7 +56,7 @@ pub fn supervise(node: &Node, server: &Server, mut opened: Result<Opened>) {
     loop {
         let master = server.master();
         let (is_replaceable, error) = match opened.and_then(|opened| start(node, server, &master, opened)) {
-            Ok(()) => match wait_for_failure(node, &master) {
+            Ok(()) => match wait_for_failure(node, server, &master) {
                 Some(error) => (is_rejection(&error), error),
                 None => return,
             },
@@ -94,8 +94,15 @@ fn start(node: &Node, server: &Server, master: &Arc<Node>, Opened { mut dir, run
 }
 
 /// Returns why `master` must stop, or `None` once the server stops.
-fn wait_for_failure(node: &Node, master: &Node) -> Option<Error> {
+fn wait_for_failure(node: &Node, server: &Server, master: &Node) -> Option<Error> {
+    let mut lacks_peers = server.options.peers.is_empty();
     while !node.is_stopping() {
+        if node.view().masters.len() > 1 && std::mem::take(&mut lacks_peers) {
+            log::warn!(
+                "this server has no --peers, although it is not alone; add the option before the next start, or it \
+                 may create a second cluster if it loses its disk"
+            );
+        }
         if let Some(Event::Fatal(error)) = master.next_event(POLL_INTERVAL) {
             return Some(error);
         }

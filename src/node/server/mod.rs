@@ -16,6 +16,7 @@ use crate::cluster::founding::{Announcement, DirectoryState};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::random_u64;
 use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -33,8 +34,8 @@ pub struct Server {
     instance_id: u64,
     /// `masters` and `is_quiet` are filled in when the state is announced.
     state: Mutex<DirectoryState>,
-    /// The last worker that sent a heartbeat, and when.
-    contact: Mutex<Option<(String, Instant)>>,
+    /// The addresses of the workers that have sent a heartbeat during startup, and when each last did.
+    contacts: Mutex<BTreeMap<String, Instant>>,
     is_ready: AtomicBool,
 }
 
@@ -45,7 +46,7 @@ impl Server {
             options,
             instance_id: random_u64()?,
             state: Mutex::new(DirectoryState::Unknown),
-            contact: Mutex::default(),
+            contacts: Mutex::default(),
             is_ready: AtomicBool::new(false),
         })
     }
@@ -57,15 +58,15 @@ impl Server {
 
     /// Records that the worker at `address` has sent a heartbeat.
     pub fn record_contact(&self, address: &str) {
-        *self.contact.lock() = Some((address.to_owned(), Instant::now()));
+        if !self.is_ready.load(Ordering::Relaxed) {
+            self.contacts.lock().insert(address.to_owned(), Instant::now());
+        }
     }
 
-    fn recent_contact(&self) -> Option<String> {
-        self.contact
-            .lock()
-            .clone()
-            .filter(|(_, at)| at.elapsed() < CONTACT_LIFETIME)
-            .map(|(address, _)| address)
+    fn recent_contacts(&self) -> Vec<String> {
+        let mut contacts = self.contacts.lock();
+        contacts.retain(|_, at| at.elapsed() < CONTACT_LIFETIME);
+        contacts.keys().cloned().collect()
     }
 
     /// Fails with `Starting` until the server has printed its ready line.
@@ -102,7 +103,7 @@ pub fn announce(node: &Node) -> Announcement {
     match &mut state {
         DirectoryState::Unknown => {}
         DirectoryState::Empty { is_quiet, .. } => {
-            *is_quiet = node.started_at.elapsed() > LISTENING_TIME && server.recent_contact().is_none();
+            *is_quiet = node.started_at.elapsed() > LISTENING_TIME && server.recent_contacts().is_empty();
         }
         DirectoryState::Member { masters, .. } => *masters = known_masters,
     }

@@ -26,6 +26,10 @@ use std::time::{Duration, Instant};
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server is ready without its master if that has found no leader for this long.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The worker starts without the master's topology after this long, because that directory may be empty or damaged.
+const LOADING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Covers a round of heartbeats that waits for a silent master, and the next one.
+const RECOVERY_LISTENING_TIME: Duration = Duration::from_secs(4);
 const PEER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the server and returns its ready line. Blocks.
@@ -62,7 +66,7 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     }
     node.set_info(&address, &worker_dir, random_u64()?, Standing::Joining);
 
-    let masters = union(&[address.clone()], &options.peers);
+    let masters = union(std::slice::from_ref(&address), &options.peers);
     let start_worker = || {
         let _ = node.worker()?.masters.set(masters);
         worker::start::serve(node, &options.worker, worker_dir, server.cluster())
@@ -70,7 +74,10 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     if let Some(confirm) = options.recover {
         drop(master_dir);
         start_worker()?;
-        let recovered = rebuild_topology(&node.peers, &[address.clone()])?;
+        // This server may have missed that others have joined, but they send heartbeats to their peers.
+        std::thread::sleep(RECOVERY_LISTENING_TIME.saturating_sub(node.started_at.elapsed()));
+        let others = union(&options.peers, &server.recent_contacts());
+        let recovered = rebuild_topology(&node.peers, std::slice::from_ref(&address), &others)?;
         confirm(&recovered)?;
         let Opened { mut dir, run_id } = master_half::begin_anew(node, server)?;
         initialize_recovered(&server.master(), &mut dir, &recovered, run_id, options.master.node.cache)?;
@@ -90,6 +97,9 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
             Ok(_) | Err(_) => {}
         }
         spawn_master(node, opened)?;
+        if previous.is_some() {
+            await_topology(node);
+        }
         start_worker()?;
     }
     if !is_confirmed {
@@ -143,6 +153,15 @@ fn spawn_master(node: &Arc<Node>, opened: Result<Opened>) -> Result<()> {
             .for_each(|(server, opened)| master_half::supervise(&node, server, opened))
     };
     spawn_thread("master-half", run).map(drop)
+}
+
+/// Waits until the master has read its directory, from which the worker learns which runs and nodes to trust.
+fn await_topology(node: &Node) {
+    let deadline = Instant::now() + LOADING_TIMEOUT;
+    while node.master_half_topology().is_some_and(|topology| topology.epoch == 0) && Instant::now() < deadline
+    {
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 /// Stops the server if its peers, none of which has answered so far, turn out to belong to another cluster.

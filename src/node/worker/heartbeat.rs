@@ -253,11 +253,23 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
             node.request_stop(Exit::Done);
             return Ok(false);
         }
+        // The server joined just before the masters noticed that its group had lost its quorum.
+        Some(reason) if node.server.is_some() && is_empty(worker) => {
+            log::info!("this server's worker was removed before it had any data ({reason}); joining again");
+            node.request_stop(Exit::StartAgain);
+            return Ok(false);
+        }
         Some(reason) => return Err(worker.removal_error(node, &reason)),
         None if !reply.must_register => worker.promote_if_requested(node),
         None => {}
     }
     Ok(reply.must_register)
+}
+
+/// Returns whether the worker has never held a replica.
+fn is_empty(worker: &Worker) -> bool {
+    let stats = worker.store.replica().map(|replica| replica.stats());
+    stats.is_ok_and(|stats| stats.voters.is_empty() && stats.last_index == 0)
 }
 
 /// Applies `delta` to the cached topology. Returns `false` if the whole topology is needed instead.

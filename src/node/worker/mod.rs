@@ -100,6 +100,12 @@ impl Worker {
         let removed = group.removed.iter().filter(|index| known().all(|member| member.index != **index));
         let removed = removed.map(|index| raft_id(*index)).collect();
         node.peers.set_members(addresses.collect(), removed);
+        // When all servers restart, no master may be leading in time to reject an old copy before it votes.
+        if let (Some(master), Ok(replica)) = (node.master_half_topology(), self.store.replica()) {
+            replica.set_registered_runs(
+                master.workers.iter().filter(|(_, entry)| entry.group == assignment.group),
+            );
+        }
         // After a promotion, add no members until the group has applied the masters' slot assignment. Only the
         // promoted replica knows that this step is pending.
         if let Ok(replica) = self.store.replica()

@@ -126,12 +126,20 @@ pub struct Gate {
     own: Sender,
     /// The latest start count and run id of each member.
     seen: Mutex<HashMap<u64, (u64, u64)>>,
+    /// The same, as registered with the masters. That start count can exceed the one that the run itself sends.
+    registered: Mutex<HashMap<u64, (u64, u64)>>,
 }
 
 impl Gate {
     /// Creates the gate for the member `own`.
     pub fn new(own: Sender) -> Gate {
-        Gate { own, seen: Mutex::default() }
+        Gate { own, seen: Mutex::default(), registered: Mutex::default() }
+    }
+
+    /// Sets the start count and run id that each member has registered with. Unlike what the gate has seen itself, these
+    /// outlast a restart.
+    pub fn set_registered(&self, runs: HashMap<u64, (u64, u64)>) {
+        *self.registered.lock() = runs;
     }
 
     /// Checks that `sender` is the latest run of a member of this group, and that `to` is this member.
@@ -154,13 +162,22 @@ impl Gate {
                 name(sender, to)
             ));
         }
+        let old_copy = |starts: u64| {
+            reject(format!(
+                "member {} has start count {starts}, but the sender has {}: its data directory is an old copy",
+                sender.id, sender.starts
+            ))
+        };
+        if let Some(&(starts, run)) = self.registered.lock().get(&sender.id)
+            && sender.run != run
+            && sender.starts <= starts
+        {
+            return old_copy(starts);
+        }
         let mut seen = self.seen.lock();
         let last = seen.entry(sender.id).or_insert((sender.starts, sender.run));
         if sender.starts < last.0 || sender.starts == last.0 && sender.run != last.1 {
-            return reject(format!(
-                "member {} has start count {}, but the sender has {}: its data directory is an old copy",
-                sender.id, last.0, sender.starts
-            ));
+            return old_copy(last.0);
         }
         *last = (sender.starts, sender.run);
         Ok(())

@@ -5,7 +5,7 @@ use super::driver::{self, Dependencies};
 use super::inbox::{Inbox, Job, LogReader, Responded};
 use super::shared::{HeldSnapshot, ReplicaStats, Shared};
 use super::transport::PeerTransport;
-use crate::api::SnapshotProgress;
+use crate::api::{NodeEntry, SnapshotProgress};
 use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
@@ -555,6 +555,13 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the incarnation that was created by promoting this member, or 0 if there is none.
     pub fn promoted_incarnation(&self) -> u64 {
         self.promoted_incarnation
+    }
+
+    /// Rejects messages from earlier runs of `members`, which are given by index.
+    pub fn set_registered_runs<'a>(&self, members: impl IntoIterator<Item = (&'a u32, &'a NodeEntry)>) {
+        let runs =
+            members.into_iter().map(|(index, entry)| (raft_id(*index), (entry.start_count, entry.run_id)));
+        self.gate.set_registered(runs.collect());
     }
 
     /// Returns the number of times the data directory has been opened, or 0 once the replica is closed.
