@@ -3,7 +3,9 @@
 use catstore_harness::group::role;
 use catstore_harness::node_process::NodeSpec;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Node, Rng, TestEnv, WAIT_TIMEOUT, free_port, sleep_ms, slot_counts, wait_until};
+use catstore_harness::{
+    Node, Rng, TestEnv, WAIT_TIMEOUT, copy_dir, free_port, sleep_ms, slot_counts, wait_until,
+};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -137,6 +139,69 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
     wait_until("all three vote", || {
         (survivor.get("/worker").json()["voters"].as_array()?.len() == 3).then_some(())
     });
+}
+
+#[test]
+fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
+    let peers = Peers::new();
+    let _first_group = peers.start();
+    let [survivor, mut second, mut third] =
+        [(); 3].map(|()| peers.spec(free_port(), &["--group", "b"]).spawn());
+    let has_three_voters = || (survivor.get("/worker").json()["voters"].as_array()?.len() == 3).then_some(());
+    wait_until("all three vote", has_three_voters);
+    peers.env.run_at(&survivor, &["drain", "--group", "b", "--dry-run"]).assert_exit(0);
+
+    // The masters still count the third server as alive, and so admit the second one as a replacement.
+    [&mut second, &mut third].into_iter().for_each(wipe);
+    let second = second.spec.launch();
+    second.wait_for_log("waiting");
+    let third = third.spec.launch();
+    let index = survivor.get("/worker").json()["index"].to_string();
+    third.wait_for_log(&format!("catstore promote {index} --accept-data-loss"));
+    peers.env.run_at(&survivor, &["promote", &index, "--accept-data-loss"]).assert_exit(0);
+    let _replacements = ready([second, third]);
+    wait_until("all three vote again", has_three_voters);
+}
+
+#[test]
+fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
+    let peers = Peers::new();
+    let [mut first, mut copied, mut lagging] = peers.start();
+    let copy = copied.data.with_extension("copy");
+    copied.stop();
+    copy_dir(&copied.data, &copy);
+    let start_counts = |server: &Node| -> u64 {
+        let status = server.get("/master").json();
+        status["workers"].as_array().unwrap().iter().filter_map(|worker| worker["start_count"].as_u64()).sum()
+    };
+    let before = start_counts(&lagging);
+    copied.restart();
+    wait_until("the restart is registered", || (start_counts(&lagging) > before).then_some(()));
+    lagging.stop();
+    first.put("key", "value");
+    first.kill();
+    wipe(&mut copied);
+    std::fs::rename(&copy, &copied.data).unwrap();
+
+    // These two would be a majority without the key.
+    let mut others = [copied.spec.launch(), lagging.spec.launch()];
+    others[0].wait_for_log("its data directory is an old copy");
+    first.restart();
+    others[1].wait_ready();
+    others[1].assert_value("key", "value");
+}
+
+#[test]
+fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
+    let peers = Peers::new();
+    let [mut survivor, mut second, mut third] = peers.start();
+    survivor.stop();
+    let newcomer = peers.spec(free_port(), &["--group", "b"]).spawn();
+    let index = newcomer.get("/worker").json()["index"].clone();
+    [&mut second, &mut third].into_iter().for_each(wipe);
+    let survivor = peers.spec(survivor.port, &["--recover", "--yes"]).data(&survivor.data).spawn();
+    let status = survivor.get("/master").json();
+    assert!(status["workers"].as_array().unwrap().iter().any(|worker| worker["index"] == index), "{status}");
 }
 
 #[test]
