@@ -193,7 +193,8 @@ fn send_exactly_once(shared: &Shared, rng: &mut Rng, line: (&str, &str), id: &st
     wait_up_to(5 * WAIT_TIMEOUT, "the result of the write is known", || {
         let mut session = Session::with_timeout(shared.random_port(rng), ATTEMPT_TIMEOUT);
         let reply = session.send(line.0, line.1, &[("Catstore-Request-Id", id)], Some(body)).ok()?;
-        (reply.status < 500).then_some(reply)
+        // 408: the node was paused before it had read the request head.
+        (reply.status < 500 && reply.status != 408).then_some(reply)
     })
 }
 

@@ -220,7 +220,12 @@ impl Watcher {
         drop(state);
         let headers: Vec<_> = cursor.iter().map(|cursor| ("Last-Event-ID", cursor.as_str())).collect();
         let mut stream = EventStream::request(socket, port, query, &headers)?.map_err(|reply| {
-            assert!(reply.status >= 500, "port {port} rejected {cursor:?}: {}", reply.text());
+            // 408: the node was paused before it had read the request head.
+            assert!(
+                reply.status >= 500 || reply.status == 408,
+                "port {port} rejected {cursor:?}: {}",
+                reply.text()
+            );
             io::Error::other(reply.text())
         })?;
         shared.lock().received.resumptions += u64::from(cursor.is_some());
