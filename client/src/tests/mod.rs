@@ -463,7 +463,7 @@ fn connect_needs_only_one_reachable_seed() {
     let (worker, dead) = (single_node_cluster(|_| respond("200 OK", ETAG_HEADER, "")), unused_address());
     let error = Client::connect(&dead).err().unwrap();
     assert_eq!(error.code(), ErrorCode::Unreachable);
-    assert!(error.to_string().contains(&dead) && error.to_string().contains("catstore master"), "{error}");
+    assert!(error.to_string().contains(&dead) && error.to_string().contains("catstore server"), "{error}");
     assert!(put(&client(&format!("{dead},{}", worker.address))).is_ok());
     let unauthorized = MockNode::start(|_| problem_response("401 Unauthorized", ErrorCode::Unauthorized, ""));
     let result = Client::connect(&format!("{dead},{}", unauthorized.address));

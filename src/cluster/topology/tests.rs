@@ -595,7 +595,7 @@ fn topology_serialization_is_stable() {
 fn command_serialization_is_stable() {
     let health =
         GroupHealth { outgoing_voters: vec![0], closed: vec![2], ..group_health(&[0, 1], &[(1, 8)]) };
-    let health_json = r#"{"incarnation":1,"voters":[0,1],"outgoing_voters":[0],"available":[1],"closed":[2],"last_entries":{"1":[1,8]}}"#;
+    let health_json = r#"{"incarnation":1,"voters":[0,1],"outgoing_voters":[0],"available":[1],"closed":[2],"empty":[],"last_entries":{"1":[1,8]}}"#;
     let commands = [
         (
             TopologyCommand::RegisterWorker {
