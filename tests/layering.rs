@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The directories of a layer from bottom to top. Each may use only those before it, and names them directly rather
 /// than through the exports of the layer.
 const SUBLAYERS: &[(&str, &[&str])] = &[
-    ("kv", &["model", "tree", "txn", "migration", "script", "types", "eval", "changes", "dump"]),
+    ("kv", &["model", "rdb", "tree", "txn", "migration", "script", "types", "eval", "changes", "dump"]),
     ("replica", &["raft", "runtime"]),
 ];
 

@@ -113,12 +113,14 @@ pub enum CliCommand {
     Backup(backup::Args),
     /// Restore keys from a backup
     Restore(restore::Args),
-    /// Copy the keys of a Redis server
+    /// Copy the keys of a Redis server or an RDB file
     ///
     /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces existing keys
-    /// with the same names. The copy is not a snapshot, so stop all writes to the Redis server first. Keys that
+    /// with the same names. A server is not read from a snapshot, so stop all writes to it first. Keys that
     /// cannot be imported, and changes during the import, are reported on standard error. The exit code is then 4.
     Import(import::Args),
+    /// Write the keys to an RDB file that Redis and Valkey load
+    Export(backup::ExportArgs),
     /// Measure the throughput and latency of a cluster
     ///
     /// Creates temporary keys (see --keys), reads and writes them for the duration set by --seconds, and then
@@ -190,6 +192,7 @@ impl Cli {
             CliCommand::Backup(args) => args.run(),
             CliCommand::Restore(args) => args.run(),
             CliCommand::Import(args) => args.run(),
+            CliCommand::Export(args) => args.run(),
             CliCommand::Bench(args) => args.run(),
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),

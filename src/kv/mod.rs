@@ -32,6 +32,7 @@ pub mod dump;
 mod eval;
 pub mod migration;
 mod model;
+pub mod rdb;
 mod script;
 #[cfg(test)]
 mod tests;
@@ -44,12 +45,14 @@ pub use eval::{
     Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled,
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
-pub use model::number::{self, format_double, parse_double, parse_double_leniently, parse_integer};
+pub use model::number::{
+    self, format_decimal, format_double, parse_double, parse_double_leniently, parse_integer,
+};
 pub use model::{
     ChunkedValue, CommandError, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount, Keys,
-    ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_VALUE_SIZE, Message, Outcome, Page, Pin,
-    PinGuard, PinLease, Reply, RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData,
-    check_channel, check_value_size, glob,
+    ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS,
+    Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply, RequestLimits,
+    Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel, check_value_size, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;
@@ -62,11 +65,12 @@ pub use txn::{
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};
 pub use types::hash::HashCommand;
+pub use types::hyperloglog::HyperLogLogCommand;
 pub use types::internal::InternalCommand;
 pub use types::key::{ExpireFlags, KeyCommand};
 pub use types::keyspace::{KeyspaceCommand, ListQuery, MAX_PAGE_BYTES};
 pub use types::list::ListCommand;
-pub use types::script_call::ScriptCall;
+pub use types::script_call::{KeyScan, ScriptCall};
 pub use types::set::SetCommand;
 pub use types::sorted_set::SortedSetCommand;
 pub use types::stream::StreamCommand;

@@ -29,6 +29,8 @@ pools! {
     /// Enough for 50,000 commands that each wait on a key of their own.
     WAITERS: Bytes(64 << 20), "blocked commands";
     SUBSCRIPTIONS: Bytes(64 << 20), "subscriptions";
+    /// A client's cache is flushed to make room.
+    TRACKED_KEYS: Bytes(64 << 20), "keys that clients have cached";
     /// A subscriber is disconnected to make room.
     BACKLOGS: Bytes(128 << 20), "undelivered messages";
     WATCH_EVENTS: Bytes(32 << 20), "unsent events of watches";

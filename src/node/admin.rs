@@ -12,6 +12,7 @@ use crate::api::{BackupView, ClusterView, WorkerReport};
 use crate::backoff::Backoff;
 use crate::cluster::messages::RecoveryReport;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
+use crate::kv::NotifyFlags;
 use crate::kv::dump::export;
 use crate::limits::blocking;
 use crate::replica::Leader;
@@ -19,7 +20,10 @@ use crate::router::{DEFAULT_TIMEOUT, no_leader};
 use crate::rpc::{CallError, Json};
 use crate::store::identity::NodeKind;
 use crate::system::random_u64;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -28,6 +32,8 @@ use std::time::{Duration, Instant};
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one member may take to start a backup before the next is tried.
 const BACKUP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the masters may take to change a setting for a Redis client, which retries after about two seconds.
+const SETTINGS_TIMEOUT: Duration = Duration::from_millis(1200);
 const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl AdminRequest {
@@ -50,6 +56,7 @@ impl AdminRequest {
             | AdminRequest::Close { index: None }
             | AdminRequest::Promote(_)
             | AdminRequest::Rebalance(_)
+            | AdminRequest::SetNotifications(_)
             | AdminRequest::Drain(_) => NodeKind::Master,
             AdminRequest::Cluster if node.check_routes().is_err() => NodeKind::Master,
             AdminRequest::WorkerStatus { .. }
@@ -99,6 +106,32 @@ impl Node {
             }
             (None, request) => execute(self, role, request, deadline).await,
         }
+    }
+
+    /// Sets `notify-keyspace-events` in the whole cluster. Libraries do this as they start, so the write role suffices.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Forbidden`] if the caller has a prefix or may not write, or [`ErrorCode::NoQuorum`].
+    pub async fn set_notifications(self: &Arc<Self>, caller: &Caller, flags: NotifyFlags) -> Result<()> {
+        caller.check_role(Role::Write).and(caller.check_key(b""))?;
+        self.check_routes()?;
+        let (view, request) = (self.view(), AdminRequest::SetNotifications(flags.0));
+        let deadline = Instant::now() + SETTINGS_TIMEOUT;
+        let attempts =
+            view.masters.iter().map(|master| relay(self, master, Role::Admin, request.clone(), deadline));
+        let mut replies = attempts.collect::<FuturesUnordered<_>>().filter_map(|reply| ready(reply.ok()));
+        let version = match replies.next().await {
+            Some(AdminResponse::Json(version)) => serde_json::from_str(&version).unwrap_or_default(),
+            // Applications must be able to start while the masters are down.
+            _ if view.notify_flags == flags.0 => return Ok(()),
+            _ => {
+                let error = Error::new(ErrorCode::NoQuorum, "the masters did not confirm the setting");
+                return Err(error.hint("retry, or check them with `catstore status`"));
+            }
+        };
+        self.router.spread_settings(version).await;
+        Ok(())
     }
 }
 
@@ -172,6 +205,9 @@ async fn execute(
         AdminRequest::Promote(request) => json(&requests::promote(node, request, deadline).await?),
         AdminRequest::Rebalance(request) => json(&requests::rebalance(node, request, deadline).await?),
         AdminRequest::Drain(request) => json(&requests::drain(node, request, deadline).await?),
+        AdminRequest::SetNotifications(flags) => {
+            json(&requests::set_notifications(node, flags, deadline).await?)
+        }
         AdminRequest::BeginBackup { group } => begin_backup(node, group, deadline).await,
         AdminRequest::ReadBackup { id, position } => {
             let replica = node.replica()?;

@@ -182,6 +182,8 @@ pub enum AdminRequest {
     Rebalance(RebalanceRequest),
     /// Drains a group or a worker. Must be sent to the master leader.
     Drain(DrainRequest),
+    /// Sets [`ClusterView::notify_flags`]. Must be sent to the master leader.
+    SetNotifications(u16),
     /// Makes the leader of a group hold a snapshot for a backup. Any node accepts this.
     BeginBackup {
         /// The group ID.

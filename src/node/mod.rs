@@ -66,7 +66,7 @@ use server::Server;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
@@ -188,6 +188,8 @@ struct RoutingState {
     cursor_key: OnceLock<CursorKey>,
     /// A copy of [`ClusterView::forming`], which every request checks.
     is_forming: AtomicBool,
+    /// A copy of [`ClusterView::notify_flags`], which is shared with the worker's state machine.
+    notify_flags: Arc<AtomicU16>,
     stopping: watch::Receiver<bool>,
 }
 
@@ -310,7 +312,7 @@ impl Node {
             history: replica::HistoryLimits::NONE,
         };
         let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
-        Ok(Node::new(&options.node, role, peers, None))
+        Ok(Node::new(&options.node, role, peers, None, Arc::default()))
     }
 
     fn new_worker(
@@ -336,7 +338,10 @@ impl Node {
             isolates_compiler: true,
         };
         let long = kv::Limits::long(options.node.transactions);
+        let notify_flags = Arc::<AtomicU16>::default();
+        let shared_flags = Arc::clone(&notify_flags);
         let config = move |dir: &DataDir| kv::Config {
+            notify_flags: Arc::clone(&shared_flags),
             max_value,
             long,
             scripts,
@@ -344,10 +349,16 @@ impl Node {
             ..kv::Config::default()
         };
         let role = NodeRole::Worker(Box::new(Worker::new(options, Store::new("worker", replica, config))?));
-        Ok(Node::new(&options.node, role, peers, server))
+        Ok(Node::new(&options.node, role, peers, server, notify_flags))
     }
 
-    fn new(options: &NodeOptions, role: NodeRole, peers: Arc<Peers>, server: Option<Server>) -> Arc<Node> {
+    fn new(
+        options: &NodeOptions,
+        role: NodeRole,
+        peers: Arc<Peers>,
+        server: Option<Server>,
+        notify_flags: Arc<AtomicU16>,
+    ) -> Arc<Node> {
         let (events, pending_events) = channel();
         let (stopping, receiver) = watch::channel(false);
         let state = Arc::new(RoutingState {
@@ -356,6 +367,7 @@ impl Node {
             view: RwLock::default(),
             cursor_key: OnceLock::new(),
             is_forming: AtomicBool::new(false),
+            notify_flags,
             stopping: receiver,
         });
         let weak_state = Arc::downgrade(&state);
@@ -614,6 +626,7 @@ impl Node {
         if is_newer {
             view.set_leaders(&cached.leaders());
             self.state.is_forming.store(view.forming, Ordering::Relaxed);
+            self.state.notify_flags.store(view.notify_flags, Ordering::Relaxed);
             *cached = Arc::new(view);
         }
         is_newer

@@ -23,6 +23,7 @@ mod delete_prefix;
 mod dispatcher;
 mod endpoints;
 mod errors;
+mod follower;
 mod keyspace;
 mod leases;
 mod local;
@@ -34,8 +35,10 @@ mod pubsub;
 mod remote;
 mod request_ids;
 mod routes;
+pub mod script_cache;
 mod script_threads;
 mod serve;
+mod tracking;
 mod upload;
 mod watch;
 
@@ -49,6 +52,7 @@ pub use pipeline::Pipeline;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use request_ids::MAX_RETRIED_PIPELINE_LEN;
 pub use routes::{LocalMember, PeerHints, Routes};
+pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
 pub use upload::Put;
 pub use watch::{WatchOptions, Watcher};
 
@@ -163,6 +167,8 @@ pub struct Router {
     sessions: request_ids::Sessions,
     pubsub: pubsub::PubSub,
     watches: watch::Watches,
+    follower: Arc<follower::Follower>,
+    tracking: Arc<tracking::Tracking>,
     forwards: AtomicU64,
     disk_waits: AtomicU64,
     submitting: AtomicU64,
@@ -194,6 +200,8 @@ impl Router {
             sessions: request_ids::Sessions::new(process_id),
             pubsub: pubsub::PubSub::new(process_id),
             watches: watch::Watches::new(),
+            follower: Arc::default(),
+            tracking: Arc::default(),
             forwards: AtomicU64::new(0),
             disk_waits: AtomicU64::new(0),
             submitting: AtomicU64::new(0),

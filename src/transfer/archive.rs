@@ -165,11 +165,6 @@ impl ArchiveIndex {
 }
 
 impl<W: Write> ArchiveWriter<W> {
-    /// Creates an empty archive.
-    pub fn new(writer: W) -> ArchiveWriter<W> {
-        ArchiveWriter { writer, index: ArchiveIndex::default() }
-    }
-
     /// Writes the headers of an entry. `value_crc` is the CRC-32 of its value. The caller must then write the
     /// value and call [`ArchiveWriter::end_entry`].
     pub fn begin_entry(&mut self, entry: &ArchiveEntry, value_crc: u32) -> io::Result<()> {
@@ -432,7 +427,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn archive(entries: &[(ArchiveEntry, Vec<u8>)]) -> Vec<u8> {
-        let mut archive = ArchiveWriter::new(Vec::new());
+        let mut archive = ArchiveWriter { writer: Vec::new(), index: ArchiveIndex::default() };
         for (entry, value) in entries {
             archive.begin_entry(entry, crc32fast::hash(value)).unwrap();
             archive.write_all(value).unwrap();

@@ -1,17 +1,18 @@
-//! Writes the keys of a cluster to an archive while the cluster keeps serving.
+//! Writes the keys of a cluster to an archive, or in another [`Format`], while the cluster keeps serving.
 //!
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times. A snapshot is
-//! lost with its leader. What was read from it is then discarded, so that an archive never mixes two snapshots.
+//! lost with its leader. What was read from it is then discarded, so that the output never mixes two snapshots.
 
 use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, PartNumber};
-use crate::api::slots::{DATABASE_COUNT, database_prefix, slot};
-use crate::api::{BackupView, CollectionPage, SlotSet};
+use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot, split_database};
+use crate::api::{BackupView, CollectionPage, SlotSet, SlotSpan};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::Piece;
 use crate::kv::dump::export::{Export, ExportPosition, ExportedPiece};
-use crate::kv::dump::{Element, Piece};
+use crate::kv::types::items::Element;
 use crate::store::record::CHUNK_SIZE;
 use crate::{codec, text};
 use indicatif::ProgressBar;
@@ -27,7 +28,39 @@ const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-type Archive = ArchiveWriter<BufWriter<Output>>;
+/// A way to write keys to a file.
+pub trait Format {
+    /// The state of the writer between two keys.
+    type Checkpoint;
+
+    fn checkpoint(&self) -> Self::Checkpoint;
+    /// Continues from `checkpoint`. The output has been cut back to the same point.
+    fn roll_back(&mut self, checkpoint: Self::Checkpoint);
+    /// Writes the next piece of a value. `expires_at_ms` is on this machine's clock.
+    fn write(
+        &mut self,
+        out: &mut dyn Write,
+        piece: ExportedPiece,
+        expires_at_ms: Option<u64>,
+    ) -> io::Result<()>;
+    /// Completes the file.
+    fn finish(self, out: &mut dyn Write) -> io::Result<()>;
+}
+
+/// What a backup holds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Totals {
+    pub keys: u64,
+    /// The approximate size of the values.
+    pub bytes: u64,
+}
+
+/// A file that is being written.
+struct Destination<F> {
+    format: F,
+    out: BufWriter<Output>,
+    totals: Totals,
+}
 
 /// A file writer that limits its impact on a cluster running on the same machine.
 ///
@@ -124,8 +157,10 @@ impl Write for Output {
 /// A backup that is about to be written.
 pub struct Backup<'a> {
     pub client: &'a Client,
-    /// Only the keys with this prefix are written, in every database.
+    /// Only the keys with this prefix are written.
     pub prefix: &'a [u8],
+    /// The database to write, or `None` for all of them.
+    pub database: Option<u8>,
     /// The name of the destination, for error messages.
     pub name: &'a str,
     /// Creates a progress bar from a label and a number of bytes.
@@ -139,20 +174,24 @@ impl Backup<'_> {
     ///
     /// [`ErrorCode::Io`] if the file cannot be written, [`ErrorCode::Corrupt`] if a value is damaged, and the error of
     /// a group that stays unavailable.
-    pub fn write(&self, file: File, can_truncate: bool) -> Result<(File, ArchiveIndex)> {
+    pub fn write<F: Format>(&self, format: F, file: File, can_truncate: bool) -> Result<(File, Totals)> {
         let write_error = |error| self.write_error(error);
         let output = Output { target: ThrottledFile::new(file), can_truncate, group_start: 0, spool: None };
-        let mut archive = ArchiveWriter::new(BufWriter::with_capacity(1 << 20, output));
-        let (mut missing, mut snapshots) = (SlotSet::all(), 0);
+        let mut to =
+            Destination { format, out: BufWriter::with_capacity(1 << 20, output), totals: Totals::default() };
+        let only_slot =
+            self.database.and_then(database_slot).map(|slot| SlotSpan { first: slot, last: slot });
+        let (mut missing, mut snapshots) =
+            (only_slot.map_or_else(SlotSet::all, |span| SlotSet::from_spans([span])), 0);
         while !missing.is_empty() {
-            let before = archive.index;
-            archive.writer.get_mut().begin_group().map_err(write_error)?;
+            let (checkpoint, before) = (to.format.checkpoint(), to.totals);
+            to.out.get_mut().begin_group().map_err(write_error)?;
             let (group, snapshot) = self.take_snapshot(&missing)?;
             snapshots += 1;
-            let written = self.write_group(group, &snapshot, &missing, &mut archive);
+            let written = self.write_group(group, &snapshot, &missing, &mut to);
             self.client.end_backup(&snapshot);
-            let flushed = archive.flush().map_err(write_error);
-            let output = archive.writer.get_mut();
+            let flushed = to.out.flush().map_err(write_error);
+            let output = to.out.get_mut();
             match written {
                 Ok(slots) => {
                     flushed.and_then(|()| output.drain_spool().map_err(write_error))?;
@@ -161,24 +200,24 @@ impl Backup<'_> {
                 Err(error) if !is_transient(&error) || snapshots == MAX_SNAPSHOTS => return Err(error),
                 Err(error) => {
                     flushed?;
-                    if !output.discard_group().map_err(write_error)? && archive.index != before {
+                    if !output.discard_group().map_err(write_error)? && to.totals != before {
                         return Err(error.hint(
                             "the group cannot be read again, because it did not fit into $TMPDIR; \
                              write to a file, or set TMPDIR to a directory with more free space",
                         ));
                     }
                     log::info!("retrying the backup of a group: {error}");
-                    archive.index = before;
+                    to.format.roll_back(checkpoint);
+                    to.totals = before;
                     // This gives the group time to elect a leader.
                     std::thread::sleep(RETRY_DELAY);
                     self.client.cluster()?;
                 }
             }
         }
-        let index = archive.index;
-        let file =
-            archive.finish(wall_clock_ms() / 1000).and_then(|writer| Ok(writer.into_inner()?.target.file));
-        Ok((file.map_err(write_error)?, index))
+        let Destination { format, mut out, totals } = to;
+        let file = format.finish(&mut out).and_then(|()| Ok(out.into_inner()?.target.file));
+        Ok((file.map_err(write_error)?, totals))
     }
 
     /// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
@@ -204,7 +243,7 @@ impl Backup<'_> {
         group: u32,
         snapshot: &BackupView,
         missing: &SlotSet,
-        archive: &mut Archive,
+        to: &mut Destination<impl Format>,
     ) -> Result<SlotSet> {
         // The intersection of the missing slots and those in the snapshot.
         let slots = missing.difference(&missing.difference(&snapshot.slots));
@@ -212,18 +251,32 @@ impl Backup<'_> {
             return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
         }
         let (bar, now) = ((self.progress)(&format!("group {group}"), snapshot.bytes), wall_clock_ms());
-        let mut value = ValueWriter::default();
-        // Without a prefix, a single pass covers all databases.
-        for database in 0..if self.prefix.is_empty() { 1 } else { DATABASE_COUNT } {
+        let mut check = ValueCheck::default();
+        let databases = match self.database {
+            Some(database) => database..database + 1,
+            // Without a prefix, a single pass covers all databases.
+            None => 0..if self.prefix.is_empty() { 1 } else { DATABASE_COUNT },
+        };
+        for database in databases {
             let mut next = Some(ExportPosition::start([&database_prefix(database), self.prefix].concat()));
             while let Some(position) = next {
                 let export = self.fetch(snapshot, &position)?;
                 for piece in export.pieces {
                     let is_live = piece.expires.is_none_or(|at| at > snapshot.clock);
-                    if is_live && slots.contains(slot(&piece.info.key)) {
-                        bar.inc(piece.piece.size() as u64);
+                    let is_selected =
+                        self.database.is_none_or(|only| only == split_database(&piece.info.key).0);
+                    if is_live && is_selected && slots.contains(slot(&piece.info.key)) {
+                        let size = piece.piece.size() as u64;
+                        bar.inc(size);
+                        check.add(&piece)?;
+                        to.totals = Totals {
+                            keys: to.totals.keys + u64::from(piece.is_last),
+                            bytes: to.totals.bytes + size,
+                        };
                         let expires_at_ms = piece.expires.map(|at| now.saturating_add(at - snapshot.clock));
-                        self.write_piece(&mut value, piece, expires_at_ms, archive)?;
+                        to.format
+                            .write(&mut to.out, piece, expires_at_ms)
+                            .map_err(|error| self.write_error(error))?;
                     }
                 }
                 next = export.next;
@@ -239,36 +292,6 @@ impl Backup<'_> {
         codec::decode(&bytes.into()).map_err(malformed)
     }
 
-    /// Writes the next piece of `value`. After the last one, checks that the value is complete.
-    fn write_piece(
-        &self,
-        value: &mut ValueWriter,
-        piece: ExportedPiece,
-        expires_at_ms: Option<u64>,
-        archive: &mut Archive,
-    ) -> Result<()> {
-        let ExportedPiece { length, checksum, is_last, .. } = piece;
-        let entry = ArchiveEntry {
-            key: piece.info.key.clone(),
-            content_type: piece.info.content_type.clone(),
-            modified_secs: piece.modified / 1000,
-            expires_at_ms,
-            size: length,
-            part: None,
-            is_block_string: piece.info.is_block_string,
-        };
-        value.write(&entry, piece, archive).map_err(|error| self.write_error(error))?;
-        if is_last {
-            let written = std::mem::take(value);
-            if written.length != length || checksum.is_some_and(|checksum| checksum != written.crc.finalize())
-            {
-                let detail = format!("the value of {} is incomplete or corrupt", text::escape(&entry.key));
-                return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
-            }
-        }
-        Ok(())
-    }
-
     fn write_error(&self, error: io::Error) -> Error {
         Error::new(ErrorCode::Io, format!("cannot write {}", self.name)).cause(error)
     }
@@ -279,54 +302,128 @@ fn is_transient(error: &Error) -> bool {
     error.is_transient() || error.code() == ErrorCode::NotFound
 }
 
+/// Checks that the pieces of a value add up to it.
+#[derive(Default)]
+struct ValueCheck {
+    /// The number of bytes or elements so far.
+    length: u64,
+    crc: crc32fast::Hasher,
+}
+
+impl ValueCheck {
+    fn add(&mut self, piece: &ExportedPiece) -> Result<()> {
+        match &piece.piece {
+            Piece::Bytes(bytes) => {
+                self.length += bytes.len() as u64;
+                self.crc.update(bytes);
+            }
+            Piece::Items(items) => {
+                self.length += items.iter().filter(|Element(item)| item.is_element()).count() as u64
+            }
+        }
+        if piece.is_last {
+            let ValueCheck { length, crc } = std::mem::take(self);
+            if length != piece.length || piece.checksum.is_some_and(|checksum| checksum != crc.finalize()) {
+                let detail =
+                    format!("the value of {} is incomplete or corrupt", text::escape(&piece.info.key));
+                return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The format of [`super::archive`].
+#[derive(Default)]
+pub struct Archive {
+    index: ArchiveIndex,
+    value: ValueWriter,
+}
+
+impl Format for Archive {
+    type Checkpoint = ArchiveIndex;
+
+    fn checkpoint(&self) -> ArchiveIndex {
+        self.index
+    }
+
+    fn roll_back(&mut self, index: ArchiveIndex) {
+        *self = Archive { index, ..Archive::default() };
+    }
+
+    fn write(
+        &mut self,
+        out: &mut dyn Write,
+        piece: ExportedPiece,
+        expires_at_ms: Option<u64>,
+    ) -> io::Result<()> {
+        let (mut archive, is_last) = (ArchiveWriter { writer: out, index: self.index }, piece.is_last);
+        self.value.write(piece, expires_at_ms, &mut archive)?;
+        self.index = archive.index;
+        if is_last {
+            self.value = ValueWriter::default();
+        }
+        Ok(())
+    }
+
+    fn finish(self, out: &mut dyn Write) -> io::Result<()> {
+        ArchiveWriter { writer: out, index: self.index }.finish(wall_clock_ms() / 1000).map(drop)
+    }
+}
+
 /// Writes the pieces of one value to an archive.
 #[derive(Default)]
 struct ValueWriter {
     pieces: u64,
-    /// The number of bytes or elements so far.
-    length: u64,
-    crc: crc32fast::Hasher,
     /// A string whose checksum is not known in advance. The archive needs the checksum before the value.
-    held: Option<SpooledTempFile>,
+    held: Option<(SpooledTempFile, crc32fast::Hasher)>,
 }
 
 impl ValueWriter {
     fn write(
         &mut self,
-        entry: &ArchiveEntry,
         exported: ExportedPiece,
-        archive: &mut Archive,
+        expires_at_ms: Option<u64>,
+        archive: &mut ArchiveWriter<impl Write>,
     ) -> io::Result<()> {
-        let ExportedPiece { info, version, length, checksum, piece, is_last, .. } = exported;
+        let ExportedPiece { info, version, modified, length, checksum, piece, is_last, .. } = exported;
+        let entry = ArchiveEntry {
+            key: info.key,
+            content_type: info.content_type,
+            modified_secs: modified / 1000,
+            expires_at_ms,
+            size: length,
+            part: None,
+            is_block_string: info.is_block_string,
+        };
         self.pieces += 1;
         let bytes = match piece {
             Piece::Bytes(bytes) => bytes,
             Piece::Items(items) => {
-                let items: Vec<_> = items.into_iter().map(|Element(item)| item).collect();
-                self.length += items.iter().filter(|item| item.is_element()).count() as u64;
+                let items = items.into_iter().map(|Element(item)| item).collect();
                 let page = CollectionPage { key_type: info.key_type, version, length, items, cursor: None };
                 let json = serde_json::to_vec(&page)?;
                 let (size, part) = (json.len() as u64, Some(PartNumber { number: self.pieces, is_last }));
-                archive.begin_entry(&ArchiveEntry { size, part, ..entry.clone() }, crc32fast::hash(&json))?;
+                archive.begin_entry(&ArchiveEntry { size, part, ..entry }, crc32fast::hash(&json))?;
                 return archive.write_all(&json).and_then(|()| archive.end_entry(size));
             }
         };
-        self.length += bytes.len() as u64;
-        self.crc.update(&bytes);
         if let Some(checksum) = checksum {
             if self.pieces == 1 {
-                archive.begin_entry(entry, checksum)?;
+                archive.begin_entry(&entry, checksum)?;
             }
             archive.write_all(&bytes)?;
         } else {
-            let held = self.held.get_or_insert_with(|| tempfile::spooled_tempfile(CHUNK_SIZE));
+            let (held, crc) =
+                self.held.get_or_insert_with(|| (tempfile::spooled_tempfile(CHUNK_SIZE), Default::default()));
             held.write_all(&bytes).map_err(|error| io::Error::other(format!("in $TMPDIR: {error}")))?;
+            crc.update(&bytes);
             if is_last {
-                archive.begin_entry(entry, self.crc.clone().finalize())?;
+                archive.begin_entry(&entry, crc.clone().finalize())?;
                 held.rewind().and_then(|()| io::copy(held, archive))?;
             }
         }
-        if is_last { archive.end_entry(self.length) } else { Ok(()) }
+        if is_last { archive.end_entry(length) } else { Ok(()) }
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Every load has a request ID, so the client library can retry it without applying it twice.
 
-use crate::api::slots::slot;
+use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::clock::wall_clock_ms;
@@ -14,7 +14,8 @@ use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Expiry;
 use crate::kv::dump::load::LoadStep;
-use crate::kv::dump::{Element, KeyInfo, MAX_ENTRY_FIELDS, Piece};
+use crate::kv::dump::{KeyInfo, Piece};
+use crate::kv::types::items::{Element, MAX_ENTRY_FIELDS};
 use crate::store::record::CHUNK_SIZE;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -263,6 +264,18 @@ impl<'a> Loader<'a> {
     }
 }
 
+/// Returns the stored form of a key from Redis, or why it cannot be stored.
+pub fn redis_key(database: u8, name: &[u8]) -> Result<Vec<u8>, String> {
+    let key = stored_key(database, name);
+    if key.len() > MAX_KEY_LEN {
+        Err(format!("keys must be at most {} bytes long", MAX_KEY_LEN + name.len() - key.len()))
+    } else if split_database(&key) != (database, name) {
+        Err("it starts with a prefix that is reserved for other databases".to_owned())
+    } else {
+        Ok(key)
+    }
+}
+
 /// Returns the reason if a write was rejected, and fails if other writes would fail too.
 fn rejection(result: Result<()>) -> Result<Option<String>> {
     let Err(error) = result else { return Ok(None) };
@@ -322,7 +335,7 @@ fn spool_error(error: io::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::slots::{database_prefix, split_database};
+    use crate::api::slots::database_prefix;
 
     #[test]
     fn staging_key_shares_the_slot_and_the_database_of_its_key() {

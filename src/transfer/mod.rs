@@ -7,10 +7,12 @@
 //! |---|---|---|
 //! | `backup` | the snapshots of the groups | an [`archive`] |
 //! | `restore` | an [`archive`] | the [`loader`] |
-//! | `import` | a [`redis`] server | the [`loader`] |
+//! | `export` | the snapshots of the groups | an [`rdb`] file |
+//! | `import` | a [`redis`] server or an [`rdb`] file | the [`loader`] |
 
 pub mod archive;
 pub mod backup;
 pub mod loader;
+pub mod rdb;
 pub mod redis;
 pub mod restore;

@@ -2,7 +2,7 @@
 
 use super::archive::{self, ArchiveEntry, ArchiveIndex, EntryReader};
 use super::loader::{Incoming, Loader, Rejection};
-use crate::api::slots::{database_prefix, split_database};
+use crate::api::slots::{split_database, stored_key};
 use crate::api::{CollectionPage, KeyType};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -92,7 +92,7 @@ pub fn restore(
 fn key_info(entry: &ArchiveEntry, key_type: KeyType, into: &[u8]) -> KeyInfo {
     let (database, name) = split_database(&entry.key);
     KeyInfo {
-        key: [&database_prefix(database), into, name].concat(),
+        key: stored_key(database, &[into, name].concat()),
         key_type,
         content_type: entry.content_type.clone(),
         is_block_string: entry.is_block_string,

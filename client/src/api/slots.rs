@@ -29,10 +29,21 @@ pub fn database_prefix(database: u8) -> Vec<u8> {
     if database == 0 { Vec::new() } else { [&DATABASE_MARKER[..], &[database]].concat() }
 }
 
+/// Returns the stored form of the key `name` in a Redis database. It is never empty: the empty name in database 0 is
+/// stored as the marker followed by a zero.
+pub fn stored_key(database: u8, name: &[u8]) -> Vec<u8> {
+    if database == 0 && !name.is_empty() {
+        name.to_vec()
+    } else {
+        [&DATABASE_MARKER[..], &[database], name].concat()
+    }
+}
+
 /// Splits a stored key into its Redis database and its name within that database.
 pub fn split_database(key: &[u8]) -> (u8, &[u8]) {
     match key.strip_prefix(&DATABASE_MARKER) {
         Some([database @ 1..DATABASE_COUNT, name @ ..]) => (*database, name),
+        Some([0]) => (0, &[]),
         _ => (0, key),
     }
 }

@@ -32,6 +32,9 @@ pub struct ClusterView {
     /// rejected.
     #[serde(default)]
     pub split_transactions: bool,
+    /// The Redis setting `notify-keyspace-events`, with one bit for each letter. 0 turns notifications off.
+    #[serde(default)]
+    pub notify_flags: u16,
     /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
     #[serde(default)]
     pub forming: bool,

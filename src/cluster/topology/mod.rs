@@ -96,6 +96,8 @@ pub struct Settings {
     /// Whether a Redis `MULTI` that spans groups is executed per group, without atomicity, instead of being
     /// rejected.
     pub split_transactions: bool,
+    /// See [`ClusterView::notify_flags`].
+    pub notify_flags: u16,
 }
 
 impl Default for Settings {
@@ -106,6 +108,7 @@ impl Default for Settings {
             rebalance: true,
             move_rate: None,
             split_transactions: false,
+            notify_flags: 0,
         }
     }
 }
@@ -504,6 +507,7 @@ impl Topology {
             next_migration_id: self.next_migration_id.max(1),
             move_rate: self.settings.move_rate,
             split_transactions: self.settings.split_transactions,
+            notify_flags: self.settings.notify_flags,
             forming: self.forming.is_some(),
         }
     }

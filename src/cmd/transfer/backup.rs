@@ -1,12 +1,13 @@
-//! `catstore backup`: writes all keys to an archive.
+//! `catstore backup` writes all keys to an archive, and `catstore export` to an RDB file.
 
 use crate::cmd::keys::get;
-use crate::cmd::options::{ClientArgs, arg_bytes};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::lower_thread_priority;
 use crate::text;
-use crate::transfer::backup::Backup;
+use crate::transfer::backup::{Archive, Backup, Format};
+use crate::transfer::rdb::RdbFile;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
@@ -26,16 +27,51 @@ pub struct Args {
     client: ClientArgs,
 }
 
+/// Arguments of `catstore export`.
+#[derive(Debug, clap::Args)]
+pub struct ExportArgs {
+    /// RDB file to write; an existing file is replaced atomically. Use `-` for standard output
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Export only this database [default: all of them]
+    #[arg(long, value_name = "N", value_parser = parse_database)]
+    db: Option<u8>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
 impl Args {
     /// Writes the archive.
     pub fn run(self) -> Result<()> {
-        let Some(path) = self.file.as_deref().filter(|path| *path != "-") else {
+        let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), database: None };
+        keys.save(Archive::default(), self.file.as_deref())
+    }
+}
+
+impl ExportArgs {
+    /// Writes the RDB file.
+    pub fn run(self) -> Result<()> {
+        Keys { client: &self.client, prefix: &[], database: self.db }
+            .save(RdbFile::default(), Some(&self.file))
+    }
+}
+
+/// The keys to write.
+struct Keys<'a> {
+    client: &'a ClientArgs,
+    prefix: &'a [u8],
+    database: Option<u8>,
+}
+
+impl Keys<'_> {
+    fn save(&self, format: impl Format, path: Option<&Path>) -> Result<()> {
+        let Some(path) = path.filter(|path| *path != "-") else {
             if output::is_terminal() {
                 return Err(Error::new(ErrorCode::Usage, "refusing to write an archive to a terminal")
                     .hint("specify a file, or redirect the output"));
             }
             let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(write_error("standard output"))?;
-            return self.write(stdout.into(), false, "standard output").map(drop);
+            return self.write(format, stdout.into(), false, "standard output").map(drop);
         };
         let (name, target) = (path.display().to_string(), std::path::absolute(path));
         let target = target.and_then(|target| match std::fs::metadata(&target) {
@@ -45,19 +81,25 @@ impl Args {
         let target = target.map_err(write_error(&name))?;
         let (file, temp_path) = get::create_sibling_temp_file(&target, 0o600).map_err(write_error(&name))?;
         signals::remove_on_signal(&temp_path)?;
-        let file = self.write(file, true, &name)?;
+        let file = self.write(format, file, true, &name)?;
         file.sync_all().map_err(write_error(&name))?;
         temp_path.persist(&target).map_err(|error| write_error(&name)(error.error))?;
         let dir = File::open(target.parent().unwrap_or(&target));
         dir.and_then(|dir| dir.sync_all()).map_err(write_error(&name))
     }
 
-    fn write(&self, file: File, can_truncate: bool, name: &str) -> Result<File> {
+    fn write(&self, format: impl Format, file: File, can_truncate: bool, name: &str) -> Result<File> {
         let client = &self.client.connect_patiently()?;
         lower_thread_priority();
-        let backup = Backup { client, prefix: arg_bytes(&self.prefix), name, progress: progress::bytes_bar };
-        let (file, index) = backup.write(file, can_truncate)?;
-        let (keys, bytes) = (text::pluralize(index.keys, "key"), text::format_bytes(index.bytes));
+        let backup = Backup {
+            client,
+            prefix: self.prefix,
+            database: self.database,
+            name,
+            progress: progress::bytes_bar,
+        };
+        let (file, totals) = backup.write(format, file, can_truncate)?;
+        let (keys, bytes) = (text::pluralize(totals.keys, "key"), text::format_bytes(totals.bytes));
         output::eprint_if_terminal(format!("{name}: {keys}, {bytes}"));
         Ok(file)
     }

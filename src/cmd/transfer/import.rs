@@ -1,12 +1,11 @@
-//! `catstore import redis://HOST:PORT`: copies the keys of a running Redis server.
+//! `catstore import`: copies the keys of an RDB file, or of a running Redis server.
 //!
-//! The keys are read with ordinary commands rather than `DUMP` or `SYNC`. This works with Redis 6.2 and later,
-//! including hosted services, but it means that the copy is not a point-in-time snapshot. The keys are therefore
+//! The keys of a server are read with ordinary commands rather than `DUMP` or `SYNC`. This works with Redis 6.2 and
+//! later, including hosted services, but it means that the copy is not a point-in-time snapshot. The keys are therefore
 //! read a second time, to check that they have not changed.
 
 use crate::api::KeyType;
-use crate::api::slots::{DATABASE_COUNT, database_prefix, split_database};
-use crate::client::MAX_KEY_LEN;
+use crate::api::slots::{DATABASE_COUNT, split_database, stored_key};
 use crate::clock::wall_clock_ms;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
@@ -14,12 +13,16 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::{KeyInfo, Piece};
 use crate::kv::glob;
 use crate::text;
-use crate::transfer::loader::{Incoming, Loader, Rejection};
+use crate::transfer::loader::{Incoming, Loader, Rejection, redis_key};
+use crate::transfer::rdb;
 use crate::transfer::redis::ledger::{Digest, Expiry, Ledger};
 use crate::transfer::redis::source::{Location, Quota, ReadError, SCAN_KEYS, Source};
 use indicatif::ProgressBar;
 use std::ffi::OsString;
 use std::fmt;
+use std::fs::File;
+use std::io::{self, BufReader, Seek as _};
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -29,20 +32,18 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 const MAX_ATTEMPTS: usize = 3;
 /// Maximum number of steps for matching one name against the pattern.
 const MAX_MATCH_STEPS: u64 = 16 << 20;
-/// Redis stores a HyperLogLog as a string that starts with these bytes.
-const HYPERLOGLOG_MAGIC: &[u8] = b"HYLL";
 
 /// Arguments of `catstore import`.
 #[derive(clap::Args)]
 pub struct Args {
-    /// Redis server, as `redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]`, or rediss:// for TLS. The password may also be
-    /// in $REDISCLI_AUTH
-    #[arg(value_name = "URL")]
+    /// RDB file (`-` for standard input), or Redis server as `redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]`, or
+    /// rediss:// for TLS. The password may also be in $REDISCLI_AUTH
+    #[arg(value_name = "FILE|URL")]
     url: String,
     /// Import only keys that match this glob-style pattern
     #[arg(long = "match", value_name = "PATTERN")]
     pattern: Option<OsString>,
-    /// Database to write to [default: the database in the URL]
+    /// For a file, the only database to import. For a server, the database to write to [default: that in the URL]
     #[arg(long, value_name = "N", value_parser = parse_database)]
     db: Option<u8>,
     /// Do not check whether the keys changed during the import, which can lose or duplicate data
@@ -68,9 +69,41 @@ impl fmt::Debug for Args {
 impl Args {
     /// Imports the keys and prints how many were imported.
     pub fn run(self) -> Result<()> {
-        if self.url.ends_with(".rdb") && !self.url.contains("://") {
-            return Err(rdb_error());
-        }
+        if self.url.contains("://") { self.import_server() } else { self.import_file() }
+    }
+
+    fn import_file(&self) -> Result<()> {
+        let (started, (mut file, length)) = (Instant::now(), open_seekable(&self.url)?);
+        let selection = rdb::Selection { database: self.db, pattern: self.pattern.as_deref().map(arg_bytes) };
+        let read = |file: &File, label, loader: Option<&mut Loader<'_>>, reports: bool| {
+            let bar = progress::bytes_bar(label, length);
+            let report = |problem| {
+                if reports {
+                    bar.suspend(|| output::eprint_line(problem));
+                }
+            };
+            rdb::import(BufReader::with_capacity(1 << 20, bar.wrap_read(file)), selection, loader, &report)
+        };
+        let (verb, imported) = if self.dry_run {
+            ("would import", read(&file, "checking", None, true)?)
+        } else {
+            let client = self.client.connect()?;
+            let mut loader = Loader::new(&client)?;
+            // The checksum is at the end.
+            read(&file, "checking", None, false).map_err(|error| error.context("nothing was imported"))?;
+            file.rewind().map_err(unreadable_file)?;
+            let imported = read(&file, "importing", Some(&mut loader), true);
+            ("imported", imported.map_err(|error| error.context("the import is incomplete"))?)
+        };
+        let rdb::Imported { keys, expired, problems } = imported;
+        let (keys, seconds) = (text::pluralize(keys, "key"), started.elapsed().as_secs_f64());
+        let skipped = if expired > 0 { format!("; skipped {expired} expired") } else { String::new() };
+        let printed = output::write(format!("{verb} {keys} in {seconds:.1}s{skipped}\n").as_bytes());
+        let detail = format!("{} could not be imported", text::pluralize(problems, "item"));
+        if problems > 0 { Err(Error::new(ErrorCode::Conflict, detail)) } else { printed }
+    }
+
+    fn import_server(&self) -> Result<()> {
         let mut location = Location::parse(&self.url)?;
         let variable = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
         location.password = location.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
@@ -85,13 +118,12 @@ impl Args {
         let (started, pattern) = (Instant::now(), self.pattern.as_deref().map(arg_bytes));
         let mut import = Import {
             loader,
-            prefix: database_prefix(database),
+            database,
             pattern,
             ledger: Ledger::default(),
             bar: ProgressBar::hidden(),
             read: 0,
             failed: 0,
-            has_hyperloglog: false,
         };
         let writes_before = source.write_count(location.database)?;
         let result = import.read_all(&mut source);
@@ -117,8 +149,50 @@ impl Args {
             });
             checked.map_err(|error| if import.failed > 0 { error.context(&failed) } else { error })?;
         }
-        if import.failed > 0 { Err(Error::new(ErrorCode::Conflict, failed)) } else { printed }
+        if import.failed > 0 {
+            return Err(Error::new(ErrorCode::Conflict, failed));
+        }
+        match source.hashes_with_field_ttls(location.database)? {
+            0 => printed,
+            count => {
+                let detail = format!(
+                    "the TTLs of hash fields are not imported, and {count} of the database's hashes have them"
+                );
+                Err(Error::new(ErrorCode::Conflict, detail)
+                    .hint("import an RDB file, which names these keys and skips them"))
+            }
+        }
     }
+}
+
+/// Opens a file, or standard input for `-`, and returns it with its length. A pipe is copied to a temporary file.
+fn open_seekable(path: &str) -> Result<(File, u64)> {
+    let opened =
+        if path == "-" { io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { File::open(path) };
+    let mut file = opened.map_err(unreadable_file)?;
+    let metadata = file.metadata().map_err(unreadable_file)?;
+    if metadata.is_dir() {
+        return Err(unreadable_file(io::ErrorKind::IsADirectory.into()));
+    }
+    if metadata.is_file() {
+        return Ok((file, metadata.len()));
+    }
+    let copied = tempfile::tempfile().and_then(|mut copy| {
+        let length = io::copy(&mut file, &mut copy)?;
+        copy.rewind().map(|()| (copy, length))
+    });
+    copied.map_err(|error| {
+        Error::new(ErrorCode::Io, "cannot copy the input to a temporary file")
+            .cause(error)
+            .hint("set TMPDIR to a directory with more free space")
+    })
+}
+
+/// The name is omitted, because it may be a mistyped URL with a password.
+fn unreadable_file(error: io::Error) -> Error {
+    Error::new(ErrorCode::Usage, "cannot read the RDB file")
+        .cause(error)
+        .hint("give a file, or a redis:// URL")
 }
 
 /// Fails if the source executed writes that `are_to_imported_keys`, although both passes read the same.
@@ -144,26 +218,18 @@ fn changed_error(evidence: &str) -> Error {
     )
 }
 
-/// Returns the error for an attempt to read a Redis snapshot file.
-pub(super) fn rdb_error() -> Error {
-    Error::new(ErrorCode::Usage, "catstore cannot read Redis RDB files")
-        .hint("load the file into redis-server, then run `catstore import redis://HOST:PORT`")
-}
-
 /// The state of a running import.
 struct Import<'a> {
     /// `None` in a dry run, and in the second pass.
     loader: Option<Loader<'a>>,
-    /// The prefix of the destination database.
-    prefix: Vec<u8>,
+    /// The database to write to.
+    database: u8,
     pattern: Option<&'a [u8]>,
     ledger: Ledger,
     bar: ProgressBar,
     /// The number of keys that were read completely.
     read: u64,
     failed: u64,
-    /// Whether a HyperLogLog has been seen. Only the first one is reported.
-    has_hyperloglog: bool,
 }
 
 impl Import<'_> {
@@ -187,7 +253,7 @@ impl Import<'_> {
             quota.charge(count).map_err(|reason| Error::new(ErrorCode::Io, reason))?;
             names.retain(|name| self.check_name(name));
             for names in names.chunks(2 * SCAN_KEYS) {
-                for name in source.read_small(names, |name, key_type, piece, expiry| {
+                for name in source.read_many(names, |name, key_type, piece, expiry| {
                     self.store(name, key_type, piece, expiry)
                 })? {
                     self.copy_large(source, &name)?;
@@ -222,12 +288,9 @@ impl Import<'_> {
 
     /// Returns whether a key with this name was asked for and can be stored. If not, it is reported as failed.
     fn check_name(&mut self, name: &[u8]) -> bool {
-        let max_length = MAX_KEY_LEN - self.prefix.len();
         let matches = |pattern| glob::limited_to(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
-        if !(1..=max_length).contains(&name.len()) {
-            self.report(name, &format!("keys must be 1 to {max_length} bytes long"));
-        } else if self.prefix.is_empty() && split_database(name).0 != 0 {
-            self.report(name, "it starts with a prefix that is reserved for other databases");
+        if let Err(reason) = redis_key(self.database, name) {
+            self.report(name, &reason);
         } else if !self.pattern.is_none_or(matches) {
             self.report(name, "Redis listed it although it does not match the pattern");
         } else {
@@ -239,7 +302,7 @@ impl Import<'_> {
     fn begin(&self, name: &[u8], key_type: KeyType) -> (Incoming, Digest) {
         // Redis can modify any string in place.
         let info = KeyInfo {
-            key: [&self.prefix, name].concat(),
+            key: stored_key(self.database, name),
             key_type,
             is_block_string: true,
             ..KeyInfo::default()
@@ -266,15 +329,6 @@ impl Import<'_> {
 
     /// Copies a key whose whole value is `piece`.
     fn store(&mut self, name: &[u8], key_type: KeyType, piece: Piece, expiry: Option<Expiry>) -> Result<()> {
-        let is_hyperloglog = matches!(&piece, Piece::Bytes(value) if value.starts_with(HYPERLOGLOG_MAGIC));
-        if is_hyperloglog && !std::mem::replace(&mut self.has_hyperloglog, true) {
-            let note = format!(
-                "note: \"{}\" looks like a HyperLogLog; such keys are copied as plain strings, and catstore \
-                 has no PFADD or PFCOUNT",
-                text::escape(name)
-            );
-            self.bar.suspend(|| output::eprint_line(note));
-        }
         let mut copy = self.begin(name, key_type);
         self.add(&mut copy, piece)?;
         self.finish(name, copy, expiry)

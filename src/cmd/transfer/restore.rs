@@ -1,6 +1,5 @@
 //! `catstore restore`: loads an archive into any cluster.
 
-use super::import;
 use crate::cmd::options::{ClientArgs, arg_bytes};
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
@@ -45,8 +44,12 @@ impl Args {
         let mut reader = BufReader::with_capacity(1 << 20, bar.wrap_read(file));
         // Detect Redis RDB files. A valid archive cannot match, because it starts with a PAX header rather than a
         // key name.
-        if reader.fill_buf().map_err(read_error)?.starts_with(b"REDIS") {
-            return Err(import::rdb_error());
+        if let [b'R', b'E', b'D', b'I', b'S', ..] | [b'V', b'A', b'L', b'K', b'E', b'Y', ..] =
+            reader.fill_buf().map_err(read_error)?
+        {
+            return Err(
+                Error::new(ErrorCode::Usage, format!("{name} is an RDB file")).hint("use `catstore import`")
+            );
         }
         let report = |Rejection { key, reason }: &Rejection| {
             bar.suspend(|| {

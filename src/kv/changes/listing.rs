@@ -93,7 +93,15 @@ impl InitialListing {
             .map(|entry| {
                 let (key, value_type, version) = (entry.key, entry.value_type, entry.version);
                 let (size, value) = (entry.size, entry.value);
-                Arc::new(KeyChange { kind: ChangeKind::Put, key, value_type, version, size, value })
+                Arc::new(KeyChange {
+                    kind: ChangeKind::Put,
+                    key,
+                    value_type,
+                    version,
+                    size,
+                    value,
+                    origin: None,
+                })
             })
             .collect()
     }

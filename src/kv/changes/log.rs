@@ -8,13 +8,14 @@ use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
 use crate::kv::model::migrations::Source;
-use crate::kv::model::{Outcome, Reply};
+use crate::kv::model::{Notification, Outcome, Reply};
 use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
 use crate::replica::parse_payload;
 use crate::store::keys;
 use crate::store::record::{self, ValueType};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// A batch ends once its records use approximately this many bytes of memory.
@@ -91,6 +92,7 @@ pub enum FeedRecord {
     },
     /// Keys have changed in a way that is not described by individual records.
     Reset(ResetReason),
+    Notification(Arc<Notification>),
 }
 
 impl FeedRecord {
@@ -98,6 +100,7 @@ impl FeedRecord {
     pub fn weight(&self) -> usize {
         match self {
             FeedRecord::Change(change) => change.weight(),
+            FeedRecord::Notification(notification) => notification.weight(),
             _ => size_of::<(FeedPosition, FeedRecord)>(),
         }
     }
@@ -132,23 +135,26 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     for (index, payload) in entries {
         let body = if payload.is_empty() { &[][..] } else { parse_payload(payload, entry::FORMAT)?.1 };
         let mut next = FeedPosition { index: *index, offset: 0 };
+        let mut origin = None;
         for item in entry::items(body) {
-            let Some(found) = find_record(item?) else { continue };
+            let Some(found) = find_record(item?, &mut origin) else { continue };
             let position = next;
             next = next.successor();
             let record = match found {
                 _ if position < query.from => continue,
+                Found::Other(FeedRecord::Notification(_))
+                    if query.filter.as_ref().is_some_and(|filter| !filter.is_complete) =>
+                {
+                    continue;
+                }
                 Found::Other(record) => record,
                 Found::Write { key, .. } if query.filter.as_ref().is_some_and(|keys| !keys.matches(key)) => {
                     continue;
                 }
-                Found::Write { key, mutation, change } => FeedRecord::Change(Arc::new(decode_change(
-                    snapshot,
-                    key,
-                    mutation,
-                    change,
-                    query.max_value,
-                )?)),
+                Found::Write { key, mutation, change } => {
+                    let change = decode_change(snapshot, key, mutation, change, query.max_value)?;
+                    FeedRecord::Change(Arc::new(KeyChange { origin, ..change }))
+                }
             };
             weight += record.weight();
             batch.records.push((position, record));
@@ -167,7 +173,8 @@ enum Found<'a> {
     Other(FeedRecord),
 }
 
-fn find_record(item: EntryItem<'_>) -> Option<Found<'_>> {
+/// Also keeps `origin` up to date with the transaction that the item belongs to.
+fn find_record<'a>(item: EntryItem<'a>, origin: &mut Option<NonZeroU64>) -> Option<Found<'a>> {
     Some(Found::Other(match item {
         EntryItem::Write { row, mutation, change } => {
             return Some(Found::Write { change: change?, key: keys::record_key(row)?, mutation });
@@ -180,7 +187,18 @@ fn find_record(item: EntryItem<'_>) -> Option<Found<'_>> {
         EntryItem::Instruction(Instruction::Released { migration, to, is_empty }) => {
             FeedRecord::Released { migration, to, is_empty }
         }
-        EntryItem::Instruction(_) | EntryItem::Transaction => return None,
+        EntryItem::Instruction(Instruction::Notify(notification)) => {
+            FeedRecord::Notification(Arc::new(notification))
+        }
+        EntryItem::Instruction(Instruction::Origin(number)) => {
+            *origin = Some(number);
+            return None;
+        }
+        EntryItem::Transaction => {
+            *origin = None;
+            return None;
+        }
+        EntryItem::Instruction(_) => return None,
     }))
 }
 
@@ -196,7 +214,15 @@ fn decode_change(
     let key = Blob::from(key.to_vec());
     if let Change::Removed { expired, value_type, version } = change {
         let kind = if expired { ChangeKind::Expire } else { ChangeKind::Delete };
-        return Ok(KeyChange { kind, key, value_type: visible(value_type), version, size: 0, value: None });
+        return Ok(KeyChange {
+            kind,
+            key,
+            value_type: visible(value_type),
+            version,
+            size: 0,
+            value: None,
+            origin: None,
+        });
     }
     let (header, logged) = match mutation {
         Mutation::PutValue { header, value } => (header, Some(value)),
@@ -209,7 +235,8 @@ fn decode_change(
         _ => logged.map_or(meta.size, |value| value.len() as u64),
     };
     let (value_type, version) = (visible(meta.value_type), meta.version);
-    let mut change = KeyChange { kind: ChangeKind::Put, key, value_type, version, size, value: None };
+    let mut change =
+        KeyChange { kind: ChangeKind::Put, key, value_type, version, size, value: None, origin: None };
     if change.has_value_within(max_value) {
         change.value = logged.map(|value| value.to_vec().into()).or_else(|| stored_value(snapshot, &change));
     }

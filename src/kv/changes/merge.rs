@@ -33,6 +33,7 @@ pub struct Merge {
     waiting: BTreeMap<u32, Source>,
     /// The entries that must be passed before [`EventKind::Synced`] is emitted.
     sync_at: Option<Vec<Source>>,
+    outlives_clears: bool,
 }
 
 impl Merge {
@@ -63,7 +64,13 @@ impl Merge {
     }
 
     fn at(cursor: WatchCursor) -> Merge {
-        Merge { cursor, waiting: BTreeMap::new(), sync_at: None }
+        Merge { cursor, waiting: BTreeMap::new(), sync_at: None, outlives_clears: false }
+    }
+
+    /// Makes a clear an event instead of a reset. The records just before it may be missed, including those that
+    /// announce a new group. [`Merge::sync_at`] reveals that, because it then never completes.
+    pub fn outlive_clears(&mut self) {
+        self.outlives_clears = true;
     }
 
     /// Returns why the feed has ended, if it has.
@@ -187,6 +194,10 @@ impl Merge {
     fn process_record(&mut self, group: u32, record: FeedRecord) -> Result<Option<EventKind>, ResetReason> {
         match record {
             FeedRecord::Change(change) => return Ok(Some(EventKind::Change(change))),
+            FeedRecord::Notification(notification) => return Ok(Some(EventKind::Notification(notification))),
+            FeedRecord::Reset(ResetReason::Cleared) if self.outlives_clears => {
+                return Ok(Some(EventKind::Cleared));
+            }
             FeedRecord::Reset(reason) => return Err(reason),
             FeedRecord::Acquired { migration, source } => {
                 let from = *self.follow(source.group, migration)?;

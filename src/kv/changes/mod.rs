@@ -33,8 +33,10 @@ pub use merge::{Merge, Need};
 use crate::api::slots::{DATABASE_MARKER, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
+use crate::kv::model::Notification;
 use crate::store::record::{CHUNK_SIZE, ValueType};
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// The size of the largest value that an event can include.
@@ -67,16 +69,23 @@ pub struct Filter {
     pub prefix: Blob,
     /// Whether `prefix` is the whole key.
     pub exact: bool,
+    /// Whether the keys of all databases are selected, and notifications too. The prefix is then empty.
+    pub is_complete: bool,
 }
 
 impl Filter {
+    /// Returns the filter for the keys that start with `prefix`.
+    pub fn prefix(prefix: impl Into<Blob>) -> Filter {
+        Filter { prefix: prefix.into(), ..Filter::default() }
+    }
+
     /// Returns whether the filter selects `key`.
     pub fn matches(&self, key: &[u8]) -> bool {
         if self.exact {
             return *key == *self.prefix;
         }
         key.starts_with(&self.prefix)
-            && (self.prefix.starts_with(&DATABASE_MARKER) || split_database(key).0 == 0)
+            && (self.is_complete || self.prefix.starts_with(&DATABASE_MARKER) || split_database(key).0 == 0)
     }
 }
 
@@ -117,6 +126,8 @@ pub struct KeyChange {
     pub size: u64,
     /// The new value, if it is a string, was requested, and is still stored.
     pub value: Option<Blob>,
+    /// The [origin](crate::kv::eval::Transaction::origin) of the transaction, if it is known.
+    pub origin: Option<NonZeroU64>,
 }
 
 impl KeyChange {
@@ -196,6 +207,10 @@ pub enum EventKind {
     Progress,
     /// The feed ends here.
     Reset(ResetReason),
+    /// A keyspace notification. Only a [complete](Filter::is_complete) feed has them.
+    Notification(Arc<Notification>),
+    /// A group was cleared. Unless the merge [outlives clears](Merge::outlive_clears), that is a reset instead.
+    Cleared,
 }
 
 impl EventKind {
@@ -206,6 +221,8 @@ impl EventKind {
             EventKind::Synced => "synced",
             EventKind::Progress => "progress",
             EventKind::Reset(_) => "reset",
+            EventKind::Notification(_) => "notification",
+            EventKind::Cleared => "cleared",
         }
     }
 }

@@ -155,6 +155,7 @@ fn drain(merge: &mut Merge, groups: &[Group], mut events: Vec<Event>) -> Vec<Str
     }
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(3)]).into_owned();
     let describe = |event: Event| match &event.kind {
+        EventKind::Notification(_) | EventKind::Cleared => unreachable!("the feed is not complete"),
         EventKind::Change(change) => {
             let value = change.value.as_ref().map_or(String::new(), |value| format!("={}", text(value)));
             Some(format!("{} {}{value}", event.kind.name(), text(&change.key)))
@@ -276,7 +277,7 @@ fn corrupt_forged_and_foreign_cursors_are_rejected() {
 #[test]
 fn only_a_database_prefix_selects_other_databases() {
     let stored = Key::new(3, "a".into()).unwrap();
-    let matches = |length| Filter { prefix: stored[..length].to_vec().into(), exact: false }.matches(&stored);
+    let matches = |length| Filter::prefix(stored[..length].to_vec()).matches(&stored);
     assert_eq!([0, 1, 2, 4].map(matches), [false, false, true, true]);
 }
 

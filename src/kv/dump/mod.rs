@@ -6,14 +6,10 @@
 pub mod export;
 pub mod load;
 
-use super::model::STRICT_REQUEST_KEYS;
-use crate::api::{Item, JsonBytes, KeyType};
+use super::types::items::Element;
+use crate::api::{Item, KeyType};
 use crate::codec::Blob;
-use serde::de::{Error as _, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
-
-/// The most field-value pairs that a stream entry can have.
-pub const MAX_ENTRY_FIELDS: usize = STRICT_REQUEST_KEYS;
+use serde::{Deserialize, Serialize};
 
 /// What is known about a key before its value has been read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,50 +32,6 @@ pub enum Piece {
     Items(Vec<Element>),
 }
 
-/// An [`Item`] in the binary encoding, which cannot tell the variants apart by their fields as JSON does.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Element(#[serde(with = "TaggedItem")] pub Item);
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Item")]
-enum TaggedItem {
-    Value(JsonBytes),
-    Field {
-        field: JsonBytes,
-        value: JsonBytes,
-    },
-    Scored {
-        member: JsonBytes,
-        score: String,
-    },
-    Entry {
-        id: String,
-        #[serde(deserialize_with = "bounded_fields")]
-        fields: Vec<(JsonBytes, JsonBytes)>,
-    },
-    Group {
-        group: JsonBytes,
-        last_delivered_id: String,
-        entries_read: Option<u64>,
-    },
-    Consumer {
-        group: JsonBytes,
-        consumer: JsonBytes,
-    },
-    Pending {
-        group: JsonBytes,
-        consumer: JsonBytes,
-        id: String,
-        delivered_at: u64,
-        deliveries: u64,
-    },
-    StreamState {
-        last_id: String,
-        entries_added: u64,
-        max_deleted_id: String,
-    },
-}
-
 impl Piece {
     pub fn items(items: Vec<Item>) -> Piece {
         Piece::Items(items.into_iter().map(Element).collect())
@@ -92,29 +44,4 @@ impl Piece {
             Piece::Items(items) => items.iter().map(|Element(item)| item.size()).sum(),
         }
     }
-}
-
-/// Decodes at most [`MAX_ENTRY_FIELDS`] pairs. An empty pair takes 24 times more memory than input.
-fn bounded_fields<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<(JsonBytes, JsonBytes)>, D::Error> {
-    struct Fields;
-
-    impl<'de> Visitor<'de> for Fields {
-        type Value = Vec<(JsonBytes, JsonBytes)>;
-
-        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(formatter, "at most {MAX_ENTRY_FIELDS} fields")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<Self::Value, A::Error> {
-            let fields: Self::Value = std::iter::from_fn(|| pairs.next_element().transpose())
-                .take(MAX_ENTRY_FIELDS + 1)
-                .collect::<Result<_, _>>()?;
-            match fields.len() {
-                ..=MAX_ENTRY_FIELDS => Ok(fields),
-                length => Err(A::Error::invalid_length(length, &self)),
-            }
-        }
-    }
-
-    input.deserialize_seq(Fields)
 }

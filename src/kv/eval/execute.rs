@@ -73,6 +73,9 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
             (Atomicity::AllOrNothing, _) => {}
         }
     }
+    if let Some(origin) = transaction.origin {
+        txn.record_origin(origin);
+    }
     Ok(Outcome::Executed(replies))
 }
 

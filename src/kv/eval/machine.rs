@@ -161,7 +161,11 @@ impl StateMachine for Keyspace {
             match item? {
                 EntryItem::Transaction
                 | EntryItem::Instruction(
-                    Instruction::Acquired { .. } | Instruction::Released { .. } | Instruction::Adopted,
+                    Instruction::Acquired { .. }
+                    | Instruction::Released { .. }
+                    | Instruction::Adopted
+                    | Instruction::Notify(_)
+                    | Instruction::Origin(_),
                 ) => {}
                 EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
                     self.applied.counters = Counters::decode(value)?;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 /// A list of transactions that one group executes in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -70,6 +71,8 @@ pub struct Transaction {
     pub atomicity: Atomicity,
     /// Set by the router for a blocking command outside of `MULTI`.
     pub wait: Option<super::blocking::Wait>,
+    /// Marks the changes in the change feed, so that the client can recognize its own.
+    pub origin: Option<NonZeroU64>,
 }
 
 /// Serializes commands with the source of each script only once. A `MULTI` can call a script thousands of times.

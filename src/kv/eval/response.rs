@@ -87,8 +87,8 @@ pub struct Publications {
     /// The messages, in order.
     pub messages: Vec<Message>,
     /// The replies that must be filled in with a channel's receiver count, which is not known during evaluation.
-    /// Each element is the transaction index, the command index and the channel.
-    pub replies: Vec<(usize, usize, Blob)>,
+    /// Each element is the transaction index, the command index, the channel, and whether that is sharded.
+    pub replies: Vec<(usize, usize, (Blob, bool))>,
 }
 
 impl Publications {
@@ -97,7 +97,7 @@ impl Publications {
         self.messages.append(messages);
         for (position, command) in transaction.commands.iter().enumerate() {
             if let Command::Publish(message) = command {
-                self.replies.push((index, position, message.channel.clone()));
+                self.replies.push((index, position, (message.channel.clone(), message.is_sharded)));
             }
         }
     }

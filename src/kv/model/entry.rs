@@ -5,10 +5,12 @@
 //! whole batch come last.
 
 use super::migrations::Source;
+use super::notification::Notification;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
+use std::num::NonZeroU64;
 
 /// The first byte of the payload.
 pub const FORMAT: u8 = 5;
@@ -57,6 +59,10 @@ pub enum Instruction {
     Released { migration: u64, to: u32, is_empty: bool },
     /// Notifies watchers that the group has been promoted.
     Adopted,
+    /// A keyspace notification, which the nodes with subscribers read from the change feed.
+    Notify(Notification),
+    /// Identifies the client whose transaction this is, so that it is not told about its own changes.
+    Origin(NonZeroU64),
 }
 
 /// An element of a log entry.

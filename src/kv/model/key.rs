@@ -1,7 +1,7 @@
 //! Keys in their stored form.
 
 use crate::access::printable;
-use crate::api::slots::{database_prefix, slot, split_database};
+use crate::api::slots::{slot, split_database, stored_key};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
@@ -21,14 +21,14 @@ impl Key {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
+    /// [`ErrorCode::KeyTooLong`].
     pub fn new(database: u8, name: Blob) -> Result<Key> {
-        if database == 0 || name.is_empty() {
-            return Key::from_stored(name);
-        }
-        let prefix = database_prefix(database);
-        check_length(prefix.len() + name.len())?;
-        Ok(Key([&prefix[..], &name[..]].concat().into()))
+        check_length(name.len().max(1))?;
+        Key::from_stored(if database == 0 && !name.is_empty() {
+            name
+        } else {
+            stored_key(database, &name).into()
+        })
     }
 
     /// Creates a key from its stored form, which is how the HTTP API names keys.

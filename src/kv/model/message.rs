@@ -26,12 +26,24 @@ pub struct Message {
     pub channel: Blob,
     /// The contents.
     pub payload: Blob,
+    /// Whether the channel is one of `SPUBLISH`. Those have names of their own, but are delivered in the same way.
+    pub is_sharded: bool,
 }
 
 impl Message {
     /// The approximate memory usage in bytes.
     pub fn size(&self) -> usize {
         size_of::<Message>() + self.channel.len() + self.payload.len()
+    }
+
+    /// Returns the name that must start with the prefix of a subscriber's token: that of the key if the message is a
+    /// keyspace notification, and otherwise that of the channel.
+    pub fn subject(&self) -> &[u8] {
+        match memchr::memchr(b':', &self.channel) {
+            Some(colon) if self.channel.starts_with(b"__keyspace@") => &self.channel[colon + 1..],
+            Some(_) if self.channel.starts_with(b"__keyevent@") => &self.payload,
+            _ => &self.channel,
+        }
     }
 
     /// Returns the number of bytes that the message counts toward [`MAX_CHANNEL_BYTES`].

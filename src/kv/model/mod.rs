@@ -8,6 +8,7 @@ mod key;
 mod limits;
 mod message;
 pub mod migrations;
+mod notification;
 pub mod number;
 mod reply;
 mod selection;
@@ -20,6 +21,7 @@ pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, Transaction
 pub use message::{
     MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MAX_PAYLOAD_LEN, MIN_CHANNEL_COST, Message, check_channel,
 };
+pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};
 pub use reply::{ChunkedValue, CommandError, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
 pub use selection::{Order, Selection, StreamedReply};
 pub use summary::{GroupCounts, Head, ListEntry, Page};

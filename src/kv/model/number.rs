@@ -51,6 +51,11 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
     Some(sign * scale(u128::from_str_radix(&digits, 16).ok()? as f64))
 }
 
+/// Formats a finite number like C's `%.17f`, but without trailing zeros.
+pub fn format_decimal(double: f64) -> String {
+    format!("{double:.DECIMAL_PLACES$}").trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
 /// Formats a number like C's `%.17g`, so that it parses back exactly.
 pub fn format_double(double: f64) -> String {
     const DIGITS: i32 = 17;

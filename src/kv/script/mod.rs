@@ -72,6 +72,11 @@ impl Script {
         &self.digest
     }
 
+    /// Returns the text of the script.
+    pub fn source(&self) -> &Blob {
+        &self.source
+    }
+
     /// Returns the length of the source in bytes.
     pub fn size(&self) -> usize {
         self.source.len()
@@ -163,7 +168,12 @@ impl ScriptCommand {
         arguments: Vec<Blob>,
         read_only: bool,
     ) -> ScriptCommand {
-        let keys = key_names.iter().filter_map(|name| Key::new(database, name.clone()).ok()).collect();
+        // Libraries pass an empty name for a key that they do not need, which must not affect the routing.
+        let keys = key_names
+            .iter()
+            .filter(|name| !name.is_empty())
+            .filter_map(|name| Key::new(database, name.clone()).ok())
+            .collect();
         let read_only = read_only || script.no_writes;
         ScriptCommand { script, database, key_names, keys, arguments, read_only }
     }

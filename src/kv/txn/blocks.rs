@@ -276,6 +276,11 @@ impl<'k> Editor<'k> {
         Ok(Editor { entry, expires: None, contents, changed: true })
     }
 
+    /// Returns whether saving would write anything.
+    pub fn is_changed(&self) -> bool {
+        self.changed
+    }
+
     /// Like [`Reader::read`].
     pub fn read(&self, txn: &Txn<'_>, offset: u64, buffer: &mut [u8]) -> Result<(), Failure> {
         match &self.contents {
@@ -317,10 +322,6 @@ impl<'k> Editor<'k> {
                 blocks.save(txn)
             }
         }
-    }
-
-    pub fn save_if_changed(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
-        if self.changed { self.save(txn) } else { Ok(()) }
     }
 }
 

@@ -12,7 +12,7 @@ use super::members::{Members, Tables};
 use super::records::KeyEntry;
 use crate::codec::{self, Blob};
 use crate::kv::model::entry::{Change, encoding_error};
-use crate::kv::model::{CommandError, Failure, Key, Reply, check_value_size, malformed};
+use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, check_value_size, malformed};
 use crate::kv::tree::{Root, Sizes, Tree};
 use crate::store::keys::Space;
 use crate::store::record::{CollectionMeta, Meta, ValueType, checksum};
@@ -156,6 +156,26 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             ..Meta::default()
         };
         txn.store_header(&self.entry, meta, header)
+    }
+
+    /// Like [`Collection::save`], but also reports `event`. If the key is deleted, that is reported afterwards.
+    pub(crate) fn save_as(self, txn: &mut Txn<'_>, event: &'static str) -> Result<(), Failure> {
+        let class = match S::TYPE {
+            ValueType::String | ValueType::BlockString => NotifyFlags::STRING,
+            ValueType::Hash => NotifyFlags::HASH,
+            ValueType::List => NotifyFlags::LIST,
+            ValueType::Set => NotifyFlags::SET,
+            ValueType::SortedSet => NotifyFlags::SORTED_SET,
+            ValueType::Stream => NotifyFlags::STREAM,
+        };
+        let key = self.key();
+        if S::KEEP_EMPTY || !self.is_empty() {
+            return self.save(txn).and_then(|()| txn.notify(class, event, key));
+        }
+        if self.exists {
+            txn.notify(class, event, key)?;
+        }
+        self.destroy(txn)
     }
 
     /// Deletes the key and all of its rows.

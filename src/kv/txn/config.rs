@@ -1,10 +1,13 @@
 //! The settings of a keyspace replica. They affect evaluation only, so replicas need not agree on them.
 
 use super::Txn;
+use super::scan_cursors::ScanCursors;
 use crate::access::Caller;
 use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Reply, RequestLimits, TransactionLimits};
 use crate::kv::tree::Sizes;
 use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
 
 /// The budget of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +97,10 @@ pub struct Config {
     pub max_remembered_script_bytes: usize,
     /// How scripts are run.
     pub scripts: ScriptConfig,
+    /// The [`NotifyFlags`](crate::kv::model::NotifyFlags) of the cluster, which can change at any time.
+    pub notify_flags: Arc<AtomicU16>,
+    /// The positions of the scans that scripts have begun on this replica.
+    pub scan_cursors: Arc<ScanCursors>,
 }
 
 impl Default for Config {
@@ -149,6 +156,8 @@ impl Default for Config {
             max_remembered_pop_bytes: 1 << 20,
             max_remembered_script_bytes: 16 << 10,
             scripts: ScriptConfig::default(),
+            notify_flags: Arc::default(),
+            scan_cursors: Arc::default(),
         }
     }
 }

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 
 const POSITION_LEN: usize = 6;
 const MAX_POSITION: u64 = (1 << (8 * POSITION_LEN)) - 1;
-/// For a collection of at most this many members, a scan ignores the requested count.
+/// The maximum number of members in a sorted set that is packed, or scanned in one page.
 pub const SMALL_COLLECTION_LEN: u64 = 128;
 /// A page ends after this many members or bytes.
 const MAX_PAGE_LEN: u64 = 10_000;
@@ -66,7 +66,27 @@ pub(crate) fn name_of(row: &Row) -> Blob {
 }
 
 fn position_of(row: &Row) -> u64 {
-    row.subkey().iter().take(POSITION_LEN).fold(0, |position, byte| position << 8 | u64::from(*byte))
+    decode_position(row.subkey())
+}
+
+fn decode_position(bytes: &[u8]) -> u64 {
+    bytes.iter().take(POSITION_LEN).fold(0, |position, byte| position << 8 | u64::from(*byte))
+}
+
+/// Like [`scan`], but for members that have no rows, and without applying the pattern. The cursors are compatible.
+pub(crate) fn page_of<T>(members: Vec<T>, options: &ScanOptions, name: impl Fn(&T) -> Blob) -> (u64, Vec<T>) {
+    if options.cursor == 0 && members.len() as u64 <= options.count {
+        return (0, members);
+    }
+    let position = |member: &T| decode_position(blake3::hash(&name(member)).as_bytes());
+    let mut rest: Vec<_> = members.into_iter().map(|member| (position(&member), member)).collect();
+    rest.retain(|(position, _)| *position >= options.cursor);
+    rest.sort_by_key(|(position, _)| *position);
+    let last = rest
+        .get(options.count.clamp(1, MAX_PAGE_LEN) as usize - 1)
+        .map_or(u64::MAX, |(position, _)| *position);
+    let later = rest.split_off(rest.partition_point(|(position, _)| *position <= last));
+    (later.first().map_or(0, |(position, _)| *position), rest.into_iter().map(|(_, member)| member).collect())
 }
 
 /// Passes the rows from `position` on to `add`, until it returns that it is full. Returns the position at which to
@@ -100,8 +120,7 @@ pub(crate) fn scan(
     members: &Members,
     options: &ScanOptions,
 ) -> Result<(u64, Vec<Row>), Failure> {
-    let is_small = members.len() <= SMALL_COLLECTION_LEN;
-    let count = if is_small { members.len() } else { options.count.clamp(1, MAX_PAGE_LEN) };
+    let count = options.count.clamp(1, MAX_PAGE_LEN);
     let (mut rows, mut bytes) = (Vec::new(), 0);
     let next = read_from(txn, members, options.cursor, |row| {
         bytes += row.subkey().len() as u64 + row.size();

@@ -14,6 +14,7 @@ mod overlay;
 mod published;
 pub mod quotas;
 mod records;
+mod scan_cursors;
 pub mod sessions;
 mod trees;
 pub mod verify;
@@ -28,8 +29,8 @@ pub use records::{KeyEntry, is_expired, store_plain};
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::Migrations;
 use super::model::{
-    Counters, DatabaseCounts, Failure, Key, Message, Pin, Reply, Selection, StreamedReply, add_owned,
-    migrating,
+    Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags, Pin, Reply, Selection,
+    StreamedReply, add_owned, migrating,
 };
 use crate::access::Caller;
 use crate::api::slots::SlotTable;
@@ -42,6 +43,7 @@ use bytes::Bytes;
 use overlay::{Contents, Savepoint};
 use std::borrow::Cow;
 use std::cell::Cell;
+use std::num::NonZeroU64;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -117,6 +119,7 @@ pub struct Txn<'a> {
     pub may_stream: bool,
     /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
     grows: bool,
+    notify_flags: NotifyFlags,
 }
 
 impl<'a> Txn<'a> {
@@ -147,6 +150,7 @@ impl<'a> Txn<'a> {
             inlines_values: false,
             may_stream: false,
             grows: false,
+            notify_flags: NotifyFlags(environment.applied.config.notify_flags.load(Ordering::Relaxed)),
         }
     }
 
@@ -492,6 +496,35 @@ impl<'a> Txn<'a> {
         self.budget.charge_message(message)?;
         self.overlay.messages.push(message.clone());
         Ok(())
+    }
+
+    /// Logs a keyspace notification, if the events of `class` are enabled.
+    #[inline]
+    pub fn notify(&mut self, class: NotifyFlags, event: &'static str, key: &[u8]) -> Result<(), Failure> {
+        if self.notify_flags.selects(class) { self.log_notification(event, key) } else { Ok(()) }
+    }
+
+    fn log_notification(&mut self, event: &'static str, key: &[u8]) -> Result<(), Failure> {
+        self.overlay.push_notification(Notification {
+            event: event.into(),
+            key: Key::from_stored(key.to_vec().into())?,
+        });
+        self.check_written(0)
+    }
+
+    /// Logs who has issued the transaction, if it has any effect.
+    pub fn record_origin(&mut self, origin: NonZeroU64) {
+        if self.overlay.has_pending() {
+            self.push_instruction(Instruction::Origin(origin));
+        }
+    }
+
+    /// Runs `action`, whose steps are not reported as events.
+    pub fn without_notifications<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
+        let flags = std::mem::take(&mut self.notify_flags);
+        let result = action(self);
+        self.notify_flags = flags;
+        result
     }
 
     pub fn push_instruction(&mut self, instruction: Instruction) {

@@ -10,7 +10,7 @@
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
-use crate::kv::model::{Bucket, KeyCount};
+use crate::kv::model::{Bucket, KeyCount, Notification};
 use crate::kv::tree::Page;
 use crate::store::keys::RowKey;
 use foldhash::HashMap;
@@ -225,6 +225,12 @@ impl Overlay {
         self.sizes.pending_rows += u64::from(superseded.is_none());
         self.writes.push(Write { item, attachment, size, previous, superseded: false });
         Ok(superseded.is_some())
+    }
+
+    /// Adds a notification, which counts toward the size of the transaction with the memory that it takes.
+    pub fn push_notification(&mut self, notification: Notification) {
+        self.sizes.pending_bytes += notification.weight() as u64;
+        self.instructions.push(Instruction::Notify(notification));
     }
 
     /// Returns a page that was written with [`Overlay::write_page`]. The inner `None` means that it was deleted.

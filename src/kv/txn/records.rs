@@ -10,7 +10,8 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{
-    ChunkedValue, CommandError, Failure, Key, KeyCount, Pin, Reply, Value, ValueData, check_value_size,
+    ChunkedValue, CommandError, Failure, Key, KeyCount, NotifyFlags, Pin, Reply, Value, ValueData,
+    check_value_size,
 };
 use crate::store::keys::{self, RowKey};
 use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
@@ -353,7 +354,8 @@ impl Txn<'_> {
         }
         let mut entry = entry.clone();
         entry.keep_rows();
-        self.replace(&entry, Meta { expires, ..meta }, body, Change::TtlChanged).map(drop)
+        self.replace(&entry, Meta { expires, ..meta }, body, Change::TtlChanged)?;
+        self.notify(NotifyFlags::GENERIC, if expires.is_some() { "expire" } else { "persist" }, entry.key)
     }
 
     /// Copies an existing key to a different one.
@@ -422,6 +424,11 @@ impl Txn<'_> {
     pub fn delete_record(&mut self, key: &[u8], stored: &Stored, change: Change) -> Result<(), Failure> {
         self.next_version();
         self.release_parts(key, stored)?;
+        if change == Change::Expired {
+            self.notify(NotifyFlags::EXPIRED, "expired", key)?;
+        } else if change == Change::Delete {
+            self.notify(NotifyFlags::GENERIC, "del", key)?;
+        }
         self.remove_record(key, &stored.meta, Some(change))
     }
 
@@ -449,6 +456,12 @@ impl Txn<'_> {
         (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
         if let Some(old) = &entry.stored {
             self.release_parts(entry.key, old)?;
+        }
+        if entry.expired {
+            self.notify(NotifyFlags::EXPIRED, "expired", entry.key)?;
+        }
+        if !entry.exists() {
+            self.notify(NotifyFlags::NEW, "new", entry.key)?;
         }
         self.update_indexes(entry.key, entry.stored_meta(), Some(&meta))?;
         let header = record::encode(&meta, &[]);

@@ -1,7 +1,7 @@
 //! Commands on the bits of a string. Bit 0 is the most significant bit of the first byte.
 
 use crate::kv::model::entry::Change;
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::Txn;
 use crate::kv::txn::blocks::{BLOCK_SIZE, Editor, Reader, count_ones};
 use serde::{Deserialize, Serialize};
@@ -187,7 +187,11 @@ fn access_fields(txn: &mut Txn<'_>, key: &Key, operations: &[FieldOperation]) ->
             editor.write(txn, operation.first_byte(), &window[..operation.byte_count()])?;
         }
     }
-    editor.save_if_changed(txn).map(|()| replies)
+    if editor.is_changed() {
+        editor.save(txn)?;
+        txn.notify(NotifyFlags::STRING, "setbit", key)?;
+    }
+    Ok(replies)
 }
 
 impl BitRange {
@@ -315,5 +319,6 @@ fn combine(
     result.retain(|_, block| block.iter().any(|byte| *byte != 0));
     let mut editor = Editor::replacing(txn, entry, length)?;
     result.iter().try_for_each(|(offset, block)| editor.write(txn, *offset, block))?;
-    editor.save(txn).map(|()| Reply::Integer(length as i64))
+    editor.save(txn)?;
+    txn.notify(NotifyFlags::STRING, "set", destination).map(|()| Reply::Integer(length as i64))
 }

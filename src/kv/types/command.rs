@@ -1,7 +1,9 @@
 //! The command type, which dispatches to the data types in [`crate::kv::types`].
 
 use super::bitmap::BitmapCommand;
+use super::geo::GeoCommand;
 use super::hash::HashCommand;
+use super::hyperloglog::HyperLogLogCommand;
 use super::internal::InternalCommand;
 use super::key::KeyCommand;
 use super::keyspace::KeyspaceCommand;
@@ -40,6 +42,8 @@ pub enum Command {
     Internal(InternalCommand),
     /// Publishes a message once the transaction has committed.
     Publish(crate::kv::model::Message),
+    HyperLogLog(HyperLogLogCommand),
+    Geo(GeoCommand),
 }
 
 impl Command {
@@ -53,6 +57,8 @@ impl Command {
             Command::SortedSet(command) => command.keys(),
             Command::Stream(command) => command.keys(),
             Command::Bitmap(command) => command.keys(),
+            Command::HyperLogLog(command) => command.keys(),
+            Command::Geo(command) => command.keys(),
             Command::Key(command) => command.keys(),
             Command::Upload(command) => command.keys(),
             Command::Script(command) => command.keys(),
@@ -82,6 +88,8 @@ impl Command {
             Command::SortedSet(command) => command.is_read(),
             Command::Stream(command) => command.is_read(),
             Command::Bitmap(command) => command.is_read(),
+            Command::HyperLogLog(command) => command.is_read(),
+            Command::Geo(command) => command.is_read(),
             Command::Key(command) => command.is_read(),
             Command::Upload(command) => command.is_read(),
             Command::Keyspace(command) => command.is_read(),
@@ -111,6 +119,8 @@ impl Command {
             | Command::Key(_)
             | Command::Upload(_)
             | Command::Script(_)
+            | Command::HyperLogLog(_)
+            | Command::Geo(_)
             | Command::Publish(_) => false,
         }
     }
@@ -180,6 +190,8 @@ impl Command {
             Command::SortedSet(command) => command.execute(txn),
             Command::Stream(command) => command.execute(txn),
             Command::Bitmap(command) => command.execute(txn),
+            Command::HyperLogLog(command) => command.execute(txn),
+            Command::Geo(command) => command.execute(txn),
             Command::Key(command) => command.execute(txn),
             Command::Upload(command) => command.execute(txn),
             Command::Script(command) => command.execute(txn),
@@ -208,6 +220,8 @@ impl_from!(
     String(StringCommand),
     Stream(StreamCommand),
     Bitmap(BitmapCommand),
+    HyperLogLog(HyperLogLogCommand),
+    Geo(GeoCommand),
     Key(KeyCommand),
     Upload(UploadCommand),
     Keyspace(KeyspaceCommand),

@@ -5,6 +5,7 @@
 //! fields are never moved back into the header.
 
 use crate::codec::Blob;
+use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, Reply, malformed};
 use crate::kv::txn::collection::{Collection, HeaderState, check_element, check_member};
 use crate::kv::txn::hashed::{self, ScanOptions, pick};
@@ -17,6 +18,12 @@ use std::ops::ControlFlow;
 /// The maximum number of fields in a packed dictionary. Its size in bytes is limited by
 /// [`crate::kv::txn::Config::max_packed_bytes`].
 const MAX_PACKED_FIELDS: usize = 128;
+/// Redis keeps the order of a hash whose names and values are not longer than this, and applications rely on it. Such a
+/// hash stays packed at this multiple of the usual size, which is enough for all of its fields.
+const MAX_LISTPACK_VALUE: usize = 64;
+const LISTPACK_SIZE_FACTOR: usize = 16;
+/// Redis returns a set of up to this many integers in one page.
+const MAX_INTSET_LEN: u64 = 512;
 
 /// The header state. It is empty if the fields are stored in rows.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -115,6 +122,28 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         &self.0.state.0
     }
 
+    /// Whether this is a hash that Redis would store as a listpack.
+    fn is_listpack(&self) -> bool {
+        let is_short = |(name, value): &(Blob, Blob)| name.len().max(value.len()) <= MAX_LISTPACK_VALUE;
+        !IS_SET && self.is_packed() && self.packed().iter().all(is_short)
+    }
+
+    /// Returns the members if this is a set that Redis would store as an intset.
+    pub(super) fn as_intset(&self, txn: &Txn<'_>) -> Result<Option<Vec<Field>>, Failure> {
+        if !IS_SET || self.len() > MAX_INTSET_LEN {
+            return Ok(None);
+        }
+        let mut members = Vec::new();
+        self.for_each(txn, |member| {
+            let Some(integer) = parse_integer(&member.name) else { return Ok(ControlFlow::Break(())) };
+            members.push((integer, member));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        members.sort_unstable_by_key(|(integer, _)| *integer);
+        Ok((members.len() as u64 == self.len())
+            .then(|| members.into_iter().map(|(_, member)| member).collect()))
+    }
+
     fn packed_index(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<usize>, Failure> {
         txn.charge_rows(1)?;
         Ok(self.packed().iter().position(|(packed, _)| **packed == *name))
@@ -155,8 +184,10 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             None => fields.push((name.clone(), value)),
         }
         let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
-        if fields.len() > MAX_PACKED_FIELDS || bytes > txn.config().max_packed_bytes {
-            for (name, value) in std::mem::take(fields) {
+        let (count, max_bytes) = (fields.len(), txn.config().max_packed_bytes);
+        let fits = bytes <= max_bytes || bytes <= LISTPACK_SIZE_FACTOR * max_bytes && self.is_listpack();
+        if count > MAX_PACKED_FIELDS || !fits {
+            for (name, value) in std::mem::take(&mut self.0.state.0) {
                 let subkey = hashed::subkey(txn, &name)?;
                 self.0.members.insert(txn, &subkey, value)?;
             }
@@ -180,7 +211,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         names.iter().try_for_each(|name| self.remove(txn, name).map(drop))?;
         let removed = before - self.len();
         if removed > 0 {
-            self.save(txn)?;
+            self.save(txn, if IS_SET { "srem" } else { "hdel" })?;
         }
         Ok(Reply::Integer(removed as i64))
     }
@@ -232,13 +263,20 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         if next.is_some() == (*count > 0) { Ok(items) } else { Err(malformed()) }
     }
 
-    /// Returns the next cursor and a page of fields.
+    /// Returns the next cursor and a page of fields. As in Redis, the compact encodings have a single page.
     pub(super) fn scan(&self, txn: &Txn<'_>, options: &ScanOptions) -> Result<(u64, Vec<Field>), Failure> {
-        if self.is_packed() {
-            return Ok((0, options.filter(txn, self.packed_fields(txn)?, |field| field.name.clone())?));
-        }
-        let (cursor, rows) = hashed::scan(txn, &self.0.members, options)?;
-        Ok((cursor, rows.into_iter().map(Field::of_row).collect()))
+        let name = |field: &Field| field.name.clone();
+        let (cursor, fields) = if self.is_listpack() {
+            (0, self.packed_fields(txn)?)
+        } else if let Some(members) = self.as_intset(txn)? {
+            (0, members)
+        } else if self.is_packed() {
+            hashed::page_of(self.packed_fields(txn)?, options, name)
+        } else {
+            let (cursor, rows) = hashed::scan(txn, &self.0.members, options)?;
+            return Ok((cursor, rows.into_iter().map(Field::of_row).collect()));
+        };
+        Ok((cursor, options.filter(txn, fields, name)?))
     }
 
     /// Returns random fields, as described for [`pick`].
@@ -249,8 +287,8 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Ok(hashed::sample(txn, &self.0.members, count)?.into_iter().map(Field::of_row).collect())
     }
 
-    pub(super) fn save(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
-        self.0.save(txn)
+    pub(super) fn save(self, txn: &mut Txn<'_>, event: &'static str) -> Result<(), Failure> {
+        self.0.save_as(txn, event)
     }
 
     pub(super) fn destroy(self, txn: &mut Txn<'_>) -> Result<(), Failure> {

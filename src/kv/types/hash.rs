@@ -129,12 +129,12 @@ impl HashCommand {
         let hash = Hash::open(txn, self.key())?;
         match self {
             Self::Set { pairs, reply_ok, .. } => {
-                let added = set(txn, hash, pairs)?;
+                let added = set(txn, hash, pairs, "hset")?;
                 Ok(if *reply_ok { Reply::Ok } else { Reply::Integer(added) })
             }
             Self::SetIfAbsent { field, .. } if hash.contains(txn, field)? => Ok(Reply::Integer(0)),
             Self::SetIfAbsent { field, value, .. } => {
-                set(txn, hash, &[(field.clone(), value.clone())]).map(Reply::Integer)
+                set(txn, hash, &[(field.clone(), value.clone())], "hset").map(Reply::Integer)
             }
             Self::Delete { fields, .. } => hash.remove_and_save(txn, fields),
             Self::Increment { field, by, .. } => increment(txn, hash, field, *by),
@@ -215,12 +215,17 @@ fn pairs(txn: &Txn<'_>, fields: &[Field]) -> Result<Vec<(Reply, Reply)>, Failure
 }
 
 /// Sets fields and saves the hash. Returns the number of new fields.
-fn set(txn: &mut Txn<'_>, mut hash: Hash<'_>, pairs: &[(Blob, Blob)]) -> Result<i64, Failure> {
+fn set(
+    txn: &mut Txn<'_>,
+    mut hash: Hash<'_>,
+    pairs: &[(Blob, Blob)],
+    event: &'static str,
+) -> Result<i64, Failure> {
     let mut added = 0;
     for (field, value) in pairs {
         added += i64::from(hash.insert(txn, field, value.clone())?);
     }
-    hash.save(txn).map(|()| added)
+    hash.save(txn, event).map(|()| added)
 }
 
 /// Reads a value that should be a number. A missing field is treated as 0. If the value is longer than `max_len`,
@@ -243,7 +248,7 @@ fn increment(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: i64) -> Result
     let current = parse_integer(&text).ok_or(NOT_AN_INTEGER)?;
     let sum =
         current.checked_add(by).ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
-    set(txn, hash, &[(field.clone(), sum.to_string().into())]).map(|_| Reply::Integer(sum))
+    set(txn, hash, &[(field.clone(), sum.to_string().into())], "hincrby").map(|_| Reply::Integer(sum))
 }
 
 fn increment_float(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: &[u8]) -> Result<Reply, Failure> {
@@ -252,5 +257,5 @@ fn increment_float(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: &[u8]) -
     let sum = add_decimals(&text, by)
         .map_err(|error| if error == CommandError::NOT_A_FLOAT { NOT_A_FLOAT } else { error })?;
     let sum = Blob::from(sum);
-    set(txn, hash, &[(field.clone(), sum.clone())]).map(|_| Reply::Bytes(sum))
+    set(txn, hash, &[(field.clone(), sum.clone())], "hincrbyfloat").map(|_| Reply::Bytes(sum))
 }

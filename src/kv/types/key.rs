@@ -2,12 +2,15 @@
 
 use super::command::{Command, Gather};
 use super::export::PageQuery;
+use super::items::{self, Element};
+use super::serialization::{self, Restore};
 use super::set::SetReader;
+use super::sort::Sort;
 use super::ttl::Expiry;
-use crate::api::Condition;
+use crate::api::{Condition, KeyType};
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply, ValueData};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, ValueData};
 use crate::kv::txn::Txn;
 use crate::kv::txn::blocks::visible_meta;
 use crate::store::record::ValueType;
@@ -22,6 +25,8 @@ const KEY_OVERHEAD: i64 = 64;
 pub enum KeyCommand {
     /// `DEL` and `UNLINK`. Replies with the number of keys that existed.
     Delete(Vec<Key>),
+    /// A step of a flush. Like `Delete`, but without notifications.
+    Discard(Vec<Key>),
     /// HTTP `DELETE`. Replies 1 if the key was deleted, 0 if it does not exist, or [`Reply::ConditionFailed`].
     DeleteIf {
         key: Key,
@@ -91,6 +96,19 @@ pub enum KeyCommand {
         /// Whether an existing destination is overwritten.
         replace: bool,
     },
+    Sort(Box<Sort>),
+    /// `DUMP`. Replies with the value in the RDB format, or nil.
+    Dump(Key),
+    /// `RESTORE`. Replies `OK`.
+    Restore(Box<Restore>),
+    /// A step of a load. Adds items to a collection, and replies `OK`.
+    AddItems {
+        key: Key,
+        key_type: KeyType,
+        items: Vec<Element>,
+    },
+    /// `OBJECT IDLETIME`. Replies with the seconds since the last write, or nil.
+    IdleTime(Key),
 }
 
 /// The options of `EXPIRE`. A key without a TTL is treated as having an infinite TTL.
@@ -127,9 +145,16 @@ impl KeyCommand {
             | Self::ReferenceCount(key)
             | Self::Ttl { key, .. }
             | Self::Expire { key, .. }
+            | Self::Dump(key)
+            | Self::IdleTime(key)
+            | Self::AddItems { key, .. }
             | Self::Persist(key) => smallvec![key],
+            Self::Sort(sort) => sort.keys(),
+            Self::Restore(restore) => smallvec![&restore.key],
             Self::Page(query) => smallvec![&query.key],
-            Self::Delete(keys) | Self::Exists(keys) | Self::Versions(keys) => keys.iter().collect(),
+            Self::Delete(keys) | Self::Discard(keys) | Self::Exists(keys) | Self::Versions(keys) => {
+                keys.iter().collect()
+            }
             Self::Rename { from, to, .. } | Self::Move { from, to } | Self::Copy { from, to, .. } => {
                 smallvec![from, to]
             }
@@ -146,21 +171,27 @@ impl KeyCommand {
             | Self::MemoryUsage(_)
             | Self::Encoding(_)
             | Self::ReferenceCount(_)
+            | Self::Dump(_)
+            | Self::IdleTime(_)
             | Self::Ttl { .. } => true,
+            Self::Sort(sort) => sort.destination.is_none(),
             Self::Delete(_)
+            | Self::Discard(_)
             | Self::DeleteIf { .. }
             | Self::BatchDelete(_)
             | Self::Expire { .. }
             | Self::Persist(_)
             | Self::Rename { .. }
             | Self::Move { .. }
+            | Self::Restore(_)
+            | Self::AddItems { .. }
             | Self::Copy { .. } => false,
         }
     }
 
     pub(crate) fn gather(&self) -> Option<Gather> {
         match self {
-            Self::Delete(_) | Self::Exists(_) => Some(Gather::Sum),
+            Self::Delete(_) | Self::Discard(_) | Self::Exists(_) => Some(Gather::Sum),
             Self::Versions(_) => Some(Gather::Concatenate),
             _ => None,
         }
@@ -169,6 +200,7 @@ impl KeyCommand {
     pub(crate) fn split(&self) -> Vec<Command> {
         let (keys, variant): (_, fn(Vec<Key>) -> Self) = match self {
             Self::Delete(keys) => (keys, Self::Delete),
+            Self::Discard(keys) => (keys, Self::Discard),
             Self::Exists(keys) => (keys, Self::Exists),
             Self::Versions(keys) => (keys, Self::Versions),
             _ => return vec![self.clone().into()],
@@ -179,6 +211,7 @@ impl KeyCommand {
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Self::Delete(keys) => count(keys, |key| delete(txn, key)),
+            Self::Discard(keys) => txn.without_notifications(|txn| count(keys, |key| delete(txn, key))),
             Self::DeleteIf { key, condition } => delete_if(txn, key, *condition),
             Self::BatchDelete(key) => batch_delete(txn, key),
             Self::Exists(keys) => count(keys, |key| Ok(txn.lookup(key)?.exists())),
@@ -199,6 +232,19 @@ impl KeyCommand {
             Self::Rename { from, to, replace } => rename(txn, from, to, *replace),
             Self::Move { from, to } => move_key(txn, from, to).map(Reply::from_bool),
             Self::Copy { from, to, replace } => copy(txn, from, to, *replace).map(Reply::from_bool),
+            Self::Sort(sort) => sort.execute(txn),
+            Self::Dump(key) => serialization::dump(txn, key),
+            Self::Restore(restore) => restore.execute(txn),
+            Self::AddItems { key, key_type, items } => {
+                let items = items.iter().map(|Element(item)| item.clone()).collect();
+                items::add(txn, key, *key_type, items).map(|()| Reply::Ok)
+            }
+            Self::IdleTime(key) => {
+                let modified = txn.lookup(key)?.meta().map(|meta| meta.modified);
+                Ok(modified.map_or(Reply::Nil, |at| {
+                    Reply::Integer((txn.wall_clock().saturating_sub(at) / 1000) as i64)
+                }))
+            }
         }
     }
 }
@@ -317,6 +363,8 @@ fn rename(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<Repl
     }
     if from != to {
         txn.rename(&source, &destination)?;
+        txn.notify(NotifyFlags::GENERIC, "rename_from", from)?;
+        txn.notify(NotifyFlags::GENERIC, "rename_to", to)?;
     }
     Ok(if replace { Reply::Ok } else { Reply::Integer(1) })
 }
@@ -326,7 +374,9 @@ fn move_key(txn: &mut Txn<'_>, from: &Key, to: &Key) -> Result<bool, Failure> {
     if !source.exists() || destination.exists() {
         return Ok(false);
     }
-    txn.rename(&source, &destination).map(|()| true)
+    txn.rename(&source, &destination)?;
+    txn.notify(NotifyFlags::GENERIC, "move_from", from)?;
+    txn.notify(NotifyFlags::GENERIC, "move_to", to).map(|()| true)
 }
 
 fn copy(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<bool, Failure> {
@@ -337,5 +387,6 @@ fn copy(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<bool, 
     if !source.exists() || (!replace && destination.exists()) {
         return Ok(false);
     }
-    txn.copy(&source, &destination).map(|()| true)
+    txn.copy(&source, &destination)?;
+    txn.notify(NotifyFlags::GENERIC, "copy_to", to).map(|()| true)
 }

@@ -3,7 +3,7 @@
 //! A list is a [tree](crate::kv::tree) of elements without keys, so an index is a rank.
 
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Order, Reply, Selection, malformed};
 use crate::kv::txn::collection::{Collection, HeaderState, check_element};
 use crate::kv::txn::{KeyEntry, Txn};
 use crate::store::record::{ValueType, checksum};
@@ -18,6 +18,16 @@ pub enum End {
     Left,
     /// The tail, at index -1.
     Right,
+}
+
+impl End {
+    fn push_event(self) -> &'static str {
+        if self == End::Left { "lpush" } else { "rpush" }
+    }
+
+    fn pop_event(self) -> &'static str {
+        if self == End::Left { "lpop" } else { "rpop" }
+    }
 }
 
 /// A command on lists. Negative indexes count from the tail.
@@ -340,12 +350,24 @@ fn push(
         return Ok(Reply::Integer(0));
     }
     elements.iter().try_for_each(|element| list.push(txn, end, element))?;
-    save_with_length(txn, list)
+    save_with_length(txn, list, end.push_event())
 }
 
-fn save_with_length(txn: &mut Txn<'_>, list: List<'_>) -> Result<Reply, Failure> {
+/// Replaces `key` with a list of `elements`, and replies with their number.
+pub(super) fn store(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    elements: impl IntoIterator<Item = Blob>,
+    event: &'static str,
+) -> Result<Reply, Failure> {
+    let mut list = List::replace(txn, key)?;
+    elements.into_iter().try_for_each(|element| list.push(txn, End::Right, &element))?;
+    save_with_length(txn, list, event)
+}
+
+fn save_with_length(txn: &mut Txn<'_>, list: List<'_>, event: &'static str) -> Result<Reply, Failure> {
     let length = Reply::Integer(list.len() as i64);
-    list.save(txn).map(|()| length)
+    list.save_as(txn, event).map(|()| length)
 }
 
 /// Returns `None` if the key is absent.
@@ -355,7 +377,7 @@ fn pop(txn: &mut Txn<'_>, key: &Key, end: End, count: Option<u64>) -> Result<Opt
     let mut elements = list.read(txn, indexes.clone(), order, &|| false)?;
     if !indexes.is_empty() {
         list.tree.remove_range(txn, indexes)?;
-        list.save(txn)?;
+        list.save_as(txn, end.pop_event())?;
     }
     Ok(if count.is_some() { Some(Reply::Array(elements)) } else { elements.pop() })
 }
@@ -380,12 +402,16 @@ fn move_element(
     let (indexes, _) = list.outermost(from, 1);
     let element = list.tree.at(txn, indexes.start, |element| element.value())?;
     list.tree.remove_range(txn, indexes)?;
-    if source != destination {
-        let target = List::open_or_new(txn, destination)?;
-        std::mem::replace(&mut list, target).save(txn)?;
+    // As in Redis, the push is reported first.
+    if source == destination {
+        list.push(txn, to, &element)?;
+        txn.notify(NotifyFlags::LIST, to.push_event(), destination)?;
+    } else {
+        let mut target = List::open_or_new(txn, destination)?;
+        target.push(txn, to, &element)?;
+        target.save_as(txn, to.push_event())?;
     }
-    list.push(txn, to, &element)?;
-    list.save(txn)?;
+    list.save_as(txn, from.pop_event())?;
     txn.bulk(element)
 }
 
@@ -400,7 +426,7 @@ fn set(txn: &mut Txn<'_>, key: &Key, index: Option<i64>, element: &Blob) -> Resu
     let index = list.resolve(index)?.ok_or(CommandError::new("ERR index out of range"))?;
     check_element(txn, element)?;
     list.tree.replace(txn, index, element.clone())?;
-    list.save(txn).map(|()| Reply::Ok)
+    list.save_as(txn, "lset").map(|()| Reply::Ok)
 }
 
 fn trim(txn: &mut Txn<'_>, key: &Key, start: i64, stop: i64) -> Result<(), Failure> {
@@ -409,7 +435,7 @@ fn trim(txn: &mut Txn<'_>, key: &Key, start: i64, stop: i64) -> Result<(), Failu
     list.tree.remove_range(txn, kept.end..list.len())?;
     list.tree.remove_range(txn, 0..kept.start)?;
     // As in Redis, the key counts as modified even if nothing was removed.
-    list.save(txn)
+    list.save_as(txn, "ltrim")
 }
 
 fn insert(txn: &mut Txn<'_>, key: &Key, side: End, pivot: &Blob, element: &Blob) -> Result<Reply, Failure> {
@@ -418,7 +444,7 @@ fn insert(txn: &mut Txn<'_>, key: &Key, side: End, pivot: &Blob, element: &Blob)
         return Ok(Reply::Integer(-1));
     };
     list.insert(txn, index + u64::from(side == End::Right), element)?;
-    save_with_length(txn, list)
+    save_with_length(txn, list, "linsert")
 }
 
 fn remove(txn: &mut Txn<'_>, key: &Key, search: &Search) -> Result<Reply, Failure> {
@@ -431,7 +457,7 @@ fn remove(txn: &mut Txn<'_>, key: &Key, search: &Search) -> Result<Reply, Failur
     for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
         list.tree.remove_range(txn, run[0]..run[0] + run.len() as u64)?;
     }
-    list.save(txn).map(|()| Reply::Integer(found.len() as i64))
+    list.save_as(txn, "lrem").map(|()| Reply::Integer(found.len() as i64))
 }
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
 //! The commands that a script can call.
 
 use super::command::Command;
+use super::export::key_type;
 use super::keyspace::{KeyspaceCommand, ListQuery};
-use crate::api::slots::{SLOT_COUNT, database_prefix, database_slot};
+use crate::api::slots::{SLOT_COUNT, database_prefix, database_slot, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
-use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size};
+use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size, malformed};
 use crate::kv::txn::{ScriptScope, Txn};
+use std::sync::Arc;
 
 /// A parsed `redis.call`.
 #[derive(Debug, Clone, PartialEq)]
@@ -22,6 +24,22 @@ pub enum ScriptCall {
     Time,
     /// `KEYS` with this pattern.
     Keys(Blob),
+    Scan(KeyScan),
+    /// `DBSIZE`.
+    Size,
+    /// `INFO`. If the second field is set, the lines of the `Keyspace` section are appended to the text.
+    Info(String, bool),
+}
+
+/// The arguments of `SCAN`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct KeyScan {
+    pub cursor: u64,
+    pub pattern: Blob,
+    /// The number of keys to examine, at least 1.
+    pub count: usize,
+    /// If set, only keys whose type has this name are returned.
+    pub type_name: Option<Blob>,
 }
 
 impl ScriptCall {
@@ -39,7 +57,15 @@ impl ScriptCall {
                 let parts = [now / 1000, now % 1000 * 1000];
                 Ok(Reply::Array(parts.map(|part| Reply::Bytes(part.to_string().into())).into()))
             }
-            ScriptCall::Keys(pattern) => keys(txn, scope.database, &pattern),
+            ScriptCall::Keys(pattern) => keys(txn, scope.database, pattern),
+            ScriptCall::Scan(arguments) => scan(txn, scope.database, &arguments),
+            ScriptCall::Size => size(txn, scope.database),
+            ScriptCall::Info(mut text, with_keyspace) => {
+                if with_keyspace {
+                    describe_keyspace(txn, &mut text);
+                }
+                Ok(Reply::Bytes(text.into()))
+            }
         }
     }
 }
@@ -55,37 +81,86 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
     command.execute(txn)
 }
 
-/// Executes `KEYS`, which requires this group to own the whole database.
-fn keys(txn: &mut Txn<'_>, database: u8, pattern: &[u8]) -> Result<Reply, Failure> {
+/// Fails unless this group owns the whole database, which `command` needs.
+fn check_whole_database(txn: &Txn<'_>, database: u8, command: &str) -> Result<(), Failure> {
+    if owns_database(txn, database) {
+        return Ok(());
+    }
+    let detail = format!("{command} in a script needs the whole database in one group");
+    let hint = "select a database from 1 to 15 before running the script";
+    Err(Error::new(ErrorCode::CrossSlot, detail).hint(hint).into())
+}
+
+fn owns_database(txn: &Txn<'_>, database: u8) -> bool {
     let slots = txn.slots();
-    let is_local = match database_slot(database) {
+    match database_slot(database) {
         Some(slot) => slots.owner(slot).is_some(),
         None => (0..SLOT_COUNT).all(|slot| slots.owner(slot).is_some()),
-    };
-    if !is_local {
-        let error =
-            Error::new(ErrorCode::CrossSlot, "KEYS in a script needs the whole database in one group");
-        return Err(error.hint("select a database from 1 to 15 before running the script").into());
     }
-    let database = database_prefix(database);
-    let prefix = [&database[..], txn.caller().narrow(fixed_prefix(pattern))?].concat();
-    let (mut matcher, mut found) = (txn.budget.matcher(), Vec::new());
+}
+
+/// Lists one page of the keys after `after`. Returns the names that `scan` selects, and the stored key at which to
+/// continue.
+fn list(
+    txn: &mut Txn<'_>,
+    database: u8,
+    scan: &KeyScan,
+    after: Option<Blob>,
+) -> Result<(Vec<Reply>, Option<Blob>), Failure> {
+    let prefix = [&database_prefix(database)[..], txn.caller().narrow(fixed_prefix(&scan.pattern))?].concat();
     if prefix.len() > MAX_KEY_LEN {
-        return Ok(Reply::Array(found));
+        return Ok((Vec::new(), None));
     }
-    let mut query = ListQuery { prefix: prefix.into(), after: None, limit: usize::MAX, values: false };
-    while let Reply::Page(page) = KeyspaceCommand::List(query.clone()).execute(txn)? {
-        for entry in page.entries {
-            let name = entry.key.0.slice(database.len()..);
-            if matcher.matches(pattern, &name)? {
-                found.push(Reply::Bytes(name.into()));
-            }
+    let query = ListQuery { prefix: prefix.into(), after, limit: scan.count, values: false };
+    let Reply::Page(page) = KeyspaceCommand::List(query).execute(txn)? else { return Err(malformed()) };
+    let (mut matcher, mut found) = (txn.budget.matcher(), Vec::new());
+    for entry in page.entries {
+        let (name, actual) = (split_database(&entry.key).1, key_type(entry.value_type).as_str().as_bytes());
+        if scan.type_name.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(actual))
+            && matcher.matches(&scan.pattern, name)?
+        {
+            found.push(Reply::Bytes(entry.key.0.slice_ref(name).into()));
         }
-        query.after = page.after;
-        if query.after.is_none() {
-            break;
-        }
+    }
+    Ok((found, page.after))
+}
+
+fn keys(txn: &mut Txn<'_>, database: u8, pattern: Blob) -> Result<Reply, Failure> {
+    check_whole_database(txn, database, "KEYS")?;
+    let scan = KeyScan { cursor: 0, pattern, count: usize::MAX, type_name: None };
+    let (mut found, mut after) = list(txn, database, &scan, None)?;
+    while after.is_some() {
         txn.budget.check_time()?;
+        let (names, next) = list(txn, database, &scan, after)?;
+        found.extend(names);
+        after = next;
     }
     Ok(Reply::Array(found))
+}
+
+/// A cursor that this node does not know starts the scan again, which `SCAN` is allowed to do. Scripts keep cursors in
+/// keys from one run to the next, so an error would stop them for good after a failover.
+fn scan(txn: &mut Txn<'_>, database: u8, scan: &KeyScan) -> Result<Reply, Failure> {
+    check_whole_database(txn, database, "SCAN")?;
+    let (tenant, cursors) = (txn.caller().tenant(), Arc::clone(&txn.config().scan_cursors));
+    let after = cursors.resolve(tenant, scan.cursor).filter(|key| split_database(key).0 == database);
+    let (found, after) = list(txn, database, scan, after)?;
+    let cursor = after.map_or(0, |after| cursors.issue(tenant, &after));
+    Ok(Reply::Array(vec![Reply::Bytes(cursor.to_string().into()), Reply::Array(found)]))
+}
+
+fn size(txn: &Txn<'_>, database: u8) -> Result<Reply, Failure> {
+    check_whole_database(txn, database, "DBSIZE")?;
+    txn.caller().check_key(b"")?;
+    Ok(Reply::Integer(txn.database_counts()[usize::from(database)].keys))
+}
+
+/// Appends the counts of the databases that are wholly in this group.
+fn describe_keyspace(txn: &Txn<'_>, text: &mut String) {
+    let counts = (0..).zip(txn.database_counts()).filter(|_| txn.caller().check_key(b"").is_ok());
+    for (database, count) in
+        counts.filter(|(database, count)| count.keys > 0 && owns_database(txn, *database))
+    {
+        *text += &format!("db{database}:keys={},expires={},avg_ttl=0\r\n", count.keys, count.expiring);
+    }
 }

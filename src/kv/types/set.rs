@@ -3,7 +3,7 @@
 use super::dictionary::{Dictionary, Field};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
-use crate::kv::model::{Failure, Key, Keys, Reply, Selection, malformed};
+use crate::kv::model::{Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
@@ -173,7 +173,7 @@ impl SetCommand {
             Self::Combine { operation, keys, destination } => {
                 let members = txn.with_scratch_memory(|txn| combine(txn, *operation, keys))?;
                 match destination {
-                    Some(destination) => store(txn, destination, &members),
+                    Some(destination) => store(txn, destination, &members, *operation),
                     None => members
                         .into_iter()
                         .map(|member| txn.bulk(member))
@@ -223,16 +223,8 @@ impl<'k> SetReader<'k> {
         self.0.for_each(txn, |field| visit(field.name))
     }
 
-    /// Returns `true` if the set is packed and contains only integers.
     pub(super) fn is_integer_set(&self, txn: &Txn<'_>) -> Result<bool, Failure> {
-        let mut are_integers = self.0.is_packed();
-        if are_integers {
-            self.for_each(txn, |member| {
-                are_integers &= parse_integer(&member).is_some();
-                Ok(ControlFlow::Continue(()))
-            })?;
-        }
-        Ok(are_integers)
+        Ok(self.0.as_intset(txn)?.is_some())
     }
 }
 
@@ -278,7 +270,7 @@ fn add(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failure>
     let mut set = Members::open(txn, key)?;
     let added = insert_all(txn, &mut set, members)?;
     if added > 0 {
-        set.save(txn)?;
+        set.save(txn, "sadd")?;
     }
     Ok(Reply::Integer(added))
 }
@@ -300,9 +292,9 @@ fn move_member(txn: &mut Txn<'_>, from: &Key, to: &Key, member: &Blob) -> Result
     if !source.remove(txn, member)? {
         return Ok(false);
     }
-    source.save(txn)?;
+    source.save(txn, "srem")?;
     if destination.insert(txn, member, Blob::default())? {
-        destination.save(txn)?;
+        destination.save(txn, "sadd")?;
     }
     Ok(true)
 }
@@ -315,10 +307,11 @@ fn pop(txn: &mut Txn<'_>, key: &Key, count: u64) -> Result<Vec<Reply>, Failure> 
         return Ok(replies);
     }
     if count >= set.len() {
+        txn.notify(NotifyFlags::SET, "spop", key)?;
         return set.destroy(txn).map(|()| replies);
     }
     picked.iter().try_for_each(|member| set.remove(txn, &member.name).map(drop))?;
-    set.save(txn).map(|()| replies)
+    set.save(txn, "spop").map(|()| replies)
 }
 
 fn open_all<'k>(txn: &mut Txn<'_>, keys: &'k [Key]) -> Result<Vec<SetReader<'k>>, Failure> {
@@ -382,8 +375,18 @@ fn intersect(
     })
 }
 
-fn store(txn: &mut Txn<'_>, key: &Key, members: &BTreeSet<Blob>) -> Result<Reply, Failure> {
+fn store(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    members: &BTreeSet<Blob>,
+    operation: SetOperation,
+) -> Result<Reply, Failure> {
     let mut set = Members::replace(txn, key)?;
     let length = insert_all(txn, &mut set, members)?;
-    set.save(txn).map(|()| Reply::Integer(length))
+    let event = match operation {
+        SetOperation::Union => "sunionstore",
+        SetOperation::Intersection => "sinterstore",
+        SetOperation::Difference => "sdiffstore",
+    };
+    set.save(txn, event).map(|()| Reply::Integer(length))
 }

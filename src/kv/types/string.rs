@@ -1,12 +1,13 @@
 //! Commands on strings.
 
 use super::command::{Command, Gather};
+use super::subsequence::{self, SubsequenceOutput};
 use super::ttl::Ttl;
 use crate::api::Condition;
 use crate::codec::Blob;
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::blocks::{self, Editor};
 use crate::kv::txn::{KeyEntry, Txn, store_plain};
 use crate::store::record::{Meta, checksum};
@@ -88,6 +89,8 @@ pub enum StringCommand {
     },
     /// HTTP `GET`. Replies with [`Reply::Value`], which includes the metadata, or nil.
     Fetch(Key),
+    /// `LCS`.
+    CommonSubsequence([Key; 2], SubsequenceOutput),
 }
 
 /// Stores a value. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`], unless `get` is set.
@@ -141,6 +144,7 @@ impl StringCommand {
             | Self::Append { key, .. }
             | Self::SetRange { key, .. } => smallvec![key],
             Self::GetMany(keys) => keys.iter().collect(),
+            Self::CommonSubsequence(keys, _) => keys.iter().collect(),
             Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) => pairs.iter().map(|(key, _)| key).collect(),
         }
     }
@@ -153,6 +157,7 @@ impl StringCommand {
             | Self::GetRange { .. }
             | Self::GetPart { .. }
             | Self::Length(_)
+            | Self::CommonSubsequence(..)
             | Self::GetExpire { ttl: Ok(Ttl::Keep) | Err(_), .. } => true,
             Self::GetDelete(_)
             | Self::GetExpire { ttl: Ok(Ttl::Never | Ttl::Until(_)), .. }
@@ -215,6 +220,7 @@ impl StringCommand {
             Self::IncrementFloat { key, by } => increment_float(txn, key, by),
             Self::Append { key, value } => append(txn, key, value),
             Self::SetRange { key, offset, value } => set_range(txn, key, *offset, value),
+            Self::CommonSubsequence(keys, output) => subsequence::execute(txn, keys, *output),
         }
     }
 }
@@ -296,13 +302,21 @@ fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
         ..Meta::default()
     };
     let version = txn.store(&entry, meta, set.value.clone())?;
+    notify_set(txn, &set.key, set.ttl)?;
     Ok(previous.unwrap_or(Reply::Stored { version, created: !entry.exists() }))
+}
+
+#[inline]
+pub(super) fn notify_set(txn: &mut Txn<'_>, key: &Key, ttl: Ttl) -> Result<(), Failure> {
+    txn.notify(NotifyFlags::STRING, "set", key)?;
+    if let Ttl::Until(_) = ttl { txn.notify(NotifyFlags::GENERIC, "expire", key) } else { Ok(()) }
 }
 
 fn set_many(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<(), Failure> {
     pairs.iter().try_for_each(|(key, value)| {
         let entry = txn.lookup(key)?;
-        store_plain(txn, &entry, value.clone(), None)
+        store_plain(txn, &entry, value.clone(), None)?;
+        notify_set(txn, key, Ttl::Never)
     })
 }
 
@@ -342,7 +356,7 @@ fn increment(txn: &mut Txn<'_>, key: &Key, by: i64) -> Result<Reply, Failure> {
     let sum =
         current.checked_add(by).ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
     store_plain(txn, &entry, sum.to_string().into(), entry.expires())?;
-    Ok(Reply::Integer(sum))
+    txn.notify(NotifyFlags::STRING, "incrby", key).map(|()| Reply::Integer(sum))
 }
 
 fn increment_float(txn: &mut Txn<'_>, key: &Key, by: &[u8]) -> Result<Reply, Failure> {
@@ -350,13 +364,13 @@ fn increment_float(txn: &mut Txn<'_>, key: &Key, by: &[u8]) -> Result<Reply, Fai
     let text = read_number(txn, &entry, MAX_FLOAT_LEN, CommandError::NOT_A_FLOAT)?;
     let sum = Blob::from(add_decimals(&text, by)?);
     store_plain(txn, &entry, sum.clone(), entry.expires())?;
-    Ok(Reply::Bytes(sum))
+    txn.notify(NotifyFlags::STRING, "incrbyfloat", key).map(|()| Reply::Bytes(sum))
 }
 
 fn append(txn: &mut Txn<'_>, key: &Key, bytes: &[u8]) -> Result<Reply, Failure> {
     let entry = txn.lookup_string(key)?;
     let offset = entry.size();
-    write_at(txn, entry, offset, bytes)
+    write_at(txn, entry, offset, bytes, "append")
 }
 
 fn set_range(txn: &mut Txn<'_>, key: &Key, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
@@ -364,15 +378,22 @@ fn set_range(txn: &mut Txn<'_>, key: &Key, offset: u64, bytes: &[u8]) -> Result<
     if bytes.is_empty() {
         return Ok(Reply::Integer(entry.size() as i64));
     }
-    write_at(txn, entry, offset, bytes)
+    write_at(txn, entry, offset, bytes, "setrange")
 }
 
 /// Overwrites part of a value and replies with its new length.
-fn write_at(txn: &mut Txn<'_>, entry: KeyEntry<'_>, offset: u64, bytes: &[u8]) -> Result<Reply, Failure> {
-    let length = offset.saturating_add(bytes.len() as u64).max(entry.size());
+fn write_at(
+    txn: &mut Txn<'_>,
+    entry: KeyEntry<'_>,
+    offset: u64,
+    bytes: &[u8],
+    event: &'static str,
+) -> Result<Reply, Failure> {
+    let (key, length) = (entry.key(), offset.saturating_add(bytes.len() as u64).max(entry.size()));
     let mut editor = Editor::open(txn, entry, length)?;
     editor.write(txn, offset, bytes)?;
-    editor.save(txn).map(|()| Reply::Integer(length as i64))
+    editor.save(txn)?;
+    txn.notify(NotifyFlags::STRING, event, key).map(|()| Reply::Integer(length as i64))
 }
 
 #[cfg(test)]

@@ -190,6 +190,7 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
         ..Meta::default()
     };
     let version = txn.store_chunked(&entry, meta)?;
+    super::string::notify_set(txn, entry.key(), finish.ttl)?;
     Ok(Reply::Stored { version, created: !entry.exists() })
 }
 

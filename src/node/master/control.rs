@@ -209,6 +209,7 @@ impl ControlLoop {
             rebalance: rebalance.unwrap_or(current.rebalance),
             move_rate: move_rate.or(current.move_rate),
             split_transactions: split_transactions.unwrap_or(current.split_transactions),
+            ..current
         };
         if !self.settings_applied && desired != current {
             self.submit(master, replica, TopologyCommand::UpdateSettings(desired))?;

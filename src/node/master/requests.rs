@@ -271,6 +271,16 @@ fn cluster_mismatch(node: &Node, data: &str, worker: &str, theirs: &str, ours: &
     ))
 }
 
+/// Sets `notify-keyspace-events`, and returns the version of the topology that has the setting.
+pub async fn set_notifications(node: &Node, notify_flags: u16, deadline: Instant) -> Result<(u64, u64)> {
+    let leader = LeadingMaster::new(node, deadline)?;
+    let settings = leader.master.topology().settings;
+    if settings.notify_flags != notify_flags {
+        leader.change(TopologyCommand::UpdateSettings(Settings { notify_flags, ..settings })).await?;
+    }
+    Ok(leader.master.topology().version())
+}
+
 /// Starts or cancels a rebalance, and returns the plan.
 pub async fn rebalance(node: &Node, request: RebalanceRequest, deadline: Instant) -> Result<Plan> {
     let leader = LeadingMaster::warmed_up(node, deadline)?;

@@ -5,8 +5,10 @@ use crate::access::{Caller, Tenant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
-use crate::kv::{Message, check_channel};
+use crate::kv::{Message, NOTIFICATION_CHANNELS, check_channel};
 use crate::limits::{Reservation, pools};
+use crate::router::follower::{Interest, Purpose};
+use crate::router::{INVALIDATION_CHANNEL, Router};
 use crate::system::scale_to_memory;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -15,11 +17,14 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 /// A subscriber with a larger backlog is disconnected. Scaled down on machines with little memory.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// The memory usage of a subscription, excluding its name.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
+/// How long a subscription to notifications waits for the change feed.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(1700);
 const MAX_PATTERN_LEN: usize = 256;
 /// The limits of a [`TopicQuery`].
 const MAX_LISTING_BYTES: usize = 8 << 20;
@@ -34,6 +39,23 @@ pub enum Topic {
     Channel,
     /// All channels that match a glob pattern.
     Pattern,
+    /// One channel of `SPUBLISH`.
+    ShardChannel,
+}
+
+impl Topic {
+    const ALL: [Topic; 3] = [Topic::Channel, Topic::Pattern, Topic::ShardChannel];
+
+    /// Returns whether a subscription to `name` can receive keyspace notifications.
+    fn covers_notifications(self, name: &[u8]) -> bool {
+        match self {
+            Topic::Channel => name.starts_with(NOTIFICATION_CHANNELS),
+            Topic::Pattern => {
+                fixed_prefix(name).iter().zip(NOTIFICATION_CHANNELS).all(|(left, right)| left == right)
+            }
+            Topic::ShardChannel => false,
+        }
+    }
 }
 
 /// Selects channels or patterns that have subscribers.
@@ -61,7 +83,7 @@ struct SubscriberSet {
 #[derive(Default)]
 pub(super) struct Hub {
     /// Indexed by [`Topic`]. Network threads wait for this lock, so it is never held while a pattern is matched.
-    topics: RwLock<[BTreeMap<Blob, SubscriberSet>; 2]>,
+    topics: RwLock<[BTreeMap<Blob, SubscriberSet>; Topic::ALL.len()]>,
     mailboxes: Mutex<BTreeMap<SubscriberId, Arc<Mailbox>>>,
     next_id: AtomicU64,
 }
@@ -73,7 +95,9 @@ impl Hub {
         let mut matcher = glob::limited_to(max_steps);
         let publish = |message: &Message| {
             let mut matching = Vec::new();
-            for (pattern, literal_len) in self.candidate_patterns(&message.channel) {
+            let patterns =
+                if message.is_sharded { Vec::new() } else { self.candidate_patterns(&message.channel) };
+            for (pattern, literal_len) in patterns {
                 if matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]).ok()? {
                     matching.push(pattern);
                 }
@@ -85,7 +109,7 @@ impl Hub {
 
     /// Returns the patterns whose literal prefix matches `channel`, each with the length of that prefix.
     fn candidate_patterns(&self, channel: &[u8]) -> Vec<(Blob, usize)> {
-        let [_, patterns] = &*self.topics.read();
+        let [_, patterns, _] = &*self.topics.read();
         let candidates =
             patterns.iter().filter(|(pattern, set)| channel.starts_with(&pattern[..set.literal_len]));
         candidates.map(|(pattern, set)| (pattern.clone(), set.literal_len)).collect()
@@ -93,22 +117,25 @@ impl Hub {
 
     /// Queues `message` for the subscribers of its channel and of the `matching` patterns, and counts them.
     fn deliver(&self, message: &Message, matching: Vec<Blob>) -> u64 {
-        let [channels, patterns] = &*self.topics.read();
+        let [channels, patterns, shard_channels] = &*self.topics.read();
+        let channels = if message.is_sharded { shard_channels } else { channels };
         let max_backlog = scale_to_memory(MAX_BACKLOG_BYTES);
         let exact = channels.get(&message.channel).map(|set| (None, set));
         let matching =
             matching.into_iter().filter_map(|name| patterns.get(&name).map(|set| (Some(name), set)));
-        let (mut copy, mut receivers) = (None, 0);
+        let (subject, mut copy, mut receivers) = (message.subject(), None, 0);
         for (pattern, set) in exact.into_iter().chain(matching) {
             // The original is a slice of a connection's buffer, and would keep all of it alive.
             let message = copy.get_or_insert_with(|| Message {
                 channel: message.channel.to_vec().into(),
                 payload: message.payload.to_vec().into(),
+                is_sharded: message.is_sharded,
             });
-            let mailboxes: Vec<&Arc<Mailbox>> = set.mailboxes.values().collect();
-            for mailboxes in mailboxes.chunk_by(|left, right| left.tenant == right.tenant) {
-                let memory =
-                    self.make_room(mailboxes[0].tenant, SharedDelivery::cost(message, mailboxes.len()));
+            let may_read = |mailbox: &&Arc<Mailbox>| subject.starts_with(mailbox.caller.prefix());
+            let mailboxes: Vec<&Arc<Mailbox>> = set.mailboxes.values().filter(may_read).collect();
+            for mailboxes in mailboxes.chunk_by(|left, right| left.caller.tenant() == right.caller.tenant()) {
+                let memory = self
+                    .make_room(mailboxes[0].caller.tenant(), SharedDelivery::cost(message, mailboxes.len()));
                 let shared = SharedDelivery::new(
                     Delivery { pattern: pattern.clone(), message: message.clone() },
                     memory,
@@ -145,8 +172,8 @@ impl Hub {
         memory
     }
 
-    pub(super) fn count_subscribers(&self, names: &[Blob]) -> Vec<u64> {
-        let [channels, _] = &*self.topics.read();
+    pub(super) fn count_subscribers(&self, topic: Topic, names: &[Blob]) -> Vec<u64> {
+        let channels = &self.topics.read()[topic as usize];
         let count = |name| channels.get::<Blob>(name).map_or(0, |set| set.mailboxes.len() as u64);
         names.iter().map(count).collect()
     }
@@ -193,15 +220,17 @@ pub struct Subscriber {
     caller: Caller,
     mailbox: Arc<Mailbox>,
     /// Indexed by [`Topic`].
-    subscriptions: [BTreeMap<Blob, Reservation>; 2],
+    subscriptions: [BTreeMap<Blob, Reservation>; Topic::ALL.len()],
+    /// Set once the client has subscribed to notifications.
+    interest: Option<Interest>,
 }
 
 impl Subscriber {
     pub(super) fn new(hub: Arc<Hub>, caller: Caller) -> Subscriber {
         let id = (caller.tenant(), hub.next_id.fetch_add(1, Ordering::Relaxed));
-        let mailbox = Arc::new(Mailbox::new(caller.tenant()));
+        let mailbox = Arc::new(Mailbox::new(caller.clone()));
         hub.mailboxes.lock().insert(id, Arc::clone(&mailbox));
-        Subscriber { hub, id, caller, mailbox, subscriptions: Default::default() }
+        Subscriber { hub, id, caller, mailbox, subscriptions: Default::default(), interest: None }
     }
 
     /// Returns the permissions that the subscriptions were checked against.
@@ -214,9 +243,24 @@ impl Subscriber {
         &self.mailbox
     }
 
-    /// Returns the number of subscriptions to channels and patterns.
-    pub fn count(&self) -> usize {
-        self.subscriptions.iter().map(BTreeMap::len).sum()
+    /// Returns the number of subscriptions that is reported with a change to one of `topic`.
+    pub fn count(&self, topic: Topic) -> usize {
+        let [channels, patterns, shard_channels] = &self.subscriptions;
+        if topic == Topic::ShardChannel { shard_channels.len() } else { channels.len() + patterns.len() }
+    }
+
+    /// Returns whether there are no subscriptions.
+    pub fn is_empty(&self) -> bool {
+        self.subscriptions.iter().all(BTreeMap::is_empty)
+    }
+
+    /// Must be awaited before subscribing to `name`, so that exactly the notifications of later writes are delivered.
+    /// It must be called within a Tokio `LocalSet`.
+    pub async fn prepare(&mut self, router: &Arc<Router>, topic: Topic, name: &[u8]) {
+        if self.interest.is_none() && topic.covers_notifications(name) {
+            self.interest = Some(router.register_interest(Purpose::Notifications));
+            router.await_follower(FOLLOWER_TIMEOUT).await;
+        }
     }
 
     /// Returns the subscribed channels or patterns.
@@ -225,17 +269,17 @@ impl Subscriber {
     }
 
     /// Checks that the caller may subscribe to `name`. The literal part of a pattern must begin with the caller's
-    /// prefix.
+    /// prefix. Anyone may subscribe to notifications and invalidations, but receives only those of keys with that prefix.
     ///
     /// # Errors
     ///
     /// Returns `Forbidden` if the caller lacks permission, or `RequestTooLarge` if the name is too long.
     pub fn check(&self, topic: Topic, name: &[u8]) -> Result<()> {
+        let is_open = name.starts_with(NOTIFICATION_CHANNELS) || name == INVALIDATION_CHANNEL.as_bytes();
+        let caller = if is_open { &Caller::admin() } else { &self.caller };
         match topic {
-            Topic::Channel => check_channel(&self.caller, name),
-            Topic::Pattern if name.len() <= MAX_PATTERN_LEN => {
-                check_channel(&self.caller, fixed_prefix(name))
-            }
+            Topic::Channel | Topic::ShardChannel => check_channel(caller, name),
+            Topic::Pattern if name.len() <= MAX_PATTERN_LEN => check_channel(caller, fixed_prefix(name)),
             Topic::Pattern => {
                 let detail = format!("a pattern is limited to {MAX_PATTERN_LEN} bytes");
                 Err(Error::new(ErrorCode::RequestTooLarge, detail))
@@ -276,7 +320,7 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        for topic in [Topic::Channel, Topic::Pattern] {
+        for topic in Topic::ALL {
             self.subscriptions[topic as usize].keys().for_each(|name| self.hub.remove(topic, name, self.id));
         }
         self.hub.mailboxes.lock().remove(&self.id);
@@ -301,7 +345,8 @@ mod tests {
         slow.subscribe(Topic::Channel, b"a/1").unwrap();
         fast.subscribe(Topic::Pattern, b"a/*").unwrap();
 
-        let messages = [Message { channel: "a/1".into(), payload: vec![0; 1 << 20].into() }];
+        let messages =
+            [Message { channel: "a/1".into(), payload: vec![0; 1 << 20].into(), is_sharded: false }];
         for _ in 0..40 {
             hub.publish(&messages, u64::MAX);
             fast.mailbox().acknowledge();

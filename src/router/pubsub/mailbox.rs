@@ -1,6 +1,6 @@
 //! The queue of messages waiting to be sent to a subscriber.
 
-use crate::access::Tenant;
+use crate::access::Caller;
 use crate::codec::Blob;
 use crate::kv::Message;
 use crate::limits::Reservation;
@@ -47,7 +47,7 @@ impl SharedDelivery {
 pub struct Mailbox {
     queue: Mutex<Queue>,
     changed: Notify,
-    pub(super) tenant: Tenant,
+    pub(super) caller: Caller,
 }
 
 #[derive(Default)]
@@ -58,8 +58,8 @@ struct Queue {
 }
 
 impl Mailbox {
-    pub(super) fn new(tenant: Tenant) -> Mailbox {
-        Mailbox { queue: Mutex::default(), changed: Notify::new(), tenant }
+    pub(super) fn new(caller: Caller) -> Mailbox {
+        Mailbox { queue: Mutex::default(), changed: Notify::new(), caller }
     }
 
     /// Returns the oldest delivery. It counts as backlog until [`Mailbox::acknowledge`] removes it.

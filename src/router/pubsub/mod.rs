@@ -6,6 +6,9 @@
 //! A publisher waits for all nodes before it continues, which keeps its messages in order. The exception is a node
 //! that has failed recently: every message is still sent to it, but the publisher does not wait for it or count its
 //! receivers.
+//!
+//! The same broadcast serves the other questions that concern the clients of every node, such as which scripts they have
+//! loaded.
 
 mod hub;
 mod mailbox;
@@ -14,12 +17,12 @@ pub use hub::{Subscriber, Topic};
 pub use mailbox::{Delivery, Mailbox};
 
 use self::hub::{Hub, TopicQuery};
-use super::Router;
-use crate::access::Caller;
+use super::{Router, script_cache};
+use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, check_channel};
+use crate::kv::{MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, Script, check_channel};
 use crate::limits::{UNCHARGED_BYTES, blocking, pools};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method, Observer};
 use foldhash::HashMap;
@@ -44,6 +47,7 @@ const MAX_BATCH_BYTES: usize = 5 << 20;
 const MAX_INLINE_STEPS: u64 = 64 << 10;
 /// Maximum length of a listing's filter. This is enough to escape every byte of the longest channel name.
 const MAX_FILTER_LEN: usize = 2 * MAX_CHANNEL_LEN;
+const SETTINGS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of senders whose epoch is remembered.
 const MAX_SENDERS: usize = 4096;
 
@@ -77,8 +81,15 @@ struct BroadcastResponse {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum PubSubOperation {
     Publish(Vec<Message>),
-    CountSubscribers(Vec<Blob>),
+    CountSubscribers(Topic, Vec<Blob>),
     List(TopicQuery),
+    /// Waits until the node has this version of the topology, and has applied its notification settings.
+    AwaitSettings((u64, u64)),
+    /// Counts the scripts with each of these digests.
+    FindScripts(Tenant, Vec<Blob>),
+    /// Returns the source of a script.
+    FetchScript(Tenant, Blob),
+    FlushScripts(Tenant),
 }
 
 /// The result of an [`PubSubOperation`] on one node.
@@ -86,7 +97,7 @@ enum PubSubOperation {
 struct Answer {
     /// The number of subscribers for each message or channel.
     counts: Vec<u64>,
-    /// The listed channels or patterns.
+    /// The listed channels or patterns, or the source of a script.
     names: Vec<Blob>,
 }
 
@@ -131,7 +142,11 @@ impl PubSub {
 
     /// Delivers a batch to this node's subscribers, and returns the number of receivers per message. `turn` is held
     /// until then, even if the future is dropped.
-    async fn deliver(&self, messages: &[Message], turn: Option<OwnedMutexGuard<()>>) -> Result<Vec<u64>> {
+    pub(super) async fn deliver(
+        &self,
+        messages: &[Message],
+        turn: Option<OwnedMutexGuard<()>>,
+    ) -> Result<Vec<u64>> {
         let mut counts = self.hub.publish(messages, MAX_INLINE_STEPS);
         if counts.len() < messages.len() {
             let guards = (turn, Arc::clone(&self.slow_delivery).lock_owned().await);
@@ -193,10 +208,15 @@ impl Router {
     /// # Errors
     ///
     /// Returns the same errors as [`check_channel`].
-    pub async fn count_subscribers(&self, caller: &Caller, channels: Vec<Blob>) -> Result<Vec<u64>> {
+    pub async fn count_subscribers(
+        &self,
+        caller: &Caller,
+        topic: Topic,
+        channels: Vec<Blob>,
+    ) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
         self.check_routes()?;
-        Ok(self.broadcast_and_sum(channels.len(), PubSubOperation::CountSubscribers(channels)).await)
+        Ok(self.broadcast_and_sum(channels.len(), PubSubOperation::CountSubscribers(topic, channels)).await)
     }
 
     /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
@@ -226,11 +246,57 @@ impl Router {
         Ok(names)
     }
 
+    /// Returns once the reachable nodes act on the settings in this `version` of the topology. The others follow when
+    /// they next hear from a master.
+    pub async fn spread_settings(&self, version: (u64, u64)) {
+        self.broadcast(PubSubOperation::AwaitSettings(version)).await;
+    }
+
+    /// Returns for each digest whether a reachable node has the script.
+    pub async fn find_scripts(&self, tenant: Tenant, digests: Vec<Blob>) -> Vec<bool> {
+        let is_cached = |digest: &Blob| script_cache::get(tenant, digest).is_some();
+        if digests.iter().all(is_cached) {
+            return vec![true; digests.len()];
+        }
+        let valid =
+            |digest: Blob| if digest.len() == script_cache::DIGEST_LEN { digest } else { Blob::default() };
+        let (length, digests) = (digests.len(), digests.into_iter().map(valid).collect());
+        let counts = self.broadcast_and_sum(length, PubSubOperation::FindScripts(tenant, digests)).await;
+        counts.into_iter().map(|count| count > 0).collect()
+    }
+
+    /// Copies a script into this node's cache, if a reachable node has it.
+    pub async fn fetch_script(&self, tenant: Tenant, digest: Blob) {
+        if digest.len() == script_cache::DIGEST_LEN {
+            let answers = self.broadcast(PubSubOperation::FetchScript(tenant, digest)).await;
+            let mut sources = answers.into_iter().flatten().flat_map(|answer| answer.names);
+            sources
+                .find_map(|source| Script::new(&source).ok())
+                .inspect(|script| script_cache::insert(tenant, script));
+        }
+    }
+
+    /// Removes the tenant's scripts from all reachable nodes.
+    pub async fn flush_scripts(&self, tenant: Tenant) {
+        self.broadcast(PubSubOperation::FlushScripts(tenant)).await;
+    }
+
+    /// Gives up in time for the reply, because the sender would otherwise treat this node as suspect.
+    async fn await_settings(&self, version: (u64, u64)) {
+        let deadline = Instant::now() + PEER_TIMEOUT * 3 / 4;
+        while self.host.view().version() < version && Instant::now() < deadline {
+            self.host.request_route_refresh();
+            tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
+        }
+        self.await_follower(deadline.saturating_duration_since(Instant::now())).await;
+    }
+
     /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.
     pub(super) async fn publish_committed(&self, response: &mut Response) {
         let Publications { messages, replies } = std::mem::take(&mut response.publications);
-        let channels: Vec<Blob> = messages.iter().map(|message| message.channel.clone()).collect();
-        let counts: HashMap<Blob, u64> =
+        let channels: Vec<_> =
+            messages.iter().map(|message| (message.channel.clone(), message.is_sharded)).collect();
+        let counts: HashMap<(Blob, bool), u64> =
             channels.into_iter().zip(self.send_messages(messages).await).collect();
         for (transaction, command, channel) in replies {
             if let Some(Ok(Outcome::Executed(replies))) = response.results.get_mut(transaction)
@@ -249,7 +315,7 @@ impl Router {
         let (request, view) = (request.decode::<Broadcast>()?, self.host.view());
         let turn = match request.operation {
             PubSubOperation::Publish(_) => Some(Arc::clone(&self.pubsub.arrival_order).lock_owned().await),
-            PubSubOperation::CountSubscribers(_) | PubSubOperation::List(_) => None,
+            _ => None,
         };
         let mut response = BroadcastResponse::default();
         // A node may send a request to itself, because it does not know all of its own addresses.
@@ -271,8 +337,24 @@ impl Router {
     ) -> Result<Answer> {
         let (counts, names) = match operation {
             PubSubOperation::Publish(messages) => (self.pubsub.deliver(messages, turn).await?, Vec::new()),
-            PubSubOperation::CountSubscribers(channels) => {
-                (self.pubsub.hub.count_subscribers(channels), Vec::new())
+            PubSubOperation::CountSubscribers(topic, channels) => {
+                (self.pubsub.hub.count_subscribers(*topic, channels), Vec::new())
+            }
+            PubSubOperation::AwaitSettings(version) => {
+                Box::pin(self.await_settings(*version)).await;
+                Default::default()
+            }
+            PubSubOperation::FindScripts(tenant, digests) => (
+                digests.iter().map(|digest| script_cache::get(*tenant, digest).is_some().into()).collect(),
+                Vec::new(),
+            ),
+            PubSubOperation::FetchScript(tenant, digest) => (
+                Vec::new(),
+                Vec::from_iter(script_cache::get(*tenant, digest).map(|script| script.source().clone())),
+            ),
+            PubSubOperation::FlushScripts(tenant) => {
+                script_cache::flush(*tenant);
+                Default::default()
             }
             PubSubOperation::List(listing) => {
                 (Vec::new(), Box::pin(self.list_local_topics(listing, deadline)).await?)

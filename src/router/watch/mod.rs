@@ -23,7 +23,9 @@ use super::dispatcher::REPLY_MARGIN;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
-use crate::kv::changes::{Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, WatchCursor};
+use crate::kv::changes::{
+    CursorKey, Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, WatchCursor,
+};
 use crate::limits::pools;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
@@ -93,11 +95,7 @@ impl Router {
         let admission = pools::WATCHERS.reserve(caller.tenant(), 1);
         let admission =
             admission.map_err(|error| error.hint("watch a common prefix, or use another node"))?;
-        self.groups_with_slots()?;
-        let cluster = self.host.view().cluster.clone();
-        let Some(key) = self.host.cursor_key().filter(|_| !cluster.is_empty()) else {
-            return Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment"));
-        };
+        let (cluster, key) = self.cursor_identity()?;
         let is_resumed = since.is_some();
         let start = match since {
             Some(text) => {
@@ -119,6 +117,26 @@ impl Router {
             }
         };
         Ok(Watcher::new(self, caller, (filter, values), start, key, is_resumed, admission))
+    }
+
+    /// Starts a watch of every key and notification, which continues when a group is cleared or out of reach.
+    pub(super) async fn watch_everything(self: &Arc<Self>, timeout: Duration) -> Result<Watcher> {
+        let ((cluster, key), caller) = (self.cursor_identity()?, Caller::admin());
+        let mut merge = Merge::start(&cluster, &self.take_cut(&caller, timeout).await?, false);
+        merge.outlive_clears();
+        let (filter, admission) =
+            (Filter { is_complete: true, ..Filter::default() }, pools::WATCHERS.empty(caller.tenant()));
+        Ok(Watcher::new(self, &caller, (filter, false), (merge, None), key, true, admission))
+    }
+
+    /// Returns the cluster ID and the key for new cursors.
+    fn cursor_identity(&self) -> Result<(String, CursorKey)> {
+        self.groups_with_slots()?;
+        let cluster = self.host.view().cluster.clone();
+        match self.host.cursor_key().filter(|_| !cluster.is_empty()) {
+            Some(key) => Ok((cluster, key)),
+            None => Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment")),
+        }
     }
 
     /// Reads the log heads of all groups, retrying until no slot migrates between the reads.
@@ -229,5 +247,5 @@ fn restrict(filter: Filter, caller: &Caller) -> Result<Filter> {
         caller.check_key(&filter.prefix)?;
     }
     // Copied, because a slice would keep the buffer of the request in memory.
-    Ok(Filter { prefix: caller.narrow(&filter.prefix)?.to_vec().into(), exact: filter.exact })
+    Ok(Filter { exact: filter.exact, ..Filter::prefix(caller.narrow(&filter.prefix)?.to_vec()) })
 }

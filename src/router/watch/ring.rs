@@ -153,14 +153,19 @@ impl Ring {
             }
         }
         for (position, record) in batch.records {
-            match &record {
-                FeedRecord::Change(change) => self.armed.take(&change.key, |id| {
+            let key = match &record {
+                FeedRecord::Change(change) => Some(&change.key[..]),
+                FeedRecord::Notification(notification) => Some(&notification.key[..]),
+                FeedRecord::Acquired { .. } | FeedRecord::Released { .. } | FeedRecord::Reset(_) => None,
+            };
+            match key {
+                Some(key) => self.armed.take(key, |id| {
                     if let Some(subscriber) = self.subscribers.get_mut(&id) {
                         subscriber.woken_at = Some(position);
                         subscriber.wake.notify_one();
                     }
                 }),
-                _ => self.wake_all(position),
+                None => self.wake_all(position),
             }
             self.weight += record.weight();
             self.records.push_back((position, record));
@@ -203,7 +208,10 @@ impl Ring {
             let mut weight = 0;
             for (scanned, (position, record)) in self.records.range(first..).enumerate() {
                 let change = if let FeedRecord::Change(change) = record { Some(change) } else { None };
-                let matches = change.is_none_or(|change| subscriber.filter.matches(&change.key));
+                let matches = match record {
+                    FeedRecord::Notification(_) => subscriber.filter.is_complete,
+                    _ => change.is_none_or(|change| subscriber.filter.matches(&change.key)),
+                };
                 let lacks_value = change.is_some_and(|change| {
                     change.has_value_within(MAX_VALUE_BYTES) && !change.has_value_within(MAX_SHARED_VALUE)
                 });
@@ -248,8 +256,15 @@ mod tests {
 
     fn put(index: u64, key: &str) -> (FeedPosition, FeedRecord) {
         let (key, value_type) = (key.as_bytes().to_vec().into(), ValueType::String);
-        let change =
-            KeyChange { kind: ChangeKind::Put, key, value_type, version: index, size: 0, value: None };
+        let change = KeyChange {
+            kind: ChangeKind::Put,
+            key,
+            value_type,
+            version: index,
+            size: 0,
+            value: None,
+            origin: None,
+        };
         (FeedPosition { index, offset: 0 }, FeedRecord::Change(Arc::new(change)))
     }
 
@@ -257,7 +272,7 @@ mod tests {
     fn watcher_is_woken_after_the_awaited_entry_even_if_no_record_matches() {
         let (mut ring, wake) = (Ring::new(1 << 20), Arc::new(Notify::new()));
         ring.restart(1, FeedPosition::default());
-        ring.subscribe(0, Filter { prefix: b"a".to_vec().into(), exact: false }, wake.clone());
+        ring.subscribe(0, Filter::prefix("a"), wake.clone());
         assert_eq!(ring.read(0, 1, FeedPosition::default(), false), Read::Idle);
         ring.wake_after(0, 1);
         for index in 0..3 {
@@ -282,7 +297,7 @@ mod tests {
             ring.restart(1, FeedPosition::default());
             let mut watchers = Vec::new();
             for (id, (prefix, exact)) in (0..).zip(filters) {
-                let (filter, wake) = (Filter { prefix: prefix.into_bytes().into(), exact }, Arc::new(Notify::new()));
+                let (filter, wake) = (Filter { exact, ..Filter::prefix(prefix) }, Arc::new(Notify::new()));
                 ring.subscribe(id, filter.clone(), wake.clone());
                 prop_assert_eq!(ring.read(id, 1, FeedPosition::default(), false), Read::Idle);
                 watchers.push((filter, wake, FeedPosition::default()));

@@ -131,8 +131,8 @@ impl Watcher {
         self.cursor_key
     }
 
-    /// Waits for the next events. Returns at least one event. A reset is always the last event. If the future is
-    /// dropped, the watcher must not be used again.
+    /// Waits for the next events. Returns at least one event. A reset is always the last event. Cancel safe, except
+    /// during the initial listing.
     ///
     /// # Errors
     ///
@@ -192,8 +192,16 @@ impl Watcher {
             && self.watched.iter().all(|watched| watched.subscription.feed.heard_at().is_some_and(is_recent))
     }
 
-    /// Fails if a group has been out of reach for [`MAX_SILENCE`] of this watch.
-    fn check_contact(&self) -> Result<()> {
+    /// Asks for [`EventKind::Synced`] after all changes that have been committed by now. That event is among the
+    /// returned ones if there are no such changes.
+    pub(in crate::router) async fn sync(&mut self, timeout: Duration) -> Result<Vec<Event>> {
+        let (cut, mut events) = (self.router.take_cut(&self.caller, timeout).await?, Vec::new());
+        self.merge.sync_at(&cut, &mut events);
+        Ok(events)
+    }
+
+    /// Returns the longest time for which a group has been out of reach during this watch.
+    pub(in crate::router) fn silence(&self) -> Duration {
         let silent_since = self.watched.iter().map(|watched| {
             watched
                 .subscription
@@ -201,7 +209,12 @@ impl Watcher {
                 .heard_at()
                 .map_or(watched.subscribed_at, |at| at.max(watched.subscribed_at))
         });
-        if silent_since.chain(self.listing_failed_at).min().is_some_and(|at| at.elapsed() > MAX_SILENCE) {
+        silent_since.chain(self.listing_failed_at).min().map_or(Duration::ZERO, |at| at.elapsed())
+    }
+
+    /// Fails after [`MAX_SILENCE`]. The node's own watch has no other node to turn to.
+    fn check_contact(&self) -> Result<()> {
+        if !self.filter.is_complete && self.silence() > MAX_SILENCE {
             return Err(Error::new(ErrorCode::Unreachable, "this node has lost contact with a group")
                 .hint("resume on another node"));
         }

@@ -82,8 +82,10 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
 fn filter(call: &mut Call<'_>) -> Result<Filter> {
     match (call.query.bytes("prefix"), call.query.bytes("key")) {
         (Some(_), Some(_)) => Err(bad_request("`prefix` and `key` cannot be combined").hint("send only one")),
-        (None, Some(key)) => Ok(Filter { prefix: Key::from_stored(key.into())?.into_blob(), exact: true }),
-        (prefix, None) => Ok(Filter { prefix: prefix.unwrap_or_default().into(), exact: false }),
+        (None, Some(key)) => {
+            Ok(Filter { exact: true, ..Filter::prefix(Key::from_stored(key.into())?.into_blob()) })
+        }
+        (prefix, None) => Ok(Filter::prefix(prefix.unwrap_or_default())),
     }
 }
 
@@ -204,7 +206,9 @@ fn encode(event: &Event, key: &CursorKey, mut piece: Vec<u8>) -> Vec<u8> {
             serde_json::to_writer(&mut piece, &WatchReset { reason: reason.as_str().to_owned() })
         }
         // An `EventSource` ignores events without data.
-        EventKind::Synced | EventKind::Progress => serde_json::to_writer(&mut piece, &serde_json::Map::new()),
+        EventKind::Synced | EventKind::Progress | EventKind::Notification(_) | EventKind::Cleared => {
+            serde_json::to_writer(&mut piece, &serde_json::Map::new())
+        }
     };
     piece.extend_from_slice(b"\n\n");
     piece

@@ -1,7 +1,8 @@
 //! The state of a client that commands can read and change.
 
 use super::errors::NO_AUTH;
-use crate::access::Caller;
+use crate::access::{Caller, Tenant};
+use crate::codec::Blob;
 use crate::kv::CommandError;
 use crate::node::Node;
 use crate::server::admission::OpenConnection;
@@ -20,12 +21,36 @@ pub(super) enum ReplyMode {
     Skipping,
 }
 
+/// The settings of `CLIENT TRACKING`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Tracking {
+    pub mode: TrackingMode,
+    pub prefixes: Vec<Blob>,
+    /// The ID of the connection that receives the invalidations.
+    pub redirect: Option<i64>,
+    /// Whether the client's own changes are omitted.
+    pub no_loop: bool,
+}
+
+/// Which keys are tracked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TrackingMode {
+    /// Those that the client has read.
+    Default,
+    /// Those that it has read after `CLIENT CACHING YES`.
+    OptIn,
+    /// Those that it has read without `CLIENT CACHING NO`.
+    OptOut,
+    /// Those with one of the prefixes.
+    Broadcast,
+}
+
 /// A client's identity and settings.
 #[derive(Clone)]
 pub(super) struct Session {
     pub node: Arc<Node>,
     pub connection: Arc<OpenConnection>,
-    /// The value of `CLIENT ID`. IDs start at 1.
+    /// The value of `CLIENT ID`. It is positive, and almost certainly not used by another node.
     pub id: i64,
     pub name: Bytes,
     pub database: u8,
@@ -35,6 +60,9 @@ pub(super) struct Session {
     pub caller: Option<Caller>,
     pub resp3: bool,
     pub reply_mode: ReplyMode,
+    pub tracking: Option<Arc<Tracking>>,
+    /// Whether `CLIENT CACHING` applies to the next command or transaction.
+    pub overrides_caching: bool,
     /// Whether to close the connection once the pending replies have been sent.
     pub closing: bool,
 }
@@ -51,6 +79,8 @@ impl Session {
             token: Vec::new(),
             resp3: false,
             reply_mode: ReplyMode::On,
+            tracking: None,
+            overrides_caching: false,
             closing: false,
         }
     }
@@ -62,6 +92,10 @@ impl Session {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
+    }
+
+    pub(super) fn tenant(&self) -> Tenant {
+        self.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant)
     }
 
     /// Returns the authenticated caller, or a `NOAUTH` error if the client has not authenticated.

@@ -11,7 +11,7 @@ use super::session::Session;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    Atomicity, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
+    Atomicity, Command, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
 };
 use crate::limits::{MAX_INLINE_ARGUMENTS, Reservation, UNCHARGED_BYTES, pools};
 use crate::router::Options;
@@ -228,6 +228,30 @@ impl TransactionState {
         let preconditions = preconditions_of(std::mem::take(self).watched);
         let transaction = Transaction { preconditions, commands, atomicity, ..Transaction::default() };
         Some(PlainBlock { replies: ExecReplies::new(&transaction, known), transaction, bytes })
+    }
+
+    /// Returns whether a queued command changes which keys are tracked.
+    pub(super) fn changes_tracking(&self) -> bool {
+        self.queue.iter().flat_map(|queue| &queue.commands).any(|(spec, arguments)| {
+            let is_subcommand = |name: &&str| {
+                arguments.get(1).is_some_and(|given| given.eq_ignore_ascii_case(name.as_bytes()))
+            };
+            spec.name == "client" && ["tracking", "caching"].iter().any(is_subcommand)
+        })
+    }
+
+    /// Returns the queued commands on keys, in the databases that they will run in.
+    pub(super) fn queued_commands(&self, session: &Session) -> Vec<(&'static Spec, Command)> {
+        let (mut session, mut commands) = (session.clone(), Vec::new());
+        for (spec, arguments) in self.queue.iter().flat_map(|queue| &queue.commands) {
+            let args = Args::new(arguments, &session);
+            match spec.handler {
+                Handler::Data(parse) => commands.extend(parse(&args).map(|command| (*spec, command))),
+                Handler::Session(select) if spec.name == "select" => drop(select(&mut session, &args)),
+                _ => {}
+            }
+        }
+        commands
     }
 
     fn atomicity(&self, session: &Session) -> Atomicity {

@@ -4,7 +4,8 @@
 //! count of writes in `INFO` reveals that too, but it covers every database and key, and many servers hide it.
 
 use crate::api::{Item, KeyType};
-use crate::kv::dump::{Element, Piece};
+use crate::kv::dump::Piece;
+use crate::kv::types::items::Element;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 

@@ -16,9 +16,14 @@ use std::path::Path;
 const DEFAULT_PORT: u16 = 6379;
 /// The number of keys that are read in one pipeline.
 pub const SCAN_KEYS: usize = 500;
-/// Size limits for the strings and collections that are read in a pipeline.
+/// How much of a string or a collection is read before its size is known.
 const SMALL_STRING_BYTES: usize = 64 << 10;
 const SMALL_COLLECTION_LEN: usize = 128;
+/// The estimated sizes of the largest key that is read with one command, and of the replies to a pipeline of such keys.
+const MAX_WHOLE_BYTES: usize = 4 << 20;
+const PIPELINE_BYTES: usize = 32 << 20;
+/// What an element adds to such an estimate, apart from its contents.
+const ELEMENT_OVERHEAD: usize = 64;
 /// The pages of a larger collection are sized to hold about this many bytes.
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_PAGE_LEN: usize = 32;
@@ -121,6 +126,26 @@ pub type Sink<'a> = dyn FnMut(Vec<Item>) -> Result<()> + 'a;
 /// The fields of an `XINFO` reply.
 type Info = HashMap<String, Value>;
 
+/// An attempt to read a key with one command.
+struct WholeRead {
+    name: Vec<u8>,
+    key_type: KeyType,
+    /// The number of bytes or elements to ask for.
+    limit: usize,
+    /// The estimated size of the reply.
+    bytes: usize,
+}
+
+/// The result of a [`WholeRead`].
+enum Start {
+    Whole(Piece),
+    /// The key has this many bytes or elements, and about this size.
+    Partial {
+        length: usize,
+        bytes: usize,
+    },
+}
+
 /// A connection to the Redis server being imported from.
 pub struct Source {
     connection: Connection,
@@ -171,6 +196,16 @@ impl Source {
         Ok(notes)
     }
 
+    /// Returns the number of hashes in `database` that have a field with a TTL, as Redis or Valkey reports it.
+    pub fn hashes_with_field_ttls(&mut self, database: u32) -> Result<u64> {
+        let info: String = decode(self.call(cmd("INFO").arg("keyspace"))?).unwrap_or_default();
+        let counts =
+            info.lines().find_map(|line| line.strip_prefix(&format!("db{database}:"))).unwrap_or_default();
+        let mut fields = counts.split(',').filter_map(|field| field.split_once('='));
+        let count = fields.find(|(name, _)| ["subexpiry", "keys_with_volatile_items"].contains(name));
+        Ok(count.and_then(|(_, count)| count.parse().ok()).unwrap_or(0))
+    }
+
     /// Returns the server's count of writes, if it reports one.
     pub fn write_count(&mut self, database: u32) -> Result<Option<WriteCount>> {
         let info: String = decode(self.call(&cmd("INFO"))?).unwrap_or_default();
@@ -190,9 +225,12 @@ impl Source {
         )
     }
 
-    /// Reads the small keys among `names` in two round trips, and passes each to `visit` with its expiry time.
-    /// Returns the names of the keys that must be read individually, including those that caused an error.
-    pub fn read_small(
+    /// Reads the keys among `names` that fit into one reply, and passes each to `visit` with its expiry time. Returns the
+    /// names of the keys that must be read individually, including those that caused an error.
+    ///
+    /// One pipeline asks for the types, and one for the start and the length of every key. The keys that turn out to be
+    /// longer share further pipelines. Redis buffers the replies to a whole pipeline, so their size is estimated first.
+    pub fn read_many(
         &mut self,
         names: &[Vec<u8>],
         mut visit: impl FnMut(&[u8], KeyType, Piece, Option<Expiry>) -> Result<()>,
@@ -200,45 +238,68 @@ impl Source {
         let mut types = Pipeline::default();
         names.iter().for_each(|name| types.push(cmd("TYPE").arg(name)));
         self.send(&types)?;
-        let (mut reads, mut requested, mut remaining) = (Pipeline::default(), Vec::new(), Vec::new());
+        let (mut reads, mut remaining) = (Vec::new(), Vec::new());
         for name in names.iter().cloned() {
-            let key_type = decode::<String>(self.receive()?).ok().and_then(|text| KeyType::from_name(&text));
-            match key_type {
-                None | Some(KeyType::Stream) => remaining.push(name),
+            match decode::<String>(self.receive()?).ok().and_then(|text| KeyType::from_name(&text)) {
                 Some(key_type) => {
-                    reads.push(&match key_type {
-                        KeyType::String => {
-                            cmd("GETRANGE").arg(&name).arg(0).arg(SMALL_STRING_BYTES - 1).take()
-                        }
-                        _ => page_command(&name, key_type, 0, SMALL_COLLECTION_LEN),
-                    });
-                    reads.push(cmd("PTTL").arg(&name));
-                    requested.push((name, key_type));
+                    let limit =
+                        if key_type == KeyType::String { SMALL_STRING_BYTES } else { SMALL_COLLECTION_LEN };
+                    reads.push(WholeRead { name, key_type, limit, bytes: 0 });
                 }
+                None => remaining.push(name),
             }
         }
-        let sent = wall_clock_ms();
-        self.send(&reads)?;
-        for (name, key_type) in requested {
-            let (reply, ttl) = (self.receive()?, self.receive()?);
-            let contents = match key_type {
-                KeyType::String => {
-                    let value = decode::<Vec<u8>>(reply).ok();
-                    value
-                        .filter(|value| value.len() < SMALL_STRING_BYTES)
-                        .map(|value| Piece::Bytes(value.into()))
+        let mut longer = self.read_whole(reads, &mut visit, &mut remaining)?.into_iter().peekable();
+        while longer.peek().is_some() {
+            let mut bytes = 0;
+            let reads = std::iter::from_fn(|| {
+                longer.next_if(|_| bytes < PIPELINE_BYTES).inspect(|read| bytes += read.bytes)
+            });
+            let changed = self.read_whole(reads.collect(), &mut visit, &mut remaining)?;
+            remaining.extend(changed.into_iter().map(|read| read.name));
+        }
+        Ok(remaining)
+    }
+
+    /// Executes `reads` in one pipeline. Returns those that need a higher limit, and adds the names of the keys that are
+    /// too large or have caused an error to `remaining`.
+    fn read_whole(
+        &mut self,
+        reads: Vec<WholeRead>,
+        visit: &mut impl FnMut(&[u8], KeyType, Piece, Option<Expiry>) -> Result<()>,
+        remaining: &mut Vec<Vec<u8>>,
+    ) -> Result<Vec<WholeRead>> {
+        let (mut pipeline, mut longer, sent) = (Pipeline::default(), Vec::new(), wall_clock_ms());
+        for WholeRead { name, key_type, limit, .. } in &reads {
+            pipeline.push(&match key_type {
+                KeyType::String => cmd("GETRANGE").arg(name).arg(0).arg(limit - 1).take(),
+                KeyType::Stream => {
+                    cmd("XINFO").arg("STREAM").arg(name).arg("FULL").arg("COUNT").arg(limit).take()
                 }
-                _ => match decode_page(reply, key_type, 0, SMALL_COLLECTION_LEN) {
-                    Ok((0, items)) if !items.is_empty() => Some(Piece::items(items)),
-                    _ => None,
-                },
-            };
-            match (contents, decode_expiry(ttl, sent)) {
-                (Some(contents), Ok(expiry)) => visit(&name, key_type, contents, expiry)?,
+                _ => page_command(name, *key_type, 0, *limit),
+            });
+            pipeline.push(&length_command(name, *key_type));
+            pipeline.push(cmd("PTTL").arg(name));
+        }
+        self.send(&pipeline)?;
+        for WholeRead { name, key_type, limit, .. } in reads {
+            let (reply, length, ttl) = (self.receive()?, self.receive()?, self.receive()?);
+            let start = decode_start(reply, key_type, limit, decode(length).unwrap_or(usize::MAX));
+            match (start, decode_expiry(ttl, sent)) {
+                (Ok(Start::Whole(piece)), Ok(expiry)) => visit(&name, key_type, piece, expiry)?,
+                (Ok(Start::Partial { length, bytes }), Ok(_)) if bytes <= MAX_WHOLE_BYTES => {
+                    // A scan may stop as soon as it has as many elements as were asked for.
+                    longer.push(WholeRead {
+                        name,
+                        key_type,
+                        limit: length.saturating_mul(2).max(limit),
+                        bytes,
+                    });
+                }
                 _ => remaining.push(name),
             }
         }
-        Ok(remaining)
+        Ok(longer)
     }
 
     pub fn key_type(&mut self, name: &[u8]) -> Result<KeyType, ReadError> {
@@ -294,13 +355,7 @@ impl Source {
     }
 
     fn read_pages(&mut self, name: &[u8], key_type: KeyType, sink: &mut Sink<'_>) -> Result<(), ReadError> {
-        let length = match key_type {
-            KeyType::List => "LLEN",
-            KeyType::Hash => "HLEN",
-            KeyType::Set => "SCARD",
-            _ => "ZCARD",
-        };
-        let mut quota = Quota::new(Some(self.query(cmd(length).arg(name))?));
+        let mut quota = Quota::new(Some(self.query(&length_command(name, key_type))?));
         let (mut cursor, mut limit) = (0, FIRST_PAGE_LEN);
         loop {
             let reply = self.read_page(&mut limit, |limit| page_command(name, key_type, cursor, limit))?;
@@ -364,11 +419,7 @@ impl Source {
                 break;
             }
         }
-        // Redis 6.2 has neither of these counters.
-        let entries_added = field::<Option<u64>>(&mut info, "entries-added")?.unwrap_or(length);
-        let max_deleted_id = field::<Option<String>>(&mut info, "max-deleted-entry-id")?;
-        let max_deleted_id = max_deleted_id.unwrap_or_else(|| "0-0".to_owned());
-        Ok(sink(vec![Item::StreamState { last_id, entries_added, max_deleted_id }])?)
+        Ok(sink(vec![stream_state(&mut info, last_id, length)?])?)
     }
 
     fn read_pending(
@@ -465,6 +516,101 @@ fn decode_expiry(reply: Value, sent: u64) -> Result<Option<Expiry>, ReadError> {
             latest: wall_clock_ms().saturating_add(ttl_ms),
         })),
     }
+}
+
+fn length_command(name: &[u8], key_type: KeyType) -> Cmd {
+    let command = match key_type {
+        KeyType::String => "STRLEN",
+        KeyType::List => "LLEN",
+        KeyType::Hash => "HLEN",
+        KeyType::Set => "SCARD",
+        KeyType::SortedSet => "ZCARD",
+        KeyType::Stream => "XLEN",
+    };
+    cmd(command).arg(name).take()
+}
+
+/// Decodes the reply to a [`WholeRead`] of a key that has about `length` bytes or elements.
+fn decode_start(reply: Value, key_type: KeyType, limit: usize, length: usize) -> Result<Start, ReadError> {
+    let (items, missing) = match key_type {
+        KeyType::String => {
+            let value: Vec<u8> = decode(reply)?;
+            return Ok(match value.len() < limit {
+                true => Start::Whole(Piece::Bytes(value.into())),
+                false => Start::Partial { length, bytes: length },
+            });
+        }
+        KeyType::Stream => decode_stream(decode(reply)?)?,
+        KeyType::Hash | KeyType::List | KeyType::Set | KeyType::SortedSet => {
+            let (next, items) = decode_page(reply, key_type, 0, limit)?;
+            let missing = if next == 0 { 0 } else { length.saturating_sub(items.len()).max(1) };
+            (items, missing)
+        }
+    };
+    let size =
+        items.iter().map(Item::size).sum::<usize>().checked_div(items.len()).ok_or(ReadError::Changed)?;
+    let length = items.len().saturating_add(missing);
+    Ok(match missing {
+        0 => Start::Whole(Piece::items(items)),
+        _ => Start::Partial { length, bytes: length.saturating_mul(size + ELEMENT_OVERHEAD) },
+    })
+}
+
+/// Decodes the reply to `XINFO STREAM FULL`. Also returns the number of entries and pending entries that it omits.
+fn decode_stream(mut info: Info) -> Result<(Vec<Item>, usize), ReadError> {
+    let (mut items, mut missing, mut repeated_bytes) = (Vec::new(), 0usize, 0);
+    for mut info in field::<Vec<Info>>(&mut info, "groups")? {
+        let group = JsonBytes(field(&mut info, "name")?);
+        let (consumers, pending): (Vec<Info>, Vec<Value>) =
+            (field(&mut info, "consumers")?, field(&mut info, "pending")?);
+        // Every item repeats the name, so they could be much larger than the reply.
+        repeated_bytes += group.0.len() * (consumers.len() + pending.len());
+        if repeated_bytes > PIPELINE_BYTES || group.0.len() > MAX_GROUP_NAME_BYTES {
+            return Err(ReadError::Changed);
+        }
+        missing =
+            missing.saturating_add(field::<usize>(&mut info, "pel-count")?.saturating_sub(pending.len()));
+        let (last_delivered_id, entries_read) =
+            (field(&mut info, "last-delivered-id")?, field(&mut info, "entries-read")?);
+        items.push(Item::Group { group: group.clone(), last_delivered_id, entries_read });
+        for mut info in consumers {
+            items.push(Item::Consumer {
+                group: group.clone(),
+                consumer: JsonBytes(field(&mut info, "name")?),
+            });
+        }
+        for entry in pending {
+            let (id, consumer, delivered_at, deliveries): (String, Vec<u8>, u64, u64) = decode(entry)?;
+            items.push(Item::Pending {
+                group: group.clone(),
+                consumer: JsonBytes(consumer),
+                id,
+                delivered_at,
+                deliveries,
+            });
+        }
+    }
+    let (entries, length): (Vec<Value>, usize) = (field(&mut info, "entries")?, field(&mut info, "length")?);
+    missing = missing.saturating_add(length.saturating_sub(entries.len()));
+    for entry in entries {
+        let (id, fields): (String, Vec<Vec<u8>>) = decode(entry)?;
+        items.push(Item::Entry { id, fields: pairs(fields).collect() });
+    }
+    let last_id = field(&mut info, "last-generated-id")?;
+    items.push(stream_state(&mut info, last_id, length as u64)?);
+    Ok((items, missing))
+}
+
+/// Returns the last item of a stream that has `length` entries.
+fn stream_state(info: &mut Info, last_id: String, length: u64) -> Result<Item, ReadError> {
+    // Redis 6.2 has neither of these counters.
+    let entries_added = field::<Option<u64>>(info, "entries-added")?.unwrap_or(length);
+    let max_deleted_id = field::<Option<String>>(info, "max-deleted-entry-id")?;
+    Ok(Item::StreamState {
+        last_id,
+        entries_added,
+        max_deleted_id: max_deleted_id.unwrap_or_else(|| "0-0".to_owned()),
+    })
 }
 
 /// Returns the command that reads about `limit` elements of a hash, list, set or sorted set.

@@ -13,6 +13,7 @@ mod table;
 pub use combine::{Aggregate, Combination, Operation};
 pub(in crate::kv) use export::export;
 pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
+pub(super) use table::{Member, SortedSet};
 
 use crate::codec::Blob;
 use crate::kv::model::number::format_double;
@@ -22,7 +23,6 @@ use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::ControlFlow;
-use table::{Member, SortedSet};
 
 /// One of the two ends of a sorted set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,7 +254,7 @@ impl SortedSetCommand {
                 let set = SortedSet::open_or_new(txn, source)?;
                 let (ranks, _) = set.select(txn, query)?;
                 let members = txn.with_scratch_memory(|txn| set.at_ranks(txn, ranks, Order::Ascending))?;
-                store(txn, destination, &members)
+                store(txn, destination, &members, "zrangestore")
             }
             Self::Combine { combination, output } => combine(txn, combination, output),
             Self::Random { key, count } => random(txn, key, *count),
@@ -346,7 +346,7 @@ fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)
     }
     let count = if options.count_updated { changed } else { set.len() - old_len };
     if changed > 0 {
-        set.save(txn)?;
+        set.save_as(txn, if options.increment { "zincr" } else { "zadd" })?;
     }
     Ok(if options.increment { result.map_or(Reply::Nil, Reply::Double) } else { integer(count) })
 }
@@ -361,7 +361,7 @@ fn remove(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<u64, Failure
         }
     }
     if removed > 0 {
-        set.save(txn)?;
+        set.save_as(txn, "zrem")?;
     }
     Ok(removed)
 }
@@ -371,7 +371,12 @@ fn remove_range(txn: &mut Txn<'_>, key: &Key, interval: &Interval) -> Result<u64
     let ranks = set.ranks_of(txn, interval)?;
     if !ranks.is_empty() {
         set.remove_ranks(txn, ranks.clone())?;
-        set.save(txn)?;
+        let event = match interval {
+            Interval::Rank(..) => "zremrangebyrank",
+            Interval::Score(..) => "zremrangebyscore",
+            Interval::Lex(..) => "zremrangebylex",
+        };
+        set.save_as(txn, event)?;
     }
     Ok(ranks.end - ranks.start)
 }
@@ -385,7 +390,7 @@ fn pop(txn: &mut Txn<'_>, key: &Key, end: Extreme, count: u64) -> Result<Vec<(Re
     let members = txn.with_scratch_memory(|txn| set.at_ranks(txn, ranks.clone(), order))?;
     if !ranks.is_empty() {
         set.remove_ranks(txn, ranks)?;
-        set.save(txn)?;
+        set.save_as(txn, if end == Extreme::Min { "zpopmin" } else { "zpopmax" })?;
     }
     pairs(txn, members)
 }
@@ -422,10 +427,16 @@ fn rank(txn: &mut Txn<'_>, key: &Key, name: &[u8], from: Extreme) -> Result<Repl
     Ok(integer(if from == Extreme::Min { below } else { set.len().saturating_sub(below + 1) }))
 }
 
-fn store(txn: &mut Txn<'_>, key: &Key, members: &[Member]) -> Result<Reply, Failure> {
+/// Replaces `key` with `members`, and replies with their number.
+pub(super) fn store(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    members: &[Member],
+    event: &'static str,
+) -> Result<Reply, Failure> {
     let mut set = SortedSet::replace(txn, key)?;
     members.iter().try_for_each(|member| set.set_score(txn, &member.name, None, member.score))?;
-    set.save(txn).map(|()| integer(members.len() as u64))
+    set.save_as(txn, event).map(|()| integer(members.len() as u64))
 }
 
 fn combine(
@@ -442,7 +453,14 @@ fn combine(
     match output {
         Output::Members { with_scores } => members_reply(txn, members, *with_scores),
         Output::Count { .. } => Ok(integer(members.len() as u64)),
-        Output::Store(destination) => store(txn, destination, &members),
+        Output::Store(destination) => {
+            let event = match combination.operation {
+                Operation::Union => "zunionstore",
+                Operation::Intersection => "zinterstore",
+                Operation::Difference => "zdiffstore",
+            };
+            store(txn, destination, &members, event)
+        }
     }
 }
 

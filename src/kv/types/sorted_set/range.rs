@@ -81,7 +81,11 @@ impl SortedSet<'_> {
     }
 
     /// Returns the ranks of the members in `interval`.
-    pub(super) fn ranks_of(&self, txn: &Txn<'_>, interval: &Interval) -> Result<Range<u64>, Failure> {
+    pub(in crate::kv::types) fn ranks_of(
+        &self,
+        txn: &Txn<'_>,
+        interval: &Interval,
+    ) -> Result<Range<u64>, Failure> {
         let (start, end) = match interval {
             Interval::Rank(start, stop) => return Ok(index_range(*start, *stop, self.len())),
             Interval::Score(min, max) => {

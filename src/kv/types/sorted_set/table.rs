@@ -16,7 +16,7 @@ use std::ops::{ControlFlow, Range};
 const MEMBERS_PER_STEP: u64 = 256;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Header;
+pub(in crate::kv::types) struct Header;
 
 impl HeaderState for Header {
     const TYPE: ValueType = ValueType::SortedSet;
@@ -26,13 +26,13 @@ impl HeaderState for Header {
     }
 }
 
-pub(super) type SortedSet<'k> = Collection<'k, Header>;
+pub(in crate::kv::types) type SortedSet<'k> = Collection<'k, Header>;
 
 /// A member with its score.
 #[derive(Clone)]
-pub(super) struct Member {
-    pub(super) name: Blob,
-    pub(super) score: f64,
+pub(in crate::kv::types) struct Member {
+    pub(in crate::kv::types) name: Blob,
+    pub(in crate::kv::types) score: f64,
 }
 
 impl Member {
@@ -59,7 +59,7 @@ impl SortedSet<'_> {
         self.members.len() == 0
     }
 
-    pub(super) fn score(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<f64>, Failure> {
+    pub(in crate::kv::types) fn score(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<f64>, Failure> {
         if !self.is_packed() {
             let row = self.members.get(txn, &hashed::subkey(txn, name)?)?;
             return row.map(|row| Ok(score_of(&row.value(txn)?))).transpose();
@@ -161,7 +161,7 @@ impl SortedSet<'_> {
     }
 
     /// Visits the members at `ranks`.
-    pub(super) fn walk(
+    pub(in crate::kv::types) fn walk(
         &self,
         txn: &Txn<'_>,
         ranks: Range<u64>,

@@ -3,7 +3,7 @@
 use super::id::{StreamId, ranks_of_ids};
 use super::{Deferred, Header, NO_SUCH_KEY, Stream, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, Order, Reply, Selection, malformed};
+use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, malformed};
 use crate::kv::tree::Element;
 use crate::kv::txn::collection::check_element;
 use crate::kv::txn::{KeyEntry, Txn};
@@ -13,7 +13,7 @@ use std::ops::{ControlFlow, Range, RangeInclusive};
 /// The prefix of the entries' keys. They are the last elements of the tree.
 const ENTRIES: &[u8] = &[2];
 
-/// `MAXLEN ~` removes entries in batches the size of a Redis stream node, as Redis does.
+/// Trimming with `~` removes entries in batches the size of a Redis stream node, as Redis does.
 const BATCH_ENTRIES: u64 = 100;
 const BATCH_BYTES: u64 = 4096;
 
@@ -170,6 +170,21 @@ pub(super) fn add(
     if !create && !stream.exists() {
         return Ok(Reply::Nil);
     }
+    let id = append(txn, &mut stream, id, fields)?;
+    let removed = trim.map_or(Ok(0), |trim| remove_oldest(txn, &mut stream, trim))?;
+    stream.save_as(txn, "xadd")?;
+    if removed > 0 {
+        txn.notify(NotifyFlags::STREAM, "xtrim", key)?;
+    }
+    id.reply(txn)
+}
+
+pub(super) fn append(
+    txn: &Txn<'_>,
+    stream: &mut Stream<'_>,
+    id: NewId,
+    fields: &[Blob],
+) -> Result<StreamId, Failure> {
     let (id, fields) = (choose_id(id, stream.state.last_id, txn.wall_clock())?, encode(&fields)?);
     check_element(txn, &fields)?;
     stream.tree.append(txn, &id.key(ENTRIES), fields)?;
@@ -179,11 +194,7 @@ pub(super) fn add(
     }
     (header.len, header.last_id) = (header.len + 1, id);
     header.entries_added = header.entries_added.saturating_add(1);
-    if let Some(trim) = trim {
-        remove_oldest(txn, &mut stream, trim)?;
-    }
-    stream.save(txn)?;
-    id.reply(txn)
+    Ok(id)
 }
 
 fn choose_id(requested: NewId, last: StreamId, now: u64) -> Result<StreamId, CommandError> {
@@ -218,26 +229,24 @@ pub(super) fn trim(txn: &mut Txn<'_>, key: &Key, trim: Trim) -> Result<Reply, Fa
     let Some(mut stream) = Stream::open(txn, key)? else { return Ok(integer(0)) };
     let removed = remove_oldest(txn, &mut stream, trim)?;
     if removed > 0 {
-        stream.save(txn)?;
+        stream.save_as(txn, "xtrim")?;
     }
     Ok(integer(removed))
 }
 
 fn remove_oldest(txn: &Txn<'_>, stream: &mut Stream<'_>, trim: Trim) -> Result<u64, Failure> {
     let (first, limit) = (first_rank(stream), trim.limit.unwrap_or(u64::MAX).max(1));
-    let count = match (trim.threshold, trim.limit) {
-        (Threshold::MinId(id), _) => (ranks(txn, stream, id..=StreamId::MAX)?.start - first).min(limit),
-        (Threshold::MaxLength(length @ 0), _) | (Threshold::MaxLength(length), None) => {
-            stream.len().saturating_sub(length).min(limit)
-        }
-        (Threshold::MaxLength(length), Some(_)) => {
-            let entry_size = (stream.tree.size()? / stream.tree.len().max(1)).max(1);
-            let batch = (BATCH_BYTES / entry_size).clamp(1, BATCH_ENTRIES.min(limit));
-            let excess = stream.len().saturating_sub(length).min(limit);
-            let removed_before = stream.state.entries_added.saturating_sub(stream.len());
-            excess.saturating_sub((removed_before % batch + excess) % batch)
-        }
+    let excess = match trim.threshold {
+        Threshold::MinId(id) => ranks(txn, stream, id..=StreamId::MAX)?.start - first,
+        Threshold::MaxLength(length) => stream.len().saturating_sub(length),
     };
+    let mut count = excess.min(limit);
+    if trim.limit.is_some() && excess < stream.len() {
+        let entry_size = (stream.tree.size()? / stream.tree.len().max(1)).max(1);
+        let batch = (BATCH_BYTES / entry_size).clamp(1, BATCH_ENTRIES.min(limit));
+        let removed_before = stream.state.entries_added.saturating_sub(stream.len());
+        count = count.saturating_sub((removed_before % batch + count) % batch);
+    }
     remove(txn, stream, first..first + count).map(|()| count)
 }
 
@@ -252,7 +261,7 @@ pub(super) fn delete(txn: &mut Txn<'_>, key: &Key, ids: &Deferred<Vec<StreamId>>
     }
     let removed = before - stream.len();
     if removed > 0 {
-        stream.save(txn)?;
+        stream.save_as(txn, "xdel")?;
     }
     Ok(integer(removed))
 }
@@ -264,12 +273,23 @@ pub(super) fn set_id(
     entries_added: Option<u64>,
     max_deleted: StreamId,
 ) -> Result<Reply, Failure> {
+    let mut stream = Stream::open(txn, key)?.ok_or(NO_SUCH_KEY)?;
+    set_counters(txn, &mut stream, last_id, entries_added, max_deleted)?;
+    stream.save_as(txn, "xsetid").map(|()| Reply::Ok)
+}
+
+pub(super) fn set_counters(
+    txn: &Txn<'_>,
+    stream: &mut Stream<'_>,
+    last_id: StreamId,
+    entries_added: Option<u64>,
+    max_deleted: StreamId,
+) -> Result<(), Failure> {
     const ID_TOO_SMALL: CommandError =
         CommandError::new("ERR The ID specified in XSETID is smaller than the target stream top item");
     const COUNT_TOO_SMALL: CommandError = CommandError::new(
         "ERR The entries_added specified in XSETID is smaller than the target stream length",
     );
-    let mut stream = Stream::open(txn, key)?.ok_or(NO_SUCH_KEY)?;
     if !stream.is_empty() && last_id < stream.tree.at(txn, stream.tree.len() - 1, id_of)? {
         return Err(ID_TOO_SMALL.into());
     }
@@ -281,7 +301,7 @@ pub(super) fn set_id(
     if max_deleted != StreamId::MIN {
         stream.state.max_deleted = max_deleted;
     }
-    stream.save(txn).map(|()| Reply::Ok)
+    Ok(())
 }
 
 impl Header {

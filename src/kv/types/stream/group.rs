@@ -116,6 +116,21 @@ impl Group {
         Ok(Some(Group { name: name.clone(), state: decode(&state)? }))
     }
 
+    pub(super) fn create(
+        txn: &Txn<'_>,
+        stream: &mut Stream<'_>,
+        name: &Blob,
+        last_delivered: StreamId,
+        entries_read: Option<u64>,
+    ) -> Result<(), Failure> {
+        if Group::open(txn, stream, name)?.is_some() {
+            return Err(CommandError::new("BUSYGROUP Consumer Group name already exists").into());
+        }
+        check_member(name)?;
+        let state = GroupState { number: allocate_number(stream), last_delivered, entries_read };
+        Group { name: name.clone(), state }.save(txn, stream)
+    }
+
     /// Returns the number of groups.
     pub(super) fn count(txn: &Txn<'_>, stream: &Stream<'_>) -> Result<u64, Failure> {
         stream.tree.lower_bound(txn, &[GROUP_CONTENTS])
@@ -205,8 +220,9 @@ impl Group {
         name: &Blob,
     ) -> Result<Consumer, Failure> {
         check_member(name)?;
-        let number =
-            self.consumer(txn, stream, name)?.map_or_else(|| allocate_number(stream), |known| known.number);
+        let known = self.consumer(txn, stream, name)?;
+        stream.state.has_new_consumer |= known.is_none();
+        let number = known.map_or_else(|| allocate_number(stream), |known| known.number);
         let consumer = Consumer { name: name.clone(), number, seen: txn.wall_clock() };
         stream.tree.put(txn, &self.consumer_key(name), encode(&consumer)?).map(|()| consumer)
     }
@@ -349,16 +365,9 @@ pub(super) fn execute(
         return Err(NO_STREAM.into());
     }
     let reply = match (action, Group::open(txn, &stream, name)?) {
-        (GroupAction::Create { position, entries_read, .. }, existing) => {
+        (GroupAction::Create { position, entries_read, .. }, _) => {
             let last_delivered = position.clone()?.unwrap_or(stream.state.last_id);
-            if existing.is_some() {
-                return Err(CommandError::new("BUSYGROUP Consumer Group name already exists").into());
-            }
-            check_member(name)?;
-            let (number, entries_read) = (allocate_number(&mut stream), *entries_read);
-            let group =
-                Group { name: name.clone(), state: GroupState { number, last_delivered, entries_read } };
-            group.save(txn, &mut stream).map(|()| Reply::Ok)?
+            Group::create(txn, &mut stream, name, last_delivered, *entries_read).map(|()| Reply::Ok)?
         }
         (GroupAction::Destroy, None) => return Ok(integer(0)),
         (_, None) => return Err(no_group(key, name)),
@@ -383,7 +392,14 @@ pub(super) fn execute(
             integer(group.delete_consumer(txn, &mut stream, &consumer)?)
         }
     };
-    stream.save(txn).map(|()| reply)
+    let event = match action {
+        GroupAction::Create { .. } => "xgroup-create",
+        GroupAction::SetId { .. } => "xgroup-setid",
+        GroupAction::Destroy => "xgroup-destroy",
+        GroupAction::CreateConsumer(_) => "xgroup-createconsumer",
+        GroupAction::DeleteConsumer(_) => "xgroup-delconsumer",
+    };
+    stream.save_as(txn, event).map(|()| reply)
 }
 
 /// Truncates `name` for use in an error message.

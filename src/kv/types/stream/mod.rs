@@ -17,6 +17,7 @@ mod export;
 mod group;
 mod id;
 mod info;
+mod load;
 mod pending;
 
 pub(super) use entries::read_piece;
@@ -25,6 +26,7 @@ pub(in crate::kv) use export::export;
 pub use group::GroupAction;
 pub use id::StreamId;
 pub use info::StreamInfo;
+pub(super) use load::load;
 pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
 
 use crate::codec::{self, Blob};
@@ -131,6 +133,9 @@ struct Header {
     entries_added: u64,
     /// The number most recently assigned to a group or a consumer.
     last_number: u64,
+    /// Whether the current command has created a consumer.
+    #[serde(skip)]
+    has_new_consumer: bool,
 }
 
 impl HeaderState for Header {
@@ -257,9 +262,7 @@ impl StreamRead {
                         }
                         None => pending::deliver(txn, &mut stream, &mut group, consumer, self, is_full)?,
                     };
-                    if stream.tree.is_changed() {
-                        stream.save(txn)?;
-                    }
+                    pending::save_if_changed(txn, stream)?;
                     Reply::Array(entries)
                 }
             };

@@ -79,8 +79,12 @@ fn open<'k>(txn: &mut Txn<'_>, key: &'k Key, name: &Blob) -> Result<(Stream<'k>,
     Ok((stream, group))
 }
 
-fn save_if_changed(txn: &mut Txn<'_>, stream: Stream<'_>) -> Result<(), Failure> {
-    if stream.tree.is_changed() { stream.save(txn) } else { Ok(()) }
+pub(super) fn save_if_changed(txn: &mut Txn<'_>, stream: Stream<'_>) -> Result<(), Failure> {
+    match (stream.tree.is_changed(), stream.state.has_new_consumer) {
+        (false, _) => Ok(()),
+        (true, false) => stream.save(txn),
+        (true, true) => stream.save_as(txn, "xgroup-createconsumer"),
+    }
 }
 
 fn stop_if(condition: bool) -> Result<ControlFlow<()>, Failure> {

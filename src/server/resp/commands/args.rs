@@ -1,6 +1,6 @@
 //! Typed access to the arguments of a request.
 
-use crate::access::{Caller, Tenant};
+use crate::access::Tenant;
 use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_ms;
 use crate::codec::Blob;
@@ -38,7 +38,7 @@ pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
 
 impl<'a> Args<'a> {
     pub(in crate::server::resp) fn new(arguments: &'a [Bytes], session: &Session) -> Args<'a> {
-        let tenant = session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant);
+        let tenant = session.tenant();
         Args { arguments, database: session.database, tenant, allows_scripts: session.node.allows_scripts }
     }
 
@@ -83,7 +83,8 @@ impl<'a> Args<'a> {
 
     pub(super) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
         Key::new(database, self.blob(index)).map_err(|_| {
-            format!("ERR key length must be 1 to {MAX_KEY_LEN} bytes, got {}", self.get(index).len()).into()
+            format!("ERR key length must be at most {MAX_KEY_LEN} bytes, got {}", self.get(index).len())
+                .into()
         })
     }
 

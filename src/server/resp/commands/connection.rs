@@ -1,6 +1,6 @@
 //! Commands on the client's connection.
 
-use super::{Args, CommandResult, Spec, bulk, excerpt, fields, session};
+use super::{Args, CommandResult, Spec, bulk, excerpt, fields, session, tracking};
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
 use crate::server::resp::blocked::{self, Unblock};
@@ -24,6 +24,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// The Redis version that catstore reports. Clients use it to decide which commands to send.
 pub(in crate::server::resp) const VERSION: &str = "7.0.15";
+const DEFAULT_USER: &[u8] = b"default";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
 
@@ -65,7 +66,7 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
     while let [option, more @ ..] = rest {
         let option = excerpt(option);
         rest = match (&option.to_ascii_uppercase()[..], more) {
-            ("AUTH", [_, password, rest @ ..]) => log_in(session, password).map(|_| rest)?,
+            ("AUTH", [user, password, rest @ ..]) => log_in(session, user, password).map(|_| rest)?,
             ("SETNAME", [new, rest @ ..]) => {
                 name = client_name(new)?;
                 rest
@@ -107,20 +108,23 @@ fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `AUTH [username] password`. The password is a token, and the username is ignored.
+/// `AUTH [username] password`. The password is a token, and the username is ignored. A node without tokens has
+/// only the default user.
 fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
     match args.len() {
         2 if session.node.tokens.is_none() => Err(CommandError::new(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure \
              your configuration is correct?",
         )),
-        2 | 3 => log_in(session, args.get(args.len() - 1)),
+        2 => log_in(session, DEFAULT_USER, args.get(1)),
+        3 => log_in(session, args.get(1), args.get(2)),
         _ => Err(SYNTAX),
     }
 }
 
-fn log_in(session: &mut Session, token: &[u8]) -> CommandResult {
+fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
     let caller = auth::login(&session.node, &session.connection, "Redis", token)
+        .filter(|_| session.node.tokens.is_some() || user == DEFAULT_USER)
         .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))?;
     if let Err(error) = session.connection.admit_client(caller.tenant()) {
         session.closing = true;
@@ -156,6 +160,10 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
             };
             Reply::from_bool(blocked::unblock(session.caller()?, args.integer(2)?, how))
         }
+        ("tracking", 3..) => tracking::configure(session, args)?,
+        ("caching", 3) => tracking::override_next(session, args)?,
+        ("getredir", 2) => tracking::redirection(session),
+        ("trackinginfo", 2) => tracking::describe(session),
         ("reply", 3) => {
             session.reply_mode = match &args.option(2)[..] {
                 "ON" => ReplyMode::On,

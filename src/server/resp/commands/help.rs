@@ -10,12 +10,16 @@ use crate::server::resp::session::Session;
 pub(super) static HELP: Spec = session("help", 2, "loading stale", reply);
 
 /// The help text of each command, by lower-case name.
-const TEXTS: [(&str, &str); 11] = [
+const TEXTS: [(&str, &str); 12] = [
     (
         "client",
         "CLIENT <subcommand> [<arg> ...]. Subcommands are:
+CACHING (YES|NO)
+    Track the keys of the next command in OPTIN mode, or do not track them in OPTOUT mode.
 GETNAME
     Return the name of this connection.
+GETREDIR
+    Return the ID of the connection that receives this one's invalidations.
 ID
     Return the ID of this connection.
 INFO
@@ -32,6 +36,10 @@ SETINFO <option> <value>
     Accepted for compatibility. Has no effect.
 SETNAME <name>
     Set the name of this connection.
+TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT] [NOLOOP]
+    Control the invalidation messages for client-side caching.
+TRACKINGINFO
+    Return the tracking settings of this connection.
 UNBLOCK <clientid> [TIMEOUT|ERROR]
     Unblock a blocked client that is connected to this node.",
     ),
@@ -60,6 +68,8 @@ COUNT
     Return the number of commands.
 DOCS
     Accepted for compatibility. Returns an empty reply.
+GETKEYS <command> [<arg> ...]
+    Return the keys of a command.
 INFO [<command-name> ...]
     Return details about the given commands, or about all commands.
 LIST
@@ -69,9 +79,9 @@ LIST
         "config",
         "CONFIG <subcommand> [<arg> ...]. Subcommands are:
 GET <pattern> [<pattern> ...]
-    Return the read-only parameters that match a glob pattern.
+    Return the parameters that match a glob pattern.
 SET <parameter> <value> [<parameter> <value> ...]
-    Accept and ignore the parameters that tune the encodings of Redis.",
+    Set notify-keyspace-events in the whole cluster. Ignore the parameters that tune the encodings of Redis.",
     ),
     (
         "function",
@@ -80,8 +90,30 @@ FLUSH
     Accepted for compatibility. Functions are not supported.",
     ),
     (
+        "latency",
+        "LATENCY <subcommand> [<arg> ...]. The monitor is always off. Subcommands are:
+DOCTOR
+    Say where to find the latency histograms.
+HISTOGRAM [<command> ...]
+    Return an empty reply.
+HISTORY <event>
+    Return an empty reply.
+LATEST
+    Return an empty reply.
+RESET [<event> ...]
+    Return 0.",
+    ),
+    (
         "memory",
         "MEMORY <subcommand> [<arg> ...]. Subcommands are:
+DOCTOR
+    Say what the memory depends on.
+MALLOC-STATS
+    Accepted for compatibility. Returns no statistics.
+PURGE
+    Accepted for compatibility. Has no effect.
+STATS
+    Return the current and the peak resident memory of the node.
 USAGE <key>
     Return the approximate number of bytes that <key> and its value occupy.",
     ),
@@ -90,6 +122,8 @@ USAGE <key>
         "OBJECT <subcommand> [<arg> ...]. Subcommands are:
 ENCODING <key>
     Return the encoding that Redis would typically use for the value of <key>.
+IDLETIME <key>
+    Return the number of seconds since <key> was last written.
 REFCOUNT <key>
     Accepted for compatibility. Returns 1 if <key> exists.",
     ),
@@ -101,7 +135,11 @@ CHANNELS [<pattern>]
 NUMPAT
     Return the number of distinct patterns that have subscribers on any node.
 NUMSUB [<channel> ...]
-    Return the number of subscribers of each channel on all nodes, not counting patterns.",
+    Return the number of subscribers of each channel on all nodes, not counting patterns.
+SHARDCHANNELS [<pattern>]
+    Like CHANNELS, for shard channels.
+SHARDNUMSUB [<channel> ...]
+    Like NUMSUB, for shard channels.",
     ),
     (
         "script",

@@ -2,10 +2,10 @@
 
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
 use crate::access::Caller;
-use crate::api::slots::database_prefix;
+use crate::api::slots::{database_prefix, split_database, stored_key};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
-use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
+use crate::kv::{CommandError, KeyScan, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::{blocking, pools};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options};
@@ -73,25 +73,30 @@ async fn random_key(session: &Session) -> CommandResult {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
+pub(super) fn parse_scan(args: &Args<'_>) -> Result<KeyScan, CommandError> {
     let cursor = std::str::from_utf8(args.get(1)).ok().and_then(|text| text.parse::<u64>().ok());
     let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
-    let (mut pattern, mut count, mut value_type) = (&b"*"[..], 10, None);
+    let (mut pattern, mut count, mut type_name) = ("*".into(), 10, None);
     for index in (2..args.len()).step_by(2) {
         match &args.option(index)[..] {
             _ if index + 1 == args.len() => return Err(SYNTAX),
-            "MATCH" => pattern = args.get(index + 1),
+            "MATCH" => pattern = args.blob(index + 1),
             "COUNT" => count = args.integer(index + 1)?,
-            "TYPE" => value_type = Some(args.get(index + 1)),
+            "TYPE" => type_name = Some(args.blob(index + 1)),
             _ => return Err(SYNTAX),
         }
     }
-    let limit = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?.min(MAX_PAGE_KEYS);
-    let listing = KeyLister { value_type, ..KeyLister::new(session)? };
+    let count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?.min(MAX_PAGE_KEYS);
+    Ok(KeyScan { cursor, pattern, count, type_name })
+}
+
+async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
+    let KeyScan { cursor, pattern, count, type_name } = parse_scan(args)?;
+    let listing = KeyLister { value_type: type_name.as_deref(), ..KeyLister::new(session)? };
     let (router, resumed) = (&session.node.router, cursor != 0);
     let step = async {
         let after = if resumed { Some(router.resume_cursor(listing.caller, cursor).await?) } else { None };
-        let page = listing.matching_page(pattern, after, limit).await?;
+        let page = listing.matching_page(&pattern, after, count).await?;
         let next = page.after.map(|after| router.issue_cursor(listing.caller, session.id, after, resumed));
         Ok((next.transpose()?.unwrap_or(0), page.keys))
     };
@@ -111,6 +116,7 @@ struct NamePage {
 struct KeyLister<'a> {
     node: &'a Node,
     caller: &'a Caller,
+    database: u8,
     database_prefix: Vec<u8>,
     /// If set, only keys whose type has this name are listed.
     value_type: Option<&'a [u8]>,
@@ -123,6 +129,7 @@ impl<'a> KeyLister<'a> {
         Ok(KeyLister {
             node: &session.node,
             caller,
+            database: session.database,
             database_prefix,
             value_type: None,
             started: Instant::now(),
@@ -211,10 +218,12 @@ impl<'a> KeyLister<'a> {
     /// Fetches up to `limit` keys that start with `prefix`.
     async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<NamePage> {
         let stored = |key: &[u8]| [&self.database_prefix[..], key].concat().into();
-        let (prefix, after) = (stored(self.caller.narrow(prefix)?), after.as_deref().map(stored));
+        // The empty name has a stored form of its own, which is not the first.
+        let position = |name: &[u8]| stored_key(self.database, name).into();
+        let (prefix, after) = (stored(self.caller.narrow(prefix)?), after.as_deref().map(position));
         let query = ListQuery { prefix, after, limit, values: false };
         let (page, _) = self.node.router.list(self.caller, query, Options::new(DEFAULT_TIMEOUT)).await?;
-        let name = |key: &[u8]| key.get(self.database_prefix.len()..).unwrap_or_default().to_vec();
+        let name = |key: &[u8]| split_database(key).1.to_vec();
         let has_type =
             |actual: &str| self.value_type.is_none_or(|name| name.eq_ignore_ascii_case(actual.as_bytes()));
         let listed = page.keys.iter().filter(|listed| has_type(listed.key_type.as_str()));

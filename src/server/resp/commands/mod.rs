@@ -7,8 +7,10 @@ mod args;
 mod bitmap;
 mod cluster;
 mod connection;
+mod geo;
 mod hash;
 mod help;
+mod hyperloglog;
 mod key;
 mod keyspace;
 mod list;
@@ -19,10 +21,12 @@ mod set;
 mod sorted_set;
 mod stream;
 mod string;
+mod tracking;
 
 pub(super) use args::{Args, excerpt};
 pub(super) use connection::VERSION;
 pub use script::{execute_script_call, parse_script_call};
+pub(super) use script::{fetch_script, lacks_script};
 
 use super::session::Session;
 use crate::access::Role;
@@ -147,6 +151,8 @@ const TOPICS: &[(&str, &[Spec])] = &[
     ("Sorted sets", sorted_set::COMMANDS),
     ("Streams", stream::COMMANDS),
     ("Bitmaps", bitmap::COMMANDS),
+    ("HyperLogLog", hyperloglog::COMMANDS),
+    ("Geospatial", geo::COMMANDS),
     ("Keys and expiry", key::COMMANDS),
     ("Keyspace", keyspace::COMMANDS),
     ("Pub/sub", pubsub::COMMANDS),
@@ -173,9 +179,13 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     BY_NAME.get(&*lower_case).copied()
 }
 
-/// Returns the row to use instead of the command's own if `arguments` is `<command> HELP`.
-pub(super) fn help_for(arguments: &[Bytes]) -> Option<&'static Spec> {
-    help::is_requested(arguments).then_some(&help::HELP)
+/// Returns the row to use instead of the command's own if its subcommand is executed in another way.
+pub(super) fn for_subcommand(arguments: &[Bytes]) -> Option<&'static Spec> {
+    match arguments {
+        _ if help::is_requested(arguments) => Some(&help::HELP),
+        [command, _] if command.eq_ignore_ascii_case(b"memory") => Some(&server::MEMORY),
+        _ => None,
+    }
 }
 
 /// Executes a command that this node handles itself, rather than the group that owns some key.
@@ -195,6 +205,11 @@ pub(super) async fn execute_locally(
 }
 
 impl Spec {
+    /// Whether the command's reply may be cached, so that its keys are tracked.
+    pub(super) fn is_cacheable(&self, command: &Command) -> bool {
+        has_flag(self.flags, "readonly") || command.script().is_some()
+    }
+
     /// Whether the command takes `count` arguments, including its name.
     pub(super) fn accepts(&self, count: usize) -> bool {
         if self.arity < 0 { count as i64 >= -self.arity } else { count as i64 == self.arity }

@@ -1,6 +1,6 @@
 //! Pub/sub commands. Commands that change subscriptions are executed by the `connection` module instead.
 
-use super::{Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, data, row, session};
+use super::{Args, CommandResult, Handler, NO_KEYS, ONE_KEY, ParseResult, Spec, data, row, session};
 use crate::access::Role;
 use crate::codec::Blob;
 use crate::kv::{Command, CommandError, Message, Reply};
@@ -12,7 +12,7 @@ const SUBSCRIPTION: &str = "pubsub noscript loading stale";
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("psubscribe", -2, SUBSCRIPTION, in_transaction),
-    data("publish", 3, "pubsub loading stale fast", NO_KEYS, publish),
+    data("publish", 3, "pubsub loading stale fast", NO_KEYS, |args| publish(args, false)),
     Spec {
         role: Role::Read,
         ..row(
@@ -24,6 +24,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         )
     },
     session("punsubscribe", -1, SUBSCRIPTION, in_transaction),
+    data("spublish", 3, "pubsub loading stale fast", ONE_KEY, |args| publish(args, true)),
+    session("ssubscribe", -2, SUBSCRIPTION, in_transaction),
+    session("sunsubscribe", -1, SUBSCRIPTION, in_transaction),
     session("subscribe", -2, SUBSCRIPTION, in_transaction),
     session("unsubscribe", -1, SUBSCRIPTION, in_transaction),
 ];
@@ -34,18 +37,20 @@ fn in_transaction(_: &mut Session, _: &Args<'_>) -> CommandResult {
     Err(CommandError::new("ERR Command not allowed inside a transaction"))
 }
 
-fn publish(args: &Args<'_>) -> ParseResult {
-    Ok(Command::Publish(Message { channel: args.blob(1), payload: args.blob(2) }))
+fn publish(args: &Args<'_>, is_sharded: bool) -> ParseResult {
+    Ok(Command::Publish(Message { channel: args.blob(1), payload: args.blob(2), is_sharded }))
 }
 
-/// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT`, for the whole cluster.
+/// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT` and their sharded forms, for the whole cluster.
 async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let (router, caller) = (&session.node.router, session.caller()?);
-    let reply = match (&args.option(1)[..], args.len()) {
-        ("CHANNELS", 2 | 3) => {
+    let subcommand = args.option(1);
+    let topic = if subcommand.starts_with("SHARD") { Topic::ShardChannel } else { Topic::Channel };
+    let reply = match (&subcommand[..], args.len()) {
+        ("CHANNELS" | "SHARDCHANNELS", 2 | 3) => {
             let filter = (args.len() == 3).then(|| args.blob(2));
-            let channels = router.list_topics(caller, Topic::Channel, filter).await;
+            let channels = router.list_topics(caller, topic, filter).await;
             channels.map(|channels| Reply::Array(channels.into_iter().map(Reply::Bytes).collect()))
         }
         ("NUMPAT", 2) => {
@@ -53,9 +58,9 @@ async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
             patterns.map(|patterns| Reply::Integer(patterns.len() as i64))
         }
         ("NUMPAT", _) => return Err(wrong_arity("pubsub|numpat")),
-        ("NUMSUB", _) => {
+        ("NUMSUB" | "SHARDNUMSUB", _) => {
             let channels: Vec<Blob> = args.rest(2).iter().cloned().map(Blob).collect();
-            router.count_subscribers(caller, channels.clone()).await.map(|counts| {
+            router.count_subscribers(caller, topic, channels.clone()).await.map(|counts| {
                 let pair = |(channel, count)| [Reply::Bytes(channel), Reply::Integer(count as i64)];
                 Reply::Array(channels.into_iter().zip(counts).flat_map(pair).collect())
             })

@@ -6,17 +6,14 @@
 use super::{
     Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
 };
-use crate::access::{Caller, Tenant};
 use crate::kv::{
-    Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptDigest,
-    ScriptScope, Txn,
+    Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptScope,
+    Txn,
 };
+use crate::router::script_cache;
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
@@ -37,69 +34,28 @@ pub(super) const COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// Per-token cache limits. When either is exceeded, the least recently used scripts are evicted.
-const MAX_CACHED_SCRIPTS: usize = 1024;
-const MAX_CACHED_BYTES: usize = 8 << 20;
-
 /// How long `SCRIPT LOAD` may take, including its wait for a compiler.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The cache of each token. Caches are isolated from each other, except that all admins share one.
-static CACHES: LazyLock<Mutex<HashMap<Tenant, ScriptCache>>> = LazyLock::new(Mutex::default);
-
-/// The scripts that a token's clients can invoke by digest.
-#[derive(Default)]
-struct ScriptCache {
-    /// Each script, with the value of `uses` when it was last used.
-    scripts: HashMap<ScriptDigest, (Script, u64)>,
-    bytes: usize,
-    uses: u64,
+/// Returns whether a request invokes a script by a digest that this node does not know.
+pub(in crate::server::resp) fn lacks_script(spec: &Spec, args: &Args<'_>) -> bool {
+    spec.name.starts_with("evalsha")
+        && args.allows_scripts
+        && script_cache::get(args.tenant, args.get(1)).is_none()
 }
 
-impl ScriptCache {
-    fn get(&mut self, digest: &str) -> Option<Script> {
-        let (script, last_used) = self.scripts.get_mut(digest)?;
-        self.uses += 1;
-        *last_used = self.uses;
-        Some(script.clone())
-    }
-
-    fn insert(&mut self, script: &Script) {
-        if self.get(script.digest()).is_some() {
-            return;
-        }
-        self.bytes += script.size();
-        while (self.scripts.len() >= MAX_CACHED_SCRIPTS || self.bytes > MAX_CACHED_BYTES)
-            && let Some((oldest, _)) = self.scripts.values().min_by_key(|(_, last_used)| *last_used).cloned()
-        {
-            self.scripts.remove(oldest.digest());
-            self.bytes -= oldest.size();
-        }
-        self.uses += 1;
-        self.scripts.insert(script.digest().clone(), (script.clone(), self.uses));
-    }
-}
-
-fn with_cache<T>(tenant: Tenant, action: impl FnOnce(&mut ScriptCache) -> T) -> T {
-    action(CACHES.lock().entry(tenant).or_default())
-}
-
-/// The number of scripts in the cache of the session's token.
-pub(super) fn cached_count(session: &Session) -> usize {
-    with_cache(session.caller.as_ref().map_or(Tenant::ADMIN, Caller::tenant), |cache| cache.scripts.len())
-}
-
-fn cached(tenant: Tenant, digest: &[u8]) -> Option<Script> {
-    let digest = str::from_utf8(digest).ok().filter(|digest| digest.len() == 40)?.to_ascii_lowercase();
-    with_cache(tenant, |cache| cache.get(&digest))
+/// Copies the script of such a request from another node, if one has it.
+pub(in crate::server::resp) async fn fetch_script(session: &Session, args: &Args<'_>) {
+    session.node.router.fetch_script(args.tenant, args.blob(1)).await;
 }
 
 fn by_text(args: &Args<'_>) -> Result<Script, CommandError> {
-    Script::new(args.get(1)).inspect(|script| with_cache(args.tenant, |cache| cache.insert(script)))
+    Script::new(args.get(1)).inspect(|script| script_cache::insert(args.tenant, script))
 }
 
 fn by_digest(args: &Args<'_>) -> Result<Script, CommandError> {
-    cached(args.tenant, args.get(1)).ok_or(CommandError::new("NOSCRIPT No matching script. Please use EVAL."))
+    script_cache::get(args.tenant, args.get(1))
+        .ok_or(CommandError::new("NOSCRIPT No matching script. Please use EVAL."))
 }
 
 /// `EVAL script numkeys key... argument...` and its variants.
@@ -133,25 +89,26 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
             if length > 3 || length == 3 && !matches!(&args.option(2)[..], "ASYNC" | "SYNC") {
                 return Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            with_cache(args.tenant, std::mem::take);
+            session.node.router.flush_scripts(args.tenant).await;
             Ok(Reply::Ok)
         }
         ("LOAD", 3) if !args.allows_scripts => Err(SCRIPTS_DISABLED),
         ("LOAD", 3) => {
             let script = Script::new(args.get(2))?;
-            if cached(args.tenant, script.digest().as_bytes()).is_none() {
+            if script_cache::get(args.tenant, script.digest().as_bytes()).is_none() {
                 let (router, deadline) = (&session.node.router, Instant::now() + LOAD_TIMEOUT);
                 let compiled = router.compile_script(session.caller()?, &script, deadline).await;
                 if let Some(syntax_error) = compiled.map_err(|error| from_error(&error))? {
                     return Err(syntax_error);
                 }
-                with_cache(args.tenant, |cache| cache.insert(&script));
+                script_cache::insert(args.tenant, &script);
             }
             Ok(bulk(script.digest().as_bytes()))
         }
         ("EXISTS", 3..) => {
-            let exists = |digest: &Bytes| Reply::from_bool(cached(args.tenant, digest).is_some());
-            Ok(Reply::Array(args.rest(2).iter().map(exists).collect()))
+            args.check_count()?;
+            let found = session.node.router.find_scripts(args.tenant, args.blobs(2)).await;
+            Ok(Reply::Array(found.into_iter().map(Reply::from_bool).collect()))
         }
         // The leader stops a script long before Redis would allow it to be killed.
         ("KILL", 2) => Err(CommandError::new("NOTBUSY No scripts in execution right now.")),
@@ -197,6 +154,9 @@ pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall
         ("select", _) => args.database_at(1).map(ScriptCall::Select),
         ("time", _) => Ok(ScriptCall::Time),
         ("keys", _) => Ok(ScriptCall::Keys(args.blob(1))),
+        ("scan", _) => super::keyspace::parse_scan(&args).map(ScriptCall::Scan),
+        ("dbsize", _) => Ok(ScriptCall::Size),
+        ("info", _) => super::server::info_in_script(&args),
         _ => Err(NOT_ALLOWED),
     }
 }

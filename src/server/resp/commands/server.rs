@@ -6,10 +6,10 @@ use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
-use crate::kv::{Reply, glob};
+use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
 use crate::node::Node;
 use crate::node::metrics::{peak_resident_bytes, resident_bytes};
-use crate::router::Options;
+use crate::router::{Options, script_cache};
 use crate::server::resp::blocked;
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
@@ -18,7 +18,13 @@ use std::time::Duration;
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("command", -1, "loading stale", command),
-    session("config", -2, "admin noscript loading stale", config),
+    row(
+        "config",
+        -2,
+        "admin noscript loading stale",
+        NO_KEYS,
+        Handler::Offloaded(|session, args| Box::pin(config(session, args))),
+    ),
     Spec {
         role: Role::Read,
         ..row(
@@ -29,11 +35,17 @@ pub(super) const COMMANDS: &[Spec] = &[
             Handler::Keyspace(|session, args| Box::pin(info(session, args))),
         )
     },
-    session("latency", -2, "admin noscript loading stale", |_, _| Ok(Reply::Array(Vec::new()))),
+    session("latency", -2, "admin noscript loading stale", latency),
+    session("lolwut", -1, "readonly fast", |_, _| {
+        Ok(bulk(format!(" /\\_/\\\n( o.o )\ncatstore, as Redis ver. {VERSION}\n")))
+    }),
     session("role", 1, "noscript loading stale fast", role),
     session("time", 1, "loading stale fast", time),
     session("wait", 3, "noscript", wait),
 ];
+
+/// Stands in for the row of `MEMORY` if there is no key.
+pub(super) static MEMORY: Spec = session("memory", 2, "loading stale", memory);
 
 /// Maximum length of a `CONFIG GET` pattern, and maximum number of pattern matching steps per command.
 const MAX_CONFIG_PATTERN_BYTES: usize = 256;
@@ -43,7 +55,57 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read-only parameters that clients and monitoring tools query with `CONFIG GET`.
 const SETTINGS: &str = "appendfsync=always appendonly=yes databases=16 maxmemory=0 maxmemory-policy=noeviction \
-    notify-keyspace-events= proto-max-bulk-len=67108864 save= timeout=0";
+    proto-max-bulk-len=67108864 save= timeout=0";
+/// The parameters that tune the in-memory encodings of Redis, with their defaults. Changing them has no effect.
+const ENCODING_SETTINGS: &str = "hash-max-listpack-entries=128 hash-max-listpack-value=64 hash-max-ziplist-entries=128 \
+    hash-max-ziplist-value=64 hll-sparse-max-bytes=3000 list-compress-depth=0 list-max-listpack-size=-2 \
+    list-max-ziplist-size=-2 set-max-intset-entries=512 set-max-listpack-entries=128 set-max-listpack-value=64 \
+    stream-node-max-bytes=4096 stream-node-max-entries=100 zset-max-listpack-entries=128 zset-max-listpack-value=64 \
+    zset-max-ziplist-entries=128 zset-max-ziplist-value=64";
+const NOTIFICATIONS_SETTING: &str = "notify-keyspace-events";
+
+fn settings(list: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    list.split(' ').filter_map(|setting| setting.split_once('='))
+}
+
+/// The subcommands of `MEMORY` that concern the process. The keys are on disk, so they do not appear here.
+fn memory(_: &mut Session, args: &Args<'_>) -> CommandResult {
+    match &args.option(1)[..] {
+        "STATS" => {
+            let sizes = [("peak.allocated", peak_resident_bytes()), ("total.allocated", resident_bytes())];
+            let known = sizes
+                .into_iter()
+                .filter_map(|(name, bytes)| Some((bulk(name), Reply::Integer(bytes? as i64))));
+            Ok(Reply::Map(known.collect()))
+        }
+        "DOCTOR" => {
+            Ok(bulk("catstore keeps its data on disk. Its memory depends on --cache and on the load.\n"))
+        }
+        "MALLOC-STATS" => Ok(bulk("Stats not supported for the current allocator")),
+        "PURGE" => Ok(Reply::Ok),
+        "USAGE" => Err(wrong_arity("memory|usage")),
+        _ => Err(args.unknown_subcommand()),
+    }
+}
+
+/// `LATENCY`. The latency monitor is always off.
+fn latency(_: &mut Session, args: &Args<'_>) -> CommandResult {
+    match (&args.option(1)[..], args.len()) {
+        ("LATEST", 2) | ("HISTORY", 3) => Ok(Reply::Array(Vec::new())),
+        ("HISTOGRAM", _) => Ok(Reply::Map(Vec::new())),
+        ("RESET", _) => Ok(Reply::Integer(0)),
+        ("DOCTOR", 2) => {
+            Ok(bulk("catstore has no latency monitor. Its latency histograms are at /metrics.\n"))
+        }
+        ("GRAPH", 3) => {
+            Err(format!("ERR No samples available for event '{}'", super::excerpt(args.get(2))).into())
+        }
+        (name @ ("LATEST" | "HISTORY" | "DOCTOR" | "GRAPH"), _) => {
+            Err(wrong_arity(&format!("latency|{}", name.to_lowercase())))
+        }
+        _ => Err(args.unknown_subcommand()),
+    }
+}
 
 fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
     let now = wall_clock_ms();
@@ -85,30 +147,39 @@ fn wait(session: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
 }
 
-/// Whether `CONFIG SET name value` would change nothing that a client can observe: the setting already has this
-/// value, or it tunes the in-memory encodings of Redis.
-fn is_harmless_setting(name: &[u8], value: &[u8]) -> bool {
-    const ENCODING_PREFIXES: [&str; 6] =
-        ["hash-max-", "list-max-", "list-compress-", "set-max-", "zset-max-", "stream-node-max-"];
-    let name = super::excerpt(name).to_ascii_lowercase();
-    let mut settings = SETTINGS.split(' ').filter_map(|setting| setting.split_once('='));
-    ENCODING_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-        || settings.any(|(known, current)| known == name && current.as_bytes() == value)
+/// Changes `notify-keyspace-events` in the whole cluster. Another setting is accepted only if that would change nothing
+/// that a client can observe.
+async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
+    let mut notifications = None;
+    for pair in args.rest(2).chunks_exact(2) {
+        let (name, value) = (super::excerpt(&pair[0]).to_ascii_lowercase(), &pair[1]);
+        if name == NOTIFICATIONS_SETTING {
+            notifications = Some(NotifyFlags::parse(value).ok_or_else(|| {
+                format!(
+                    "ERR CONFIG SET failed (possibly related to argument '{name}') - Invalid event class character. \
+                     Use 'Ag$lshzxeKEtmdn'."
+                )
+            })?);
+        } else if !settings(ENCODING_SETTINGS).any(|(known, _)| known == name)
+            && !settings(SETTINGS).any(|(known, current)| known == name && current.as_bytes() == value)
+        {
+            return Err(format!(
+                "ERR CONFIG SET cannot change '{name}'; catstore is configured on the command line"
+            )
+            .into());
+        }
+    }
+    if let Some(flags) = notifications {
+        session.node.set_notifications(session.caller()?, flags).await.map_err(|error| from_error(&error))?;
+    }
+    Ok(Reply::Ok)
 }
 
-fn config_set(args: &Args<'_>) -> CommandResult {
-    let Some(pair) = args.rest(2).chunks_exact(2).find(|pair| !is_harmless_setting(&pair[0], &pair[1]))
-    else {
-        return Ok(Reply::Ok);
-    };
-    let name = super::excerpt(&pair[0]);
-    Err(format!("ERR CONFIG SET cannot change '{name}'; catstore is configured on the command line").into())
-}
-
-fn config(_: &mut Session, args: &Args<'_>) -> CommandResult {
+async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     match args.option(1).as_str() {
         "GET" if args.len() > 2 => {}
-        "SET" if args.len() > 2 && args.len().is_multiple_of(2) => return config_set(args),
+        "SET" if args.len() > 2 && args.len().is_multiple_of(2) => return config_set(session, args).await,
+        "REWRITE" => return Err(CommandError::new("ERR The server is running without a config file")),
         "GET" => return Err(wrong_arity("config|get")),
         "SET" => return Err(wrong_arity("config|set")),
         _ => return Err(args.unknown_subcommand()),
@@ -119,7 +190,9 @@ fn config(_: &mut Session, args: &Args<'_>) -> CommandResult {
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
-    for (name, value) in SETTINGS.split(' ').filter_map(|setting| setting.split_once('=')) {
+    let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
+    let fixed: Vec<(&str, &str)> = settings(SETTINGS).chain(settings(ENCODING_SETTINGS)).collect();
+    for (name, value) in fixed.into_iter().chain([(NOTIFICATIONS_SETTING, &*notifications)]) {
         for pattern in &patterns {
             if matcher.matches(pattern, name.as_bytes()).map_err(|error| from_error(&error))? {
                 found.push((bulk(name), bulk(value)));
@@ -130,7 +203,7 @@ fn config(_: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Map(found))
 }
 
-fn command(_: &mut Session, args: &Args<'_>) -> CommandResult {
+fn command(session: &mut Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let describe = |command: Option<&Spec>| match command {
         None => Reply::NilArray,
@@ -147,26 +220,78 @@ fn command(_: &mut Session, args: &Args<'_>) -> CommandResult {
         ("", _) | ("info", 2) => Reply::Array(super::all().map(|spec| describe(Some(spec))).collect()),
         ("info", _) => Reply::Array(args.rest(2).iter().map(|name| describe(super::find(name))).collect()),
         ("count", _) => Reply::Integer(super::all().count() as i64),
+        ("getkeys", 3..) => keys_of(&Args::new(args.rest(2), session))?,
         ("docs", _) => Reply::Map(Vec::new()),
         ("list", _) => Reply::Array(super::all().map(|spec| bulk(spec.name)).collect()),
         _ => return Err(args.unknown_subcommand()),
     })
 }
 
+/// `COMMAND GETKEYS`
+fn keys_of(args: &Args<'_>) -> CommandResult {
+    let spec = super::find(args.get(0)).ok_or(CommandError::new("ERR Invalid command specified"))?;
+    if !spec.accepts(args.len()) {
+        return Err(CommandError::new("ERR Invalid number of arguments specified for command"));
+    }
+    let invalid = |_| CommandError::new("ERR Invalid arguments specified for command");
+    let names: Vec<Reply> = match (spec.handler, spec.keys) {
+        _ if spec.name.starts_with("eval") => {
+            let count = args.integer(2).map_err(invalid)?.try_into().unwrap_or(0);
+            args.blobs(3).into_iter().take(count).map(Reply::Bytes).collect()
+        }
+        (Handler::Data(parse), _) if super::has_flag(spec.flags, "movablekeys") => {
+            parse(args).map_err(invalid)?.keys().iter().map(|key| bulk(key.name())).collect()
+        }
+        (_, (0, ..)) => return Err(CommandError::new("ERR The command has no key arguments")),
+        (_, (first, last, step)) => {
+            let last = if last < 0 { args.len() as i64 + last } else { last };
+            (first..=last)
+                .step_by(step as usize)
+                .map(|index| Reply::Bytes(args.blob(index as usize)))
+                .collect()
+        }
+    };
+    Ok(Reply::Array(names))
+}
+
+/// Returns whether the arguments of `INFO` select the section `title`.
+fn selects_section(args: &Args<'_>, title: &str) -> bool {
+    let selects =
+        |name: String| ["ALL", "DEFAULT", "EVERYTHING"].contains(&&*name) || name.eq_ignore_ascii_case(title);
+    args.len() == 1 || (1..args.len()).any(|index| selects(args.option(index)))
+}
+
+fn format_section(title: &str, fields: &str) -> String {
+    let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
+    format!("# {title}\r\n{lines}")
+}
+
+/// `INFO` in a script, which has only the fields that do not depend on the node.
+pub(super) fn info_in_script(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
+    args.check_count()?;
+    let server = format!("redis_version:{VERSION} server_name:catstore redis_mode:standalone");
+    let sections = [
+        ("Server", &*server),
+        ("Memory", "maxmemory:0 maxmemory_policy:noeviction"),
+        ("Replication", "role:master"),
+        ("Cluster", "cluster_enabled:0"),
+        ("Keyspace", ""),
+    ];
+    let selected = sections.into_iter().filter(|(title, _)| selects_section(args, title));
+    let texts: Vec<String> = selected.map(|(title, fields)| format_section(title, fields)).collect();
+    Ok(ScriptCall::Info(texts.join("\r\n"), selects_section(args, "Keyspace")))
+}
+
 /// `INFO [SECTION ...]`. Fields that catstore does not track, or cannot currently determine, are omitted.
 async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
-    let names: Vec<String> = (1..args.len()).map(|index| args.option(index)).collect();
-    let all =
-        names.is_empty() || names.iter().any(|name| ["ALL", "DEFAULT", "EVERYTHING"].contains(&&name[..]));
     let mut sections = Vec::new();
     for title in ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "Cluster", "Keyspace"]
     {
-        if (all || names.iter().any(|name| name.eq_ignore_ascii_case(title)))
+        if selects_section(args, title)
             && let Some(fields) = info_section(session, title).await
         {
-            let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
-            sections.push(format!("# {title}\r\n{lines}"));
+            sections.push(format_section(title, &fields));
         }
     }
     Ok(bulk(sections.join("\r\n")))
@@ -200,7 +325,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
                 .map(|bytes| memory_info("used_memory", bytes) + &memory_info("used_memory_rss", bytes));
             let peak = peak_resident_bytes().map(|bytes| memory_info("used_memory_peak", bytes));
             let (used, peak) = (used.unwrap_or_default(), peak.unwrap_or_default());
-            let scripts = super::script::cached_count(session);
+            let scripts = script_cache::count(session.tenant());
             format!(
                 "{used} {peak} number_of_cached_scripts:{scripts} maxmemory:0 maxmemory_policy:noeviction"
             )

@@ -1,9 +1,10 @@
 //! Commands on strings.
 
 use super::args::TimeUnit;
-use super::{ALL_KEYS, Args, ONE_KEY, ParseResult, Spec, data};
+use super::{ALL_KEYS, Args, ONE_KEY, ParseResult, Spec, TWO_KEYS, data};
 use crate::api::Condition;
 use crate::codec::Blob;
+use crate::kv::types::subsequence::SubsequenceOutput;
 use crate::kv::{CommandError, Key, KeyCommand, Set, StringCommand, Ttl};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
@@ -25,6 +26,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("incr", 2, WRITE, ONE_KEY, |args| increment(args, 1)),
     data("incrby", 3, WRITE, ONE_KEY, |args| increment(args, args.integer(2)?)),
     data("incrbyfloat", 3, WRITE, ONE_KEY, increment_float),
+    data("lcs", -3, "readonly", TWO_KEYS, common_subsequence),
     data("mget", -2, READ, ALL_KEYS, |args| Ok(StringCommand::GetMany(args.keys(1..args.len())?).into())),
     data("mset", -3, "write denyoom", (1, -1, 2), |args| Ok(StringCommand::SetMany(pairs(args)?).into())),
     data("msetnx", -3, "write denyoom", (1, -1, 2), set_many_if_absent),
@@ -152,4 +154,33 @@ fn ttl(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<Ttl, CommandErro
         return Err(args.invalid_expiry());
     }
     args.expiry(index, unit).map(Ttl::Until)
+}
+
+/// `LCS key key [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`
+fn common_subsequence(args: &Args<'_>) -> ParseResult {
+    let (mut length, mut indexes, mut with_lengths, mut min_len, mut index) = (false, false, false, 0, 3);
+    while index < args.len() {
+        match &args.option(index)[..] {
+            "LEN" => length = true,
+            "IDX" => indexes = true,
+            "WITHMATCHLEN" => with_lengths = true,
+            "MINMATCHLEN" if index + 1 < args.len() => {
+                index += 1;
+                min_len = args.integer(index)?.try_into().unwrap_or(0);
+            }
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    let output = match (length, indexes) {
+        (true, true) => {
+            return Err(CommandError::new(
+                "ERR If you want both the length and indexes, please just use IDX.",
+            ));
+        }
+        (true, false) => SubsequenceOutput::Length,
+        (false, true) => SubsequenceOutput::Matches { min_len, with_lengths },
+        (false, false) => SubsequenceOutput::Bytes,
+    };
+    Ok(StringCommand::CommonSubsequence([args.key(1)?, args.key(2)?], output).into())
 }

@@ -3,10 +3,12 @@
 mod blocking;
 mod pipeline;
 mod pubsub;
+mod tracking;
 
 use self::pipeline::{Pipeline, Slot};
 use self::pubsub::{SubscriptionChange, next_delivery};
-use super::clients::ListedClient;
+use self::tracking::{ActiveTracking, next_invalidation};
+use super::clients::{ListedClient, id_of_connection};
 use super::commands::{self, Args, Control, Handler, Spec, excerpt};
 use super::errors::{NO_AUTH, SYNTAX, from_error, status_of, wrong_arity};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
@@ -46,7 +48,7 @@ const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data 
 /// Serves a client until it disconnects or the node stops.
 pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
     let _connected = GaugeGuard::new(&node.metrics.redis_connections);
-    let id = node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) as i64 + 1;
+    let id = id_of_connection(node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) + 1);
     let session = Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id);
     let mut client = Client {
         listing: ListedClient::new(&session),
@@ -57,6 +59,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
         requests: 0,
         last_command: None,
         subscriber: None,
+        tracking: None,
     };
     let error = loop {
         let mut exit = client.run().await;
@@ -94,6 +97,8 @@ struct Client {
     last_command: Option<&'static Spec>,
     /// Set while the client has subscriptions.
     subscriber: Option<Box<Subscriber>>,
+    /// Set while the client caches values.
+    tracking: Option<Box<ActiveTracking>>,
 }
 
 /// A request that cannot join the current pipeline.
@@ -104,6 +109,8 @@ enum Request {
     Blocking(Command),
     Upload(Command),
     NextPipeline(Box<(Transaction, Slot)>),
+    /// It names a script that another node may have.
+    UnknownScript,
 }
 
 /// Returns the memory that the arguments of a request occupy, in bytes.
@@ -164,6 +171,7 @@ impl Client {
                 Some(_) if is_mid_request && !pools::REQUESTS.is_idle() => UNCHARGED_BYTES as u64,
                 Some(_) => u64::MAX,
             };
+            let inbox = self.accepts_pushes().then_some(&*self.listing.inbox);
             tokio::select! {
                 biased;
                 arrived = self.transport.transfer(max_read) => {
@@ -177,6 +185,7 @@ impl Client {
                     return self.process_input().await.map(|()| Exit::Close);
                 }
                 () = next_delivery(self.subscriber.as_deref()) => self.process_input().await?,
+                () = next_invalidation(inbox) => self.process_input().await?,
                 // The `async` block delays creating the timer until the branch is enabled.
                 () = async { tokio::time::sleep(REQUEST_TIMEOUT).await }, if is_mid_request => {
                     self.fail("ERR Protocol error: timed out waiting for the rest of the request");
@@ -241,6 +250,9 @@ impl Client {
         if self.subscriber.is_some() {
             Box::pin(self.deliver_messages()).await?;
         }
+        if self.listing.inbox.is_pending() {
+            Box::pin(self.deliver_invalidations()).await?;
+        }
         let (before, mut arguments) = (self.requests, Arguments::new());
         while !self.session.closing {
             if self.transaction.is_large() && !self.transport.parser.is_offloaded {
@@ -259,8 +271,13 @@ impl Client {
                     if mode == ReplyMode::SkipNext {
                         self.session.reply_mode = ReplyMode::Skipping;
                     }
-                    if let Some(request) = self.enqueue(&arguments) {
+                    let overrode_caching = self.session.overrides_caching;
+                    if let Some(request) = self.enqueue(&arguments, true) {
                         Box::pin(self.handle(request, std::mem::take(&mut arguments))).await?;
+                    }
+                    if overrode_caching && !self.transaction.is_open() {
+                        self.session.overrides_caching &=
+                            self.last_command.is_some_and(|spec| spec.name == "client");
                     }
                     if self.session.reply_mode == ReplyMode::Skipping {
                         self.session.reply_mode = ReplyMode::On;
@@ -283,12 +300,17 @@ impl Client {
                 }
             }
         }
+        // A client must not find the old value in its cache after its own write.
+        if self.tracking.is_some() && self.pipeline.is_empty() {
+            Box::pin(self.deliver_invalidations()).await?;
+        }
         self.session.node.metrics.redis_commands.fetch_add(self.requests - before, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone.
-    fn enqueue(&mut self, arguments: &Arguments) -> Option<Request> {
+    /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone. If
+    /// `may_fetch` is set, that includes a request for a script that this node lacks.
+    fn enqueue(&mut self, arguments: &Arguments, may_fetch: bool) -> Option<Request> {
         let size = size_of_request(arguments);
         let spec = match self.look_up(arguments, size) {
             Ok(spec) => spec,
@@ -297,13 +319,19 @@ impl Client {
                 return Some(Request::Invalid(error));
             }
         };
+        let lacks_script =
+            |session: &Session| may_fetch && commands::lacks_script(spec, &Args::new(arguments, session));
         let (transaction, slot) = match spec.handler {
             _ if self.transaction.queues(spec) => {
+                if lacks_script(&self.session) {
+                    return Some(Request::UnknownScript);
+                }
                 let queued = self.transaction.enqueue(&self.session, spec, arguments);
                 self.pipeline.push(Slot::Ready(queued.unwrap_or_else(Reply::Error)));
                 return None;
             }
             Handler::Data(parse) => match parse(&Args::new(arguments, &self.session)) {
+                Err(_) if lacks_script(&self.session) => return Some(Request::UnknownScript),
                 Err(error) => return Some(Request::Invalid(error)),
                 Ok(Command::Publish(message)) => {
                     self.transport.pending_request_bytes += size;
@@ -311,18 +339,28 @@ impl Client {
                     return None;
                 }
                 Ok(command) if command.block_timeout_ms().is_some() => {
+                    self.track_reads([(spec, &command)]);
                     return Some(Request::Blocking(command));
                 }
                 Ok(command) if size > CHUNK_SIZE && large_set(&command).is_some() => {
                     return Some(Request::Upload(command));
                 }
-                Ok(command) => (Transaction::single(command), Slot::Command),
+                Ok(command) => {
+                    if self.tracking.is_some() {
+                        self.track_reads([(spec, &command)]);
+                    }
+                    (Transaction::single(command), Slot::Command)
+                }
             },
             Handler::Control(Control::Multi) => {
                 self.pipeline.push(Slot::Ready(self.transaction.open().unwrap_or_else(Reply::Error)));
                 return None;
             }
             Handler::Control(control) => {
+                if control == Control::Exec && self.tracking.is_some() {
+                    let queued = self.transaction.queued_commands(&self.session);
+                    self.track_reads(queued.iter().map(|(spec, command)| (*spec, command)));
+                }
                 let Some(block) = self.transaction.take_plain(&self.session, control) else {
                     return Some(Request::Local(spec));
                 };
@@ -336,7 +374,10 @@ impl Client {
             return Some(Request::NextPipeline(Box::new((transaction, slot))));
         }
         self.transport.pending_request_bytes += size;
-        self.pipeline.push_transaction(transaction, slot);
+        match self.tracking {
+            Some(_) => self.push_tracked(transaction, slot),
+            None => self.pipeline.push_transaction(transaction, slot),
+        }
         None
     }
 
@@ -359,8 +400,14 @@ impl Client {
         let mut started = Instant::now();
         let reply = match request {
             Request::NextPipeline(next) => {
-                self.pipeline.push_transaction(next.0, next.1);
+                self.push_tracked(next.0, next.1);
                 return Ok(());
+            }
+            Request::UnknownScript => {
+                commands::fetch_script(&self.session, &Args::new(&arguments, &self.session)).await;
+                self.transport.pending_request_bytes = 0;
+                let Some(request) = self.enqueue(&arguments, false) else { return Ok(()) };
+                return Box::pin(self.handle(request, arguments)).await;
             }
             Request::Invalid(error) => Err(error),
             Request::Blocking(command) => {
@@ -381,7 +428,17 @@ impl Client {
                     self.transport.pending_request_bytes = 0;
                     return Ok(());
                 }
-                self.execute(spec, &arguments).await
+                if spec.name == "ping" && self.tracking.is_some() {
+                    self.session.node.router.await_invalidations().await;
+                    self.deliver_invalidations().await?;
+                }
+                let changes_tracking = spec.name == "exec" && self.transaction.changes_tracking();
+                let reply = self.execute(spec, &arguments).await;
+                let updated = self.update_tracking().await;
+                if changes_tracking {
+                    self.flush_cache();
+                }
+                updated.and(reply)
             }
         };
         drop(arguments);
@@ -418,7 +475,7 @@ impl Client {
             let (name, rest) = (excerpt(name), rest.collect::<String>());
             return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
         };
-        let spec = commands::help_for(arguments).unwrap_or(spec);
+        let spec = commands::for_subcommand(arguments).unwrap_or(spec);
         if !spec.accepts(arguments.len()) {
             return Err(wrong_arity(spec.name));
         }

@@ -3,6 +3,7 @@
 //! Commands on keys, `MULTI` blocks and `PUBLISH` all join the pipeline, so they share a commit. The transactions go to
 //! the router as one sequence. A message is sent once the transactions before it have completed.
 
+use super::tracking::VersionCheck;
 use super::{Client, NO_MEMORY, unless_abandoned};
 use crate::error::Result;
 use crate::kv::{Command, Message, Outcome, Reply, Transaction};
@@ -25,6 +26,8 @@ pub(super) enum Slot {
     Command,
     /// The next transaction, which is a `MULTI` block.
     Exec(Box<ExecReplies>),
+    /// The next transaction, which reads the versions of tracked keys, and has no reply.
+    Versions(Box<VersionCheck>),
     Publish(Message),
     /// The reply is known already, and only waits for those before it.
     Ready(Reply),
@@ -86,7 +89,9 @@ impl Pipeline {
     /// Returns the number of leading requests that can be answered with this many `results`.
     fn answerable(&self, mut results: usize) -> usize {
         let is_answered = |slot: &&Slot| match slot {
-            Slot::Command | Slot::Exec(_) => results.checked_sub(1).inspect(|left| results = *left).is_some(),
+            Slot::Command | Slot::Exec(_) | Slot::Versions(_) => {
+                results.checked_sub(1).inspect(|left| results = *left).is_some()
+            }
             Slot::Publish(_) | Slot::Ready(_) => true,
         };
         self.slots.iter().take_while(is_answered).count()
@@ -99,15 +104,19 @@ impl Client {
         if self.pipeline.is_empty() {
             return Ok(());
         }
-        let Client { session, transport, pipeline, .. } = self;
+        let Client { session, transport, pipeline, tracking, .. } = self;
         // Requests join the pipeline only for an authenticated client.
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let (router, transactions) = (&session.node.router, std::mem::take(&mut pipeline.transactions));
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         (pipeline.has_exec, pipeline.expected_len) = (false, transactions.len().min(IDLE_CAPACITY));
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
-            for slot in pipeline.slots.drain(..).filter(|_| send_replies) {
+            for slot in pipeline.slots.drain(..) {
                 match slot {
+                    Slot::Versions(check) => {
+                        tracking.iter().for_each(|tracking| tracking.confirm(&check, None))
+                    }
+                    _ if !send_replies => {}
                     Slot::Ready(reply) => Box::pin(transport.write_reply(reply, session.resp3, None)).await?,
                     Slot::Command | Slot::Exec(_) | Slot::Publish(_) => transport.write_error(NO_MEMORY),
                 }
@@ -143,6 +152,11 @@ impl Client {
                     Slot::Command => results.next().map(|result| or_error(result.map(Outcome::into_reply))),
                     Slot::Exec(replies) => {
                         results.next().map(|result| replies.finish(result).unwrap_or_else(Reply::Error))
+                    }
+                    Slot::Versions(check) => {
+                        let outcome = results.next().and_then(Result::ok);
+                        tracking.as_deref().inspect(|tracking| tracking.confirm(&check, outcome));
+                        continue;
                     }
                     Slot::Publish(_) => receivers
                         .next()

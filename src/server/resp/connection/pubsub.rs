@@ -26,6 +26,8 @@ impl SubscriptionChange {
             "unsubscribe" => (Topic::Channel, false),
             "psubscribe" => (Topic::Pattern, true),
             "punsubscribe" => (Topic::Pattern, false),
+            "ssubscribe" => (Topic::ShardChannel, true),
+            "sunsubscribe" => (Topic::ShardChannel, false),
             _ => return None,
         };
         Some(SubscriptionChange { name, topic, subscribes })
@@ -58,7 +60,7 @@ impl Client {
         Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into())
     }
 
-    /// Executes `(P)SUBSCRIBE` or `(P)UNSUBSCRIBE`. Like messages, the confirmations ignore `CLIENT REPLY`.
+    /// Executes a form of `SUBSCRIBE` or `UNSUBSCRIBE`. Like messages, the confirmations ignore `CLIENT REPLY`.
     pub(super) async fn change_subscriptions(
         &mut self,
         SubscriptionChange { name: command, topic, subscribes }: SubscriptionChange,
@@ -84,14 +86,17 @@ impl Client {
         for (index, name) in names.into_iter().enumerate() {
             let Some(subscriber) = &mut self.subscriber else { break };
             let result = match &name {
-                Some(name) if subscribes => subscriber.subscribe(topic, name),
+                Some(name) if subscribes => {
+                    subscriber.prepare(&self.session.node.router, topic, name).await;
+                    subscriber.subscribe(topic, name)
+                }
                 Some(name) => {
                     subscriber.unsubscribe(topic, name);
                     Ok(())
                 }
                 None => Ok(()),
             };
-            let count = Reply::Integer(subscriber.count() as i64);
+            let count = Reply::Integer(subscriber.count(topic) as i64);
             if !subscribes {
                 // Deliver queued messages first, because none may be sent after the unsubscribe confirmation.
                 self.deliver_messages().await?;
@@ -111,7 +116,7 @@ impl Client {
                 tokio::task::yield_now().await;
             }
         }
-        self.subscriber.take_if(|subscriber| subscriber.count() == 0);
+        self.subscriber.take_if(|subscriber| subscriber.is_empty());
         Ok(())
     }
 
@@ -132,7 +137,11 @@ impl Client {
         let mailbox = subscriber.mailbox();
         for delivered in 1..=mailbox.pending() {
             let Some(Delivery { pattern, message }) = mailbox.peek() else { break };
-            let kind = if pattern.is_some() { "pmessage" } else { "message" };
+            let kind = match (&pattern, message.is_sharded) {
+                (Some(_), _) => "pmessage",
+                (None, true) => "smessage",
+                (None, false) => "message",
+            };
             let elements = [Some(kind.into()), pattern, Some(message.channel), Some(message.payload)];
             let elements = elements.into_iter().flatten().map(Reply::Bytes).collect();
             tokio::select! {

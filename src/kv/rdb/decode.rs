@@ -1,0 +1,237 @@
+//! Decodes values other than streams.
+
+use super::compact::{Layout, Values};
+use super::primitives::Input;
+use super::{DecodeError, Dialect, Spool, ensure, stream, types};
+use crate::api::{Item, JsonBytes, KeyType};
+use crate::kv::model::number::{format_double, parse_double_leniently};
+use std::io::Read;
+
+/// A string is passed on in parts of this size.
+const STRING_PART_BYTES: u64 = 1 << 20;
+const FIELD_TTL: &str = "one of its fields has a TTL";
+pub(super) const TOO_LARGE: &str = "one of its elements is too large";
+
+/// A part of a value. The first is `Begin` or `Unsupported`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Part {
+    Begin(KeyType),
+    /// The next bytes of a string.
+    Bytes(Vec<u8>),
+    /// The next item of a collection. The entries of a stream come before its groups.
+    Item(Item),
+    /// The value cannot be stored, for this reason. No further parts follow.
+    Unsupported(String),
+    /// The value can be stored, but without this part of it.
+    Omitted(&'static str),
+}
+
+/// Receives the parts of a value.
+pub type Sink<'a, E> = dyn FnMut(Part) -> Result<(), E> + 'a;
+
+/// Passes parts on until the value turns out to be unsupported. The rest of it is only skipped.
+pub(super) struct Output<'a, 's, E> {
+    sink: &'a mut Sink<'s, E>,
+    pub is_rejected: bool,
+}
+
+impl<E> Output<'_, '_, E> {
+    pub fn send(&mut self, part: Part) -> Result<(), E> {
+        let is_rejection = matches!(part, Part::Unsupported(_));
+        if self.is_rejected {
+            return Ok(());
+        }
+        self.is_rejected = is_rejection;
+        (self.sink)(part)
+    }
+
+    pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), E> {
+        self.send(Part::Unsupported(reason.into()))
+    }
+
+    /// Sends an item. `None` stands for one that has a string that is too long.
+    pub fn item(&mut self, item: Option<Item>) -> Result<(), E> {
+        match item {
+            Some(item) => self.send(Part::Item(item)),
+            None => self.reject(TOO_LARGE),
+        }
+    }
+}
+
+/// Decodes a value of type `value_type`.
+pub(super) fn read_value<E: From<DecodeError>>(
+    input: &mut impl Read,
+    (dialect, value_type): (Dialect, u8),
+    spool: &mut dyn Spool,
+    sink: &mut Sink<'_, E>,
+) -> Result<(), E> {
+    let out = &mut Output { sink, is_rejected: false };
+    let is_shared = value_type <= types::STREAM_3;
+    let is_known = is_shared || (dialect == Dialect::Valkey) == (value_type == types::VALKEY_HASH_WITH_TTLS);
+    let key_type = match value_type {
+        _ if !is_known => None,
+        types::STRING => Some(KeyType::String),
+        types::LIST | types::LIST_ZIPLIST | types::LIST_ZIPLISTS | types::LIST_LISTPACKS => {
+            Some(KeyType::List)
+        }
+        types::SET | types::SET_INTSET | types::SET_LISTPACK => Some(KeyType::Set),
+        types::SORTED_SET
+        | types::SORTED_SET_TEXT
+        | types::SORTED_SET_ZIPLIST
+        | types::SORTED_SET_LISTPACK => Some(KeyType::SortedSet),
+        types::HASH | types::HASH_ZIPLIST | types::HASH_LISTPACK => Some(KeyType::Hash),
+        types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS | types::VALKEY_HASH_WITH_TTLS => {
+            Some(KeyType::Hash)
+        }
+        types::STREAM_1 | types::STREAM_2 | types::STREAM_3 | types::STREAM_4 | types::STREAM_5 => {
+            Some(KeyType::Stream)
+        }
+        types::MODULE => {
+            out.reject(format!("it has the module type {}", module_name(input.length()?)))?;
+            return Ok(skip_module_data(input)?);
+        }
+        types::ARRAY => return out.reject("it is an array").and_then(|()| Ok(skip_array(input)?)),
+        _ => None,
+    };
+    let key_type = key_type.ok_or_else(|| DecodeError::Unknown(format!("the type {value_type}")))?;
+    out.send(Part::Begin(key_type))?;
+    if matches!(value_type, types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS) {
+        // The earliest expiry time.
+        input.skip(8).map_err(DecodeError::from)?;
+    }
+    match value_type {
+        _ if key_type == KeyType::Stream => stream::read(input, value_type, spool, out),
+        types::STRING => read_string(input, out),
+        types::SET_INTSET => read_integers(input, out),
+        types::LIST_ZIPLIST | types::SORTED_SET_ZIPLIST | types::HASH_ZIPLIST => {
+            read_compact(Values::open(input.text()?, Layout::Ziplist)?, key_type, false, out)
+        }
+        types::SET_LISTPACK
+        | types::SORTED_SET_LISTPACK
+        | types::HASH_LISTPACK
+        | types::HASH_LISTPACK_WITH_TTLS => {
+            let has_ttls = value_type == types::HASH_LISTPACK_WITH_TTLS;
+            read_compact(Values::open(input.text()?, Layout::Listpack)?, key_type, has_ttls, out)
+        }
+        types::LIST_ZIPLISTS | types::LIST_LISTPACKS => (0..input.length()?).try_for_each(|_| {
+            const PLAIN: u64 = 1;
+            const PACKED: u64 = 2;
+            let layout = if value_type == types::LIST_ZIPLISTS { Layout::Ziplist } else { Layout::Listpack };
+            match if layout == Layout::Ziplist { PACKED } else { input.length()? } {
+                PLAIN => out.item(input.string()?.map(value)),
+                PACKED => read_compact(Values::open(input.text()?, layout)?, key_type, false, out),
+                _ => Err(DecodeError::Malformed("a node of a list has an unknown type").into()),
+            }
+        }),
+        _ => (0..input.length()?).try_for_each(|_| match read_item(input, value_type)? {
+            (_, true) => out.reject(FIELD_TTL),
+            (item, false) => out.item(item),
+        }),
+    }
+}
+
+fn value(bytes: Vec<u8>) -> Item {
+    Item::Value(JsonBytes(bytes))
+}
+
+fn field(name: Option<Vec<u8>>, value: Option<Vec<u8>>) -> Option<Item> {
+    Some(Item::Field { field: JsonBytes(name?), value: JsonBytes(value?) })
+}
+
+fn scored(member: Option<Vec<u8>>, score: Option<f64>) -> Result<Option<Item>, DecodeError> {
+    let score =
+        score.filter(|score| !score.is_nan()).ok_or(DecodeError::Malformed("a score is not a number"))?;
+    Ok(member.map(|member| Item::Scored { member: JsonBytes(member), score: format_double(score) }))
+}
+
+fn read_string<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'_, '_, E>) -> Result<(), E> {
+    let mut text = input.text()?;
+    while text.len > 0 {
+        let bytes = text.bounded(text.len.min(STRING_PART_BYTES)).map_err(DecodeError::from)?;
+        out.send(Part::Bytes(bytes.unwrap_or_default()))?;
+    }
+    Ok(())
+}
+
+fn read_integers<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'_, '_, E>) -> Result<(), E> {
+    let mut text = input.text()?;
+    let mut next = |width| text.signed(width).map_err(DecodeError::from);
+    let (width, count) = (next(4)?, next(4)?);
+    ensure([2, 4, 8].contains(&width) && count > 0, "a set of integers has an invalid header")?;
+    (0..count).try_for_each(|_| out.item(Some(value(next(width as usize)?.to_string().into()))))?;
+    Ok(ensure(text.len == 0, "a set of integers has the wrong size")?)
+}
+
+fn read_compact<E: From<DecodeError>>(
+    mut values: Values<'_>,
+    key_type: KeyType,
+    has_ttls: bool,
+    out: &mut Output<'_, '_, E>,
+) -> Result<(), E> {
+    while let Some(first) = values.next()? {
+        let first = first.into_string();
+        let item = match key_type {
+            KeyType::Hash => field(first, values.expect()?.into_string()),
+            KeyType::SortedSet => {
+                scored(first, values.expect()?.into_string().and_then(|text| parse_double_leniently(&text)))?
+            }
+            _ => first.map(value),
+        };
+        if has_ttls && values.integer()? != 0 { out.reject(FIELD_TTL) } else { out.item(item) }?;
+    }
+    Ok(())
+}
+
+/// Reads an item of a collection that has no compact encoding. Also returns whether it has a TTL.
+fn read_item(input: &mut impl Read, value_type: u8) -> Result<(Option<Item>, bool), DecodeError> {
+    let has_ttl = value_type == types::HASH_WITH_TTLS && input.length()? != 0;
+    let first = input.string()?;
+    Ok(match value_type {
+        types::LIST | types::SET => (first.map(value), false),
+        types::SORTED_SET => (scored(first, Some(f64::from_le_bytes(input.array()?)))?, false),
+        types::SORTED_SET_TEXT => {
+            let score = match input.byte()? {
+                253 => None,
+                254 => Some(f64::INFINITY),
+                255 => Some(f64::NEG_INFINITY),
+                len => input.bounded(len.into())?.and_then(|text| parse_double_leniently(&text)),
+            };
+            (scored(first, score)?, false)
+        }
+        types::VALKEY_HASH_WITH_TTLS => (field(first, input.string()?), input.signed(8)? != -1),
+        _ => (field(first, input.string()?), has_ttl),
+    })
+}
+
+/// Returns the nine characters that the ID of a module's type holds, above its version.
+pub(super) fn module_name(id: u64) -> String {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    (0..9).map(|number| char::from(ALPHABET[(id >> (58 - 6 * number)) as usize & 63])).collect()
+}
+
+/// Skips the tagged values that a module has written.
+pub(super) fn skip_module_data(input: &mut impl Read) -> Result<(), DecodeError> {
+    loop {
+        match input.length()? {
+            0 => return Ok(()),
+            1 | 2 => input.skip_lengths(1)?,
+            3 => input.skip(4)?,
+            4 => input.skip(8)?,
+            5 => drop(input.string()?),
+            _ => return Err(DecodeError::Malformed("the data of a module has an unknown tag")),
+        }
+    }
+}
+
+fn skip_array(input: &mut impl Read) -> Result<(), DecodeError> {
+    let (count, has_cursor) = (input.length()?, input.length()? != 0);
+    input.skip_lengths(has_cursor.into())?;
+    for _ in 0..count {
+        match (input.length()?, input.length()?) {
+            (_, 0 | 3) => drop(input.string()?),
+            (_, 1 | 2) => input.skip(8)?,
+            _ => return Err(DecodeError::Malformed("an element of an array has an unknown tag")),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! The two containers of values: files, and the payloads of `DUMP`.
+
+use super::decode::{Sink, module_name, read_value, skip_module_data};
+use super::primitives::{Input, write_length, write_string};
+use super::{DecodeError, Dialect, Spool, ensure};
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
+use std::io::{self, Read, Write};
+
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+
+/// The version that is written.
+const VERSION: u16 = 10;
+/// The first version with a checksum.
+const MIN_VERSION: u16 = 5;
+/// The first version that is Valkey's own.
+const MIN_VALKEY_VERSION: u16 = 80;
+/// The length of the version and the checksum that end a payload.
+const TRAILER_LEN: usize = 10;
+
+/// Bytes from this one on are opcodes, and the others are the types of values.
+const FIRST_OPCODE: u8 = 240;
+const SLOT_SIZES: u8 = 244;
+const FUNCTION: u8 = 245;
+const MODULE_DATA: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const FREQUENCY: u8 = 249;
+const PROPERTY: u8 = 250;
+const DATABASE_SIZES: u8 = 251;
+const EXPIRY_MS: u8 = 252;
+const EXPIRY_SECONDS: u8 = 253;
+const DATABASE: u8 = 254;
+const END: u8 = 255;
+
+/// Appends the version and the checksum to the type and the encoded value in `payload`.
+pub fn seal_payload(payload: &mut Vec<u8>) {
+    payload.extend(VERSION.to_le_bytes());
+    payload.extend(CRC.checksum(payload).to_le_bytes());
+}
+
+/// Checks the trailer of a payload. Returns the type and the encoded value, and the version.
+pub fn verify_payload(payload: &[u8]) -> Option<(&[u8], u16)> {
+    let (body, [low, high, checksum @ ..]) = payload.split_last_chunk::<TRAILER_LEN>()?;
+    let is_intact = CRC.checksum(&payload[..body.len() + 2]).to_le_bytes() == *checksum;
+    is_intact.then_some((body, u16::from_le_bytes([*low, *high])))
+}
+
+/// Decodes what [`verify_payload`] has returned.
+pub fn read_payload<E: From<DecodeError>>(
+    mut body: impl Read,
+    version: u16,
+    spool: &mut dyn Spool,
+    sink: &mut Sink<'_, E>,
+) -> Result<(), E> {
+    let dialect = if version >= MIN_VALKEY_VERSION { Dialect::Valkey } else { Dialect::Redis };
+    let value_type = body.byte().map_err(DecodeError::from)?;
+    read_value(&mut body, (dialect, value_type), spool, sink)
+}
+
+/// A reader or a writer that computes the checksum of what passes through it.
+struct Checksummed<T> {
+    inner: T,
+    digest: Digest<'static, u64, Table<16>>,
+}
+
+impl<R: Read> Read for Checksummed<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.inner.read(buffer).inspect(|count| self.digest.update(&buffer[..*count]))
+    }
+}
+
+/// What precedes a value in a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyHeader {
+    pub database: u64,
+    /// `None` if it is longer than [`MAX_ELEMENT_BYTES`](super::MAX_ELEMENT_BYTES).
+    pub name: Option<Vec<u8>>,
+    /// In milliseconds since the Unix epoch.
+    pub expires_at_ms: Option<u64>,
+    value_type: u8,
+}
+
+/// The contents of a file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Record {
+    /// A key, whose value must be read next.
+    Key(KeyHeader),
+    /// Something other than a key, which has been skipped.
+    Unsupported(String),
+}
+
+/// Reads a file. Newer versions are read for as long as they use known types.
+pub struct FileReader<R> {
+    input: Checksummed<R>,
+    dialect: Dialect,
+    database: u64,
+}
+
+impl<R: Read> FileReader<R> {
+    /// Reads the header. `input` should be buffered.
+    pub fn new(input: R) -> Result<FileReader<R>, DecodeError> {
+        let mut input = Checksummed { inner: input, digest: CRC.digest() };
+        let (dialect, digits) = match &input.array::<9>()? {
+            [b'R', b'E', b'D', b'I', b'S', digits @ ..] => (Dialect::Redis, digits.to_vec()),
+            [b'V', b'A', b'L', b'K', b'E', b'Y', digits @ ..] => (Dialect::Valkey, digits.to_vec()),
+            _ => return Err(DecodeError::Malformed("it is not an RDB file")),
+        };
+        match String::from_utf8_lossy(&digits).parse::<u16>() {
+            Ok(MIN_VERSION..) => Ok(FileReader { input, dialect, database: 0 }),
+            Ok(version) => Err(DecodeError::Unknown(format!("RDB version {version}"))),
+            Err(_) => Err(DecodeError::Malformed("its version is not a number")),
+        }
+    }
+
+    /// Returns `None` at the end of the file, if the checksum matches.
+    pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
+        let (input, mut expires_at_ms) = (&mut self.input, None);
+        loop {
+            match input.byte()? {
+                value_type @ ..FIRST_OPCODE => {
+                    let (database, name) = (self.database, input.string()?);
+                    return Ok(Some(Record::Key(KeyHeader { database, name, expires_at_ms, value_type })));
+                }
+                DATABASE => self.database = input.length()?,
+                EXPIRY_MS => expires_at_ms = Some(input.signed(8)?.max(0).unsigned_abs()),
+                EXPIRY_SECONDS => expires_at_ms = Some(1000 * input.signed(4)?.max(0).unsigned_abs()),
+                FREQUENCY => input.skip(1)?,
+                IDLE_TIME => input.skip_lengths(1)?,
+                DATABASE_SIZES => input.skip_lengths(2)?,
+                SLOT_SIZES => input.skip_lengths(3)?,
+                PROPERTY => drop((input.string()?, input.string()?)),
+                FUNCTION => {
+                    let source = input.string()?.unwrap_or_default();
+                    let shebang = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                    let name = crate::text::excerpt(shebang);
+                    return Ok(Some(Record::Unsupported(format!("the library of functions \"{name}\""))));
+                }
+                MODULE_DATA => {
+                    let name = module_name(input.length()?);
+                    skip_module_data(input)?;
+                    return Ok(Some(Record::Unsupported(format!("the data of the module {name}"))));
+                }
+                END => {
+                    let computed = input.digest.clone().finalize();
+                    // A server with `rdbchecksum no` writes zero.
+                    let is_intact = [0, computed].contains(&u64::from_le_bytes(input.array()?));
+                    ensure(is_intact, "its checksum does not match")?;
+                    // Commands and their annotations follow the snapshot in an append-only file.
+                    return match input.byte() {
+                        Ok(b'*' | b'#') => {
+                            Err(DecodeError::Unknown("a log of commands after its keys".to_owned()))
+                        }
+                        _ => Ok(None),
+                    };
+                }
+                opcode => return Err(DecodeError::Unknown(format!("the opcode {opcode}"))),
+            }
+        }
+    }
+
+    /// Reads the value that follows `header`.
+    pub fn read_value<E: From<DecodeError>>(
+        &mut self,
+        header: &KeyHeader,
+        spool: &mut dyn Spool,
+        sink: &mut Sink<'_, E>,
+    ) -> Result<(), E> {
+        read_value(&mut self.input, (self.dialect, header.value_type), spool, sink)
+    }
+}
+
+/// Writes a file. It does not own the output, so a clone can continue from the point at which it was made.
+#[derive(Clone)]
+pub struct FileWriter {
+    digest: Digest<'static, u64, Table<16>>,
+    database: Option<u8>,
+}
+
+/// The output of a [`FileWriter`].
+struct Output<'a>(&'a mut FileWriter, &'a mut dyn Write);
+
+impl Write for Output<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.1.write(bytes).inspect(|count| self.0.digest.update(&bytes[..*count]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.1.flush()
+    }
+}
+
+impl FileWriter {
+    /// Writes the header.
+    pub fn new(out: &mut dyn Write) -> io::Result<FileWriter> {
+        let mut writer = FileWriter { digest: CRC.digest(), database: None };
+        write!(writer.through(out), "REDIS{VERSION:04}")?;
+        Ok(writer)
+    }
+
+    /// Returns the writer through which values must reach `out`.
+    pub fn through<'a>(&'a mut self, out: &'a mut dyn Write) -> impl Write + 'a {
+        Output(self, out)
+    }
+
+    /// Writes what precedes a value of `value_type`.
+    pub fn begin_key(
+        &mut self,
+        out: &mut dyn Write,
+        (database, name): (u8, &[u8]),
+        value_type: u8,
+        expires_at_ms: Option<u64>,
+    ) -> io::Result<()> {
+        let is_new_database = self.database.replace(database) != Some(database);
+        let out = &mut self.through(out);
+        if is_new_database {
+            out.write_all(&[DATABASE]).and_then(|()| write_length(out, database.into()))?;
+        }
+        if let Some(time) = expires_at_ms {
+            let time = i64::try_from(time).unwrap_or(i64::MAX);
+            out.write_all(&[EXPIRY_MS]).and_then(|()| out.write_all(&time.to_le_bytes()))?;
+        }
+        out.write_all(&[value_type]).and_then(|()| write_string(out, name))
+    }
+
+    pub fn finish(mut self, out: &mut dyn Write) -> io::Result<()> {
+        self.through(out).write_all(&[END])?;
+        out.write_all(&self.digest.finalize().to_le_bytes())
+    }
+}

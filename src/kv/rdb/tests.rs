@@ -1,0 +1,68 @@
+use super::*;
+use crate::api::{Item, JsonBytes, KeyType};
+use proptest::prelude::*;
+use std::io::Cursor;
+
+fn encode(key_type: KeyType, items: &[Item]) -> Vec<u8> {
+    let (mut encoder, mut body) = (Encoder::new(Cursor::new(Vec::new())), vec![type_of(key_type)]);
+    encoder.begin(&mut body, key_type, items.iter().filter(|item| item.is_element()).count() as u64).unwrap();
+    items.iter().for_each(|item| encoder.push(&mut body, item.clone(), 0).unwrap());
+    body
+}
+
+fn decode(body: &[u8], version: u16) -> Result<Vec<Part>, DecodeError> {
+    let mut parts = Vec::new();
+    let mut collect = |part| {
+        parts.push(part);
+        Ok(())
+    };
+    read_payload(body, version, &mut Cursor::new(Vec::new()), &mut collect).map(|()| parts)
+}
+
+fn stream(values: Vec<Vec<u8>>) -> Vec<Item> {
+    let entry = |(number, value): (u64, Vec<u8>)| {
+        let field = JsonBytes(vec![b'a' + u8::from(value.len().is_multiple_of(3))]);
+        Item::Entry {
+            id: format!("{}-{}", 1 + number / 4, number % 4),
+            fields: vec![(field, JsonBytes(value))],
+        }
+    };
+    let state =
+        Item::StreamState { last_id: "999-0".into(), entries_added: 999, max_deleted_id: "0-0".into() };
+    (0..).zip(values).map(entry).chain([state]).collect()
+}
+
+#[test]
+fn type_22_depends_on_the_server_that_wrote_it() {
+    // One field, whose TTL is -1.
+    let body = [&[22, 1, 1, b'f', 1, b'v'][..], &[0xff; 8]].concat();
+    let field = Item::Field { field: JsonBytes(b"f".into()), value: JsonBytes(b"v".into()) };
+    assert_eq!(decode(&body, 80).unwrap(), [Part::Begin(KeyType::Hash), Part::Item(field)]);
+    assert!(matches!(decode(&body, 12), Err(DecodeError::Unknown(_))));
+}
+
+#[test]
+fn announced_lengths_are_not_allocated() {
+    for value_type in 0..=types::ARRAY {
+        let body =
+            [&[value_type][..], &[0x81, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff].repeat(2)].concat();
+        assert!(decode(&body, 12).is_err(), "{value_type}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn streams_survive_a_round_trip(values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..150)) {
+        let items = stream(values);
+        let expected = [Part::Begin(KeyType::Stream)].into_iter().chain(items.iter().cloned().map(Part::Item));
+        prop_assert_eq!(decode(&encode(KeyType::Stream, &items), 10).unwrap(), expected.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn damaged_values_never_panic(changes in prop::collection::vec((any::<usize>(), any::<u8>()), 1..4)) {
+        let mut body = encode(KeyType::Stream, &stream(vec![b"one".into(), b"12".into()]));
+        let length = body.len();
+        changes.into_iter().for_each(|(index, byte)| body[index % length] = byte);
+        let _ = decode(&body, 10);
+    }
+}

@@ -1,0 +1,266 @@
+//! HyperLogLog: strings that estimate the number of distinct elements that were added to them.
+//!
+//! The strings have the format of Redis, which `hyperloglog.c` describes: a 16-byte header, followed by 16,384
+//! registers that are either run-length encoded (*sparse*) or packed into 6 bits each (*dense*). The estimator is from
+//! Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
+
+use crate::codec::Blob;
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
+use crate::kv::txn::blocks::Editor;
+use crate::kv::txn::{KeyEntry, Txn, store_plain};
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+
+const INDEX_BITS: u32 = 14;
+const REGISTERS: usize = 1 << INDEX_BITS;
+const HEADER_LEN: usize = 16;
+const DENSE_LEN: usize = HEADER_LEN + REGISTERS * 6 / 8;
+/// A longer sparse string is converted, as with the default `hll-sparse-max-bytes` of Redis.
+const MAX_SPARSE_LEN: usize = 3000;
+const MAX_SPARSE_VALUE: u8 = 32;
+/// Redis caches the estimate in the header, unless this bit of its last byte is set. `PFCOUNT` never writes here.
+const STALE: u8 = 0x80;
+/// Up to this many elements are added to a dense string without reading all of it.
+const MAX_POINT_UPDATES: usize = 8;
+
+const WRONG_TYPE: CommandError = CommandError::new("WRONGTYPE Key is not a valid HyperLogLog string value.");
+const CORRUPT: CommandError = CommandError::new("INVALIDOBJ Corrupted HLL object detected");
+
+/// A command on HyperLogLogs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum HyperLogLogCommand {
+    /// `PFADD`. Replies 1 if the key has changed, and 0 otherwise.
+    Add { key: Key, elements: Vec<Blob> },
+    /// `PFCOUNT`. Replies with the estimate for the union of the keys.
+    Count(Vec<Key>),
+    /// `PFMERGE`. Adds the sources to the destination, and replies `OK`.
+    Merge { destination: Key, sources: Vec<Key> },
+}
+
+impl HyperLogLogCommand {
+    pub(crate) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Add { key, .. } => smallvec![key],
+            Self::Count(keys) => keys.iter().collect(),
+            Self::Merge { destination, sources } => [destination].into_iter().chain(sources).collect(),
+        }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        match self {
+            Self::Count(_) => true,
+            Self::Add { .. } | Self::Merge { .. } => false,
+        }
+    }
+
+    pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        let (key, reply) = match self {
+            Self::Count(_) => return Ok(Reply::Integer(union(txn, self.keys())?.estimate())),
+            Self::Add { key, elements } => match add(txn, key, elements)? {
+                true => (key, Reply::Integer(1)),
+                false => return Ok(Reply::Integer(0)),
+            },
+            Self::Merge { destination, .. } => {
+                let (sketch, entry) = (union(txn, self.keys())?, txn.lookup(destination)?);
+                store_plain(txn, &entry, sketch.encode().into(), entry.expires())?;
+                (destination, Reply::Ok)
+            }
+        };
+        txn.notify(NotifyFlags::STRING, "pfadd", key).map(|()| reply)
+    }
+}
+
+/// A decoded HyperLogLog.
+struct Sketch {
+    registers: Vec<u8>,
+    /// A dense string never becomes sparse again.
+    is_dense: bool,
+}
+
+impl Sketch {
+    fn empty() -> Sketch {
+        Sketch { registers: vec![0; REGISTERS], is_dense: false }
+    }
+
+    /// Raises each register to its value in the key, if that exists.
+    fn merge(&mut self, txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<(), Failure> {
+        if !entry.exists() {
+            return Ok(());
+        }
+        txn.budget.charge_work(REGISTERS as u64)?;
+        // No opcode takes more than two bytes for a register.
+        let string = txn.read_range(entry, 0..entry.size().min((HEADER_LEN + 2 * REGISTERS + 1) as u64))?;
+        if !is_dense(&string, entry.size())? {
+            return Ok(self.merge_sparse(&string[HEADER_LEN..]).ok_or(CORRUPT)?);
+        }
+        self.is_dense = true;
+        for (registers, bytes) in self.registers.chunks_mut(4).zip(string[HEADER_LEN..].chunks(3)) {
+            let bits = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
+            for (number, register) in registers.iter_mut().enumerate() {
+                *register = (*register).max((bits >> (6 * number)) as u8 & 63);
+            }
+        }
+        Ok(())
+    }
+
+    fn merge_sparse(&mut self, opcodes: &[u8]) -> Option<()> {
+        let (mut opcodes, mut rest) = (opcodes.iter().copied(), &mut self.registers[..]);
+        while let Some(opcode) = opcodes.next() {
+            let (value, length) = match opcode {
+                0x00..0x40 => (0, usize::from(opcode)),
+                0x40..0x80 => (0, usize::from(opcode & 63) << 8 | usize::from(opcodes.next()?)),
+                0x80.. => ((opcode >> 2 & 31) + 1, usize::from(opcode & 3)),
+            };
+            let run = rest.split_off_mut(..=length)?;
+            run.iter_mut().for_each(|register| *register = value.max(*register));
+        }
+        rest.is_empty().then_some(())
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let sparse = (!self.is_dense).then(|| self.encode_sparse()).flatten();
+        sparse.unwrap_or_else(|| {
+            let mut string = header(true);
+            for registers in self.registers.chunks(4) {
+                let bits = registers.iter().rev().fold(0, |bits, register| bits << 6 | u32::from(*register));
+                string.extend_from_slice(&bits.to_le_bytes()[..3]);
+            }
+            string
+        })
+    }
+
+    fn encode_sparse(&self) -> Option<Vec<u8>> {
+        let mut string = header(false);
+        for run in self.registers.chunk_by(|left, right| left == right) {
+            match (run[0], run.len() - 1) {
+                (0, length @ 0..64) => string.push(length as u8),
+                (0, length) => string.extend((0x4000 | length as u16).to_be_bytes()),
+                (value @ 1..=MAX_SPARSE_VALUE, _) => {
+                    string.extend(run.chunks(4).map(|run| 0x80 | (value - 1) << 2 | (run.len() - 1) as u8));
+                }
+                _ => return None,
+            }
+        }
+        (string.len() <= MAX_SPARSE_LEN).then_some(string)
+    }
+
+    fn estimate(&self) -> i64 {
+        const MAX_VALUE: usize = 64 - INDEX_BITS as usize + 1;
+        let (mut histogram, count) = ([0u32; 64], REGISTERS as f64);
+        self.registers.iter().for_each(|register| histogram[usize::from(register & 63)] += 1);
+        let histogram = histogram.map(f64::from);
+        let high = count * tau((count - histogram[MAX_VALUE]) / count);
+        let middle =
+            histogram[1..MAX_VALUE].iter().rev().fold(high, |sum, registers| (sum + registers) / 2.0);
+        let alpha = 0.5 / std::f64::consts::LN_2;
+        (alpha * count * count / (middle + count * sigma(histogram[0] / count))).round() as i64
+    }
+}
+
+fn header(is_dense: bool) -> Vec<u8> {
+    [&b"HYLL"[..], &[u8::from(!is_dense)], &[0; 10], &[STALE]].concat()
+}
+
+/// Checks the header at the start of a string of `length` bytes.
+fn is_dense(start: &[u8], length: u64) -> Result<bool, CommandError> {
+    match start.get(..HEADER_LEN).and_then(|header| header.strip_prefix(b"HYLL")) {
+        Some([0, ..]) if length == DENSE_LEN as u64 => Ok(true),
+        Some([1, ..]) => Ok(false),
+        _ => Err(WRONG_TYPE),
+    }
+}
+
+fn sigma(mut x: f64) -> f64 {
+    if x == 1.0 {
+        return f64::INFINITY;
+    }
+    let (mut weight, mut sum, mut previous) = (1.0, x, f64::NAN);
+    while sum != previous {
+        x *= x;
+        (previous, sum, weight) = (sum, sum + x * weight, 2.0 * weight);
+    }
+    sum
+}
+
+fn tau(mut x: f64) -> f64 {
+    if x == 0.0 || x == 1.0 {
+        return 0.0;
+    }
+    let (mut weight, mut sum, mut previous) = (0.5, 1.0 - x, f64::NAN);
+    while sum != previous {
+        x = x.sqrt();
+        (previous, sum, weight) = (sum, sum - (1.0 - x).powi(2) * weight, weight / 2.0);
+    }
+    sum / 3.0
+}
+
+/// Returns the register that `element` belongs to, and the value that it raises the register to.
+fn locate(element: &[u8]) -> (usize, u8) {
+    let hash = murmur2::murmur64a(element, 0xadc8_3b19);
+    (hash as usize % REGISTERS, (hash >> INDEX_BITS | 1 << (64 - INDEX_BITS)).trailing_zeros() as u8 + 1)
+}
+
+fn union(txn: &mut Txn<'_>, keys: Keys<'_>) -> Result<Sketch, Failure> {
+    let mut sketch = Sketch::empty();
+    for key in keys {
+        let entry = txn.lookup_string(key)?;
+        sketch.merge(txn, &entry)?;
+    }
+    Ok(sketch)
+}
+
+fn add(txn: &mut Txn<'_>, key: &Key, elements: &[Blob]) -> Result<bool, Failure> {
+    let entry = txn.lookup_string(key)?;
+    txn.budget.charge_work(elements.iter().map(|element| 8 + element.len() as u64).sum())?;
+    if entry.size() == DENSE_LEN as u64 && elements.len() <= MAX_POINT_UPDATES {
+        let header = txn.read_range(&entry, 0..HEADER_LEN as u64)?;
+        if is_dense(&header, entry.size())? {
+            return add_in_place(txn, entry, &header, elements);
+        }
+    }
+    let (mut sketch, mut is_changed) = (Sketch::empty(), !entry.exists());
+    sketch.merge(txn, &entry)?;
+    for (index, value) in elements.iter().map(|element| locate(element)) {
+        is_changed |= value > sketch.registers[index];
+        sketch.registers[index] = value.max(sketch.registers[index]);
+    }
+    if is_changed {
+        store_plain(txn, &entry, sketch.encode().into(), entry.expires())?;
+    }
+    Ok(is_changed)
+}
+
+/// Adds to a dense string, and logs only the blocks that change.
+fn add_in_place(
+    txn: &mut Txn<'_>,
+    entry: KeyEntry<'_>,
+    header: &[u8],
+    elements: &[Blob],
+) -> Result<bool, Failure> {
+    // Four registers share three bytes.
+    let offset_of = |index: usize| (HEADER_LEN + index / 4 * 3) as u64;
+    let raise = |bytes: &[u8], index: usize, value: u8| {
+        let (bits, shift) = (u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]), 6 * (index % 4));
+        (u32::from(value) > bits >> shift & 63).then(|| bits & !(63 << shift) | u32::from(value) << shift)
+    };
+    let mut updates = Vec::new();
+    for (index, value) in elements.iter().map(|element| locate(element)) {
+        let bytes = txn.read_range(&entry, offset_of(index)..offset_of(index) + 3)?;
+        updates.extend(raise(&bytes, index, value).map(|_| (index, value)));
+    }
+    if updates.is_empty() {
+        return Ok(false);
+    }
+    let mut editor = Editor::open(txn, entry, 0)?;
+    for (index, value) in updates {
+        let mut bytes = [0; 3];
+        editor.read(txn, offset_of(index), &mut bytes)?;
+        if let Some(bits) = raise(&bytes, index, value) {
+            editor.write(txn, offset_of(index), &bits.to_le_bytes()[..3])?;
+        }
+    }
+    if header[HEADER_LEN - 1] & STALE == 0 {
+        editor.write(txn, HEADER_LEN as u64 - 1, &[header[HEADER_LEN - 1] | STALE])?;
+    }
+    editor.save(txn).map(|()| true)
+}

@@ -1,0 +1,127 @@
+//! Adds the items of the logical form to a collection of any type. This is the inverse of [`super::export`].
+
+use super::hash::HashCommand;
+use super::list::{End, ListCommand};
+use super::set::SetCommand;
+use super::sorted_set::{AddOptions, SortedSetCommand};
+use super::stream;
+use crate::api::{Item, JsonBytes, KeyType};
+use crate::codec::Blob;
+use crate::kv::model::number::parse_double_leniently;
+use crate::kv::model::{CommandError, Failure, Key, STRICT_REQUEST_KEYS};
+use crate::kv::txn::Txn;
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// The most field-value pairs that a stream entry can have.
+pub const MAX_ENTRY_FIELDS: usize = STRICT_REQUEST_KEYS;
+
+/// An [`Item`] in the binary encoding, which cannot tell the variants apart by their fields as JSON does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Element(#[serde(with = "TaggedItem")] pub Item);
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Item")]
+enum TaggedItem {
+    Value(JsonBytes),
+    Field {
+        field: JsonBytes,
+        value: JsonBytes,
+    },
+    Scored {
+        member: JsonBytes,
+        score: String,
+    },
+    Entry {
+        id: String,
+        #[serde(deserialize_with = "bounded_fields")]
+        fields: Vec<(JsonBytes, JsonBytes)>,
+    },
+    Group {
+        group: JsonBytes,
+        last_delivered_id: String,
+        entries_read: Option<u64>,
+    },
+    Consumer {
+        group: JsonBytes,
+        consumer: JsonBytes,
+    },
+    Pending {
+        group: JsonBytes,
+        consumer: JsonBytes,
+        id: String,
+        delivered_at: u64,
+        deliveries: u64,
+    },
+    StreamState {
+        last_id: String,
+        entries_added: u64,
+        max_deleted_id: String,
+    },
+}
+
+/// Adds `items` to `key`. A stream is created even if there are none.
+pub(super) fn add(txn: &mut Txn<'_>, key: &Key, key_type: KeyType, items: Vec<Item>) -> Result<(), Failure> {
+    fn convert<T>(items: Vec<Item>, convert: impl Fn(Item) -> Option<T>) -> Result<Vec<T>, CommandError> {
+        let converted = items.into_iter().map(convert).collect::<Option<_>>();
+        converted.ok_or(CommandError::new("ERR an item does not fit the type of its key"))
+    }
+    let value = |item| if let Item::Value(value) = item { Some(Blob::from(value.0)) } else { None };
+    let key = key.clone();
+    let reply = match key_type {
+        KeyType::Stream => return stream::load(txn, &key, items),
+        KeyType::String => return Err(CommandError::WRONG_TYPE.into()),
+        KeyType::List => {
+            let elements = convert(items, value)?;
+            ListCommand::Push { key, end: End::Right, elements, only_if_exists: false }.execute(txn)
+        }
+        KeyType::Set => SetCommand::Add { key, members: convert(items, value)? }.execute(txn),
+        KeyType::Hash => {
+            let pairs = convert(items, |item| match item {
+                Item::Field { field, value } => Some((field.0.into(), value.0.into())),
+                _ => None,
+            })?;
+            HashCommand::Set { key, pairs, reply_ok: true }.execute(txn)
+        }
+        KeyType::SortedSet => {
+            let members = convert(items, |item| match item {
+                Item::Scored { member, score } => {
+                    let number = parse_double_leniently(score.as_bytes()).filter(|_| !score.is_empty());
+                    Some(number.map(|number| (number, member.0.into())))
+                }
+                _ => None,
+            })?;
+            let members = members
+                .into_iter()
+                .collect::<Option<_>>()
+                .ok_or(CommandError::new("ERR a score is not a valid float"))?;
+            SortedSetCommand::Add { key, options: AddOptions::default(), members }.execute(txn)
+        }
+    };
+    reply.map(drop)
+}
+
+/// Decodes at most [`MAX_ENTRY_FIELDS`] pairs. An empty pair takes 24 times more memory than input.
+fn bounded_fields<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<(JsonBytes, JsonBytes)>, D::Error> {
+    struct Fields;
+
+    impl<'de> Visitor<'de> for Fields {
+        type Value = Vec<(JsonBytes, JsonBytes)>;
+
+        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(formatter, "at most {MAX_ENTRY_FIELDS} fields")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<Self::Value, A::Error> {
+            let fields: Self::Value = std::iter::from_fn(|| pairs.next_element().transpose())
+                .take(MAX_ENTRY_FIELDS + 1)
+                .collect::<Result<_, _>>()?;
+            match fields.len() {
+                ..=MAX_ENTRY_FIELDS => Ok(fields),
+                length => Err(A::Error::invalid_length(length, &self)),
+            }
+        }
+    }
+
+    input.deserialize_seq(Fields)
+}

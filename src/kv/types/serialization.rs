@@ -1,0 +1,148 @@
+//! `DUMP` and `RESTORE`.
+
+use super::export::{PageQuery, key_type};
+use super::items;
+use super::ttl::Expiry;
+use crate::api::KeyType;
+use crate::codec::Blob;
+use crate::kv::model::entry::Change;
+use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
+use crate::kv::rdb::{self, DecodeError, Encoder, Part};
+use crate::kv::txn::{Budget, Txn, store_plain};
+use serde::{Deserialize, Serialize};
+use std::io::{self, BufReader, Cursor, Read};
+
+/// Items are read and written in steps of this many, or of this size.
+const STEP_ITEMS: usize = 1000;
+const STEP_BYTES: usize = 1 << 20;
+
+const BAD_FORMAT: CommandError = CommandError::new("ERR Bad data format");
+
+/// The arguments of `RESTORE`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Restore {
+    pub key: Key,
+    /// What `DUMP` has returned.
+    pub payload: Blob,
+    /// As in Redis, an invalid TTL is reported only if the key may be written.
+    pub expiry: Result<Option<Expiry>, CommandError>,
+    /// Whether an existing key is overwritten.
+    pub replace: bool,
+}
+
+impl From<DecodeError> for Failure {
+    fn from(_: DecodeError) -> Failure {
+        BAD_FORMAT.into()
+    }
+}
+
+pub(super) fn dump(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
+    let entry = txn.lookup(key)?;
+    let Some(meta) = entry.meta() else { return Ok(Reply::Nil) };
+    let (key_type, length) =
+        (key_type(meta.value_type), meta.collection.map_or(meta.size, |rows| rows.length));
+    // A stream is in the spool and in the payload at the same time.
+    txn.charge_reply(meta.size * if key_type == KeyType::Stream { 2 } else { 1 })?;
+    let (mut encoder, mut payload) = (Encoder::new(Cursor::new(Vec::new())), vec![rdb::type_of(key_type)]);
+    encoder.begin(&mut payload, key_type, length).map_err(|_| malformed())?;
+    if key_type == KeyType::String {
+        payload.extend_from_slice(&txn.read_value(&entry)?);
+    }
+    let mut query = PageQuery { key: key.clone(), cursor: None, limit: STEP_ITEMS, with_state: true };
+    while let Some(page) = txn.with_scratch_memory(|txn| query.read(txn))? {
+        let mut items = page.items.into_iter();
+        items
+            .try_for_each(|item| encoder.push(&mut payload, item, txn.wall_clock()))
+            .map_err(|_| malformed())?;
+        query.cursor = page.cursor;
+        if query.cursor.is_none() {
+            break;
+        }
+    }
+    rdb::seal_payload(&mut payload);
+    Ok(Reply::Bytes(payload.into()))
+}
+
+impl Restore {
+    pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        const DAMAGED: CommandError = CommandError::new("ERR DUMP payload version or checksum are wrong");
+        let entry = txn.lookup(&self.key)?;
+        if entry.exists() && !self.replace {
+            return Err(CommandError::new("BUSYKEY Target key name already exists.").into());
+        }
+        let expires = self.expiry.clone()?.map(|expiry| expiry.resolve(txn));
+        // This also pays for the spool, which is not much larger than the payload.
+        txn.check_work(self.payload.len() as u64)?;
+        let (body, version) = rdb::verify_payload(&self.payload).ok_or(DAMAGED)?;
+        txn.without_notifications(|txn| {
+            txn.delete(&entry, Change::Delete)?;
+            let mut input = BufReader::new(Metered { bytes: body, budget: txn.budget, failure: None });
+            let loaded = self.load(txn, &mut input, version);
+            input.into_inner().failure.map_or(loaded, Err)?;
+            let entry = txn.lookup(&self.key)?;
+            expires.map_or(Ok(()), |time| txn.set_expiry(&entry, Some(time)))
+        })?;
+        match (txn.lookup(&self.key)?.exists(), entry.exists()) {
+            (true, _) => txn.notify(NotifyFlags::GENERIC, "restore", &self.key),
+            (false, true) => txn.notify(NotifyFlags::GENERIC, "del", &self.key),
+            (false, false) => Ok(()),
+        }?;
+        Ok(Reply::Ok)
+    }
+
+    fn load(&self, txn: &mut Txn<'_>, body: impl Read, version: u16) -> Result<(), Failure> {
+        let (mut key_type, mut string, mut step) = (KeyType::String, Vec::new(), Vec::new());
+        let (mut step_bytes, mut length) = (0, 0);
+        rdb::read_payload(body, version, &mut Cursor::new(Vec::new()), &mut |part| {
+            match part {
+                Part::Begin(found) => key_type = found,
+                Part::Bytes(bytes) => {
+                    txn.check_work((string.len() + bytes.len()) as u64)?;
+                    string.extend(bytes);
+                }
+                Part::Item(item) => {
+                    txn.budget.charge_work(item.size() as u64)?;
+                    (step_bytes, length) = (step_bytes + item.size(), length + u64::from(item.is_element()));
+                    if step.len() >= STEP_ITEMS || step_bytes >= STEP_BYTES && !step.is_empty() {
+                        step_bytes = item.size();
+                        items::add(txn, &self.key, key_type, std::mem::take(&mut step))?;
+                    }
+                    step.push(item);
+                }
+                Part::Unsupported(reason) => {
+                    return Err(Failure::Command(
+                        format!("ERR the value cannot be restored: {reason}").into(),
+                    ));
+                }
+                Part::Omitted(_) => {}
+            }
+            Ok(())
+        })?;
+        if key_type == KeyType::String {
+            let entry = txn.lookup(&self.key)?;
+            return store_plain(txn, &entry, string.into(), None);
+        }
+        if step.is_empty() {
+            return Err(BAD_FORMAT.into());
+        }
+        items::add(txn, &self.key, key_type, step)?;
+        // The lengths differ if a field or a member is repeated.
+        let stored = txn.lookup(&self.key)?.meta().and_then(|meta| meta.collection).map(|rows| rows.length);
+        if stored == Some(length) { Ok(()) } else { Err(BAD_FORMAT.into()) }
+    }
+}
+
+/// Charges for a payload as it is read, because decoding can take long without yielding an item.
+struct Metered<'a> {
+    bytes: &'a [u8],
+    budget: &'a Budget<'a>,
+    failure: Option<Failure>,
+}
+
+impl Read for Metered<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.bytes.read(buffer)?;
+        self.failure = self.budget.charge_work(count as u64).and_then(|()| self.budget.check_time()).err();
+        if self.failure.is_some() { Err(io::ErrorKind::Other.into()) } else { Ok(count) }
+    }
+}

@@ -1,0 +1,186 @@
+//! Follows the change feed on behalf of this node's Redis clients: it publishes keyspace notifications to the
+//! subscribers here, and invalidates client-side caches.
+//!
+//! The follower is one task, which exists only while a client holds an [`Interest`]. It flushes all caches whenever it
+//! may have missed a change, and keeps doing so for as long as it may be missing some.
+
+use super::{Router, Watcher};
+use crate::error::Result;
+use crate::kv::NotifyFlags;
+use crate::kv::changes::{Event, EventKind};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, oneshot};
+
+/// How often an idle follower checks whether it is needed, and whether it is in contact with the groups.
+const TICK: Duration = Duration::from_millis(250);
+/// How long the groups may take to report the ends of their logs. Clients retry after about two seconds.
+const CUT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Caches are flushed once a group has been silent for this long, which is more than an election takes.
+const MAX_SILENCE: Duration = Duration::from_secs(4);
+/// The watch starts over if it has not caught up within this time.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What the follower shares with the clients.
+#[derive(Default)]
+pub(super) struct Follower {
+    state: Mutex<State>,
+    wake: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    /// The number of interests, by [`Purpose`].
+    interests: [usize; 2],
+    is_running: bool,
+    /// Each is dropped once the follower has delivered the changes that preceded it.
+    barriers: Vec<oneshot::Sender<()>>,
+}
+
+/// Why a client needs the change feed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The feed is followed only while notifications are enabled.
+    Notifications,
+    Tracking,
+}
+
+/// Keeps the follower running.
+pub(super) struct Interest(Arc<Follower>, Purpose);
+
+impl Drop for Interest {
+    fn drop(&mut self) {
+        self.0.state.lock().interests[self.1 as usize] -= 1;
+    }
+}
+
+impl Follower {
+    fn take_barriers(&self) -> Vec<oneshot::Sender<()>> {
+        std::mem::take(&mut self.state.lock().barriers)
+    }
+
+    /// Marks the task as finished if nobody needs it, and returns whether it did.
+    fn retire(&self) -> bool {
+        let mut state = self.state.lock();
+        if state.interests == [0, 0] {
+            *state = State::default();
+        }
+        !state.is_running
+    }
+}
+
+impl Router {
+    /// Starts the follower on this thread if necessary.
+    pub(super) fn register_interest(self: &Arc<Self>, purpose: Purpose) -> Interest {
+        let mut state = self.follower.state.lock();
+        state.interests[purpose as usize] += 1;
+        if !std::mem::replace(&mut state.is_running, true) {
+            tokio::task::spawn_local(Arc::clone(self).run_follower());
+        }
+        Interest(Arc::clone(&self.follower), purpose)
+    }
+
+    /// Waits until the follower has delivered all earlier changes, and so will deliver exactly the later ones. Gives up
+    /// if a group is unavailable.
+    pub(super) async fn await_follower(&self, timeout: Duration) {
+        let (sender, passed) = oneshot::channel();
+        {
+            let mut state = self.follower.state.lock();
+            if !state.is_running {
+                return;
+            }
+            state.barriers.retain(|barrier| !barrier.is_closed());
+            state.barriers.push(sender);
+        }
+        self.follower.wake.notify_one();
+        let _ = tokio::time::timeout(timeout, passed).await;
+    }
+
+    fn notify_flags(&self) -> NotifyFlags {
+        NotifyFlags(self.host.view().notify_flags)
+    }
+
+    fn needs_feed(&self) -> bool {
+        let [notifications, tracking] = self.follower.state.lock().interests;
+        tracking > 0 || notifications > 0 && self.notify_flags().has_channels()
+    }
+
+    async fn run_follower(self: Arc<Self>) {
+        while !self.follower.retire() && !self.host.is_stopping() {
+            let barriers = self.follower.take_barriers();
+            if !self.needs_feed() {
+                drop(barriers);
+                let _ = tokio::time::timeout(TICK, self.follower.wake.notified()).await;
+                continue;
+            }
+            let started = self.watch_everything(CUT_TIMEOUT).await;
+            self.tracking.flush();
+            drop(barriers);
+            match started {
+                Ok(watcher) => {
+                    if let Err(error) = self.follow(watcher).await {
+                        log::debug!("the watch for Redis clients starts over: {error}");
+                    }
+                }
+                Err(_) => tokio::time::sleep(FLUSH_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Delivers events until the feed is no longer needed, or must be started over.
+    async fn follow(&self, mut watcher: Watcher) -> Result<()> {
+        let (mut syncing, mut must_sync, mut flushed_at) = (None, false, Instant::now());
+        while self.needs_feed() && syncing.as_ref().is_none_or(|(_, deadline)| Instant::now() < *deadline) {
+            let mut events = Vec::new();
+            if syncing.is_none() {
+                let barriers = self.follower.take_barriers();
+                // Trying would only hold up the other groups if one is out of reach.
+                if (must_sync || !barriers.is_empty())
+                    && watcher.silence() < MAX_SILENCE
+                    && let Ok(first) = watcher.sync(CUT_TIMEOUT).await
+                {
+                    (events, syncing, must_sync) =
+                        (first, Some((barriers, Instant::now() + SYNC_TIMEOUT)), false);
+                }
+            }
+            if events.is_empty() {
+                tokio::select! {
+                    biased;
+                    next = watcher.next() => events = next?,
+                    _ = tokio::time::timeout(TICK, self.follower.wake.notified()) => {}
+                }
+            }
+            self.deliver_events(&events).await?;
+            must_sync |= events.iter().any(|event| event.kind == EventKind::Cleared);
+            if events.iter().any(|event| event.kind == EventKind::Synced) {
+                syncing = None;
+                self.follower.wake.notify_one();
+            }
+            if watcher.silence() >= MAX_SILENCE && flushed_at.elapsed() >= FLUSH_INTERVAL {
+                self.tracking.flush();
+                flushed_at = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn deliver_events(&self, events: &[Event]) -> Result<()> {
+        let (flags, mut changes, mut messages) = (self.notify_flags(), Vec::new(), Vec::new());
+        for event in events {
+            match &event.kind {
+                EventKind::Change(change) => changes.push(&**change),
+                EventKind::Notification(notification) => messages.extend(notification.messages(flags)),
+                EventKind::Cleared => {
+                    self.tracking.invalidate(&std::mem::take(&mut changes));
+                    self.tracking.flush();
+                }
+                // After a reset, the watcher fails.
+                EventKind::Synced | EventKind::Progress | EventKind::Reset(_) => {}
+            }
+        }
+        self.tracking.invalidate(&changes);
+        self.pubsub.deliver(&messages, None).await.map(drop)
+    }
+}

@@ -1,0 +1,283 @@
+//! Remembers which clients may have cached which keys, and tells them when those change.
+//!
+//! Changes arrive from the [follower](super::follower), some time after their commit, so a change can arrive after a
+//! read that has already seen it. Versions tell the two cases apart. A key is registered in three steps:
+//!
+//! 1. [`Tracker::expect`] registers it. From now on, the latest version that arrives is remembered.
+//! 2. The client reads the key's version, and then its value.
+//! 3. [`Tracker::confirm`] records that version. The first later one invalidates the key, and ends the registration.
+
+mod inbox;
+#[cfg(test)]
+mod tests;
+
+pub use inbox::{Inbox, Invalidation};
+
+use super::Router;
+use super::follower::{Interest, Purpose};
+use crate::access::Caller;
+use crate::api::slots::split_database;
+use crate::codec::Blob;
+use crate::error::Result;
+use crate::kv::Key;
+use crate::kv::changes::{ChangeKind, KeyChange};
+use crate::limits::{Reservation, pools};
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The memory usage of a tracked key or prefix, excluding its name.
+const ENTRY_OVERHEAD: usize = 256;
+/// How long a client waits for the follower.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(1700);
+
+/// The channel on which RESP2 clients receive invalidations.
+pub const INVALIDATION_CHANNEL: &str = "__redis__:invalidate";
+
+/// Identifies a client in the whole cluster.
+pub type ClientId = NonZeroU64;
+
+/// What a client wants to be told, and where.
+pub struct TrackerOptions {
+    pub inbox: Arc<Inbox>,
+    /// The ID and the inbox of the connection that gets the invalidations instead.
+    pub redirect: Option<(i64, Arc<Inbox>)>,
+    /// Every change to a key whose name starts with one of these is reported, whether or not the client has read it.
+    pub prefixes: Vec<Blob>,
+    /// Whether to omit the changes whose origin is the client.
+    pub skips_own_changes: bool,
+}
+
+/// The clients of this node that track keys.
+#[derive(Default)]
+pub(super) struct Tracking(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    clients: HashMap<ClientId, TrackedClient>,
+    /// The registrations of each stored key.
+    keys: HashMap<Blob, BTreeMap<ClientId, Registration>>,
+    /// The clients of each prefix, by the length of the prefix.
+    prefixes: BTreeMap<usize, HashMap<Blob, BTreeSet<ClientId>>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Registration {
+    /// The client is reading the key, and this is the latest version that has arrived meanwhile.
+    Expected(u64),
+    /// The client has this version or a later one.
+    Confirmed(u64),
+}
+
+struct TrackedClient {
+    caller: Caller,
+    options: TrackerOptions,
+    keys: HashSet<Blob>,
+    key_memory: Reservation,
+    _prefix_memory: Reservation,
+}
+
+impl TrackedClient {
+    fn send(&self, message: Invalidation) {
+        let (TrackerOptions { inbox, redirect, .. }, tenant) = (&self.options, self.caller.tenant());
+        match redirect {
+            Some((_, target)) if target.push(tenant, message.clone()) => {}
+            Some((id, _)) => drop(inbox.push(tenant, Invalidation::BrokenRedirect(*id))),
+            None => drop(inbox.push(tenant, message)),
+        }
+    }
+}
+
+impl Table {
+    fn unregister(&mut self, id: ClientId, key: &[u8]) {
+        if self.keys.get_mut(key).is_some_and(|readers| readers.remove(&id).is_some() && readers.is_empty()) {
+            self.keys.remove(key);
+        }
+    }
+
+    fn invalidate(&mut self, id: ClientId, key: &[u8]) {
+        self.unregister(id, key);
+        let Some(client) = self.clients.get_mut(&id) else { return };
+        if client.keys.remove(key) {
+            client.key_memory.set_unchecked(client.key_memory.amount() - ENTRY_OVERHEAD - key.len());
+            client.send(Invalidation::Keys(vec![key.to_vec().into()]));
+        }
+    }
+
+    fn flush(&mut self, id: ClientId) {
+        let Some(client) = self.clients.get_mut(&id) else { return };
+        client.send(Invalidation::Everything);
+        client.key_memory.set_unchecked(0);
+        std::mem::take(&mut client.keys).iter().for_each(|key| self.unregister(id, key));
+    }
+
+    /// Removes a client and its prefixes, but not its keys.
+    fn take_client(&mut self, id: ClientId) -> Option<TrackedClient> {
+        let client = self.clients.remove(&id)?;
+        for prefix in &client.options.prefixes {
+            let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) else { continue };
+            if prefixes.get_mut(prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+                prefixes.remove(prefix);
+            }
+        }
+        self.prefixes.retain(|_, prefixes| !prefixes.is_empty());
+        Some(client)
+    }
+}
+
+impl Tracking {
+    /// Tells every client to discard its cache.
+    pub(super) fn flush(&self) {
+        let mut table = self.0.lock();
+        table.clients.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| table.flush(id));
+    }
+
+    /// Tells the clients about `changes`. The keys that match one prefix share a message.
+    pub(super) fn invalidate(&self, changes: &[&KeyChange]) {
+        let table = &mut *self.0.lock();
+        let mut broadcasts: BTreeMap<(ClientId, &[u8]), BTreeSet<Blob>> = BTreeMap::new();
+        for KeyChange { key, version, origin, kind, .. } in changes.iter().copied() {
+            let Table { clients, keys, prefixes } = &mut *table;
+            let is_wanted = |id: &ClientId| {
+                let is_own = *origin == Some(*id) && *kind != ChangeKind::Expire;
+                clients.get(id).is_some_and(|client| {
+                    !(is_own && client.options.skips_own_changes) && client.caller.check_key(key).is_ok()
+                })
+            };
+            let name = split_database(key).1;
+            for (length, prefixes) in prefixes.range(..=name.len()) {
+                for id in prefixes.get(&name[..*length]).into_iter().flatten().filter(|id| is_wanted(id)) {
+                    broadcasts.entry((*id, &name[..*length])).or_default().insert(key.clone());
+                }
+            }
+            let mut outdated = SmallVec::<[ClientId; 4]>::new();
+            for (id, registration) in keys.get_mut(key).into_iter().flatten().filter(|(id, _)| is_wanted(id))
+            {
+                match registration {
+                    Registration::Expected(latest) => *latest = (*latest).max(*version),
+                    Registration::Confirmed(known) => outdated.extend((*version > *known).then_some(*id)),
+                }
+            }
+            outdated.into_iter().for_each(|id| table.invalidate(id, key));
+        }
+        for ((id, _), keys) in broadcasts {
+            if let Some(client) = table.clients.get(&id) {
+                client.send(Invalidation::Keys(keys.into_iter().collect()));
+            }
+        }
+    }
+}
+
+/// A client's handle on its tracked keys, which are forgotten when this is dropped.
+pub struct Tracker {
+    tracking: Arc<Tracking>,
+    id: ClientId,
+    caller: Caller,
+    _interest: Option<Interest>,
+}
+
+impl Tracker {
+    /// Returns the permissions with which the client tracks keys.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Starts tracking, or replaces the options. The registered keys stay.
+    ///
+    /// # Errors
+    ///
+    /// `Overloaded` if there is no memory for the prefixes.
+    pub fn configure(&self, options: TrackerOptions) -> Result<()> {
+        let (tenant, mut table) = (self.caller.tenant(), self.tracking.0.lock());
+        let bytes = options.prefixes.iter().map(|prefix| ENTRY_OVERHEAD + prefix.len()).sum();
+        let _prefix_memory = pools::SUBSCRIPTIONS.reserve(tenant, bytes)?;
+        let (keys, key_memory) = match table.take_client(self.id) {
+            Some(previous) => (previous.keys, previous.key_memory),
+            None => (HashSet::new(), pools::TRACKED_KEYS.empty(tenant)),
+        };
+        for prefix in &options.prefixes {
+            table
+                .prefixes
+                .entry(prefix.len())
+                .or_default()
+                .entry(prefix.clone())
+                .or_default()
+                .insert(self.id);
+        }
+        let caller = self.caller.clone();
+        table.clients.insert(self.id, TrackedClient { caller, options, keys, key_memory, _prefix_memory });
+        Ok(())
+    }
+
+    /// Registers keys that the client is about to read. If there is no memory for them, its cache is flushed instead.
+    pub fn expect(&self, keys: &[Key]) {
+        let table = &mut *self.tracking.0.lock();
+        for key in keys {
+            let Some(client) =
+                table.clients.get_mut(&self.id).filter(|client| !client.keys.contains(&key[..]))
+            else {
+                continue;
+            };
+            if client.key_memory.grow(ENTRY_OVERHEAD + key.len()).is_err() {
+                return table.flush(self.id);
+            }
+            // A slice would keep the request in memory.
+            let key = Blob::from(key.to_vec());
+            client.keys.insert(key.clone());
+            table.keys.entry(key).or_default().insert(self.id, Registration::Expected(0));
+        }
+    }
+
+    /// Tells the client to discard its cache.
+    pub fn flush(&self) {
+        self.tracking.0.lock().flush(self.id);
+    }
+
+    /// Returns whether `key` is registered.
+    pub fn is_tracking(&self, key: &Key) -> bool {
+        self.tracking.0.lock().clients.get(&self.id).is_some_and(|client| client.keys.contains(&key[..]))
+    }
+
+    /// Records the current version of a key, or that it could not be read. If the client `has_written` the key, a newer
+    /// version invalidates it without waiting for the follower.
+    pub fn confirm(&self, key: &Key, version: Option<u64>, has_written: bool) {
+        let table = &mut *self.tracking.0.lock();
+        let Some(registration) = table.keys.get_mut(&key[..]).and_then(|readers| readers.get_mut(&self.id))
+        else {
+            return;
+        };
+        match (*registration, version) {
+            (Registration::Expected(latest), Some(version)) if latest <= version => {
+                *registration = Registration::Confirmed(version);
+            }
+            (Registration::Confirmed(known), Some(version)) if version <= known || !has_written => {}
+            _ => table.invalidate(self.id, key),
+        }
+    }
+}
+
+impl Drop for Tracker {
+    fn drop(&mut self) {
+        let mut table = self.tracking.0.lock();
+        let keys = table.take_client(self.id).into_iter().flat_map(|client| client.keys);
+        keys.for_each(|key| table.unregister(self.id, &key));
+    }
+}
+
+impl Router {
+    /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
+    pub async fn await_invalidations(&self) {
+        self.await_follower(FOLLOWER_TIMEOUT).await;
+    }
+
+    /// Creates a tracker, which does nothing until it is [configured](Tracker::configure). It must be called within a
+    /// Tokio `LocalSet`.
+    pub async fn tracker(self: &Arc<Self>, id: ClientId, caller: Caller) -> Tracker {
+        let interest = self.register_interest(Purpose::Tracking);
+        self.await_invalidations().await;
+        Tracker { tracking: Arc::clone(&self.tracking), id, caller, _interest: Some(interest) }
+    }
+}

@@ -1,0 +1,61 @@
+use super::*;
+use crate::access::Role;
+use crate::store::record::ValueType;
+
+fn key(name: &'static str) -> Key {
+    Key::new(0, name.into()).unwrap()
+}
+
+fn client(tracking: &Arc<Tracking>, caller: Caller, prefixes: Vec<Blob>) -> (Tracker, Arc<Inbox>) {
+    let (id, inbox) =
+        (ClientId::MIN.saturating_add(tracking.0.lock().clients.len() as u64), Arc::<Inbox>::default());
+    let tracker = Tracker { tracking: Arc::clone(tracking), id, caller, _interest: None };
+    let options =
+        TrackerOptions { inbox: Arc::clone(&inbox), redirect: None, prefixes, skips_own_changes: false };
+    tracker.configure(options).unwrap();
+    (tracker, inbox)
+}
+
+fn change(tracking: &Tracking, name: &'static str, version: u64) {
+    let (kind, value_type) = (ChangeKind::Put, ValueType::String);
+    tracking.invalidate(&[&KeyChange {
+        kind,
+        key: name.into(),
+        value_type,
+        version,
+        size: 0,
+        value: None,
+        origin: None,
+    }]);
+}
+
+#[test]
+fn only_a_change_that_the_read_has_not_seen_invalidates_in_whichever_order_they_arrive() {
+    for (version, arrives_first) in [(5, true), (5, false), (6, true), (6, false)] {
+        let tracking = Arc::default();
+        let (tracker, inbox) = client(&tracking, Caller::admin(), Vec::new());
+        tracker.expect(&[key("a")]);
+        if arrives_first {
+            change(&tracking, "a", version);
+        }
+        tracker.confirm(&key("a"), Some(5), false);
+        change(&tracking, "a", version);
+        assert_eq!(
+            inbox.take().0,
+            Vec::from_iter((version == 6).then(|| Invalidation::Keys(vec!["a".into()])))
+        );
+        assert_eq!(tracker.is_tracking(&key("a")), version == 5);
+        drop(tracker);
+        assert!(tracking.0.lock().keys.is_empty());
+    }
+}
+
+#[test]
+fn broadcasts_are_limited_to_the_keys_of_the_token() {
+    let tracking = Arc::default();
+    let (tracker, inbox) = client(&tracking, Caller::new(Role::Read, "own/".into()), vec![Blob::default()]);
+    ["own/a", "other/a"].into_iter().for_each(|name| change(&tracking, name, 1));
+    assert_eq!(inbox.take().0, [Invalidation::Keys(vec!["own/a".into()])]);
+    drop(tracker);
+    assert!(tracking.0.lock().prefixes.is_empty());
+}

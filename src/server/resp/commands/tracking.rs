@@ -1,0 +1,153 @@
+//! The subcommands of `CLIENT` for client-side caching. They change the session, and the connection then acts on that.
+
+use super::{Args, CommandResult, bulk, excerpt, fields};
+use crate::codec::Blob;
+use crate::kv::{CommandError, Reply};
+use crate::server::resp::clients;
+use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::session::{Session, Tracking, TrackingMode};
+use std::sync::Arc;
+
+const MAX_PREFIXES: usize = 1024;
+const MAX_PREFIX_BYTES: usize = 256;
+
+/// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
+pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    args.check_count()?;
+    let (mut broadcast, mut opt_in, mut opt_out, mut no_loop) = (false, false, false, false);
+    let (mut redirect, mut prefixes, mut index) = (None, Vec::new(), 3);
+    while index < args.len() {
+        let (option, has_value) = (args.option(index), index + 1 < args.len());
+        index += 1;
+        match &option[..] {
+            "BCAST" => broadcast = true,
+            "OPTIN" => opt_in = true,
+            "OPTOUT" => opt_out = true,
+            "NOLOOP" => no_loop = true,
+            "PREFIX" if has_value => {
+                prefixes.push(args.get(index));
+                index += 1;
+            }
+            "REDIRECT" if has_value => {
+                if redirect.is_some() {
+                    return Err(CommandError::new("ERR A client can only redirect to a single other client"));
+                }
+                let id = args.integer(index)?;
+                clients::inbox(session, id)
+                    .ok_or(CommandError::new("ERR The client ID you want redirect to does not exist"))?;
+                (redirect, index) = (Some(id), index + 1);
+            }
+            _ => return Err(SYNTAX),
+        }
+    }
+    match &args.option(2)[..] {
+        "ON" => {}
+        "OFF" => {
+            (session.tracking, session.overrides_caching) = (None, false);
+            return Ok(Reply::Ok);
+        }
+        _ => return Err(SYNTAX),
+    }
+    let current = session.tracking.as_deref();
+    let cannot_switch = |what: &str| {
+        let advice =
+            "before disabling tracking for this client, and then re-enabling it with a different mode.";
+        Err(format!("ERR You can't switch {what} {advice}").into())
+    };
+    let mode = match (current.map(|current| current.mode), broadcast, opt_in, opt_out) {
+        _ if !broadcast && !prefixes.is_empty() => {
+            return Err(CommandError::new("ERR PREFIX option requires BCAST mode to be enabled"));
+        }
+        (Some(mode), ..) if (mode == TrackingMode::Broadcast) != broadcast => {
+            return cannot_switch("BCAST mode on/off");
+        }
+        (_, true, false, false) => TrackingMode::Broadcast,
+        (_, true, ..) => return Err(CommandError::new("ERR OPTIN and OPTOUT are not compatible with BCAST")),
+        (_, _, true, true) => {
+            return Err(CommandError::new("ERR You can't specify both OPTIN mode and OPTOUT mode"));
+        }
+        (Some(TrackingMode::OptOut), _, true, _) | (Some(TrackingMode::OptIn), _, _, true) => {
+            return cannot_switch("OPTIN/OPTOUT mode");
+        }
+        (_, _, true, _) => TrackingMode::OptIn,
+        (_, _, _, true) => TrackingMode::OptOut,
+        _ => TrackingMode::Default,
+    };
+    let existing = current.map_or(&[][..], |current| &current.prefixes);
+    let mut all = add_prefixes(session, existing, &prefixes)?;
+    if broadcast && prefixes.is_empty() && !all.contains(&Blob::default()) {
+        all.push(Blob::default());
+    }
+    session.tracking = Some(Arc::new(Tracking { mode, prefixes: all, redirect, no_loop }));
+    Ok(Reply::Ok)
+}
+
+fn add_prefixes(session: &Session, existing: &[Blob], new: &[&[u8]]) -> Result<Vec<Blob>, CommandError> {
+    if existing.len() + new.len() > MAX_PREFIXES || new.iter().any(|prefix| prefix.len() > MAX_PREFIX_BYTES) {
+        return Err(format!(
+            "ERR a client can track {MAX_PREFIXES} prefixes of up to {MAX_PREFIX_BYTES} bytes"
+        )
+        .into());
+    }
+    for (index, prefix) in new.iter().enumerate() {
+        session.caller()?.narrow(prefix).map_err(|error| from_error(&error))?;
+        let existing = existing.iter().map(|other| ("an existing", &other[..]));
+        let mut others = existing.chain(new[index + 1..].iter().map(|other| ("another provided", *other)));
+        if let Some((kind, other)) =
+            others.find(|(_, other)| other.starts_with(prefix) || prefix.starts_with(other))
+        {
+            let (prefix, other) = (excerpt(prefix), excerpt(other));
+            let rule = "Prefixes for a single client must not overlap.";
+            return Err(format!("ERR Prefix '{prefix}' overlaps with {kind} prefix '{other}'. {rule}").into());
+        }
+    }
+    Ok(existing.iter().cloned().chain(new.iter().map(|prefix| prefix.to_vec().into())).collect())
+}
+
+/// `CLIENT CACHING YES | NO`
+pub(super) fn override_next(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    let error = match (session.tracking.as_ref().map(|tracking| tracking.mode), &args.option(2)[..]) {
+        (Some(TrackingMode::OptIn), "YES") | (Some(TrackingMode::OptOut), "NO") => {
+            session.overrides_caching = true;
+            return Ok(Reply::Ok);
+        }
+        (None, _) => {
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
+        }
+        (_, "YES") => "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
+        (_, "NO") => "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.",
+        _ => return Err(SYNTAX),
+    };
+    Err(CommandError::new(error))
+}
+
+/// `CLIENT GETREDIR`
+pub(super) fn redirection(session: &Session) -> Reply {
+    Reply::Integer(session.tracking.as_ref().map_or(-1, |tracking| tracking.redirect.unwrap_or(0)))
+}
+
+/// `CLIENT TRACKINGINFO`
+pub(super) fn describe(session: &Session) -> Reply {
+    let (mut flags, mut prefixes) = (vec!["off"], Vec::new());
+    if let Some(tracking) = &session.tracking {
+        flags = match (tracking.mode, session.overrides_caching) {
+            (TrackingMode::Default, _) => vec!["on"],
+            (TrackingMode::Broadcast, _) => vec!["on", "bcast"],
+            (TrackingMode::OptIn, false) => vec!["on", "optin"],
+            (TrackingMode::OptIn, true) => vec!["on", "optin", "caching-yes"],
+            (TrackingMode::OptOut, false) => vec!["on", "optout"],
+            (TrackingMode::OptOut, true) => vec!["on", "optout", "caching-no"],
+        };
+        flags.extend(tracking.no_loop.then_some("noloop"));
+        flags.extend(
+            tracking.redirect.filter(|id| clients::inbox(session, *id).is_none()).map(|_| "broken_redirect"),
+        );
+        prefixes.clone_from(&tracking.prefixes);
+        prefixes.sort();
+    }
+    fields([
+        ("flags", Reply::Set(flags.into_iter().map(bulk).collect())),
+        ("redirect", redirection(session)),
+        ("prefixes", Reply::Array(prefixes.into_iter().map(Reply::Bytes).collect())),
+    ])
+}

@@ -1,0 +1,232 @@
+//! Imports and exports RDB files, the snapshots of Redis and Valkey.
+
+use super::backup::Format;
+use super::loader::{Incoming, Loader, Rejection, redis_key};
+use crate::api::slots::{DATABASE_COUNT, split_database};
+use crate::clock::wall_clock_ms;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::export::ExportedPiece;
+use crate::kv::dump::{KeyInfo, Piece};
+use crate::kv::glob;
+use crate::kv::rdb::{self, DecodeError, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
+use crate::kv::types::items::Element;
+use crate::text;
+use std::io::{self, Read, Write};
+use tempfile::SpooledTempFile;
+
+/// The parts of a larger stream that cannot be passed on yet go to a temporary file.
+const SPOOL_MEMORY_BYTES: usize = 16 << 20;
+/// Maximum number of steps for matching one name against the pattern.
+const MAX_MATCH_STEPS: u64 = 16 << 20;
+
+impl From<DecodeError> for Error {
+    fn from(error: DecodeError) -> Error {
+        match error {
+            DecodeError::Io(error) => Error::new(ErrorCode::Io, "cannot read the RDB file").cause(error),
+            DecodeError::Malformed(reason) => {
+                Error::new(ErrorCode::Corrupt, format!("the RDB file is corrupt: {reason}"))
+            }
+            DecodeError::Unknown(what) => {
+                Error::new(ErrorCode::Corrupt, format!("the RDB file has {what}, which is not supported"))
+                    .hint("load the file into its server, then run `catstore import redis://HOST:PORT`")
+            }
+        }
+    }
+}
+
+/// The keys of a file that are to be imported.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Selection<'a> {
+    pub database: Option<u8>,
+    /// A glob-style pattern.
+    pub pattern: Option<&'a [u8]>,
+}
+
+impl Selection<'_> {
+    fn includes(&self, header: &KeyHeader) -> bool {
+        let matches =
+            |(pattern, name)| glob::limited_to(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
+        self.database.is_none_or(|database| header.database == u64::from(database))
+            && self.pattern.zip(header.name.as_deref()).is_none_or(matches)
+    }
+}
+
+/// What has become of the selected keys of a file.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Imported {
+    pub keys: u64,
+    /// The number of keys that were skipped because they had expired.
+    pub expired: u64,
+    /// The number of problems that were reported.
+    pub problems: u64,
+}
+
+/// Reads a file, and writes its keys to the same databases if there is a `loader`. Calls `report` with a sentence for
+/// everything that cannot be imported.
+///
+/// # Errors
+///
+/// [`ErrorCode::Corrupt`] if the file cannot be decoded, and the errors of the loader.
+pub fn import(
+    input: impl Read,
+    selection: Selection<'_>,
+    mut loader: Option<&mut Loader<'_>>,
+    report: &dyn Fn(String),
+) -> Result<Imported> {
+    let mut file = FileReader::new(input).map_err(|error| match error {
+        DecodeError::Malformed(_) => Error::new(ErrorCode::Usage, "this is not an RDB file")
+            .hint("decompress it first if it is compressed, or use `catstore restore` for a backup"),
+        error => error.into(),
+    })?;
+    let mut spool = tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES);
+    let (mut imported, mut is_finished) = (Imported::default(), false);
+    while !is_finished {
+        let mut problems = Vec::new();
+        match file.next_record()? {
+            Some(Record::Unsupported(_)) if selection.database.is_some() || selection.pattern.is_some() => {}
+            Some(Record::Unsupported(what)) => problems.push(format!("cannot import {what}")),
+            Some(Record::Key(header)) => {
+                let is_selected = selection.includes(&header);
+                let is_expired = header.expires_at_ms.is_some_and(|at| at <= wall_clock_ms());
+                imported.expired += u64::from(is_selected && is_expired);
+                if is_selected && !is_expired {
+                    let is_kept =
+                        copy_value(&mut file, &header, &mut spool, loader.as_deref_mut(), &mut problems)?;
+                    imported.keys += u64::from(is_kept);
+                } else {
+                    file.read_value::<Error>(&header, &mut spool, &mut |_| Ok(()))?;
+                }
+            }
+            None => {
+                loader.as_deref_mut().map_or(Ok(()), Loader::flush)?;
+                is_finished = true;
+            }
+        }
+        for Rejection { key, reason } in loader.iter_mut().flat_map(|loader| loader.rejections.drain(..)) {
+            let (database, name) = split_database(&key);
+            problems.push(format!("cannot import {}: {reason}", describe(database.into(), name)));
+            imported.keys -= 1;
+        }
+        imported.problems += problems.into_iter().map(report).count() as u64;
+    }
+    Ok(imported)
+}
+
+fn describe(database: u64, name: &[u8]) -> String {
+    format!("\"{}\" in database {database}", text::excerpt(name))
+}
+
+/// Passes the value that follows `header` to the loader. Returns `false` if it cannot be stored.
+fn copy_value(
+    file: &mut FileReader<impl Read>,
+    header: &KeyHeader,
+    spool: &mut SpooledTempFile,
+    mut loader: Option<&mut Loader<'_>>,
+    problems: &mut Vec<String>,
+) -> Result<bool> {
+    let subject = || describe(header.database, header.name.as_deref().unwrap_or(b"..."));
+    let mut key = match (u8::try_from(header.database), &header.name) {
+        (Ok(database @ ..DATABASE_COUNT), Some(name)) => redis_key(database, name),
+        (_, Some(_)) => Err(format!("only databases 0 to {} exist", DATABASE_COUNT - 1)),
+        (_, None) => Err("its name is too long".to_owned()),
+    };
+    let (mut value, mut omitted) = (None, Vec::new());
+    let read = file.read_value::<Error>(header, spool, &mut |part| {
+        let piece = match (part, &key) {
+            (_, Err(_)) => None,
+            (Part::Begin(key_type), Ok(key)) => {
+                // Redis can modify any string in place.
+                value = Some(Incoming::new(KeyInfo {
+                    key: key.clone(),
+                    key_type,
+                    is_block_string: true,
+                    ..KeyInfo::default()
+                }));
+                None
+            }
+            (Part::Bytes(bytes), _) => Some(Piece::Bytes(bytes.into())),
+            (Part::Item(item), _) => Some(Piece::Items(vec![Element(item)])),
+            (Part::Unsupported(reason), _) => {
+                key = Err(reason);
+                None
+            }
+            (Part::Omitted(what), _) => {
+                omitted.extend(Some(what).filter(|what| !omitted.contains(what)));
+                None
+            }
+        };
+        match (&mut loader, &mut value, piece) {
+            (Some(loader), Some(value), Some(piece)) => loader.write(value, piece),
+            _ => Ok(()),
+        }
+    });
+    match loader.zip(value) {
+        Some((loader, value)) if read.is_ok() && key.is_ok() => loader.finish(value, header.expires_at_ms)?,
+        Some((loader, value)) => loader.abandon(value),
+        None => {}
+    }
+    read.map_err(|error| error.context(&format!("at {}", subject())))?;
+    match &key {
+        Ok(_) => problems.extend(omitted.iter().map(|what| format!("cannot import {what} of {}", subject()))),
+        Err(reason) => problems.push(format!("cannot import {}: {reason}", subject())),
+    }
+    Ok(key.is_ok())
+}
+
+/// The format of an exported file.
+pub struct RdbFile {
+    /// `None` until the header has been written.
+    writer: Option<FileWriter>,
+    encoder: Encoder<SpooledTempFile>,
+    is_within_value: bool,
+}
+
+impl Default for RdbFile {
+    fn default() -> RdbFile {
+        RdbFile {
+            writer: None,
+            encoder: Encoder::new(tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES)),
+            is_within_value: false,
+        }
+    }
+}
+
+impl Format for RdbFile {
+    type Checkpoint = Option<FileWriter>;
+
+    fn checkpoint(&self) -> Option<FileWriter> {
+        self.writer.clone()
+    }
+
+    fn roll_back(&mut self, writer: Option<FileWriter>) {
+        *self = RdbFile { writer, ..RdbFile::default() };
+    }
+
+    fn write(
+        &mut self,
+        out: &mut dyn Write,
+        piece: ExportedPiece,
+        expires_at_ms: Option<u64>,
+    ) -> io::Result<()> {
+        let ExportedPiece { info, length, piece, is_last, .. } = piece;
+        let writer = match &mut self.writer {
+            Some(writer) => writer,
+            absent => absent.insert(FileWriter::new(out)?),
+        };
+        if !std::mem::replace(&mut self.is_within_value, !is_last) {
+            writer.begin_key(out, split_database(&info.key), rdb::type_of(info.key_type), expires_at_ms)?;
+            self.encoder.begin(&mut writer.through(out), info.key_type, length)?;
+        }
+        let (out, now) = (&mut writer.through(out), wall_clock_ms());
+        match piece {
+            Piece::Bytes(bytes) => out.write_all(&bytes),
+            Piece::Items(items) => {
+                items.into_iter().try_for_each(|Element(item)| self.encoder.push(out, item, now))
+            }
+        }
+    }
+
+    fn finish(self, out: &mut dyn Write) -> io::Result<()> {
+        self.writer.map_or_else(|| FileWriter::new(out), Ok)?.finish(out)
+    }
+}
