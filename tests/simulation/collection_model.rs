@@ -6,13 +6,16 @@
 use crate::keys::{self, COLLECTION_COUNT};
 use crate::model::{Check, earliest_expiry, ensure};
 use catstore::internals::codec::Blob;
+use catstore::internals::kv::rdb;
+use catstore::internals::kv::types::geo::{GeoCommand, GeoOutput};
 use catstore::internals::kv::types::list::End;
 use catstore::internals::kv::types::sorted_set::Interval;
 use catstore::internals::kv::types::stream::{Threshold, Trim};
 use catstore::internals::kv::{
-    Command, HashCommand, Key, KeyCommand, ListCommand, Outcome, Reply, SetCommand, SortedSetCommand,
-    StreamCommand, StringCommand, Transaction, ValueData,
+    Command, HashCommand, HyperLogLogCommand, Key, KeyCommand, ListCommand, Outcome, Reply, SetCommand,
+    SortedSetCommand, StreamCommand, StringCommand, Transaction, ValueData,
 };
+use catstore_client::api::Item;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::ops::Range;
@@ -30,6 +33,8 @@ pub struct Contents {
     /// The number of entries that were ever added to a stream. Entry `n` has the ID `1-n`, starting at 0.
     added: u64,
     group: Option<ConsumerGroup>,
+    /// The elements of a HyperLogLog. They are so few that its estimate is exact.
+    counted: Option<BTreeSet<Blob>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -46,6 +51,7 @@ static ABSENT: Contents = Contents {
     bytes: Vec::new(),
     added: 0,
     group: None,
+    counted: None,
 };
 
 /// An existing key. The checker clones and hashes all keys in each step, so both operations must be cheap.
@@ -142,6 +148,12 @@ impl Collections {
         result
     }
 
+    /// Replaces the value of a key, and removes its TTL.
+    fn replace(&mut self, key: &Key, new: Contents) {
+        *self.slot_mut(key) = None;
+        self.edit(key, |contents| *contents = new);
+    }
+
     pub fn remove(&mut self, number: usize) {
         Arc::make_mut(&mut self.0)[number] = None;
     }
@@ -165,6 +177,15 @@ impl Collections {
             Command::SortedSet(command) => self.check_sorted_set(command, reply),
             Command::Stream(command) => self.check_stream(command, reply),
             Command::String(command) => self.check_blocks(command, reply),
+            Command::HyperLogLog(command) => self.check_hyperloglog(command, reply),
+            // The search covers the positions of all scores.
+            Command::Geo(GeoCommand::Search(search)) => {
+                let GeoOutput::Store { key, .. } = &search.output else { return None };
+                let scores = self.get(&search.key).scores.clone();
+                let length = integer(scores.len());
+                self.replace(key, Contents { scores, ..Contents::default() });
+                ensure(*reply == length)
+            }
             other => unreachable!("{other:?} is not modeled"),
         }
     }
@@ -188,7 +209,43 @@ impl Collections {
                 let source = self.0[number(from)].clone();
                 Reply::from_bool(source.map(|source| *self.slot_mut(to) = Some(source)).is_some())
             }
+            KeyCommand::Sort(sort) => {
+                let mut list = self.get(&sort.key).list.clone();
+                list.make_contiguous().sort();
+                let length = integer(list.len());
+                self.replace(sort.destination.as_ref()?, Contents { list, ..Contents::default() });
+                length
+            }
+            KeyCommand::Restore(restore) => {
+                let ((body, version), mut list) = (rdb::verify_payload(&restore.payload)?, VecDeque::new());
+                let mut collect = |part| {
+                    if let rdb::Part::Item(Item::Value(value)) = part {
+                        list.push_back(value.0.into());
+                    }
+                    Ok::<(), rdb::DecodeError>(())
+                };
+                rdb::read_payload(body, version, &mut std::io::Cursor::new(Vec::new()), &mut collect).ok()?;
+                self.replace(&restore.key, Contents { list, ..Contents::default() });
+                Reply::Ok
+            }
             other => unreachable!("{other:?} is not modeled"),
+        };
+        ensure(*reply == expected)
+    }
+
+    fn check_hyperloglog(&mut self, command: &HyperLogLogCommand, reply: &Reply) -> Check {
+        let expected = match command {
+            HyperLogLogCommand::Add { key, elements } => Reply::from_bool(
+                self.edit(key, |sketch| sketch.counted.get_or_insert_default().insert(elements[0].clone())),
+            ),
+            HyperLogLogCommand::Count(keys) => {
+                integer(self.get(&keys[0]).counted.as_ref().map_or(0, BTreeSet::len))
+            }
+            HyperLogLogCommand::Merge { destination, sources } => {
+                let added = self.get(&sources[0]).counted.clone().unwrap_or_default();
+                self.edit(destination, |sketch| sketch.counted.get_or_insert_default().extend(added));
+                Reply::Ok
+            }
         };
         ensure(*reply == expected)
     }

@@ -5,13 +5,17 @@ use crate::scripts::Program;
 use crate::workload::Generator;
 use bytes::Bytes;
 use catstore::internals::codec::Blob;
+use catstore::internals::kv::rdb;
 use catstore::internals::kv::types::list::End;
+use catstore::internals::kv::types::serialization::Restore;
 use catstore::internals::kv::types::sorted_set::Extreme;
 use catstore::internals::kv::{
     Command, ExpireFlags, Key, KeyCommand, ListCommand, ScriptCall, SortedSetCommand, StreamCommand,
     Transaction,
 };
 use catstore::internals::server::resp::parse_script_call;
+use catstore_client::api::{Item, JsonBytes, KeyType};
+use std::io::Cursor;
 
 /// The number of distinct member names in most commands. It is small, so that lookups often succeed.
 const MEMBERS: u64 = 12;
@@ -38,8 +42,8 @@ impl Generator<'_> {
 
     /// Picks a collection kind and returns it with two keys of that kind, from a random slot and the next one.
     fn collection_keys(&mut self) -> (Kind, Key, Key) {
-        use Kind::{Blocks, Hash, List, Queue, Set, SortedSet, Stream};
-        let kinds = [Queue, Queue, List, Hash, Set, SortedSet, Stream, Stream, Blocks];
+        use Kind::{Blocks, Hash, HyperLogLog, List, Queue, Set, SortedSet, Stream};
+        let kinds = [Queue, Queue, List, Hash, Set, SortedSet, Stream, Stream, Blocks, HyperLogLog];
         let (kind, slot) = (kinds[self.sys.random.up_to(kinds.len() - 1)], self.slot());
         (kind, collection(slot, kind), collection((slot + 1) % COLLECTION_SLOTS, kind))
     }
@@ -85,6 +89,7 @@ impl Generator<'_> {
             (Kind::SortedSet, false) => format!("ZSCORE {key} {member}"),
             (Kind::Stream, true) => format!("XRANGE {key} - +"),
             (Kind::Stream, false) => format!("XREVRANGE {key} + - COUNT 2"),
+            (Kind::HyperLogLog, _) => format!("PFCOUNT {key}"),
             (Kind::Blocks, true) => format!("GET {key}"),
             (Kind::Blocks, false) => {
                 let start = self.block_offset();
@@ -102,12 +107,42 @@ impl Generator<'_> {
             1 => KeyCommand::Expire { key, expiry: self.expiry(), flags: ExpireFlags::default() }.into(),
             2 if self.sys.one_in(2) => KeyCommand::Rename { from: key, to: other, replace: true }.into(),
             2 => KeyCommand::Copy { from: key, to: other, replace: true }.into(),
+            3..=6 if kind == Kind::List => self.replacement(key, &other),
+            3..=5 if kind == Kind::SortedSet => parse(&format!(
+                "GEOSEARCHSTORE {} {} FROMLONLAT -179.9 -85 BYRADIUS 100 km",
+                text(&key),
+                text(&other)
+            )),
             3..=19 => parse(&self.addition(kind, &text(&key))),
             _ => parse(&self.change(kind, &text(&key), &text(&other))),
         };
         let probe = |key: &&Key| KeyCommand::Exists(vec![(*key).clone()]).into();
         let probes: Vec<Command> = command.keys().iter().map(probe).collect();
         Transaction::atomic(probes.into_iter().chain([command]))
+    }
+
+    /// Returns a `SORT` or a `RESTORE` that replaces the list `key`.
+    fn replacement(&mut self, key: Key, other: &Key) -> Command {
+        if self.sys.one_in(2) {
+            let source = text(if self.sys.one_in(2) { &key } else { other });
+            return parse(&format!("SORT {source} ALPHA STORE {}", text(&key)));
+        }
+        let (elements, mut encoder) = (self.elements(Kind::List), rdb::Encoder::new(Cursor::new(Vec::new())));
+        let mut payload = vec![rdb::type_of(KeyType::List)];
+        encoder
+            .begin(&mut payload, KeyType::List, elements.split(' ').count() as u64)
+            .expect("writes to memory");
+        for element in elements.split(' ') {
+            encoder.push(&mut payload, Item::Value(JsonBytes(element.into())), 0).expect("writes to memory");
+        }
+        rdb::seal_payload(&mut payload);
+        KeyCommand::Restore(Box::new(Restore {
+            key,
+            payload: payload.into(),
+            expiry: Ok(None),
+            replace: true,
+        }))
+        .into()
     }
 
     fn addition(&mut self, kind: Kind, key: &str) -> String {
@@ -119,6 +154,7 @@ impl Generator<'_> {
             Kind::SortedSet => format!("ZADD {key} {}", self.elements(kind)),
             Kind::Stream if self.sys.one_in(4) => format!("XGROUP CREATE {key} group 0 MKSTREAM"),
             Kind::Stream => format!("XADD {key} 1-* field {}", text(&self.value())),
+            Kind::HyperLogLog => format!("PFADD {key} {}", self.member()),
             Kind::Blocks => format!("SETRANGE {key} {} {}", self.block_offset(), self.history.next_id()),
         }
     }
@@ -135,6 +171,7 @@ impl Generator<'_> {
             (Kind::SortedSet, false) => format!("ZREMRANGEBYRANK {key} 0 {number}"),
             (Kind::Stream, true) => format!("XACK {key} group 1-{number}"),
             (Kind::Stream, false) => format!("XTRIM {key} MAXLEN {number}"),
+            (Kind::HyperLogLog, _) => format!("PFMERGE {key} {other}"),
             (Kind::Blocks, _) => format!("APPEND {key} {}", self.history.next_id()),
         }
     }

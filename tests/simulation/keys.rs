@@ -46,10 +46,19 @@ pub enum Kind {
     Stream,
     /// A string that is modified in place.
     Blocks,
+    HyperLogLog,
 }
 
-const KINDS: [Kind; 7] =
-    [Kind::Queue, Kind::List, Kind::Hash, Kind::Set, Kind::SortedSet, Kind::Stream, Kind::Blocks];
+const KINDS: [Kind; 8] = [
+    Kind::Queue,
+    Kind::List,
+    Kind::Hash,
+    Kind::Set,
+    Kind::SortedSet,
+    Kind::Stream,
+    Kind::Blocks,
+    Kind::HyperLogLog,
+];
 /// The number of slots that hold one collection key of each kind. These slots also hold the first string keys.
 pub const COLLECTION_SLOTS: usize = 2;
 pub const COLLECTION_COUNT: usize = COLLECTION_SLOTS * KINDS.len();

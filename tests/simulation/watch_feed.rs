@@ -183,6 +183,7 @@ impl Feed<'_> {
 
 fn put(key: Blob, version: u64, size: u64) -> Arc<KeyChange> {
     Arc::new(KeyChange {
+        origin: None,
         kind: ChangeKind::Put,
         key,
         value_type: ValueType::String,

@@ -86,7 +86,7 @@ impl World {
             self.watchers.push(Watcher {
                 number,
                 random: SeededRng::new(!seed ^ (number as u64) << 40),
-                filter: Filter { prefix: prefix.as_bytes().to_vec().into(), exact: false },
+                filter: Filter::prefix(prefix.as_bytes().to_vec()),
                 mirror: Mirror::new(prefix.as_bytes(), Offsets::new()),
                 awaited: None,
                 cursors: [None, None],
@@ -412,6 +412,9 @@ impl Watcher {
                 self.mirror.check_reached(history, &awaited)?;
             }
             EventKind::Progress => {}
+            EventKind::Notification(_) | EventKind::Cleared => {
+                return Err(format!("received {:?}", event.kind));
+            }
             EventKind::Reset(reason) => {
                 sys.count(match reason {
                     ResetReason::TooOld => "watch reset: too old",
