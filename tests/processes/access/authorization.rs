@@ -107,7 +107,9 @@ const READ_COMMANDS: &str = "\
     zrange K 0 1,zrangebylex K - +,zrangebyscore K 0 1,zrank K x,zrevrange K 0 1,zrevrangebylex K + -,\
     zrevrangebyscore K 1 0,zrevrank K x,zscan K 0,zscore K x,zunion 2 app/a K,xinfo stream K,\
     xinfo groups K,xinfo consumers K g,xlen K,xpending K g,xrange K - +,xread streams app/a K 0 0,\
-    xrevrange K + -,psubscribe K*,pubsub numsub K,punsubscribe,subscribe K,unsubscribe";
+    xrevrange K + -,psubscribe K*,pubsub numsub K,punsubscribe,subscribe K,unsubscribe,\
+    dump K,geodist K a b,geohash K a,geopos K a,georadius_ro K 0 0 1 m,georadiusbymember_ro K a 1 m,\
+    geosearch K fromlonlat 0 0 byradius 1 m,lcs app/a K,lolwut,pfcount K,sort_ro K,ssubscribe K,sunsubscribe";
 /// The blocking commands follow an `MSET`, so they fail with a type error instead of blocking.
 const WRITE_COMMANDS: &str = "\
     append K x,copy K app/a,copy app/a K db 2,decr K,decrby K 1,del app/a K,delex K,eval LUA 1 K x,\
@@ -127,7 +129,9 @@ const WRITE_COMMANDS: &str = "\
     zpopmax K,zpopmin K,zrangestore K app/a 0 1,zrangestore app/a K 0 1,zrem K x,zremrangebylex K - +,\
     zremrangebyrank K 0 1,zremrangebyscore K 0 1,zunionstore K 1 app/a,zunionstore app/a 1 K,xack K g 1,\
     xadd K * f x,xautoclaim K g c 0 0,xclaim K g c 0 1,xdel K 1,xgroup create K g 0,xgroup destroy K g,\
-    xreadgroup group g c streams app/a K > >,xsetid K 1,xtrim K maxlen 1";
+    xreadgroup group g c streams app/a K > >,xsetid K 1,xtrim K maxlen 1,geoadd K 0 0 a,georadius K 0 0 1 m,\
+    georadiusbymember app/absent a 1 m store K,geosearchstore app/a K fromlonlat 0 0 byradius 1 m,pfadd K x,\
+    pfmerge app/absent K,restore K 0 x replace,sort K,sort app/absent store K,spublish K x";
 const LUA: &str =
     "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredis.call('del',KEYS[1])\telse\treturn\t0\tend";
 

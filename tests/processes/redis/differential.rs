@@ -36,11 +36,12 @@ const COMMANDS: &[&str] = &[
     "SETEX|PSETEX $key $ttl $value",
     "SETRANGE $key $index $value",
     "MOVE $key $db",
-    "OBJECT ENCODING|REFCOUNT missing",
+    "OBJECT ENCODING|REFCOUNT|IDLETIME missing",
     "ECHO|PING $value",
     "TIME",
     "PUBLISH $channel $value",
-    "PUBLISH $channel $value",
+    "PUBLISH|SPUBLISH $channel $value",
+    "LCS $key $key ?LEN|IDX|IDX ?MINMATCHLEN+2|MINMATCHLEN+-1 ?WITHMATCHLEN",
 ];
 const HASH_COMMANDS: &[&str] = &[
     "HSET|HMSET $hash $member $value ?$member+$value ?$member+$value ?$member",
@@ -165,6 +166,29 @@ const BITMAP_COMMANDS: &[&str] = &[
     "BITFIELD_RO $bitmap ?GET+$width+$bit ?GET+$width+#2|SET+u8+0+1",
     "COPY|RENAME $bitmap $bitmap",
 ];
+/// The order of equal elements is unspecified if they are sorted as text by other keys, and so is that of a set that is
+/// not sorted. Neither is used. Each server restores only its own dumps, because the encodings differ.
+const DERIVED_COMMANDS: &[&str] = &[
+    "SORT|SORT_RO $list|$set|$zset ?ALPHA ?ALPHA ?DESC ?LIMIT+$rank+$rank ?GET+#|GET+k*|GET+h*->a ?STORE+$list",
+    "SORT $list|$set|$zset BY k*|h*->1 ?DESC ?LIMIT+$rank+$rank ?GET+k*+GET+# ?STORE+$list",
+    "DEL kept ; ZADD kept 3 a 1 b 2 c ; ZSCAN kept 0 ; SORT kept BY nosort ?DESC ?LIMIT+$rank+$rank ?GET+#",
+    "PFADD $sketch ?$value ?$long ?$long",
+    "PFADD $sketch ~$count",
+    "PFCOUNT $sketch ?$sketch|$key",
+    "PFMERGE $sketch ?$sketch ?$sketch|$list",
+    "GEOADD $geo ?NX|XX ?CH 13.361389+38.115556+a|15.087269+37.502669+b|-179.9+-84+c ?179.99+0.5+d|181+0+e|12.7+38.7+ab",
+    "GEOPOS|GEOHASH $geo ?$name ?$name",
+    "GEODIST $geo $name $name ?$unit",
+    "GEORADIUS|GEORADIUS_RO $geo 15+37|-180+0 $distance $unit ?WITHCOORD ?WITHDIST ?WITHHASH ?COUNT+$rank ?ANY ?ASC|DESC",
+    "GEORADIUSBYMEMBER g0 a 200|30000 km ?DESC ?STORE+{t}g1|STOREDIST+distances",
+    "GEORADIUSBYMEMBER_RO $geo $name 200|30000 km ?WITHDIST",
+    "GEOSEARCH $geo FROMLONLAT 15 37 BYRADIUS|BYBOX+400 $distance $unit ?ASC ?WITHCOORD+WITHDIST",
+    "GEOSEARCH $geo FROMMEMBER b BYRADIUS|BYBOX+400 100|15000 km ?DESC",
+    "GEOSEARCHSTORE {t}g1 g0 FROMLONLAT 15 37 BYRADIUS $distance km ?COUNT+2",
+    "DUMP missing",
+    "RESTORE $key 0|5000|-5|x $value ?REPLACE ?IDLETIME+$index|FREQ+$index",
+    "EVAL $copy 2 $key+$key|$hash+$hash|$set+$set|$list+$list|$zset+$zset|$log+$log|$bitmap+$bitmap|$sketch+$sketch",
+];
 /// `$script` passes its arguments to a command. The other scripts use tabs as whitespace, because templates are
 /// split on spaces.
 const SCRIPT_COMMANDS: &[&str] = &[
@@ -182,8 +206,9 @@ const SCRIPT_COMMANDS: &[&str] = &[
     "EVAL return{struct.pack(ARGV[1],7,-2),bit.tohex(bit.ror(ARGV[2],3))} 0 >hi3|<!bd|Bf|c1s 5|-1|1e10",
     "EVAL redis.setresp(ARGV[1])return{true,false,{double=1.5},{big_number='12'},{map={a=1}},{set={b=1}}} 0 2|3",
     "EVALSHA|EVALSHA_RO ffffffffffffffffffffffffffffffffffffffff 0",
-    // Each node has its own cache, so no sequence depends on what another client loaded.
-    "SCRIPT FLUSH ; SCRIPT LOAD return(1)|return(2) ; SCRIPT EXISTS $digest x ; EVALSHA|EVALSHA_RO $digest 0",
+    "SCRIPT FLUSH|LOAD+return(1)|LOAD+return(2)|EXISTS+$digest+x",
+    "EVALSHA|EVALSHA_RO $digest 0",
+    "EVAL $script 0 DBSIZE|SCAN+0+MATCH+k0+COUNT+1000",
 ];
 /// Commands for collections that grow past every threshold: packing, the levels of a tree, overflow rows, background
 /// deletion, moving members, long transactions and streamed replies. A leading `~` repeats an item.
@@ -234,6 +259,7 @@ const FAMILIES: &[&[&str]] = &[
     LIST_COMMANDS,
     SORTED_SET_COMMANDS,
     SCRIPT_COMMANDS,
+    DERIVED_COMMANDS,
 ];
 /// Commands that are rejected before they are queued.
 const INVALID_COMMANDS: &[&str] = &["GET", "NOSUCHCOMMAND $key", "SET $key"];
@@ -244,18 +270,22 @@ const KEYSPACE_COMMANDS: &[&str] = &[
     "SCAN 0 COUNT 1000 ?MATCH+k*|MATCH+?0 ?TYPE+string|TYPE+hash|TYPE+zset|TYPE+stream",
     "SELECT $db",
     "SELECT $db|16|x",
-    "PUBSUB CHANNELS|CHANNELS+$pattern|NUMPAT|NUMSUB|NUMSUB+$channel+$channel",
+    "PUBSUB CHANNELS|CHANNELS+$pattern|NUMPAT|NUMSUB|NUMSUB+$channel+$channel|SHARDNUMSUB+$channel",
 ];
 /// Commands sent on the subscriber connection. Each has exactly one reply.
-const SUBSCRIBER_COMMANDS: &[&str] =
-    &["SUBSCRIBE|UNSUBSCRIBE $channel", "PSUBSCRIBE|PUNSUBSCRIBE $pattern", "PING ?$value", "GET missing"];
+const SUBSCRIBER_COMMANDS: &[&str] = &[
+    "SUBSCRIBE|UNSUBSCRIBE|SSUBSCRIBE|SUNSUBSCRIBE $channel",
+    "PSUBSCRIBE|PUNSUBSCRIBE $pattern",
+    "PING ?$value",
+    "GET missing",
+];
 const CONTROL_COMMANDS: &[&str] = &["UNWATCH|EXEC|DISCARD"];
 const WATCH_COMMANDS: &[&str] = &["WATCH $key ?$key"];
 const BEGIN_COMMANDS: &[&str] = &["MULTI"];
 const FLUSH_COMMANDS: &[&str] = &["FLUSHDB|FLUSHALL ?SYNC|ASYNC"];
 /// The commands that have no template, and why.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("CLUSTER COMMAND CONFIG INFO LATENCY MEMORY ROLE WAIT", "the reply describes the server"),
+    ("CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY ROLE WAIT", "the reply describes the server"),
     ("AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
     ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
     ("DELEX", "Redis 7.0 does not have it"),
@@ -324,6 +354,11 @@ fn argument(rng: &mut Rng, template: &str) -> String {
         ),
         // The SHA-1 of `return(1)`.
         "$digest" => "930269f31393d0be681588b6ab08dccee7d6bb67",
+        "$sketch" => pick(rng, &["p0", "{t}p1", "{t}p2"]),
+        "$geo" => pick(rng, &["g0", "g0", "{t}g1"]),
+        "$unit" => pick(rng, &["m", "km", "km", "KM", "mi", "ft", "x"]),
+        "$distance" => pick(rng, &["0", "100", "200", "15000", "200000", "-1"]),
+        "$copy" => "local dump = redis.call('dump', KEYS[1]) return dump and redis.call('restore', KEYS[2], 0, dump, 'replace')",
         "$channel" => pick(rng, &["a", "ab", "b1", "c"]),
         // No channel matches both patterns, because the order of their messages would be unspecified.
         "$pattern" => pick(rng, &["a*", "b?"]),
@@ -521,6 +556,8 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
             _,
         ) => reply.sorted(1),
         ("PUBSUB", _) if has("CHANNELS") => reply.sorted(1),
+        // Redis keeps the order only of a sorted set that has always been small.
+        ("ZSCAN", _) if has("kept") => reply.clone(),
         (name @ ("SCAN" | "SSCAN" | "HSCAN" | "ZSCAN"), Frame::Aggregate(kind, items)) => {
             let width = if name.starts_with('S') { 1 } else { 2 };
             Frame::Aggregate(*kind, items.iter().map(|item| item.sorted(width)).collect())
@@ -695,6 +732,35 @@ fn random_commands_get_the_same_replies_as_from_redis_in_resp2() {
 #[test]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
     compare_random_commands("3");
+}
+
+#[test]
+fn random_commands_cause_the_same_notifications_as_in_redis() {
+    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let [mut client, mut subscriber] =
+        [&servers.cluster.worker, &servers.cluster.master].map(|node| servers.connect(node.port, "2"));
+    subscriber.send(&[expand(&mut rng, "PSUBSCRIBE __keyevent@*")]);
+    client.send(&[expand(&mut rng, "CONFIG SET notify-keyspace-events EA")]);
+    let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
+    for step in 0..steps {
+        let templates = if step % 300 == 299 { FLUSH_COMMANDS } else { family(&mut rng) };
+        let pipeline = [generate(&mut rng, templates), vec![expand(&mut rng, "SET end x")]].concat();
+        client.send(&pipeline);
+        let [ours, theirs] = [&mut subscriber.ours, &mut subscriber.theirs].map(|server| {
+            let messages = std::iter::repeat_with(|| Frame::read(server).items()[2..].to_vec());
+            messages.take_while(|message| !message[1].is("end")).collect::<Vec<_>>()
+        });
+        // Redis does not report that a `BITFIELD` has padded a string, if all of its operations fail.
+        if pipeline[0].iter().any(|argument| argument == "FAIL") {
+            continue;
+        }
+        assert_eq!(
+            ours,
+            theirs,
+            "step {step}: {}",
+            pipeline.iter().map(|command| show(command)).collect::<Vec<_>>().join("; ")
+        );
+    }
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn aborted_transaction_has_no_effect() {
     }
 
     client.transaction(&["SET keep 2", "DBSIZE", "SET keep 3"]).assert_error("EXECABORT");
-    client.call(&["WATCH", ""]).assert_error("key length must be");
+    client.call(&["WATCH", &"k".repeat(5000)]).assert_error("key length must be");
     client.transaction(&["SET keep 2"]).assert_error("EXECABORT");
     assert_eq!(client.query("GET keep").unwrap(), bulk("1"));
     assert_eq!(client.transaction(&["FLUSHDB"]), Value::Array(vec![Value::ok()]));

@@ -40,6 +40,9 @@ const PATTERNS: &[(&str, &str)] = &[
     ("script", "LOAD s"),
     ("eval", "s 1 k v"),
     ("echo ping", "v"),
+    ("lcs pfcount pfmerge", "k k"),
+    ("pfadd", "k v ..."),
+    ("restore", "k 0 v REPLACE"),
 ];
 /// The lock release script from the Redis `SET` documentation.
 const SCRIPT: &str =
