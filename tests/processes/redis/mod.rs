@@ -2,6 +2,7 @@
 
 mod block_strings;
 mod blocking;
+mod caching;
 mod computed_values;
 mod differential;
 mod keyspace;

@@ -1,0 +1,190 @@
+//! Client-side caching and keyspace notifications, through every node and across failures.
+
+use catstore_harness::group::Group;
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_READER, TenantCluster};
+use catstore_harness::{Cluster, Node, Rng, TestEnv, slot_counts, wait_until};
+use std::collections::HashMap;
+
+const KEYS: u64 = 20;
+
+fn bulk(text: &str) -> Value {
+    Value::Bulk(text.into())
+}
+
+fn connect(node: &Node, commands: &[&str]) -> Redis {
+    let mut client = Redis::connect(node.port).unwrap();
+    for reply in client.pipeline(commands) {
+        assert!(!matches!(reply, Value::Error(_)), "{reply:?}");
+    }
+    client
+}
+
+fn next_payload(subscriber: &mut Redis) -> Value {
+    let Value::Array(mut message) = subscriber.read().unwrap() else { panic!("not a message") };
+    message.pop().unwrap()
+}
+
+/// A client that keeps every value until it is invalidated.
+struct Cache {
+    reader: Redis,
+    invalidations: Redis,
+    values: HashMap<Vec<u8>, Value>,
+}
+
+impl Cache {
+    fn connect(node: &Node) -> Cache {
+        let mut invalidations = connect(node, &[]);
+        let Value::Integer(id) = invalidations.query("CLIENT ID").unwrap() else { panic!() };
+        invalidations.query("SUBSCRIBE __redis__:invalidate").unwrap();
+        let reader = connect(node, &[&format!("CLIENT TRACKING ON REDIRECT {id}")]);
+        Cache { reader, invalidations, values: HashMap::new() }
+    }
+
+    /// Returns `None` if the key cannot be read at the moment.
+    fn get(&mut self, key: &str) -> Option<Value> {
+        let mut payload = self.invalidations.query("PING").unwrap();
+        while let Value::Array(message) = &payload
+            && message[0] != bulk("pong")
+        {
+            match &message[2] {
+                Value::Array(keys) => self.values.retain(|key, _| !keys.contains(&Value::Bulk(key.clone()))),
+                _ => self.values.clear(),
+            }
+            payload = self.invalidations.read().unwrap();
+        }
+        if !self.values.contains_key(key.as_bytes()) {
+            let value =
+                Some(self.reader.call(&["GET", key])).filter(|value| !matches!(value, Value::Error(_)))?;
+            self.values.insert(key.into(), value);
+        }
+        self.values.get(key.as_bytes()).cloned()
+    }
+}
+
+/// Races writes with cached reads for as long as `is_done` says, and then expects every cache to catch up.
+fn churn(writer: &Node, caches: &mut [Cache], mut is_done: impl FnMut(u64) -> bool) {
+    let (mut writer, mut rng) = (connect(writer, &[]), Rng::from_env());
+    for _ in (0..).take_while(|step| !is_done(*step)) {
+        let key = format!("key{}", rng.below(KEYS));
+        let command = if rng.below(8) == 0 { "DEL" } else { "INCR" };
+        writer.send(format!("{command} {key}\r\n").as_bytes()).unwrap();
+        caches.iter_mut().for_each(|cache| drop(cache.get(&key)));
+        writer.read().unwrap();
+    }
+    for key in (0..KEYS).map(|number| format!("key{number}")) {
+        for cache in &mut *caches {
+            wait_until("the cache is current", || {
+                (cache.get(&key)? == writer.call(&["GET", &key])).then_some(())
+            });
+        }
+    }
+}
+
+#[test]
+fn no_cached_value_stays_stale_when_a_node_is_killed() {
+    let mut group = Group::start(3, &[]);
+    for offset in 0..2 {
+        let victim = (group.wait_stable() + offset) % 3;
+        let mut killed = group.workers.remove(victim);
+        let mut caches = [&group.master, &group.workers[0], &group.workers[1]].map(Cache::connect);
+        churn(&group.workers[0], &mut caches, |step| {
+            if step == 100 {
+                killed.kill();
+            }
+            step == 200
+        });
+        killed.restart();
+        group.workers.insert(victim, killed);
+    }
+    let mut caches = [Cache::connect(&group.workers[1])];
+    group.master.kill();
+    churn(&group.workers[0], &mut caches, |step| step == 100);
+}
+
+#[test]
+fn caches_and_subscribers_follow_keys_to_a_new_group() {
+    let env = TestEnv::new();
+    let master = env.start("master", &[]);
+    let cluster = Cluster { worker: env.worker(&master), master, env };
+    let mut subscriber = connect(&cluster.master, &["SUBSCRIBE __keyevent@0__:set"]);
+    let mut client = connect(&cluster.worker, &["CONFIG SET notify-keyspace-events E$", "FLUSHALL"]);
+    let mut caches = [&cluster.master, &cluster.worker].map(Cache::connect);
+    churn(&cluster.worker, &mut caches, |step| step == 50);
+    let second = cluster.env.worker(&cluster.master);
+    churn(&cluster.worker, &mut caches, |_| {
+        slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)
+    });
+    churn(&second, &mut caches, |step| step == 100);
+    for key in (0..KEYS).map(|number| format!("key{number}")) {
+        assert_eq!(client.call(&["SET", &key, "1"]), Value::ok());
+        assert_eq!(next_payload(&mut subscriber), bulk(&key));
+    }
+}
+
+#[test]
+fn caches_are_flushed_while_their_node_cannot_hear_of_changes() {
+    let mut cluster = Cluster::start();
+    let mut cache = Cache::connect(&cluster.master);
+    assert_eq!(cache.get("key"), Some(Value::Nil));
+    cluster.worker.kill();
+    assert_eq!(next_payload(&mut cache.invalidations), Value::Nil);
+}
+
+#[test]
+fn notifications_continue_after_a_failover() {
+    let mut group = Group::start(3, &[]);
+    let mut client = connect(&group.master, &["CONFIG SET notify-keyspace-events Ex"]);
+    let leader = group.wait_stable();
+    let nodes = [&group.master, &group.workers[(leader + 1) % 3]];
+    let mut subscribers = nodes.map(|node| connect(node, &["PSUBSCRIBE __keyevent@*__:expired"]));
+    assert_eq!(client.query("SET session x PX 1000").unwrap(), Value::ok());
+    group.workers[leader].kill();
+    subscribers.iter_mut().for_each(|subscriber| assert_eq!(next_payload(subscriber), bulk("session")));
+}
+
+#[test]
+fn token_with_a_prefix_hears_only_of_its_own_keys() {
+    let cluster = TenantCluster::start(1);
+    let (node, log_in) = (&cluster.workers[0], format!("AUTH {}", PREFIX_READER.secret));
+    let mut admin =
+        connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KEA"]);
+    let mut by_event = connect(node, &[&log_in, "SUBSCRIBE __keyevent@0__:set"]);
+    let mut by_key = connect(node, &[&log_in, "PSUBSCRIBE __keyspace@*"]);
+    let mut invalidations = connect(node, &[&log_in]);
+    let Value::Integer(id) = invalidations.query("CLIENT ID").unwrap() else { panic!() };
+    invalidations.query("SUBSCRIBE __redis__:invalidate").unwrap();
+    let mut tracker = connect(node, &[&log_in, &format!("CLIENT TRACKING ON BCAST REDIRECT {id}")]);
+
+    admin.query(&format!("CLIENT TRACKING ON REDIRECT {id}")).unwrap().assert_error("does not exist");
+    tracker.query("CONFIG SET notify-keyspace-events K").unwrap().assert_error("NOPERM");
+    admin.pipeline(&["SET secret 1", "DEL secret", "PUBLISH __redis__:invalidate forged", "SET t/own 1"]);
+    assert_eq!(next_payload(&mut by_event), bulk("t/own"));
+    let Value::Array(message) = by_key.read().unwrap() else { panic!() };
+    assert_eq!(message[2], bulk("__keyspace@0__:t/own"));
+    assert_eq!(next_payload(&mut invalidations), Value::Array(vec![bulk("t/own")]));
+
+    // A pooled connection that changes its token stops getting the names of the previous one.
+    invalidations.pipeline(&[
+        "RESET",
+        &format!("AUTH {}", BYSTANDER.secret),
+        "SUBSCRIBE __redis__:invalidate",
+    ]);
+    admin.query("SET t/own 2").unwrap();
+    assert_eq!(next_payload(&mut invalidations), Value::Nil);
+}
+
+#[test]
+fn reads_that_block_or_follow_client_caching_in_a_transaction_are_invalidated() {
+    let cluster = Cluster::start();
+    let (mut writer, mut cache) =
+        (connect(&cluster.master, &["XADD stream 1 f v"]), Cache::connect(&cluster.worker));
+    cache.reader.query("XREAD BLOCK 10 STREAMS stream 0").unwrap();
+    writer.query("XADD stream 2 f v").unwrap();
+    assert_eq!(next_payload(&mut cache.invalidations), Value::Array(vec![bulk("stream")]));
+
+    let Value::Integer(id) = cache.reader.query("CLIENT GETREDIR").unwrap() else { panic!() };
+    cache.reader.query(&format!("CLIENT TRACKING ON OPTIN REDIRECT {id}")).unwrap();
+    cache.reader.transaction(&["CLIENT CACHING YES", "GET key"]);
+    assert_eq!(next_payload(&mut cache.invalidations), Value::Nil);
+}
