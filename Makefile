@@ -23,7 +23,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 .PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
     test-deb test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
-    test-upgrade test-web-ui
+    test-rdb test-upgrade test-web-ui
 
 help:
 	@echo 'Development:'
@@ -56,6 +56,7 @@ help:
 	@echo '  make test-multi-host    Test a three-host TLS cluster in network namespaces (needs root)'
 	@echo '  make test-helm          Check the Helm chart, and run its pods in network namespaces (needs root)'
 	@echo '  make test-sentinel      Measure the outage of Sentinel clients, next to Redis (needs root)'
+	@echo '  make test-rdb           Exchange RDB files with Redis 7, Redis 8 and Valkey (needs micromamba)'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
@@ -172,6 +173,11 @@ clients: setup
 
 test-deb: deb
 	@packaging/test-deb "$$(ls -t target/catstore_*.deb | head -n 1)"
+
+test-rdb: setup
+	@scripts/setup rdb
+	CATSTORE_TEST_SERVERS='redis-server $(CURDIR)/target/redis-8/bin/redis-server $(CURDIR)/target/valkey/bin/valkey-server' \
+	    $(CARGO) test --locked --test processes rdb_files::
 
 test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \

@@ -165,9 +165,7 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
         assert!(!env.run(args).assert_exit(2).stderr.is_empty(), "{args:?}");
     }
     fs::write(env.path("cwd/dump.rdb"), b"REDIS0010\xfa").unwrap();
-    for command in ["restore", "import"] {
-        assert!(assert_failure(env.run(&[command, "dump.rdb"]), 2).contains("redis-server"), "{command}");
-    }
+    assert!(assert_failure(env.run(&["restore", "dump.rdb"]), 2).contains("catstore import"));
     for shell in ["bash", "zsh", "fish"] {
         assert!(env.run(&["completions", shell]).assert_exit(0).text().contains("put-file"), "{shell}");
     }

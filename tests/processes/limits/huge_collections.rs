@@ -8,7 +8,7 @@ use catstore_harness::cgroup::Cgroup;
 use catstore_harness::group::{Group, worker_status};
 use catstore_harness::http_client::read_line;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Node, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
+use catstore_harness::{Node, binary, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -154,6 +154,35 @@ fn replies_larger_than_memory() {
         target.phase(read, || assert_eq!(count_scalars(&mut redis, &expand(read, ELEMENTS)), Ok(scalars)));
         redis.call(&["DEL", KEY]);
     }
+}
+
+#[test]
+#[ignore = "takes minutes"]
+fn rdb_round_trip_in_bounded_memory() {
+    let Some(cgroups) = (0..4).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
+    cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(512 << 20).to_string()));
+    let count = std::env::var("CATSTORE_TEST_MEMBERS").map_or(DEFAULT_MEMBERS, |text| text.parse().unwrap());
+    let (target, dir) = (Target::start(Some(&cgroups)), tempfile::tempdir().unwrap());
+    let mut redis = target.connect();
+    redis.call(&["FLUSHALL"]);
+    for start in (1..=count).step_by(PIPELINE_MEMBERS) {
+        let numbers: Vec<_> = (start..=count).take(PIPELINE_MEMBERS).collect();
+        redis.pipeline(&load_many("RPUSH", &numbers, |number| format!("{number:060}")));
+    }
+    let run = |subcommand: &str, file: &str| {
+        let (mut command, started) = (target.group.env.command("sh"), Instant::now());
+        command.args(["-c", r#"echo $$ >"$0" && exec "$@""#]).arg(cgroups[3].procs_file()).arg(binary());
+        command.args([subcommand, "--master", &target.group.master.address()]).arg(dir.path().join(file));
+        assert!(command.status().unwrap().success(), "{subcommand}");
+        println!("{subcommand}: {:.1?}", started.elapsed());
+    };
+    run("export", "first.rdb");
+    redis.call(&["FLUSHALL"]);
+    run("import", "first.rdb");
+    run("export", "second.rdb");
+    let [first, second] =
+        ["first.rdb", "second.rdb"].map(|file| std::fs::read(dir.path().join(file)).unwrap());
+    assert!(first.len() > 60 * count && first == second);
 }
 
 const KEY: &str = "{k}huge";

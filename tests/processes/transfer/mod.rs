@@ -2,4 +2,5 @@
 
 mod backup_restore;
 mod malicious_archives;
+mod rdb_files;
 mod redis_import;

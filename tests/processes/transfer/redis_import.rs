@@ -78,7 +78,7 @@ fn reports_keys_that_cannot_be_imported() {
     let (too_long, small): (String, Vec<String>) =
         ("x".repeat(5 << 20), (0..2000).map(|n| n.to_string()).collect());
     source.pipeline(&["SELECT 2", "SET good 1", "HSET fine a b"]);
-    source.call(&["SET", "", "no name"]);
+    source.call(&["SET", &too_long[..5000], "long name"]);
     source.call(&["SADD", "bad-set", "a", &too_long[..300 << 10]]);
     source.call(&[&["RPUSH".to_owned(), "bad-list".to_owned()], &small[..], &[too_long]].concat());
     let mut target = Redis::connect(cluster.worker.port).unwrap();
@@ -89,7 +89,8 @@ fn reports_keys_that_cannot_be_imported() {
     import.env("REDISCLI_AUTH", PASSWORD);
     let output = run_command(import, b"").assert_exit(4);
     assert!(output.text().starts_with("imported 2 keys into database 2"), "{}", output.text());
-    for text in ["import \"\"", "import \"bad-set\"", "import \"bad-list\"", "3 keys could not be imported"] {
+    for text in ["import \"xxx", "import \"bad-set\"", "import \"bad-list\"", "3 keys could not be imported"]
+    {
         assert!(output.stderr.contains(text), "{}", output.stderr);
     }
     let old = Value::Array(vec![Value::Bulk("old".into()); 2]);

@@ -1,0 +1,137 @@
+//! RDB files and `DUMP` payloads travel between catstore and real servers.
+//!
+//! `CATSTORE_TEST_SERVERS` lists the programs to test with, separated by spaces. `make test-rdb` adds Redis 8 and Valkey.
+
+use catstore_harness::collections::{assert_same_keys, create_samples};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{ChildGuard, Cluster, TestEnv, free_port, run_command, slot_counts, wait_until};
+use std::path::Path;
+use std::process::Stdio;
+
+fn programs() -> Vec<String> {
+    let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
+    list.split(' ').map(str::to_owned).collect()
+}
+
+/// Starts a server that loads and saves `file`.
+fn start_server(env: &TestEnv, program: &str, file: &Path) -> (ChildGuard, Redis) {
+    let (port, mut server) = (free_port(), env.command(program));
+    server.args([
+        "--port",
+        &port.to_string(),
+        "--bind",
+        "127.0.0.1",
+        "--save",
+        "",
+        "--sanitize-dump-payload",
+        "yes",
+    ]);
+    server.arg("--dir").arg(file.parent().unwrap()).arg("--dbfilename").arg(file.file_name().unwrap());
+    let server = ChildGuard(server.stdout(Stdio::null()).spawn().expect("the server is installed"));
+    let is_loaded =
+        |mut redis: Redis| matches!(redis.query("DBSIZE"), Ok(Value::Integer(_))).then_some(redis);
+    (server, wait_until("the server has loaded its file", || is_loaded(Redis::connect(port).ok()?)))
+}
+
+#[test]
+fn every_type_survives_a_round_trip_through_two_groups() {
+    let env = TestEnv::new();
+    let master = env.start("master", &[]);
+    let cluster = Cluster { worker: env.worker(&master), master, env };
+    let _second = cluster.env.worker(&cluster.master);
+    wait_until("the slots are balanced", || {
+        (slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    for program in programs() {
+        let dir = tempfile::tempdir().unwrap();
+        let [saved, exported] = ["saved.rdb", "exported.rdb"].map(|name| dir.path().join(name));
+        let (_server, mut source) = start_server(&cluster.env, &program, &saved);
+        let keys = [create_samples(&mut source), vec!["integers", "visitors", "number", ""]].concat();
+        source.pipeline(&[
+            "SADD integers 1 -70000 3",
+            "PFADD visitors a b c",
+            "SET number -300",
+            "SET  nameless",
+        ]);
+        source.pipeline(&["SELECT 7", "SET string seven", "SELECT 0", "SAVE"]);
+
+        let mut target = Redis::connect(cluster.master.port).unwrap();
+        target.pipeline(&["FLUSHALL", "RPUSH string old"]);
+        let printed = cluster.run(&["import", saved.to_str().unwrap()]).assert_exit(0).text();
+        assert!(printed.starts_with(&format!("imported {} keys", keys.len() + 1)), "{printed}");
+        assert_same_keys(&mut source, &mut target, &keys);
+        assert_eq!(target.query("PFCOUNT visitors").unwrap(), Value::Integer(3));
+
+        cluster.run(&["export", exported.to_str().unwrap()]).assert_exit(0);
+        let mut check = cluster.env.command(&program.replace("-server", "-check-rdb"));
+        check.arg(&exported);
+        run_command(check, b"").assert_exit(0);
+        let (_server, mut copy) = start_server(&cluster.env, &program, &exported);
+        assert_same_keys(&mut source, &mut copy, &keys);
+        assert_eq!(copy.pipeline(&["SELECT 7", "GET string"])[1], Value::Bulk("seven".into()));
+
+        cluster.run(&["export", exported.to_str().unwrap(), "--db", "7"]).assert_exit(0);
+        let printed = cluster.run(&["import", exported.to_str().unwrap(), "--dry-run"]).assert_exit(0).text();
+        assert!(printed.starts_with("would import 1 key "), "{printed}");
+    }
+}
+
+#[test]
+fn dumps_are_restored_in_both_directions() {
+    fn copy(from: &mut Redis, to: &mut Redis, key: &str) {
+        let (Value::Bulk(payload), Value::Integer(ttl)) =
+            (from.call(&["DUMP", key]), from.call(&["PTTL", key]))
+        else {
+            panic!()
+        };
+        let ttl = ttl.max(0).to_string();
+        assert_eq!(
+            to.call(&[b"RESTORE", key.as_bytes(), ttl.as_bytes(), &payload, b"REPLACE"]),
+            Value::ok(),
+            "{key}"
+        );
+    }
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    for program in programs() {
+        let [(_first, mut source), (_second, mut back)] =
+            [(); 2].map(|()| start_server(&cluster.env, &program, &dir.path().join("none.rdb")));
+        let (keys, mut target) = (create_samples(&mut source), Redis::connect(cluster.worker.port).unwrap());
+        for key in &keys {
+            copy(&mut source, &mut target, key);
+            copy(&mut target, &mut back, key);
+        }
+        assert_same_keys(&mut source, &mut target, &keys);
+        assert_same_keys(&mut source, &mut back, &keys);
+    }
+}
+
+/// The samples have a key of every type, and a hash with a field that expires.
+#[test]
+fn unsupported_keys_are_named_and_a_damaged_file_changes_nothing() {
+    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let mut target = Redis::connect(cluster.worker.port).unwrap();
+    for sample in ["redis-8", "valkey-9"] {
+        let (path, damaged) = (
+            format!("{}/tests/golden/{sample}.rdb", env!("CARGO_MANIFEST_DIR")),
+            dir.path().join("damaged.rdb"),
+        );
+        let bytes = std::fs::read(&path).unwrap();
+        let (last, rest) = bytes.split_last().unwrap();
+        target.query("FLUSHALL").unwrap();
+        for contents in [
+            rest.to_vec(),
+            [rest, &[last ^ 1]].concat(),
+            [&bytes, &b"*1\r\n"[..]].concat(),
+            b"not a snapshot".to_vec(),
+        ] {
+            std::fs::write(&damaged, contents).unwrap();
+            let output = cluster.run(&["import", damaged.to_str().unwrap()]);
+            assert!(output.code != 0 && output.stderr.contains("nothing was imported"), "{}", output.stderr);
+        }
+        assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(0));
+
+        let stderr = cluster.run(&["import", &path]).assert_exit(4).stderr;
+        assert!(stderr.contains("\"expiring-field\" in database 0: one of its fields has a TTL"), "{stderr}");
+        assert_eq!(target.pipeline(&["DBSIZE", "XLEN stream"]), [Value::Integer(8), Value::Integer(2)]);
+    }
+}
