@@ -1,28 +1,61 @@
-"""Runs the pipeline and lock tests of redis-py. Usage: redis_py_tests.py REDIS_PY_SOURCE_DIR"""
+"""Runs the test suite of redis-py against Redis and against catstore, and fails on a difference that is not listed in
+redis_py_tests.differences. Usage: redis_py_tests.py REDIS_PY_SOURCE_DIR"""
 
 import os
+import re
+import socket
+import subprocess
 import sys
+import tempfile
+import time
+from pathlib import Path
+from xml.etree import ElementTree
 
-import pytest
-
-# Maps each skipped test to the unsupported feature that it uses.
-SKIPPED_TESTS = {
-    "test_watch_exec_no_unwatch": "MONITOR",
-    "test_watch_reset_unwatch": "MONITOR",
-    "test_exec_error_in_pipeline_redacts_credentials": "ACL",
-}
-
-
-class SkipUnsupported:
-    """Deselects tests by exact name, because pytest's --deselect matches prefixes."""
-
-    @staticmethod
-    def pytest_collection_modifyitems(items):
-        assert SKIPPED_TESTS.keys() <= {item.name for item in items}, "SKIPPED_TESTS names an unknown test"
-        items[:] = [item for item in items if item.name not in SKIPPED_TESTS]
+# The other files test the library itself, modules, or topologies that need containers.
+FILES = "cache commands connection connection_pool encoding lock monitor pipeline pubsub scripting".split()
+MARKERS = "not onlycluster and not redismod and not ssl and not replica"
 
 
-os.chdir(sys.argv[1])
-url = f"redis://{os.environ['CATSTORE_ADDRESS']}/0"
-options = ["-q", "-p", "no:cacheprovider", "-p", "no:warnings", "--tb=short", "--timeout=60", "--redis-url", url]
-sys.exit(pytest.main([*options, "tests/test_pipeline.py", "tests/test_lock.py"], plugins=[SkipUnsupported()]))
+def run_suite(address, directory):
+    """Returns the outcome of each test: an empty string if it passed, and the reason otherwise."""
+    report = Path(directory, "report.xml")
+    options = ["-q", "-p", "no:cacheprovider", "-p", "no:warnings", "--tb=line", "--timeout=20", "-m", MARKERS]
+    files = [f"tests/test_{name}.py" for name in FILES]
+    command = [sys.executable, "-m", "pytest", *options, f"--junitxml={report}", f"--redis-url=redis://{address}/0"]
+    subprocess.run([*command, *files], cwd=sys.argv[1], capture_output=True, check=False)
+    outcomes = {}
+    for case in ElementTree.parse(report).iter("testcase"):
+        problems = [child.get("message") or child.tag for child in case if child.tag in ("failure", "error", "skipped")]
+        outcomes[f"{case.get('classname').removeprefix('tests.')}.{case.get('name')}"] = " ".join(problems)
+    return outcomes
+
+
+def run_on_redis(directory):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", directory]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
+        try:
+            while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True, check=False).returncode:
+                assert server.poll() is None, "Redis has exited"
+                time.sleep(0.1)
+            return run_suite(f"127.0.0.1:{port}", directory)
+        finally:
+            server.kill()
+
+
+def main():
+    lines = Path(__file__).with_suffix(".differences").read_text().splitlines()
+    known = [line.split(" | ", 1)[1] for line in lines if line and not line.startswith("#")]
+    with tempfile.TemporaryDirectory() as directory:
+        expected = [name for name, problem in run_on_redis(directory).items() if not problem]
+        ours = run_suite(os.environ["CATSTORE_ADDRESS"], directory)
+    failed = [name for name in expected if ours.get(name, "not run")]
+    unexplained = [name for name in failed if not any(re.search(pattern, name) for pattern in known)]
+    for name in unexplained:
+        print(f"{name}: {ours.get(name, 'not run')[:200]!r}")
+    print(f"catstore passes {len(expected) - len(failed)} of the {len(expected)} tests that Redis passes")
+    return 1 if unexplained or not expected else 0
+
+
+sys.exit(main())
