@@ -34,14 +34,17 @@ def free_port():
 
 
 class Cluster:
-    """One master and two groups of three workers. `node_args` are passed to every node."""
+    """One master and two groups of three workers. `node_args` are passed to every node.
+
+    Group 0 spans three zones, but two workers of group 1 are in zone a.
+    """
 
     def __init__(self, directory, *node_args):
         self.directory, self.node_args, self.nodes = directory, node_args, []
         self.master = self.start("master", free_port())
-        for clone in [None, None, 0, 0, 1, 1]:
+        for clone, zone in [(None, "a"), (None, "a"), (0, "b"), (0, "c"), (1, "a"), (1, "b")]:
             clone_args = [] if clone is None else ["--clone", str(clone)]
-            self.start("worker", free_port(), "--master", str(self.master), *clone_args)
+            self.start("worker", free_port(), "--master", str(self.master), "--zone", zone, *clone_args)
 
     def start(self, role, port, *args):
         data = f"{self.directory}/{role}-{port}"
@@ -137,6 +140,12 @@ def test_web_ui(cluster, browser):
         for worker in group["members"]:
             assert card.get_by_text(f"worker {worker}", exact=True).is_visible()
     wait_until(page, "Number(document.getElementById('rate').textContent.replace(',', '')) > 0")
+
+    # Only the group that cannot survive the loss of a zone has a warning.
+    spread, crowded = (page.locator("article", has_text=f"Group {group}") for group in [0, 1])
+    crowded.locator(".warning", has_text="but not the loss of zone a").wait_for()
+    spread.locator(".ok", has_text="tolerates 1 failure").wait_for()
+    assert spread.get_by_text("zone c").is_visible()
 
     # Search for, create, edit and delete a key with the keyboard.
     page.keyboard.press("/")
