@@ -368,7 +368,7 @@ fn write_blocks(
         let last = block[..used].iter().rposition(|byte| *byte != 0);
         let contents = last.map(|last| Blob::from(block[..=last].to_vec()));
         match (row, contents) {
-            (Some(row), Some(contents)) => blocks.members.update(txn, &subkey, row.size(), contents)?,
+            (Some(row), Some(contents)) => blocks.members.update(txn, &subkey, (row.size(), 0), contents)?,
             (Some(row), None) => blocks.members.remove(txn, &subkey, row.size())?,
             (None, Some(contents)) => blocks.members.insert(txn, &subkey, contents)?,
             (None, None) => {}

@@ -64,6 +64,14 @@ impl Row {
         size_of::<Row>() + self.key.len() + self.contents.len()
     }
 
+    /// Returns a number that is greater for a row that was inserted later. It is 0 except for the fields of a hash.
+    pub fn sequence(&self) -> Result<u64, Failure> {
+        match self.space {
+            Space::Values => Ok(record::decode_meta(&self.contents)?.0.version),
+            Space::Index => Ok(0),
+        }
+    }
+
     pub fn value(&self, txn: &Txn<'_>) -> Result<Blob, Failure> {
         if self.space == Space::Index {
             return Ok(Blob(self.contents.clone()));
@@ -199,21 +207,22 @@ impl Members {
     /// Adds a row, which must not exist.
     pub fn insert(&mut self, txn: &mut Txn<'_>, subkey: &[u8], value: Blob) -> Result<(), Failure> {
         let key = self.count_new_row(txn, subkey, value.len() as u64)?;
-        self.write(txn, &key, value)
+        let sequence = if self.space == Space::Values { txn.next_version() } else { 0 };
+        self.write(txn, &key, sequence, value)
     }
 
-    /// Overwrites a row, which must exist and have a value of `old_size` bytes.
+    /// Overwrites a row, which must exist and have this [size](Row::size) and [sequence number](Row::sequence).
     pub fn update(
         &mut self,
         txn: &mut Txn<'_>,
         subkey: &[u8],
-        old_size: u64,
+        (old_size, sequence): (u64, u64),
         value: Blob,
     ) -> Result<(), Failure> {
         let table = self.table_mut(subkey);
         table.bytes = (table.bytes + value.len() as u64).saturating_sub(old_size);
         let id = table.id;
-        self.write(txn, &keys::member(self.space, self.slot, id, subkey), value)
+        self.write(txn, &keys::member(self.space, self.slot, id, subkey), sequence, value)
     }
 
     /// Removes a row, which must exist and have a value of `old_size` bytes.
@@ -330,13 +339,14 @@ impl Members {
         Ok(keys::member(space, slot, table.id, subkey))
     }
 
-    fn write(&self, txn: &mut Txn<'_>, key: &[u8], value: Blob) -> Result<(), Failure> {
+    fn write(&self, txn: &mut Txn<'_>, key: &[u8], sequence: u64, value: Blob) -> Result<(), Failure> {
         txn.budget.charge_row()?;
         txn.budget.charge_work(key.len() as u64)?;
         txn.require_disk_space();
         match self.space {
             Space::Values => {
-                txn.put_value(key, &Meta { checksum: checksum(&value), ..Meta::default() }, value)
+                let meta = Meta { version: sequence, checksum: checksum(&value), ..Meta::default() };
+                txn.put_value(key, &meta, value)
             }
             Space::Index => txn.budget.charge_work(value.len() as u64).and_then(|()| txn.put(key, &value)),
         }

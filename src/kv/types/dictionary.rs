@@ -3,6 +3,9 @@
 //! A small dictionary is *packed*: its fields are kept in the header, in insertion order, so that any command reads
 //! and writes a single row. Once the dictionary grows too large, each field is moved to its own [`hashed`] row. The
 //! fields are never moved back into the header.
+//!
+//! Redis returns the fields of a small hash, a *listpack*, in insertion order, and applications rely on it. The rows of
+//! such a hash are therefore sorted by their [`Row::sequence`] when all of them are read.
 
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
@@ -18,10 +21,11 @@ use std::ops::ControlFlow;
 /// The maximum number of fields in a packed dictionary. Its size in bytes is limited by
 /// [`crate::kv::txn::Config::max_packed_bytes`].
 const MAX_PACKED_FIELDS: usize = 128;
-/// Redis keeps the order of a hash whose names and values are not longer than this, and applications rely on it. Such a
-/// hash stays packed at this multiple of the usual size, which is enough for all of its fields.
-const MAX_LISTPACK_VALUE: usize = 64;
-const LISTPACK_SIZE_FACTOR: usize = 16;
+/// The limits of a listpack in Redis: the number of fields, and the length of a name or a value.
+pub(super) const MAX_LISTPACK_FIELDS: u64 = 512;
+pub(super) const MAX_LISTPACK_VALUE: u64 = 64;
+/// The rows of the largest listpack take this multiple of the default size of a packed dictionary.
+const LISTPACK_SIZE_FACTOR: u64 = 67;
 /// Redis returns a set of up to this many integers in one page.
 const MAX_INTSET_LEN: u64 = 512;
 
@@ -122,10 +126,31 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         &self.0.state.0
     }
 
-    /// Whether this is a hash that Redis would store as a listpack.
-    fn is_listpack(&self) -> bool {
-        let is_short = |(name, value): &(Blob, Blob)| name.len().max(value.len()) <= MAX_LISTPACK_VALUE;
-        !IS_SET && self.is_packed() && self.packed().iter().all(is_short)
+    /// Returns all fields in insertion order, if the dictionary is packed or not larger than a listpack can be.
+    fn in_order(&self, txn: &Txn<'_>) -> Result<Option<Vec<Field>>, Failure> {
+        if self.is_packed() {
+            return self.packed_fields(txn).map(Some);
+        }
+        let max_bytes = LISTPACK_SIZE_FACTOR * txn.config().max_packed_bytes as u64;
+        if IS_SET || self.len() > MAX_LISTPACK_FIELDS || self.0.members.size() > max_bytes {
+            return Ok(None);
+        }
+        let mut rows = Vec::with_capacity(self.len() as usize);
+        self.0.members.scan(txn, &[], |row| {
+            rows.push((row.sequence()?, row));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        rows.sort_by_cached_key(|(sequence, _)| *sequence);
+        Ok(Some(rows.into_iter().map(|(_, row)| Field::of_row(row)).collect()))
+    }
+
+    /// Returns all fields if Redis would store them as a listpack or an intset.
+    fn as_compact(&self, txn: &Txn<'_>) -> Result<Option<Vec<Field>>, Failure> {
+        if IS_SET {
+            return self.as_intset(txn);
+        }
+        let is_short = |field: &Field| field.size().max(field.name.len() as u64) <= MAX_LISTPACK_VALUE;
+        Ok(self.in_order(txn)?.filter(|fields| fields.iter().all(is_short)))
     }
 
     /// Returns the members if this is a set that Redis would store as an intset.
@@ -171,7 +196,9 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         match self.0.members.get(txn, &subkey)? {
             None => self.0.members.insert(txn, &subkey, value).map(|()| true),
             Some(_) if IS_SET => Ok(false),
-            Some(old) => self.0.members.update(txn, &subkey, old.size(), value).map(|()| false),
+            Some(old) => {
+                self.0.members.update(txn, &subkey, (old.size(), old.sequence()?), value).map(|()| false)
+            }
         }
     }
 
@@ -184,9 +211,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             None => fields.push((name.clone(), value)),
         }
         let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let (count, max_bytes) = (fields.len(), txn.config().max_packed_bytes);
-        let fits = bytes <= max_bytes || bytes <= LISTPACK_SIZE_FACTOR * max_bytes && self.is_listpack();
-        if count > MAX_PACKED_FIELDS || !fits {
+        if fields.len() > MAX_PACKED_FIELDS || bytes > txn.config().max_packed_bytes {
             for (name, value) in std::mem::take(&mut self.0.state.0) {
                 let subkey = hashed::subkey(txn, &name)?;
                 self.0.members.insert(txn, &subkey, value)?;
@@ -247,10 +272,8 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         convert: impl Fn(&Field) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
         let mut items = Vec::with_capacity((*count).min(1024) as usize);
-        let next = if self.is_packed() {
-            self.packed_fields(txn)?
-                .iter()
-                .try_for_each(|field| convert(field).map(|item| items.push(item)))?;
+        let next = if let Some(fields) = self.in_order(txn)? {
+            fields.iter().try_for_each(|field| convert(field).map(|item| items.push(item)))?;
             None
         } else {
             hashed::read_from(txn, &self.0.members, *cursor, |row| {
@@ -266,10 +289,10 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     /// Returns the next cursor and a page of fields. As in Redis, the compact encodings have a single page.
     pub(super) fn scan(&self, txn: &Txn<'_>, options: &ScanOptions) -> Result<(u64, Vec<Field>), Failure> {
         let name = |field: &Field| field.name.clone();
-        let (cursor, fields) = if self.is_listpack() {
-            (0, self.packed_fields(txn)?)
-        } else if let Some(members) = self.as_intset(txn)? {
-            (0, members)
+        let (cursor, fields) = if options.cursor == 0
+            && let Some(fields) = self.as_compact(txn)?
+        {
+            (0, fields)
         } else if self.is_packed() {
             hashed::page_of(self.packed_fields(txn)?, options, name)
         } else {

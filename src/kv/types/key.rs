@@ -1,6 +1,7 @@
 //! Commands that apply to keys of any type.
 
 use super::command::{Command, Gather};
+use super::dictionary::{MAX_LISTPACK_FIELDS, MAX_LISTPACK_VALUE};
 use super::export::PageQuery;
 use super::items::{self, Element};
 use super::serialization::{self, Restore};
@@ -13,6 +14,7 @@ use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, ValueData};
 use crate::kv::txn::Txn;
 use crate::kv::txn::blocks::visible_meta;
+use crate::kv::txn::hashed::SMALL_COLLECTION_LEN;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
@@ -297,14 +299,14 @@ fn memory_usage(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
 }
 
 fn encoding(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
-    // The default limits of the compact encodings in Redis.
+    // Redis embeds a string of up to this length in its object.
     const MAX_EMBSTR_LEN: u64 = 44;
-    const MAX_LISTPACK_ENTRIES: u64 = 128;
-    const MAX_LISTPACK_VALUE: u64 = 64;
     let entry = txn.lookup(key)?;
     let Some(meta) = entry.meta() else { return Ok(Reply::Nil) };
     let length = meta.collection.map_or(0, |collection| collection.length);
-    let is_listpack = length <= MAX_LISTPACK_ENTRIES && meta.size <= length * 2 * MAX_LISTPACK_VALUE;
+    let max_length =
+        if meta.value_type == ValueType::Hash { MAX_LISTPACK_FIELDS } else { SMALL_COLLECTION_LEN };
+    let is_listpack = length <= max_length && meta.size <= length * 2 * MAX_LISTPACK_VALUE;
     let name = match meta.value_type {
         ValueType::String
             if meta.size <= MAX_INTEGER_LEN as u64 && parse_integer(&txn.read_value(&entry)?).is_some() =>

@@ -788,6 +788,26 @@ fn large_collections_get_the_same_replies_as_from_redis() {
 }
 
 #[test]
+fn listpack_keeps_the_same_order_as_in_redis() {
+    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let mut client = servers.connect(servers.cluster.worker.port, "2");
+    // There are enough deletions to move the rows to a new table, and finally the hash is as large as it can be.
+    for step in 0..=40 {
+        let set = |field| format!("HSET h {field:064} {step:064}");
+        let mut commands: Vec<String> = (0..10 * step)
+            .flat_map(|_| [format!("HDEL h {:064}", rng.below(512)), set(rng.below(512))])
+            .collect();
+        commands.extend((0..if step == 40 { 512 } else { 3 }).map(set));
+        commands.extend(
+            ["HGETALL h", "HSCAN h 0 COUNT 1", "COPY h copy REPLACE", "HKEYS copy"].map(String::from),
+        );
+        let pipeline: Vec<Command> = commands.iter().map(|command| expand(&mut rng, command)).collect();
+        let [ours, theirs] = client.send(&pipeline);
+        assert!(ours == theirs, "step {step}");
+    }
+}
+
+#[test]
 fn every_command_has_a_template_and_the_same_arity_as_in_redis() {
     let others = [
         KEYSPACE_COMMANDS,

@@ -94,7 +94,7 @@ impl SortedSet<'_> {
         }
         let (subkey, value) = (hashed::subkey(txn, name)?, Blob::from(encode_score(score).to_vec()));
         match old {
-            Some(_) => self.members.update(txn, &subkey, SCORE_LEN as u64, value),
+            Some(_) => self.members.update(txn, &subkey, (SCORE_LEN as u64, 0), value),
             None => self.members.insert(txn, &subkey, value),
         }
     }

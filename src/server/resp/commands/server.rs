@@ -57,7 +57,7 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 const SETTINGS: &str = "appendfsync=always appendonly=yes databases=16 maxmemory=0 maxmemory-policy=noeviction \
     proto-max-bulk-len=67108864 save= timeout=0";
 /// The parameters that tune the in-memory encodings of Redis, with their defaults. Changing them has no effect.
-const ENCODING_SETTINGS: &str = "hash-max-listpack-entries=128 hash-max-listpack-value=64 hash-max-ziplist-entries=128 \
+const ENCODING_SETTINGS: &str = "hash-max-listpack-entries=512 hash-max-listpack-value=64 hash-max-ziplist-entries=512 \
     hash-max-ziplist-value=64 hll-sparse-max-bytes=3000 list-compress-depth=0 list-max-listpack-size=-2 \
     list-max-ziplist-size=-2 set-max-intset-entries=512 set-max-listpack-entries=128 set-max-listpack-value=64 \
     stream-node-max-bytes=4096 stream-node-max-entries=100 zset-max-listpack-entries=128 zset-max-listpack-value=64 \
