@@ -17,6 +17,8 @@ use tokio::sync::{Notify, oneshot};
 const TICK: Duration = Duration::from_millis(250);
 /// How long the groups may take to report the ends of their logs. Clients retry after about two seconds.
 const CUT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a client waits for the follower.
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(1700);
 /// Caches are flushed once a group has been silent for this long, which is more than an election takes.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 /// The watch starts over if it has not caught up within this time.
@@ -84,7 +86,7 @@ impl Router {
 
     /// Waits until the follower has delivered all earlier changes, and so will deliver exactly the later ones. Gives up
     /// if a group is unavailable.
-    pub(super) async fn await_follower(&self, timeout: Duration) {
+    pub(super) async fn await_follower(&self) {
         let (sender, passed) = oneshot::channel();
         {
             let mut state = self.follower.state.lock();
@@ -95,7 +97,7 @@ impl Router {
             state.barriers.push(sender);
         }
         self.follower.wake.notify_one();
-        let _ = tokio::time::timeout(timeout, passed).await;
+        let _ = tokio::time::timeout(CLIENT_TIMEOUT, passed).await;
     }
 
     fn notify_flags(&self) -> NotifyFlags {

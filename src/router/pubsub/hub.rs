@@ -17,14 +17,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 /// A subscriber with a larger backlog is disconnected. Scaled down on machines with little memory.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// The memory usage of a subscription, excluding its name.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
-/// How long a subscription to notifications waits for the change feed.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(1700);
 const MAX_PATTERN_LEN: usize = 256;
 /// The limits of a [`TopicQuery`].
 const MAX_LISTING_BYTES: usize = 8 << 20;
@@ -259,7 +256,7 @@ impl Subscriber {
     pub async fn prepare(&mut self, router: &Arc<Router>, topic: Topic, name: &[u8]) {
         if self.interest.is_none() && topic.covers_notifications(name) {
             self.interest = Some(router.register_interest(Purpose::Notifications));
-            router.await_follower(FOLLOWER_TIMEOUT).await;
+            router.await_follower().await;
         }
     }
 

@@ -288,7 +288,7 @@ impl Router {
             self.host.request_route_refresh();
             tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
         }
-        self.await_follower(deadline.saturating_duration_since(Instant::now())).await;
+        let _ = tokio::time::timeout_at(deadline.into(), self.await_follower()).await;
     }
 
     /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.

@@ -27,12 +27,9 @@ use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// The memory usage of a tracked key or prefix, excluding its name.
 const ENTRY_OVERHEAD: usize = 256;
-/// How long a client waits for the follower.
-const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(1700);
 
 /// The channel on which RESP2 clients receive invalidations.
 pub const INVALIDATION_CHANNEL: &str = "__redis__:invalidate";
@@ -270,7 +267,7 @@ impl Drop for Tracker {
 impl Router {
     /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
     pub async fn await_invalidations(&self) {
-        self.await_follower(FOLLOWER_TIMEOUT).await;
+        self.await_follower().await;
     }
 
     /// Creates a tracker, which does nothing until it is [configured](Tracker::configure). It must be called within a
