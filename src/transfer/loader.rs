@@ -12,10 +12,10 @@ use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::clock::wall_clock_ms;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::Expiry;
 use crate::kv::dump::load::LoadStep;
 use crate::kv::dump::{KeyInfo, Piece};
 use crate::kv::types::items::{Element, MAX_ENTRY_FIELDS};
+use crate::kv::{Expiry, glob};
 use crate::store::record::CHUNK_SIZE;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -274,6 +274,12 @@ pub fn redis_key(database: u8, name: &[u8]) -> Result<Vec<u8>, String> {
     } else {
         Ok(key)
     }
+}
+
+/// Returns whether the name of a key matches a glob-style pattern. Without a pattern, every name does.
+pub fn matches_pattern(pattern: Option<&[u8]>, name: &[u8]) -> bool {
+    const MAX_STEPS: u64 = 16 << 20;
+    pattern.is_none_or(|pattern| glob::limited_to(MAX_STEPS).matches(pattern, name).unwrap_or(false))
 }
 
 /// Returns the reason if a write was rejected, and fails if other writes would fail too.

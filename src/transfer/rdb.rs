@@ -1,13 +1,12 @@
 //! Imports and exports RDB files, the snapshots of Redis and Valkey.
 
 use super::backup::Format;
-use super::loader::{Incoming, Loader, Rejection, redis_key};
+use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use crate::api::slots::{DATABASE_COUNT, split_database};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::export::ExportedPiece;
 use crate::kv::dump::{KeyInfo, Piece};
-use crate::kv::glob;
 use crate::kv::rdb::{self, DecodeError, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
 use crate::kv::types::items::Element;
 use crate::text;
@@ -16,8 +15,6 @@ use tempfile::SpooledTempFile;
 
 /// The parts of a larger stream that cannot be passed on yet go to a temporary file.
 const SPOOL_MEMORY_BYTES: usize = 16 << 20;
-/// Maximum number of steps for matching one name against the pattern.
-const MAX_MATCH_STEPS: u64 = 16 << 20;
 
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Error {
@@ -44,10 +41,8 @@ pub struct Selection<'a> {
 
 impl Selection<'_> {
     fn includes(&self, header: &KeyHeader) -> bool {
-        let matches =
-            |(pattern, name)| glob::limited_to(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
         self.database.is_none_or(|database| header.database == u64::from(database))
-            && self.pattern.zip(header.name.as_deref()).is_none_or(matches)
+            && header.name.as_deref().is_none_or(|name| matches_pattern(self.pattern, name))
     }
 }
 

@@ -11,9 +11,8 @@ use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::{KeyInfo, Piece};
-use crate::kv::glob;
 use crate::text;
-use crate::transfer::loader::{Incoming, Loader, Rejection, redis_key};
+use crate::transfer::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use crate::transfer::rdb;
 use crate::transfer::redis::ledger::{Digest, Expiry, Ledger};
 use crate::transfer::redis::source::{Location, Quota, ReadError, SCAN_KEYS, Source};
@@ -30,8 +29,6 @@ use std::time::Instant;
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 /// Maximum number of attempts to read a key that keeps changing.
 const MAX_ATTEMPTS: usize = 3;
-/// Maximum number of steps for matching one name against the pattern.
-const MAX_MATCH_STEPS: u64 = 16 << 20;
 
 /// Arguments of `catstore import`.
 #[derive(clap::Args)]
@@ -288,10 +285,9 @@ impl Import<'_> {
 
     /// Returns whether a key with this name was asked for and can be stored. If not, it is reported as failed.
     fn check_name(&mut self, name: &[u8]) -> bool {
-        let matches = |pattern| glob::limited_to(MAX_MATCH_STEPS).matches(pattern, name).unwrap_or(false);
         if let Err(reason) = redis_key(self.database, name) {
             self.report(name, &reason);
-        } else if !self.pattern.is_none_or(matches) {
+        } else if !matches_pattern(self.pattern, name) {
             self.report(name, "Redis listed it although it does not match the pattern");
         } else {
             return true;
