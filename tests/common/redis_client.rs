@@ -1,8 +1,10 @@
-//! A minimal Redis client: RESP2 over a plain socket.
+//! A minimal Redis client: RESP2 over a plain socket. Also starts real Redis servers.
 
 use super::http_client::{connect, invalid_data, read_line};
+use super::{ChildGuard, TestEnv, free_port, wait_until};
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::process::Stdio;
 
 /// A RESP2 reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,4 +107,21 @@ pub fn encode_command(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
         bytes.extend_from_slice(b"\r\n");
     }
     bytes
+}
+
+/// Starts `program`, which is a build of Redis or Valkey, and waits until it has loaded its data. Returns its process and
+/// its port.
+pub fn start_redis_server(env: &TestEnv, program: &str, options: &[&str]) -> (ChildGuard, u16) {
+    let (port, mut command) = (free_port(), env.command(program));
+    command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]).args(options);
+    let process =
+        command.stdout(Stdio::null()).spawn().expect("the server is installed; run scripts/setup test");
+    let server = ChildGuard(process);
+    wait_until("the server has loaded its data", || {
+        match Redis::connect(port).ok()?.query("DBSIZE").ok()? {
+            Value::Error(error) if error.starts_with("LOADING") => None,
+            _ => Some(()),
+        }
+    });
+    (server, port)
 }

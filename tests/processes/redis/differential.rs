@@ -1,13 +1,11 @@
 //! Sends the same random commands, transactions and pipelines to catstore and to a real Redis, and compares
 //! the replies and the resulting data. `CATSTORE_DIFFERENTIAL_STEPS` sets the length of a run.
 
-use catstore_harness::redis_client::{Redis, encode_command};
-use catstore_harness::test_env::{ChildGuard, free_port};
-use catstore_harness::{Cluster, Rng, wait_until};
+use catstore_harness::redis_client::{Redis, encode_command, start_redis_server};
+use catstore_harness::{ChildGuard, Cluster, Rng};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::io::{BufRead as _, Read as _};
-use std::process::Stdio;
 
 /// Command templates. `a|b` is a choice, and a leading `?` makes an item optional. `+` joins arguments within
 /// an item, and `;` separates commands. See [`argument`] for the `$` placeholders.
@@ -640,13 +638,8 @@ struct Servers {
 
 impl Servers {
     fn start() -> Servers {
-        let (cluster, redis_port) = (Cluster::start(), free_port());
-        let mut redis = cluster.env.command("redis-server");
-        redis
-            .args(["--port", &redis_port.to_string(), "--bind", "127.0.0.1", "--save", "", "--hz", "100"])
-            .stdout(Stdio::null());
-        let redis = ChildGuard(redis.spawn().expect("redis-server is installed; run scripts/setup test"));
-        wait_until("Redis accepts connections", || Redis::connect(redis_port).ok());
+        let cluster = Cluster::start();
+        let (redis, redis_port) = start_redis_server(&cluster.env, "redis-server", &["--hz", "100"]);
         Servers { cluster, redis_port, _redis: redis }
     }
 

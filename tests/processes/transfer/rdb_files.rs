@@ -3,10 +3,9 @@
 //! `CATSTORE_TEST_SERVERS` lists the programs to test with, separated by spaces. `make test-rdb` adds Redis 8 and Valkey.
 
 use catstore_harness::collections::{assert_same_keys, create_samples};
-use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{ChildGuard, Cluster, TestEnv, free_port, run_command, slot_counts, wait_until};
+use catstore_harness::redis_client::{Redis, Value, start_redis_server};
+use catstore_harness::{ChildGuard, Cluster, TestEnv, run_command, slot_counts, wait_until};
 use std::path::Path;
-use std::process::Stdio;
 
 fn programs() -> Vec<String> {
     let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
@@ -15,22 +14,10 @@ fn programs() -> Vec<String> {
 
 /// Starts a server that loads and saves `file`.
 fn start_server(env: &TestEnv, program: &str, file: &Path) -> (ChildGuard, Redis) {
-    let (port, mut server) = (free_port(), env.command(program));
-    server.args([
-        "--port",
-        &port.to_string(),
-        "--bind",
-        "127.0.0.1",
-        "--save",
-        "",
-        "--sanitize-dump-payload",
-        "yes",
-    ]);
-    server.arg("--dir").arg(file.parent().unwrap()).arg("--dbfilename").arg(file.file_name().unwrap());
-    let server = ChildGuard(server.stdout(Stdio::null()).spawn().expect("the server is installed"));
-    let is_loaded =
-        |mut redis: Redis| matches!(redis.query("DBSIZE"), Ok(Value::Integer(_))).then_some(redis);
-    (server, wait_until("the server has loaded its file", || is_loaded(Redis::connect(port).ok()?)))
+    let (dir, name) = file.to_str().unwrap().rsplit_once('/').unwrap();
+    let options = ["--sanitize-dump-payload", "yes", "--dir", dir, "--dbfilename", name];
+    let (server, port) = start_redis_server(env, program, &options);
+    (server, Redis::connect(port).unwrap())
 }
 
 #[test]

@@ -2,32 +2,18 @@
 //! it cannot copy.
 
 use catstore_harness::collections::{assert_same_keys, create_samples};
-use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{
-    ChildGuard, Cluster, Group, TestEnv, binary, free_port, run_command, slot_counts, wait_until,
-};
+use catstore_harness::redis_client::{Redis, Value, start_redis_server};
+use catstore_harness::{ChildGuard, Cluster, Group, TestEnv, binary, run_command, slot_counts, wait_until};
 use std::io::BufReader;
 use std::net::TcpListener;
-use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const PASSWORD: &str = "top/secret";
 
 /// Starts Redis with a password. Returns its process, its address and a connection.
 fn start_redis(env: &TestEnv) -> (ChildGuard, String, Redis) {
-    let (port, mut server) = (free_port(), env.command("redis-server"));
-    server.args([
-        "--port",
-        &port.to_string(),
-        "--bind",
-        "127.0.0.1",
-        "--save",
-        "",
-        "--requirepass",
-        PASSWORD,
-    ]);
-    let server = ChildGuard(server.stdout(Stdio::null()).spawn().expect("redis-server is installed"));
-    let mut redis = wait_until("Redis accepts connections", || Redis::connect(port).ok());
+    let (server, port) = start_redis_server(env, "redis-server", &["--requirepass", PASSWORD]);
+    let mut redis = Redis::connect(port).unwrap();
     assert_eq!(redis.call(&["AUTH", PASSWORD]), Value::ok());
     (server, format!("127.0.0.1:{port}"), redis)
 }
