@@ -146,19 +146,7 @@ impl Args {
             });
             checked.map_err(|error| if import.failed > 0 { error.context(&failed) } else { error })?;
         }
-        if import.failed > 0 {
-            return Err(Error::new(ErrorCode::Conflict, failed));
-        }
-        match source.hashes_with_field_ttls(location.database)? {
-            0 => printed,
-            count => {
-                let detail = format!(
-                    "the TTLs of hash fields are not imported, and {count} of the database's hashes have them"
-                );
-                Err(Error::new(ErrorCode::Conflict, detail)
-                    .hint("import an RDB file, which names these keys and skips them"))
-            }
-        }
+        if import.failed > 0 { Err(Error::new(ErrorCode::Conflict, failed)) } else { printed }
     }
 }
 

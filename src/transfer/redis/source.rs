@@ -150,6 +150,8 @@ enum Start {
 pub struct Source {
     connection: Connection,
     address: String,
+    /// Whether a hash in the database has a field with a TTL. Such a hash is not imported.
+    has_field_ttls: bool,
 }
 
 impl Source {
@@ -160,7 +162,7 @@ impl Source {
         let connection = Connection::open(&address, ca.as_ref()).map_err(|error| {
             Error::new(ErrorCode::Unreachable, format!("cannot connect to Redis at {address}: {error}"))
         })?;
-        let mut source = Source { connection, address };
+        let mut source = Source { connection, address, has_field_ttls: false };
         if let Some(password) = &location.password {
             // Omit the reply from the error, because a server that does not support `AUTH` echoes the password in
             // it.
@@ -175,6 +177,7 @@ impl Source {
         if location.database != 0 {
             source.require::<Value>(cmd("SELECT").arg(location.database))?;
         }
+        source.has_field_ttls = source.hashes_with_field_ttls(location.database)? > 0;
         Ok(source)
     }
 
@@ -197,7 +200,7 @@ impl Source {
     }
 
     /// Returns the number of hashes in `database` that have a field with a TTL, as Redis or Valkey reports it.
-    pub fn hashes_with_field_ttls(&mut self, database: u32) -> Result<u64> {
+    fn hashes_with_field_ttls(&mut self, database: u32) -> Result<u64> {
         let info: String = decode(self.call(cmd("INFO").arg("keyspace"))?).unwrap_or_default();
         let counts =
             info.lines().find_map(|line| line.strip_prefix(&format!("db{database}:"))).unwrap_or_default();
@@ -282,10 +285,23 @@ impl Source {
             pipeline.push(cmd("PTTL").arg(name));
         }
         self.send(&pipeline)?;
+        let (mut hashes, mut hash_bytes, mut ttl_checks) = (Vec::new(), 0, Pipeline::default());
         for WholeRead { name, key_type, limit, .. } in reads {
             let (reply, length, ttl) = (self.receive()?, self.receive()?, self.receive()?);
             let start = decode_start(reply, key_type, limit, decode(length).unwrap_or(usize::MAX));
             match (start, decode_expiry(ttl, sent)) {
+                (Ok(Start::Whole(Piece::Items(fields))), Ok(expiry))
+                    if self.may_have_field_ttls(key_type) =>
+                {
+                    let items = || fields.iter().map(|element| &element.0);
+                    hash_bytes += items().map(|item| item.size() + ELEMENT_OVERHEAD).sum::<usize>();
+                    if hash_bytes > PIPELINE_BYTES {
+                        remaining.push(name);
+                    } else {
+                        ttl_checks.push(&field_ttl_command(&name, items()));
+                        hashes.push((name, fields, expiry));
+                    }
+                }
                 (Ok(Start::Whole(piece)), Ok(expiry)) => visit(&name, key_type, piece, expiry)?,
                 (Ok(Start::Partial { length, bytes }), Ok(_)) if bytes <= MAX_WHOLE_BYTES => {
                     // A scan may stop as soon as it has as many elements as were asked for.
@@ -299,7 +315,18 @@ impl Source {
                 _ => remaining.push(name),
             }
         }
+        self.send(&ttl_checks)?;
+        for (name, fields, expiry) in hashes {
+            match check_field_ttls(self.receive()?) {
+                Ok(()) => visit(&name, KeyType::Hash, Piece::Items(fields), expiry)?,
+                Err(_) => remaining.push(name),
+            }
+        }
         Ok(longer)
+    }
+
+    fn may_have_field_ttls(&self, key_type: KeyType) -> bool {
+        self.has_field_ttls && key_type == KeyType::Hash
     }
 
     pub fn key_type(&mut self, name: &[u8]) -> Result<KeyType, ReadError> {
@@ -361,6 +388,9 @@ impl Source {
             let reply = self.read_page(&mut limit, |limit| page_command(name, key_type, cursor, limit))?;
             let (next, items) = decode_page(reply, key_type, cursor, limit)?;
             quota.charge(items.len()).map_err(ReadError::Unreadable)?;
+            if self.may_have_field_ttls(key_type) && !items.is_empty() {
+                check_field_ttls(self.call(&field_ttl_command(name, items.iter()))?)?;
+            }
             (cursor, limit) = (next, next_page_len(&items));
             sink(items)?;
             if cursor == 0 {
@@ -515,6 +545,22 @@ fn decode_expiry(reply: Value, sent: u64) -> Result<Option<Expiry>, ReadError> {
             earliest: sent.saturating_add(ttl_ms),
             latest: wall_clock_ms().saturating_add(ttl_ms),
         })),
+    }
+}
+
+fn field_ttl_command<'a>(name: &[u8], items: impl Iterator<Item = &'a Item>) -> Cmd {
+    let field = |item: &'a Item| if let Item::Field { field, .. } = item { Some(&field.0[..]) } else { None };
+    let fields: Vec<&[u8]> = items.filter_map(field).collect();
+    cmd("HPTTL").arg(name).arg("FIELDS").arg(fields.len()).arg(fields).take()
+}
+
+/// Checks the reply to a [`field_ttl_command`]. A field that is gone may have expired since it was read.
+fn check_field_ttls(reply: Value) -> Result<(), ReadError> {
+    const NO_TTL: i64 = -1;
+    match decode::<Vec<i64>>(reply)?.into_iter().filter(|ttl| *ttl != NO_TTL).max() {
+        None => Ok(()),
+        Some(..0) => Err(ReadError::Changed),
+        Some(0..) => Err(ReadError::Unreadable("one of its fields has a TTL".to_owned())),
     }
 }
 

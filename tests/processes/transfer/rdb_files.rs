@@ -122,3 +122,27 @@ fn unsupported_keys_are_named_and_a_damaged_file_changes_nothing() {
         assert_eq!(target.pipeline(&["DBSIZE", "XLEN stream"]), [Value::Integer(8), Value::Integer(2)]);
     }
 }
+
+#[test]
+fn import_from_a_server_names_the_hashes_with_field_ttls() {
+    let cluster = Cluster::start();
+    for program in programs() {
+        let (_server, port) = start_redis_server(&cluster.env, &program, &[]);
+        let [mut source, mut target] = [port, cluster.worker.port].map(|port| Redis::connect(port).unwrap());
+        source.pipeline(
+            &(0..5000).map(|field| format!("HSET large {field} {field:01000}")).collect::<Vec<_>>(),
+        );
+        source.pipeline(&["HSET small a 1 b 2", "HSET plain a 1", "HEXPIRE large 999 FIELDS 1 7"]);
+        // Redis 7.0 has no such command.
+        if let Value::Error(_) = source.query("HEXPIRE small 999 FIELDS 1 b").unwrap() {
+            continue;
+        }
+        let url = format!("redis://127.0.0.1:{port}");
+        cluster.run(&["import", &url, "--match", "p*"]).assert_exit(0);
+        let stderr = cluster.run(&["import", &url]).assert_exit(4).stderr;
+        for key in ["small", "large"] {
+            assert!(stderr.contains(&format!("\"{key}\": one of its fields has a TTL")), "{stderr}");
+        }
+        assert_eq!(target.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("plain".into())]));
+    }
+}
