@@ -58,6 +58,7 @@ pub struct Incoming {
     staging: Option<Vec<u8>>,
     /// Once this is set, further pieces are ignored.
     rejection: Option<String>,
+    rejects_repeats: bool,
 }
 
 impl Incoming {
@@ -66,7 +67,21 @@ impl Incoming {
         let string = tempfile::spooled_tempfile(if *HAS_TEMP_DIR { CHUNK_SIZE } else { MAX_UNSPOOLED_BYTES });
         let rejection =
             (info.key.len() > MAX_KEY_LEN).then(|| format!("the key is longer than {MAX_KEY_LEN} bytes"));
-        Incoming { info, string, steps: Vec::new(), weight: 0, staging: None, rejection }
+        Incoming {
+            info,
+            string,
+            steps: Vec::new(),
+            weight: 0,
+            staging: None,
+            rejection,
+            rejects_repeats: false,
+        }
+    }
+
+    /// Like [`Incoming::new`], but the value is rejected if it repeats a field or a member. Unlike a scan, a snapshot
+    /// does that only if it is corrupt.
+    pub fn from_snapshot(info: KeyInfo) -> Incoming {
+        Incoming { rejects_repeats: info.key_type != KeyType::String, ..Incoming::new(info) }
     }
 
     fn push(&mut self, step: &LoadStep, weight: usize) {
@@ -79,6 +94,9 @@ impl Incoming {
         let select = if self.staging.is_some() { LoadStep::Extend } else { LoadStep::Replace };
         let mut load = Vec::new();
         encode(&select(key.to_vec().into(), self.info.key_type), &mut load);
+        if self.rejects_repeats {
+            encode(&LoadStep::RejectRepeats, &mut load);
+        }
         load.append(&mut self.steps);
         self.weight = 0;
         load

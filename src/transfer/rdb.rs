@@ -131,7 +131,7 @@ fn copy_value(
             (_, Err(_)) => None,
             (Part::Begin(key_type), Ok(key)) => {
                 // Redis can modify any string in place.
-                value = Some(Incoming::new(KeyInfo {
+                value = Some(Incoming::from_snapshot(KeyInfo {
                     key: key.clone(),
                     key_type,
                     is_block_string: true,

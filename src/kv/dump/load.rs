@@ -43,6 +43,8 @@ pub enum LoadStep {
     RenameTo(Blob),
     /// Sets or removes the expiry time.
     Expire(Option<Expiry>),
+    /// Makes the load fail if a later item for this key repeats a field or a member.
+    RejectRepeats,
 }
 
 /// Parses a load. Returns the number of its elements or of its commands, whichever is greater, and its transaction.
@@ -52,7 +54,7 @@ pub enum LoadStep {
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
 pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
     let transaction = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::default() };
-    let (mut builder, mut elements) = (Builder { transaction, target: None }, 0);
+    let (mut builder, mut elements) = (Builder { transaction, target: None, rejects_repeats: false }, 0);
     while !load.is_empty() {
         let step;
         (step, load) = postcard::take_from_bytes(load).map_err(|_| invalid("the load is malformed"))?;
@@ -71,6 +73,7 @@ pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
 struct Builder {
     transaction: Transaction,
     target: Option<(Key, KeyType)>,
+    rejects_repeats: bool,
 }
 
 impl Builder {
@@ -79,14 +82,14 @@ impl Builder {
             (LoadStep::Replace(key, key_type), _) => {
                 let key = Key::from_stored(key)?;
                 self.push(KeyCommand::Delete(vec![key.clone()]));
-                self.target = Some((key, key_type));
+                (self.target, self.rejects_repeats) = (Some((key, key_type)), false);
             }
             (LoadStep::Extend(key, key_type), _) => {
                 let key = Key::from_stored(key)?;
                 self.transaction
                     .preconditions
                     .push(Precondition { key: key.clone(), expected: Expected::Exists });
-                self.target = Some((key, key_type));
+                (self.target, self.rejects_repeats) = (Some((key, key_type)), false);
             }
             (LoadStep::String { value, content_type }, Some((key, KeyType::String)))
                 if value.len() <= CHUNK_SIZE =>
@@ -101,7 +104,12 @@ impl Builder {
                 Some(Command::Key(KeyCommand::AddItems { key: previous, items, .. })) if *previous == key => {
                     items.push(item);
                 }
-                _ => self.push(KeyCommand::AddItems { key, key_type, items: vec![item] }),
+                _ => self.push(KeyCommand::AddItems {
+                    key,
+                    key_type,
+                    items: vec![item],
+                    are_distinct: self.rejects_repeats,
+                }),
             },
             (LoadStep::RenameTo(to), Some((from, key_type))) => {
                 let to = Key::from_stored(to)?;
@@ -112,6 +120,7 @@ impl Builder {
                 self.push(KeyCommand::Expire { key, expiry, flags: ExpireFlags::default() });
             }
             (LoadStep::Expire(None), Some((key, _))) => self.push(KeyCommand::Persist(key)),
+            (LoadStep::RejectRepeats, Some(_)) => self.rejects_repeats = true,
             _ => return Err(invalid("a step of the load does not fit its key")),
         }
         Ok(())

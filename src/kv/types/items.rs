@@ -8,7 +8,7 @@ use super::stream;
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_double_leniently;
-use crate::kv::model::{CommandError, Failure, Key, STRICT_REQUEST_KEYS};
+use crate::kv::model::{CommandError, Failure, Key, Reply, STRICT_REQUEST_KEYS};
 use crate::kv::txn::Txn;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -60,16 +60,21 @@ enum TaggedItem {
     },
 }
 
-/// Adds `items` to `key`. A stream is created even if there are none.
-pub(super) fn add(txn: &mut Txn<'_>, key: &Key, key_type: KeyType, items: Vec<Item>) -> Result<(), Failure> {
+/// Adds `items` to `key`, and returns whether all of them were new. A stream is created even if there are none.
+pub(super) fn add(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    key_type: KeyType,
+    items: Vec<Item>,
+) -> Result<bool, Failure> {
     fn convert<T>(items: Vec<Item>, convert: impl Fn(Item) -> Option<T>) -> Result<Vec<T>, CommandError> {
         let converted = items.into_iter().map(convert).collect::<Option<_>>();
         converted.ok_or(CommandError::new("ERR an item does not fit the type of its key"))
     }
     let value = |item| if let Item::Value(value) = item { Some(Blob::from(value.0)) } else { None };
-    let key = key.clone();
+    let (key, count) = (key.clone(), items.len() as i64);
     let reply = match key_type {
-        KeyType::Stream => return stream::load(txn, &key, items),
+        KeyType::Stream => return stream::load(txn, &key, items).map(|()| true),
         KeyType::String => return Err(CommandError::WRONG_TYPE.into()),
         KeyType::List => {
             let elements = convert(items, value)?;
@@ -81,7 +86,7 @@ pub(super) fn add(txn: &mut Txn<'_>, key: &Key, key_type: KeyType, items: Vec<It
                 Item::Field { field, value } => Some((field.0.into(), value.0.into())),
                 _ => None,
             })?;
-            HashCommand::Set { key, pairs, reply_ok: true }.execute(txn)
+            HashCommand::Set { key, pairs, reply_ok: false }.execute(txn)
         }
         KeyType::SortedSet => {
             let members = convert(items, |item| match item {
@@ -98,7 +103,7 @@ pub(super) fn add(txn: &mut Txn<'_>, key: &Key, key_type: KeyType, items: Vec<It
             SortedSetCommand::Add { key, options: AddOptions::default(), members }.execute(txn)
         }
     };
-    reply.map(drop)
+    Ok(reply? == Reply::Integer(count) || key_type == KeyType::List)
 }
 
 /// Decodes at most [`MAX_ENTRY_FIELDS`] pairs. An empty pair takes 24 times more memory than input.

@@ -108,6 +108,8 @@ pub enum KeyCommand {
         key: Key,
         key_type: KeyType,
         items: Vec<Element>,
+        /// Whether it is an error if a field or a member exists already.
+        are_distinct: bool,
     },
     /// `OBJECT IDLETIME`. Replies with the seconds since the last write, or nil.
     IdleTime(Key),
@@ -237,9 +239,12 @@ impl KeyCommand {
             Self::Sort(sort) => sort.execute(txn),
             Self::Dump(key) => serialization::dump(txn, key),
             Self::Restore(restore) => restore.execute(txn),
-            Self::AddItems { key, key_type, items } => {
+            Self::AddItems { key, key_type, items, are_distinct } => {
                 let items = items.iter().map(|Element(item)| item.clone()).collect();
-                items::add(txn, key, *key_type, items).map(|()| Reply::Ok)
+                match items::add(txn, key, *key_type, items)? || !are_distinct {
+                    true => Ok(Reply::Ok),
+                    false => Err(CommandError::new("ERR a field or a member is repeated").into()),
+                }
             }
             Self::IdleTime(key) => {
                 let modified = txn.lookup(key)?.meta().map(|meta| meta.modified);

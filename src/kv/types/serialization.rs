@@ -92,7 +92,11 @@ impl Restore {
 
     fn load(&self, txn: &mut Txn<'_>, body: impl Read, version: u16) -> Result<(), Failure> {
         let (mut key_type, mut string, mut step) = (KeyType::String, Vec::new(), Vec::new());
-        let (mut step_bytes, mut length) = (0, 0);
+        let mut step_bytes = 0;
+        let add = |txn: &mut Txn<'_>, key_type, step| match items::add(txn, &self.key, key_type, step)? {
+            true => Ok(()),
+            false => Err(Failure::from(BAD_FORMAT)),
+        };
         rdb::read_payload(body, version, &mut Cursor::new(Vec::new()), &mut |part| {
             match part {
                 Part::Begin(found) => key_type = found,
@@ -102,10 +106,10 @@ impl Restore {
                 }
                 Part::Item(item) => {
                     txn.budget.charge_work(item.size() as u64)?;
-                    (step_bytes, length) = (step_bytes + item.size(), length + u64::from(item.is_element()));
+                    step_bytes += item.size();
                     if step.len() >= STEP_ITEMS || step_bytes >= STEP_BYTES && !step.is_empty() {
                         step_bytes = item.size();
-                        items::add(txn, &self.key, key_type, std::mem::take(&mut step))?;
+                        add(txn, key_type, std::mem::take(&mut step))?;
                     }
                     step.push(item);
                 }
@@ -125,10 +129,7 @@ impl Restore {
         if step.is_empty() {
             return Err(BAD_FORMAT.into());
         }
-        items::add(txn, &self.key, key_type, step)?;
-        // The lengths differ if a field or a member is repeated.
-        let stored = txn.lookup(&self.key)?.meta().and_then(|meta| meta.collection).map(|rows| rows.length);
-        if stored == Some(length) { Ok(()) } else { Err(BAD_FORMAT.into()) }
+        add(txn, key_type, step)
     }
 }
 

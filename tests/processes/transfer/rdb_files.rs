@@ -146,3 +146,16 @@ fn import_from_a_server_names_the_hashes_with_field_ttls() {
         assert_eq!(target.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("plain".into())]));
     }
 }
+
+#[test]
+fn set_that_repeats_a_member_is_rejected() {
+    let (cluster, file) = (Cluster::start(), tempfile::NamedTempFile::new().unwrap());
+    // A checksum of zero is not verified.
+    let parts: [&[u8]; 5] =
+        [b"REDIS0010", b"\x02\x03bad\x02\x01x\x01x", b"\x02\x04good\x02\x01x\x01y", b"\xff", &[0; 8]];
+    std::fs::write(&file, parts.concat()).unwrap();
+    let stderr = cluster.run(&["import", file.path().to_str().unwrap()]).assert_exit(4).stderr;
+    assert!(stderr.contains("\"bad\"") && stderr.contains("is repeated"), "{stderr}");
+    let lengths = Redis::connect(cluster.worker.port).unwrap().pipeline(&["SCARD bad", "SCARD good"]);
+    assert_eq!(lengths, [0, 2].map(Value::Integer));
+}
