@@ -36,6 +36,8 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// How long `SCRIPT LOAD` may take, including its wait for a compiler.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(1500);
+/// `SCRIPT EXISTS` asks the other nodes about this many scripts at a time.
+const DIGESTS_PER_QUERY: usize = 1024;
 
 /// Returns whether a request invokes a script by a digest that this node does not know.
 pub(in crate::server::resp) fn lacks_script(spec: &Spec, args: &Args<'_>) -> bool {
@@ -106,9 +108,12 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
             Ok(bulk(script.digest().as_bytes()))
         }
         ("EXISTS", 3..) => {
-            args.check_count()?;
-            let found = session.node.router.find_scripts(args.tenant, args.blobs(2)).await;
-            Ok(Reply::Array(found.into_iter().map(Reply::from_bool).collect()))
+            let mut replies = Vec::new();
+            for digests in args.blobs(2).chunks(DIGESTS_PER_QUERY) {
+                let found = session.node.router.find_scripts(args.tenant, digests.to_vec()).await;
+                replies.extend(found.into_iter().map(Reply::from_bool));
+            }
+            Ok(Reply::Array(replies))
         }
         // The leader stops a script long before Redis would allow it to be killed.
         ("KILL", 2) => Err(CommandError::new("NOTBUSY No scripts in execution right now.")),
