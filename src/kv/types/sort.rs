@@ -1,18 +1,22 @@
 //! `SORT` and `SORT_RO`.
 
 use super::dictionary::Dictionary;
+use super::export::PageQuery;
 use super::list::{self, List};
-use super::set::SetReader;
 use super::sorted_set::SortedSet;
+use crate::api::Item;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::parse_double_leniently;
-use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::ops::{ControlFlow, Range};
+
+/// The number of elements that are read at a time.
+const PAGE_LEN: usize = 1000;
 
 /// Sorts a list, a set or a sorted set. Replies with an array, or with its length if it is stored.
 ///
@@ -41,6 +45,13 @@ struct Weighted {
     number: f64,
     bytes: Option<Blob>,
     element: Blob,
+}
+
+impl Weighted {
+    fn memory(&self) -> u64 {
+        (size_of::<Weighted>() + self.element.len() + self.bytes.as_ref().map_or(0, |bytes| bytes.len()))
+            as u64
+    }
 }
 
 impl Sort {
@@ -79,67 +90,84 @@ impl Sort {
         let length = rows.map_or(0, |rows| rows.length);
         let Range { start, end } =
             self.offset.min(length)..self.offset.saturating_add(self.limit).min(length);
-        let is_unsorted = self.by.as_ref().is_some_and(|pattern| !pattern.contains(&b'*'));
-        let keeps_order = is_unsorted && value_type != ValueType::Set;
-        let (ranks, order) = match (keeps_order, self.order) {
-            (false, _) => (0..length, Order::Ascending),
-            (true, Order::Ascending) => (start..end, self.order),
-            (true, Order::Descending) => (length - end..length - start, self.order),
-        };
+        let ranks = if self.order == Order::Ascending { start..end } else { length - end..length - start };
         let mut elements = Vec::new();
         let mut add = |element: Blob| {
-            txn.charge_reply(size_of::<Weighted>() as u64)?;
             elements.push(keep(txn, &element)?);
             Ok(ControlFlow::Continue(()))
         };
         match value_type {
-            ValueType::List => {
-                List::from_entry(txn, entry)?.tree.scan(txn, ranks, order, |at| add(at.value()?))
+            ValueType::List if self.is_unsorted() => {
+                List::from_entry(txn, entry)?.tree.scan(txn, ranks, self.order, |at| add(at.value()?))?;
             }
-            ValueType::Set => SetReader::from_entry(txn, entry)?.for_each(txn, add),
-            ValueType::SortedSet => {
-                SortedSet::from_entry(txn, entry)?.walk(txn, ranks, order, |member| add(member.name))
+            ValueType::SortedSet if self.is_unsorted() => {
+                SortedSet::from_entry(txn, entry)?.walk(txn, ranks, self.order, |member| add(member.name))?;
+            }
+            // A set has no order to keep. Redis sorts it too if the result is stored, or returned to a script.
+            ValueType::List | ValueType::Set | ValueType::SortedSet => {
+                let first = self.first_in_order(txn, end as usize)?;
+                elements.extend(first.into_iter().skip(start as usize).map(|weighted| weighted.element));
             }
             ValueType::String | ValueType::BlockString | ValueType::Hash | ValueType::Stream => {
-                Err(CommandError::WRONG_TYPE.into())
+                return Err(CommandError::WRONG_TYPE.into());
             }
-        }?;
-        if keeps_order {
-            return Ok(elements);
         }
-        // A set has no order to keep. Redis sorts it too if the result is stored, or returned to a script.
-        let weigh = |element| match is_unsorted {
-            true => Ok(Weighted { number: 0.0, bytes: None, element }),
-            false => self.weigh(txn, element),
-        };
-        let mut weighted = elements.into_iter().map(weigh).collect::<Result<Vec<_>, _>>()?;
-        // Comparisons cannot be interrupted, so they are charged in advance.
-        txn.charge_rows(length * u64::from(end.max(1).ilog2()) / 8)?;
+        Ok(elements)
+    }
+
+    fn is_unsorted(&self) -> bool {
+        self.by.as_ref().is_some_and(|pattern| !pattern.contains(&b'*'))
+    }
+
+    /// Returns the first `count` elements in the requested order. Its memory does not depend on the number of others.
+    fn first_in_order(&self, txn: &mut Txn<'_>, count: usize) -> Result<Vec<Weighted>, Failure> {
         let compare = |left: &Weighted, right: &Weighted| {
             let by_number = left.number.partial_cmp(&right.number).unwrap_or(Ordering::Equal);
             let ordering =
                 by_number.then_with(|| (&left.bytes, &left.element).cmp(&(&right.bytes, &right.element)));
             if self.order == Order::Ascending { ordering } else { ordering.reverse() }
         };
-        if (end as usize) < weighted.len() {
-            weighted.select_nth_unstable_by(end as usize, compare);
-            weighted.truncate(end as usize);
+        let (mut candidates, mut memory) = (Vec::new(), 0);
+        let mut query = PageQuery { key: self.key.clone(), cursor: None, limit: PAGE_LEN, with_state: false };
+        while let Some(page) = txn.with_scratch_memory(|txn| query.read(txn))? {
+            for item in page.items {
+                let (Item::Value(element) | Item::Scored { member: element, .. }) = item else {
+                    return Err(malformed());
+                };
+                let weighted = self.weigh(txn, element.0.into())?;
+                memory += weighted.memory();
+                txn.with_scratch_memory(|txn| txn.charge_reply(memory))?;
+                candidates.push(weighted);
+                if candidates.len() > 2 * count {
+                    candidates.select_nth_unstable_by(count, compare);
+                    memory -= candidates.drain(count..).map(|weighted| weighted.memory()).sum::<u64>();
+                }
+            }
+            query.cursor = page.cursor;
+            if query.cursor.is_none() {
+                break;
+            }
         }
-        weighted.sort_unstable_by(compare);
-        Ok(weighted.into_iter().skip(start as usize).map(|weighted| weighted.element).collect())
+        // Comparisons cannot be interrupted, so they are charged in advance.
+        txn.charge_rows(candidates.len() as u64 * u64::from(count.max(1).ilog2()) / 8)?;
+        candidates.sort_unstable_by(compare);
+        candidates.truncate(count);
+        Ok(candidates)
     }
 
     fn weigh(&self, txn: &mut Txn<'_>, element: Blob) -> Result<Weighted, Failure> {
         const NOT_A_NUMBER: CommandError =
             CommandError::new("ERR One or more scores can't be converted into double");
+        txn.budget.charge_row()?;
         let value = match &self.by {
+            Some(_) if self.is_unsorted() => None,
             Some(pattern) => self.look_up(txn, pattern, &element)?,
             None if self.alphabetic => None,
             None => Some(element.clone()),
         };
         Ok(match value {
             Some(value) if self.alphabetic => {
-                Weighted { number: 0.0, bytes: Some(keep(txn, &value)?), element }
+                Weighted { number: 0.0, bytes: Some(value.to_vec().into()), element }
             }
             Some(value) => {
                 Weighted { number: parse_double_leniently(&value).ok_or(NOT_A_NUMBER)?, bytes: None, element }

@@ -151,3 +151,19 @@ fn large_value_of_a_transaction_can_be_migrated_and_cloned() {
     let clone = env.worker_with(&master, &["--clone", "1"]);
     assert!(clone.get("/kv/%7Ba%7D3?consistency=stale").assert_status(200).body == value.as_bytes());
 }
+
+#[test]
+fn sort_with_a_limit_works_on_more_than_fits_into_a_transaction() {
+    let env = TestEnv::new();
+    let nodes = start_limited(&env);
+    let mut redis = Redis::connect(nodes[0].port).unwrap();
+    for (add, key) in [("RPUSH", "list"), ("SADD", "set")] {
+        redis.pipeline(&(0..20_000).map(|number| format!("{add} {key} {number:01000}")).collect::<Vec<_>>());
+        let expected = [19_998, 19_997].map(|number| Value::Bulk(format!("{number:01000}").into()));
+        assert!(
+            redis.query(&format!("SORT {key} ALPHA DESC LIMIT 1 2")).unwrap()
+                == Value::Array(expected.into())
+        );
+        redis.query(&format!("SORT {key} ALPHA")).unwrap().assert_error("--max-transaction-size");
+    }
+}
