@@ -801,6 +801,20 @@ fn listpack_keeps_the_same_order_as_in_redis() {
 }
 
 #[test]
+fn valid_commands_have_the_same_keys_and_flags_as_in_redis() {
+    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let mut client = servers.connect(servers.cluster.worker.port, "3");
+    for template in FAMILIES.iter().copied().flatten().flat_map(|template| [*template; 10]) {
+        for command in generate(&mut rng, &[template]) {
+            let query = [expand(&mut rng, "COMMAND GETKEYSANDFLAGS"), command.clone()].concat();
+            let [ours, theirs] = client.send(&[query, command.clone()]);
+            let is_valid = !theirs.iter().any(|reply| matches!(reply, Frame::Scalar('-', _)));
+            assert!(!is_valid || ours[0] == theirs[0], "{}: {ours:?}, not {theirs:?}", show(&command));
+        }
+    }
+}
+
+#[test]
 fn every_command_has_a_template_and_the_same_arity_as_in_redis() {
     let others = [
         KEYSPACE_COMMANDS,

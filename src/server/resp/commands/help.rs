@@ -70,10 +70,12 @@ DOCS
     Accepted for compatibility. Returns an empty reply.
 GETKEYS <command> [<arg> ...]
     Return the keys of a command.
+GETKEYSANDFLAGS <command> [<arg> ...]
+    Return the keys of a command, and how it uses them.
 INFO [<command-name> ...]
     Return details about the given commands, or about all commands.
-LIST
-    Return the names of all commands.",
+LIST [FILTERBY (MODULE <name>|ACLCAT <category>|PATTERN <pattern>)]
+    Return the names of the commands.",
     ),
     (
         "config",

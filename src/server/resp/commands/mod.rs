@@ -11,6 +11,7 @@ mod geo;
 mod hash;
 mod help;
 mod hyperloglog;
+mod introspection;
 mod key;
 mod keyspace;
 mod list;
@@ -142,30 +143,30 @@ const TRANSACTION_COMMANDS: &[Spec] = &[
     row("watch", -2, "noscript loading stale fast", ALL_KEYS, Handler::Control(Control::Watch)),
 ];
 
-/// The tables of all topics, with their titles in `docs/redis.md`.
-const TOPICS: &[(&str, &[Spec])] = &[
-    ("Strings", string::COMMANDS),
-    ("Hashes", hash::COMMANDS),
-    ("Lists", list::COMMANDS),
-    ("Sets", set::COMMANDS),
-    ("Sorted sets", sorted_set::COMMANDS),
-    ("Streams", stream::COMMANDS),
-    ("Bitmaps", bitmap::COMMANDS),
-    ("HyperLogLog", hyperloglog::COMMANDS),
-    ("Geospatial", geo::COMMANDS),
-    ("Keys and expiry", key::COMMANDS),
-    ("Keyspace", keyspace::COMMANDS),
-    ("Pub/sub", pubsub::COMMANDS),
-    ("Scripts", script::COMMANDS),
-    ("Transactions", TRANSACTION_COMMANDS),
-    ("Connection", connection::COMMANDS),
-    ("Server", server::COMMANDS),
-    ("Cluster", cluster::COMMANDS),
+/// The tables of all topics, with their titles in `docs/redis.md` and their ACL categories in Redis.
+const TOPICS: &[(&str, Option<&str>, &[Spec])] = &[
+    ("Strings", Some("string"), string::COMMANDS),
+    ("Hashes", Some("hash"), hash::COMMANDS),
+    ("Lists", Some("list"), list::COMMANDS),
+    ("Sets", Some("set"), set::COMMANDS),
+    ("Sorted sets", Some("sortedset"), sorted_set::COMMANDS),
+    ("Streams", Some("stream"), stream::COMMANDS),
+    ("Bitmaps", Some("bitmap"), bitmap::COMMANDS),
+    ("HyperLogLog", Some("hyperloglog"), hyperloglog::COMMANDS),
+    ("Geospatial", Some("geo"), geo::COMMANDS),
+    ("Keys and expiry", Some("keyspace"), key::COMMANDS),
+    ("Keyspace", Some("keyspace"), keyspace::COMMANDS),
+    ("Pub/sub", Some("pubsub"), pubsub::COMMANDS),
+    ("Scripts", Some("scripting"), script::COMMANDS),
+    ("Transactions", Some("transaction"), TRANSACTION_COMMANDS),
+    ("Connection", Some("connection"), connection::COMMANDS),
+    ("Server", None, server::COMMANDS),
+    ("Cluster", None, cluster::COMMANDS),
 ];
 
 /// All commands.
 fn all() -> impl Iterator<Item = &'static Spec> {
-    TOPICS.iter().flat_map(|(_, specs)| *specs)
+    TOPICS.iter().flat_map(|(.., specs)| *specs)
 }
 
 /// Finds a command by name, ignoring case.
@@ -250,7 +251,7 @@ mod tests {
     #[test]
     fn documented_command_table_is_current() {
         let mut table = "| Category | Commands |\n|---|---|\n".to_owned();
-        for (title, specs) in TOPICS {
+        for (title, _, specs) in TOPICS {
             let mut commands: Vec<_> = specs.iter().collect();
             commands.sort_by_key(|spec| spec.name);
             let commands: Vec<_> = commands.into_iter().map(describe).collect();

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 pub(super) const COMMANDS: &[Spec] = &[
-    session("command", -1, "loading stale", command),
+    session("command", -1, "loading stale", super::introspection::command),
     row(
         "config",
         -2,
@@ -201,57 +201,6 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
         }
     }
     Ok(Reply::Map(found))
-}
-
-fn command(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    args.check_count()?;
-    let describe = |command: Option<&Spec>| match command {
-        None => Reply::NilArray,
-        Some(Spec { name, arity, flags, keys, .. }) => Reply::Array(vec![
-            bulk(*name),
-            Reply::Integer(*arity),
-            Reply::Array(flags.split(' ').map(|flag| Reply::Status(flag.into())).collect()),
-            Reply::Integer(keys.0),
-            Reply::Integer(keys.1),
-            Reply::Integer(keys.2),
-        ]),
-    };
-    Ok(match (&args.option(1).to_ascii_lowercase()[..], args.len()) {
-        ("", _) | ("info", 2) => Reply::Array(super::all().map(|spec| describe(Some(spec))).collect()),
-        ("info", _) => Reply::Array(args.rest(2).iter().map(|name| describe(super::find(name))).collect()),
-        ("count", _) => Reply::Integer(super::all().count() as i64),
-        ("getkeys", 3..) => keys_of(&Args::new(args.rest(2), session))?,
-        ("docs", _) => Reply::Map(Vec::new()),
-        ("list", _) => Reply::Array(super::all().map(|spec| bulk(spec.name)).collect()),
-        _ => return Err(args.unknown_subcommand()),
-    })
-}
-
-/// `COMMAND GETKEYS`
-fn keys_of(args: &Args<'_>) -> CommandResult {
-    let spec = super::find(args.get(0)).ok_or(CommandError::new("ERR Invalid command specified"))?;
-    if !spec.accepts(args.len()) {
-        return Err(CommandError::new("ERR Invalid number of arguments specified for command"));
-    }
-    let invalid = |_| CommandError::new("ERR Invalid arguments specified for command");
-    let names: Vec<Reply> = match (spec.handler, spec.keys) {
-        _ if spec.name.starts_with("eval") => {
-            let count = args.integer(2).map_err(invalid)?.try_into().unwrap_or(0);
-            args.blobs(3).into_iter().take(count).map(Reply::Bytes).collect()
-        }
-        (Handler::Data(parse), _) if super::has_flag(spec.flags, "movablekeys") => {
-            parse(args).map_err(invalid)?.keys().iter().map(|key| bulk(key.name())).collect()
-        }
-        (_, (0, ..)) => return Err(CommandError::new("ERR The command has no key arguments")),
-        (_, (first, last, step)) => {
-            let last = if last < 0 { args.len() as i64 + last } else { last };
-            (first..=last)
-                .step_by(step as usize)
-                .map(|index| Reply::Bytes(args.blob(index as usize)))
-                .collect()
-        }
-    };
-    Ok(Reply::Array(names))
 }
 
 /// Returns whether the arguments of `INFO` select the section `title`.
