@@ -18,6 +18,7 @@ mod connection;
 mod encoder;
 mod errors;
 pub mod parser;
+mod pause;
 pub(super) mod sentinel;
 mod session;
 mod transaction;

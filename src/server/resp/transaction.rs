@@ -8,7 +8,7 @@ use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
 use super::parser::Arguments;
 use super::session::Session;
-use crate::access::Caller;
+use crate::access::{Caller, Role};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     Atomicity, Command, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
@@ -228,6 +228,11 @@ impl TransactionState {
         let preconditions = preconditions_of(std::mem::take(self).watched);
         let transaction = Transaction { preconditions, commands, atomicity, ..Transaction::default() };
         Some(PlainBlock { replies: ExecReplies::new(&transaction, known), transaction, bytes })
+    }
+
+    /// Returns whether a queued command may write.
+    pub(super) fn has_writes(&self) -> bool {
+        self.queue.iter().flat_map(|queue| &queue.commands).any(|(spec, _)| spec.role == Role::Write)
     }
 
     /// Returns whether a queued command changes which keys are tracked.

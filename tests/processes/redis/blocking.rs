@@ -244,3 +244,19 @@ fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
         assert!(!error.contains("but its outcome is unknown"), "{error}");
     }
 }
+
+#[test]
+fn pause_holds_writes_back_until_it_ends() {
+    let cluster = Cluster::start();
+    let [mut operator, mut patient, mut impatient] = [(); 3].map(|()| connect(&cluster.worker));
+    patient.pipeline(&["MULTI", "INCR n"]);
+    assert_eq!(operator.query("CLIENT PAUSE 600000 WRITE").unwrap(), Value::ok());
+    patient.send(b"EXEC\r\n").and(impatient.send(b"GET n\r\nINCR n\r\n")).unwrap();
+    assert_eq!(impatient.read().unwrap(), Value::Nil);
+    wait_until("both clients wait", || (blocked_clients(&cluster.worker) == 2).then_some(()));
+    drop(impatient);
+    wait_until("one has given up", || (blocked_clients(&cluster.worker) == 1).then_some(()));
+    assert_eq!(operator.pipeline(&["GET n", "CLIENT UNPAUSE"]), [Value::Nil, Value::ok()]);
+    assert_eq!(patient.read().unwrap(), Value::Array(vec![Value::Integer(1)]));
+    assert_eq!(operator.pipeline(&["CLIENT PAUSE 50", "INCR n"]), [Value::ok(), Value::Integer(2)]);
+}

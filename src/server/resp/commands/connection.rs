@@ -1,13 +1,16 @@
 //! Commands on the client's connection.
 
 use super::{Args, CommandResult, Spec, bulk, excerpt, fields, session, tracking};
+use crate::access::Role;
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
 use crate::server::resp::blocked::{self, Unblock};
 use crate::server::resp::clients;
-use crate::server::resp::errors::{SYNTAX, wrong_arity};
+use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
+use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
 use bytes::Bytes;
+use std::time::Duration;
 
 const ANONYMOUS: &str = "noscript loading stale fast no_auth";
 
@@ -160,6 +163,7 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
             };
             Reply::from_bool(blocked::unblock(session.caller()?, args.integer(2)?, how))
         }
+        ("pause", 3 | 4) | ("unpause", 2) => pause_clients(session, args)?,
         ("tracking", 3..) => tracking::configure(session, args)?,
         ("caching", 3) => tracking::override_next(session, args)?,
         ("getredir", 2) => tracking::redirection(session),
@@ -176,4 +180,23 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
         }
         _ => return Err(args.unknown_subcommand()),
     })
+}
+
+/// `CLIENT PAUSE milliseconds [WRITE | ALL]` and `CLIENT UNPAUSE`.
+fn pause_clients(session: &Session, args: &Args<'_>) -> CommandResult {
+    session.caller()?.check_role(Role::Admin).map_err(|error| from_error(&error))?;
+    let scope = match (args.len(), &args.option(3)[..]) {
+        (2, _) => {
+            pause::end();
+            return Ok(Reply::Ok);
+        }
+        (3, _) | (_, "ALL") => Scope::All,
+        (_, "WRITE") => Scope::Writes,
+        _ => return Err(CommandError::new("ERR CLIENT PAUSE mode must be WRITE or ALL")),
+    };
+    let timeout =
+        args.integer(2).map_err(|_| CommandError::new("ERR timeout is not an integer or out of range"))?;
+    let timeout = u64::try_from(timeout).map_err(|_| CommandError::new("ERR timeout is negative"))?;
+    pause::begin(scope, Duration::from_millis(timeout));
+    Ok(Reply::Ok)
 }

@@ -30,6 +30,8 @@ NO-EVICT (ON|OFF)
     Accepted for compatibility. Has no effect.
 NO-TOUCH (ON|OFF)
     Accepted for compatibility. Has no effect.
+PAUSE <milliseconds> [WRITE|ALL]
+    Hold back the commands of the Redis clients of this node.
 REPLY (ON|OFF|SKIP)
     Control whether commands on this connection get replies.
 SETINFO <option> <value>
@@ -41,7 +43,9 @@ TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT]
 TRACKINGINFO
     Return the tracking settings of this connection.
 UNBLOCK <clientid> [TIMEOUT|ERROR]
-    Unblock a blocked client that is connected to this node.",
+    Unblock a blocked client that is connected to this node.
+UNPAUSE
+    End a pause.",
     ),
     (
         "cluster",

@@ -10,9 +10,9 @@ use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
 use crate::node::Node;
 use crate::node::metrics::{peak_resident_bytes, resident_bytes};
 use crate::router::{Options, script_cache};
-use crate::server::resp::blocked;
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
+use crate::server::resp::{blocked, pause};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -267,7 +267,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
         "Clients" => format!(
             "connected_clients:{} blocked_clients:{}",
             load(&node.metrics.redis_connections),
-            blocked::count()
+            blocked::count() as u64 + load(&pause::WAITING)
         ),
         "Memory" => {
             let used = resident_bytes()

@@ -1,12 +1,17 @@
-//! Waits for a blocking command to complete while monitoring the connection.
+//! Waits for a blocking command to complete, or for a pause to end, while monitoring the connection.
 
-use super::Client;
 use super::pubsub::next_delivery;
+use super::{Client, size_of_request};
+use crate::access::Role;
 use crate::kv::{Command, CommandError, Reply};
+use crate::limits::GaugeGuard;
 use crate::router::Options;
 use crate::server::resp::blocked::{Registration, Unblock};
+use crate::server::resp::commands;
 use crate::server::resp::errors::from_error;
+use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::transaction::COMMAND_TIMEOUT;
+use bytes::Bytes;
 use std::cell::Cell;
 use std::io;
 use std::pin::pin;
@@ -26,6 +31,36 @@ enum Interruption {
 }
 
 impl Client {
+    /// Holds a request back for as long as `CLIENT PAUSE` applies to it. Fails if it must not be executed any more.
+    pub(super) async fn wait_while_paused(&mut self, arguments: &[Bytes]) -> io::Result<()> {
+        let scope = match commands::find(&arguments[0]).filter(|_| self.session.caller.is_some()) {
+            None => return Ok(()),
+            // An operator must be able to end the pause.
+            Some(spec) if spec.allows_anonymous || spec.name == "client" => return Ok(()),
+            Some(spec) if spec.role == Role::Write => Scope::Writes,
+            Some(spec) if spec.name == "exec" && self.transaction.has_writes() => Scope::Writes,
+            Some(_) => Scope::All,
+        };
+        if pause::end_of(scope).is_none() {
+            return Ok(());
+        }
+        self.execute_pipeline(true).await?;
+        self.transport.pending_request_bytes = size_of_request(arguments);
+        if !self.transport.charge_input() && !self.transport.wait_for_input_memory().await {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        self.transport.write_now().transpose()?;
+        let (_waiting, mut stopping) =
+            (GaugeGuard::new(&pause::WAITING), self.session.node.stopping.subscribe());
+        tokio::select! {
+            () = pause::wait(scope) => {}
+            () = self.transport.disconnected() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            _ = stopping.wait_for(|stopping| *stopping) => return Err(io::ErrorKind::ConnectionAborted.into()),
+        }
+        self.transport.pending_request_bytes = 0;
+        self.session.check_token_unchanged()
+    }
+
     /// Executes a blocking command, and sends the replies to earlier commands while it waits. Returns `None` if the
     /// connection should be closed without a reply.
     pub(super) async fn block(&mut self, command: Command) -> io::Result<Option<Reply>> {

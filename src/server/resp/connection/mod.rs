@@ -12,6 +12,7 @@ use super::clients::{ListedClient, id_of_connection};
 use super::commands::{self, Args, Control, Handler, Spec, excerpt};
 use super::errors::{NO_AUTH, SYNTAX, from_error, status_of, wrong_arity};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
+use super::pause;
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
@@ -262,6 +263,9 @@ impl Client {
             let is_anonymous = self.session.caller.is_none() && self.session.token.is_empty();
             match self.transport.parser.next(is_anonymous, &mut arguments) {
                 Ok(true) => {
+                    if pause::may_be_active() {
+                        Box::pin(self.wait_while_paused(&arguments)).await?;
+                    }
                     // The token may have changed while the previous request was executing.
                     if self.requests != before && self.pipeline.is_empty() {
                         self.refresh_caller();
