@@ -366,6 +366,7 @@ impl Tree {
         Ok(low)
     }
 
+    #[inline(always)]
     fn element<'a>(
         &'a self,
         store: &'a dyn PageStore,

@@ -144,7 +144,7 @@ impl<'a> Fields<'a> {
         self.0.split_off(..length)
     }
 
-    #[inline]
+    #[inline(always)]
     fn leaf_cell(mut self) -> Option<LeafCell<'a>> {
         let (key, value) = (self.bytes()?, self.bytes()?);
         let overflow = match self.number()? {
@@ -159,7 +159,7 @@ impl<'a> Fields<'a> {
         Some(LeafCell { key, value, overflow })
     }
 
-    #[inline]
+    #[inline(always)]
     fn branch_cell(mut self) -> Option<BranchCell<'a>> {
         let (total, page) = (Total { count: self.number()?, bytes: self.number()? }, self.number()?);
         Some(BranchCell {
