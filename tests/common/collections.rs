@@ -104,7 +104,14 @@ fn describe(redis: &mut Redis, key: &str) -> Vec<Value> {
         "hash" => values.extend(sorted(query("HGETALL KEY"), 2)),
         "set" => values.extend(sorted(query("SMEMBERS KEY"), 1)),
         "list" => values.extend(elements(query("LRANGE KEY 0 -1"))),
-        "zset" => values.extend(elements(query("ZRANGE KEY 0 -1 WITHSCORES"))),
+        "zset" => {
+            // Since Redis 7.2, a score is printed with as few digits as identify it.
+            for pair in elements(query("ZRANGE KEY 0 -1 WITHSCORES")).chunks(2) {
+                let Value::Bulk(score) = &pair[1] else { panic!() };
+                let score: f64 = str::from_utf8(score).unwrap().parse().unwrap();
+                values.extend([pair[0].clone(), Value::Simple(score.to_string())]);
+            }
+        }
         "stream" => {
             values.extend(fields(
                 query("XINFO STREAM KEY"),
