@@ -80,12 +80,15 @@ def collections(runner):
     fill = [("HSET", "hash", member, value) for member in members]
     fill += [("ZADD", "scores", int(member), member) for member in members]
     fill += [("RPUSH", "list", value)] * 100
+    fill += [("GEOADD", "places", int(member) % 100 / 100, int(member) // 100 / 100, member) for member in members]
+    nearest = "FROMMEMBER", number, "BYRADIUS", 4, "km", "ASC", "COUNT", 10
     for server in servers["GET"]:
         resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
     reads = {
         "HGET": ("reads", ("HGET", "hash", number), len(value)),
         "LRANGE of 100 elements": ("range-reads", ("LRANGE", "list", 0, 99), 100),
         "ZRANGEBYSCORE of 10 members": ("range-reads", ("ZRANGEBYSCORE", "scores", number, "inf", "LIMIT", 0, 10), 10),
+        "GEOSEARCH of 10 members": ("range-reads", ("GEOSEARCH", "places", *nearest), 10),
     }
     for title, (cause, command, length) in reads.items():
         runner.compare(title, cause, _same(RedisBenchmark(command, len(members) - 10, length), servers["GET"]))
@@ -96,6 +99,7 @@ def collections(runner):
         "SADD": ("SADD", f"set:{number}", number),
         "ZADD": ("ZADD", f"scores:{number}", number, number),
         "XADD": ("XADD", f"stream:{number}", "*", "field", value),
+        "PFADD": ("PFADD", f"visitors:{number}", number),
         "EVAL with one INCR": ("EVAL", "return redis.call('INCR', KEYS[1])", 1, f"n:{number}"),
     }
     for title, command in writes.items():
