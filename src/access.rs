@@ -3,10 +3,12 @@
 //! A protocol adapter authenticates a token and obtains a [`Caller`], which travels with the request to the
 //! group's leader. The leader checks the caller's permissions on every key access.
 
-use crate::api::slots::split_database;
+use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
 
 /// The role of a token. Each role includes the permissions of the previous ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -30,12 +32,46 @@ impl Role {
     }
 }
 
+/// A set of Redis databases that is not empty. Its text form is a list such as `1,2`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Databases(u16);
+
+impl Databases {
+    pub const ALL: Databases = Databases(u16::MAX);
+
+    pub fn contains(self, database: u8) -> bool {
+        database < DATABASE_COUNT && self.0 & 1 << database != 0
+    }
+
+    pub fn iter(self) -> impl Iterator<Item = u8> {
+        (0..DATABASE_COUNT).filter(move |database| self.contains(*database))
+    }
+}
+
+impl FromStr for Databases {
+    type Err = &'static str;
+
+    fn from_str(list: &str) -> Result<Databases, &'static str> {
+        list.split(',').try_fold(Databases(0), |set, number| match number.parse::<u8>() {
+            Ok(database @ ..DATABASE_COUNT) => Ok(Databases(set.0 | 1 << database)),
+            _ => Err("expected databases from 0 to 15, separated by commas"),
+        })
+    }
+}
+
+impl fmt::Display for Databases {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.iter().map(|database| database.to_string()).collect::<Vec<_>>().join(","))
+    }
+}
+
 /// The permissions of an authenticated client.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Caller {
     /// The role of the token.
     pub role: Role,
     prefix: Blob,
+    databases: Databases,
     tenant: Tenant,
 }
 
@@ -43,12 +79,41 @@ impl Caller {
     /// Returns an unrestricted caller, which represents an admin token, another node, or any client of a cluster
     /// that does not use tokens.
     pub const fn admin() -> Caller {
-        Caller { role: Role::Admin, prefix: Blob(bytes::Bytes::new()), tenant: Tenant::ADMIN }
+        Caller {
+            role: Role::Admin,
+            prefix: Blob(bytes::Bytes::new()),
+            databases: Databases::ALL,
+            tenant: Tenant::ADMIN,
+        }
     }
 
     /// Creates a caller that may access only the keys that start with `prefix`, in any database.
     pub fn new(role: Role, prefix: Blob) -> Caller {
-        Caller { role, tenant: Tenant::of(role, &prefix), prefix }
+        Caller { role, prefix, ..Caller::admin() }.in_databases(Databases::ALL)
+    }
+
+    /// Limits the caller to `databases`.
+    pub fn in_databases(self, databases: Databases) -> Caller {
+        Caller { tenant: Tenant::of(self.role, &self.prefix, databases), databases, ..self }
+    }
+
+    pub fn databases(&self) -> Databases {
+        self.databases
+    }
+
+    /// Returns whether the caller is limited neither to a prefix nor to some databases.
+    pub fn has_all_keys(&self) -> bool {
+        self.prefix.is_empty() && self.databases == Databases::ALL
+    }
+
+    /// Returns whether the caller may read every key that `other` may read.
+    pub fn covers(&self, other: &Caller) -> bool {
+        other.prefix.starts_with(&self.prefix) && other.databases.0 & !self.databases.0 == 0
+    }
+
+    /// Returns whether both callers may read exactly the same keys.
+    pub fn has_same_keys(&self, other: &Caller) -> bool {
+        self.covers(other) && other.covers(self)
     }
 
     /// Returns the key prefix that the caller is restricted to, which is empty if there is no restriction.
@@ -82,13 +147,44 @@ impl Caller {
         Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"))
     }
 
-    /// Checks that a stored key, with or without its database prefix, starts with the caller's prefix. The
-    /// empty key stands for all keys.
+    /// Checks that the caller may use `database`, or every database if it is `None`.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::Forbidden`] if the key does not start with the caller's prefix.
+    /// Returns [`ErrorCode::Forbidden`], as do the checks below.
+    pub fn check_database(&self, database: Option<u8>) -> Result<()> {
+        if self.databases == Databases::ALL
+            || database.is_some_and(|database| self.databases.contains(database))
+        {
+            return Ok(());
+        }
+        let plural = if self.databases.0.is_power_of_two() { "" } else { "s" };
+        let detail = format!("the token is restricted to database{plural} {}", self.databases);
+        let hint = match database {
+            Some(_) => "choose the database with SELECT, ?db=N or --db N, or use another token",
+            None => "use a token for all databases",
+        };
+        Err(Error::new(ErrorCode::Forbidden, detail).hint(hint))
+    }
+
+    /// Checks that the caller may use all keys of `database`, or of every database if it is `None`.
+    pub fn check_all_keys(&self, database: Option<u8>) -> Result<()> {
+        self.check_database(database).and_then(|()| self.check_prefix(b""))
+    }
+
+    /// Checks that the caller may use a stored key, or all keys that a listing with this prefix returns.
+    #[inline]
     pub fn check_key(&self, key: &[u8]) -> Result<()> {
+        if self.has_all_keys() {
+            return Ok(());
+        }
+        // The marker alone is a prefix of the keys in many databases.
+        self.check_database((key != DATABASE_MARKER).then(|| split_database(key).0))?;
+        self.check_prefix(key)
+    }
+
+    /// Checks that a stored key, with or without its database prefix, starts with the caller's prefix.
+    fn check_prefix(&self, key: &[u8]) -> Result<()> {
         if key.starts_with(&self.prefix) || split_database(key).1.starts_with(&self.prefix) {
             return Ok(());
         }
@@ -96,21 +192,25 @@ impl Caller {
         Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"))
     }
 
-    /// Narrows the prefix of a listing to the keys that the caller may read.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorCode::Forbidden`] if the caller may not read any key that starts with `prefix`.
-    pub fn narrow<'a>(&'a self, prefix: &'a [u8]) -> Result<&'a [u8]> {
-        if self.prefix.starts_with(prefix) {
-            Ok(&self.prefix)
-        } else {
-            self.check_key(prefix).map(|()| prefix)
-        }
+    /// Narrows the stored prefix of a listing to the keys that the caller may read. Fails if there are none.
+    pub fn narrow(&self, prefix: &[u8]) -> Result<Vec<u8>> {
+        let narrowed = match split_database(prefix) {
+            _ if self.prefix.starts_with(prefix) => self.prefix.to_vec(),
+            (database @ 1.., name) if self.prefix.starts_with(name) => {
+                [&database_prefix(database)[..], &self.prefix].concat()
+            }
+            _ => prefix.to_vec(),
+        };
+        self.check_key(&narrowed).map(|()| narrowed)
+    }
+
+    /// Like [`Caller::narrow`], but for a prefix of the names in `database`.
+    pub fn narrow_in(&self, database: u8, prefix: &[u8]) -> Result<Vec<u8>> {
+        self.narrow(&[&database_prefix(database)[..], prefix].concat())
     }
 }
 
-/// The unit of isolation between tokens: all tokens with the same role and prefix form one tenant.
+/// The unit of isolation between tokens: all tokens with the same role, prefix and databases form one tenant.
 ///
 /// Each tenant has its own request IDs, uploads, scripts and cursors, and its own [share](crate::limits) of a node's
 /// resources. The token file bounds the number of tenants. A tenant's ID is the same on every node and is persisted on
@@ -130,34 +230,35 @@ impl Tenant {
     /// uploads, which are cheap to create.
     pub const STREAMED: Tenant = Tenant(3);
 
-    fn of(role: Role, prefix: &[u8]) -> Tenant {
+    /// Set in the ID of every tenant with a prefix.
+    const RESTRICTED_BIT: u64 = 1 << 63;
+
+    fn of(role: Role, prefix: &[u8], databases: Databases) -> Tenant {
+        // This is 0 for a token that may use all databases.
+        let excluded = u64::from(!databases.0) << 8;
         match role {
             Role::Admin => Tenant::ADMIN,
-            Role::Write if prefix.is_empty() => Tenant::WRITERS,
-            Role::Read if prefix.is_empty() => Tenant::READERS,
+            Role::Write if prefix.is_empty() => Tenant(Tenant::WRITERS.0 | excluded),
+            Role::Read if prefix.is_empty() => Tenant(Tenant::READERS.0 | excluded),
             role => {
                 let (mut hasher, mut hash) = (blake3::Hasher::new(), [0; 8]);
                 hasher.update(&[u8::from(role == Role::Write)]).update(prefix);
                 hasher.finalize_xof().fill(&mut hash);
-                // The top bit avoids collisions with the predefined tenants.
-                Tenant(u64::from_be_bytes(hash) | 1 << 63)
+                Tenant((u64::from_be_bytes(hash) ^ excluded) | Tenant::RESTRICTED_BIT)
             }
         }
     }
 
     /// Returns the maximum number of sessions (request IDs) that one group remembers for this tenant.
     pub fn max_sessions(self) -> u64 {
-        match self {
-            Tenant::ADMIN | Tenant::WRITERS => 1 << 20,
-            _ => 1 << 16,
-        }
+        if self.0 & Tenant::RESTRICTED_BIT == 0 { 1 << 20 } else { 1 << 16 }
     }
 
     /// Returns the maximum number of unfinished uploads that this tenant may have in one group.
     pub fn max_uploads(self) -> u64 {
         match self {
             Tenant::STREAMED => u64::MAX,
-            Tenant::ADMIN | Tenant::WRITERS => 4096,
+            Tenant(id) if id & Tenant::RESTRICTED_BIT == 0 => 4096,
             _ => 1024,
         }
     }
@@ -181,6 +282,19 @@ pub fn printable(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_listing_reaches_another_database() {
+        let in_databases = |prefix: &'static str, list: &str| {
+            Caller::new(Role::Write, prefix.into()).in_databases(list.parse().unwrap())
+        };
+        let caller = in_databases("", "0,1");
+        assert!(caller.narrow(b"").is_ok() && caller.narrow_in(1, b"").is_ok());
+        assert!(caller.narrow(b"\xff\xdb").is_err() && caller.narrow_in(2, b"").is_err());
+        assert_eq!(in_databases("app/", "1").narrow_in(1, b"a").unwrap(), b"\xff\xdb\x01app/");
+        assert!(caller.covers(&in_databases("app/", "1")) && !in_databases("", "1").covers(&caller));
+        assert_ne!(in_databases("app/", "1").tenant(), in_databases("app/", "2").tenant());
+    }
 
     #[test]
     fn prefix_applies_in_every_database() {

@@ -95,6 +95,10 @@ impl Node {
         client_timeout: Duration,
     ) -> Result<AdminResponse> {
         caller.check_role(request.required_role())?;
+        // The other replies count the keys and the requests of all databases.
+        if !matches!(request, AdminRequest::Cluster | AdminRequest::Health) {
+            caller.check_database(None)?;
+        }
         let (role, deadline) = (caller.role, Instant::now() + DEFAULT_TIMEOUT);
         match (target.filter(|target| *target != self.address()), request) {
             (_, AdminRequest::BeginBackup { group }) => {
@@ -109,13 +113,17 @@ impl Node {
     }
 
     /// Sets `notify-keyspace-events` in the whole cluster. Libraries do this as they start, so the write role suffices.
+    /// A caller that is limited to some databases changes nothing, but succeeds if its events are enabled already.
     ///
     /// # Errors
     ///
     /// [`ErrorCode::Forbidden`] if the caller has a prefix or may not write, or [`ErrorCode::NoQuorum`].
     pub async fn set_notifications(self: &Arc<Self>, caller: &Caller, flags: NotifyFlags) -> Result<()> {
-        caller.check_role(Role::Write).and(caller.check_key(b""))?;
+        caller.check_role(Role::Write).and(caller.check_all_keys(caller.databases().iter().next()))?;
         self.check_routes()?;
+        if let Err(error) = caller.check_database(None) {
+            return if flags.0 & !self.view().notify_flags == 0 { Ok(()) } else { Err(error) };
+        }
         let (view, request) = (self.view(), AdminRequest::SetNotifications(flags.0));
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
         let attempts =

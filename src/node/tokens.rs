@@ -1,9 +1,9 @@
 //! Token files.
 //!
-//! Each line is `ROLE TOKEN [PREFIX]`. A long alphanumeric token on its own has the `admin` role, and a line
-//! that starts with `#` is a comment. The prefix is percent-encoded and applies in every Redis database.
+//! Each line is `ROLE TOKEN [PREFIX] [db=N,...]`. A long alphanumeric token on its own has the `admin` role, and a line
+//! that starts with `#` is a comment. The prefix is percent-encoded and applies in each of the token's databases.
 
-use crate::access::{Caller, Role};
+use crate::access::{Caller, Databases, Role};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::percent;
@@ -16,6 +16,9 @@ use std::sync::Arc;
 const MIN_TOKEN_LEN: usize = 16;
 /// Minimum length of a token on a line without a role.
 const MIN_BARE_TOKEN_LEN: usize = 32;
+
+/// Starts the field that limits a token to some databases.
+pub const DATABASES_FIELD: &str = "db=";
 
 /// The contents of a token file.
 pub struct Tokens {
@@ -38,12 +41,12 @@ impl Tokens {
         let (mut callers, mut own) = (HashMap::new(), None);
         let mut prefix_may_follow = false;
         for (number, line) in entries(text) {
-            let TokenEntry { token, role, prefix } = parse_line(line, prefix_may_follow)
+            let TokenEntry { token, role, prefix, databases } = parse_line(line, prefix_may_follow)
                 .map_err(|reason| syntax_error(format!("invalid token on line {number}: {reason}")))?;
             prefix_may_follow = role < Role::Admin && prefix.is_empty();
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
             let hash = blake3::hash(token.as_bytes());
-            let caller = Caller::new(role, Blob::from(prefix));
+            let caller = Caller::new(role, Blob::from(prefix)).in_databases(databases);
             if callers.insert(hash, caller).is_some() {
                 return Err(syntax_error(format!("duplicate token on line {number}")));
             }
@@ -120,12 +123,21 @@ struct TokenEntry<'a> {
     token: &'a str,
     role: Role,
     prefix: Vec<u8>,
+    databases: Databases,
 }
 
 /// Parses one entry, rejecting anything that could be an editing mistake that turns a guessable word into a
 /// token. `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
 fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'static str> {
-    let (role, token, prefix) = match line.split_whitespace().collect::<Vec<_>>()[..] {
+    let mut fields: Vec<&str> = line.split_whitespace().collect();
+    let list = fields.pop_if(|field| field.starts_with(DATABASES_FIELD));
+    if fields.iter().any(|field| field.starts_with(DATABASES_FIELD))
+        || list.is_some() && !matches!(fields[..], ["read" | "write", ..])
+    {
+        return Err("`db=` must be the last field of a read or write token");
+    }
+    let databases = list.map_or(Ok(Databases::ALL), |field| field[DATABASES_FIELD.len()..].parse())?;
+    let (role, token, prefix) = match fields[..] {
         ["read" | "write" | "admin"] => return Err("expected a token after the role"),
         [word]
             if word.len() < MIN_BARE_TOKEN_LEN || !word.bytes().all(|byte| byte.is_ascii_alphanumeric()) =>
@@ -149,7 +161,7 @@ fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'s
     }
     let prefix =
         percent::decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
-    Ok(TokenEntry { token, role, prefix })
+    Ok(TokenEntry { token, role, prefix, databases })
 }
 
 fn is_token(word: &str) -> bool {
@@ -160,7 +172,7 @@ fn is_token(word: &str) -> bool {
 
 fn syntax_error(detail: impl Into<String>) -> Error {
     Error::new(ErrorCode::Usage, detail)
-        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX]` or `read TOKEN [PREFIX]`")
+        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX] [db=N,...]` or the same with `read`")
 }
 
 #[cfg(test)]
@@ -187,9 +199,20 @@ pub(super) mod tests {
 
     #[test]
     fn ambiguous_lines_are_rejected_without_being_quoted() {
-        for text in
-            ["", "read", "raed xyz", "admin xyz a/", "read xyz a b", "read xyz %", "admin xyz\nread xyz"]
-        {
+        for text in [
+            "admin xyz db=1",
+            "read xyz db=16",
+            "read xyz db=",
+            "read db=1",
+            "read db=1 xyz",
+            "",
+            "read",
+            "raed xyz",
+            "admin xyz a/",
+            "read xyz a b",
+            "read xyz %",
+            "admin xyz\nread xyz",
+        ] {
             let error = Tokens::parse(text).map(drop).expect_err(text);
             assert!(!error.to_string().contains("xyz"), "{error}");
         }

@@ -126,7 +126,7 @@ impl Router {
         if !transaction.is_read_only() {
             caller.check_role(Role::Write)?;
         }
-        if !caller.prefix().is_empty() {
+        if !caller.has_all_keys() {
             transaction.keys().try_for_each(|key| caller.check_key(key))?;
         }
         transaction.check_limits(&self.request_limits(caller))

@@ -1,9 +1,11 @@
 //! `catstore token`: creates and extends token files, and issues certificates from a private CA.
 
+use crate::access::Databases;
 use crate::cmd::keys::get;
 use crate::cmd::options::arg_bytes;
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::tokens::DATABASES_FIELD;
 use crate::percent::encode;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::fs::{FileType, Mode};
@@ -19,22 +21,26 @@ const PUBLIC_MODE: u32 = 0o644;
 
 /// Arguments of `catstore token`.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("new").multiple(true))]
 pub struct Args {
     /// Token file of the cluster; created with one admin token if it does not exist
     #[arg(value_name = "FILE", default_value = "catstore-token")]
     file: PathBuf,
     /// Add a token with this role and print it in the format of a client token file
-    #[arg(long, value_name = "ROLE", value_parser = ["read", "write", "admin"])]
+    #[arg(long, value_name = "ROLE", value_parser = ["read", "write", "admin"], group = "new")]
     role: Option<String>,
     /// Restrict the new token to keys with this prefix
-    #[arg(long = "for", value_name = "PREFIX", requires = "role")]
+    #[arg(long = "for", value_name = "PREFIX", requires = "new")]
     prefix: Option<OsString>,
+    /// Restrict the new token to these Redis databases. Without --role, it gets the write role
+    #[arg(long, value_name = "N,…", group = "new")]
+    db: Option<Databases>,
     /// Write the token to a new file with mode 0600 instead of printing it
-    #[arg(short, long, value_name = "CLIENT_FILE", requires = "role")]
+    #[arg(short, long, value_name = "CLIENT_FILE", requires = "new")]
     output: Option<PathBuf>,
     /// Create or renew NAME.pem and NAME.key next to FILE for each host name or IP address. The certificates
     /// are signed by the CA in catstore-ca.pem
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "role")]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "new")]
     #[arg(value_parser = parse_host)]
     tls: Vec<String>,
     /// Add these names to every certificate: a name that all nodes share, or a wildcard such as *.db.example.com
@@ -44,13 +50,17 @@ pub struct Args {
 
 impl Args {
     /// Creates the requested tokens and certificates.
-    pub fn run(self) -> Result<()> {
+    pub fn run(mut self) -> Result<()> {
+        self.role = self.role.or(self.db.map(|_| "write".to_owned()));
         let is_admin = self.role.as_deref() == Some("admin");
         if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty() || is_admin) {
             return Err(Error::new(
                 ErrorCode::Usage,
                 "--for requires a non-empty prefix and the read or write role",
             ));
+        }
+        if is_admin && self.db.is_some() {
+            return Err(Error::new(ErrorCode::Usage, "--db requires the read or write role"));
         }
         if !self.file.exists() {
             write_file(&self.file, &format!("{}\n", new_token()?), SECRET_MODE, true)?;
@@ -67,7 +77,8 @@ impl Args {
             return output::write(format!("{}\n", path.display()).as_bytes());
         };
         let prefix = self.prefix.map(|prefix| format!(" {}", encode(arg_bytes(&prefix)).replace("%2F", "/")));
-        let line = format!("{role} {}{}\n", new_token()?, prefix.unwrap_or_default());
+        let databases = self.db.map(|list| format!(" {DATABASES_FIELD}{list}")).unwrap_or_default();
+        let line = format!("{role} {}{}{databases}\n", new_token()?, prefix.unwrap_or_default());
         // Prepare the destination first, so that a failure does not leave an unused token in the token file.
         match &self.output {
             Some(path) => {

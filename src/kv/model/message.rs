@@ -36,9 +36,15 @@ impl Message {
         size_of::<Message>() + self.channel.len() + self.payload.len()
     }
 
+    /// Returns whether a subscriber with these permissions may receive the message.
+    pub fn is_readable_by(&self, caller: &Caller) -> bool {
+        caller.has_all_keys()
+            || self.subject().starts_with(caller.prefix()) && check_database(caller, &self.channel).is_ok()
+    }
+
     /// Returns the name that must start with the prefix of a subscriber's token: that of the key if the message is a
     /// keyspace notification, and otherwise that of the channel.
-    pub fn subject(&self) -> &[u8] {
+    fn subject(&self) -> &[u8] {
         match memchr::memchr(b':', &self.channel) {
             Some(colon) if self.channel.starts_with(b"__keyspace@") => &self.channel[colon + 1..],
             Some(_) if self.channel.starts_with(b"__keyevent@") => &self.payload,
@@ -67,7 +73,14 @@ impl Message {
     }
 }
 
-/// Checks that `channel` is a valid name that starts with the caller's prefix.
+/// Checks that the caller may use the database of a channel or a pattern, if it is one for keyspace notifications.
+fn check_database(caller: &Caller, channel: &[u8]) -> Result<()> {
+    let Some(rest) = channel.strip_prefix(b"__key") else { return Ok(()) };
+    let number = rest.split(|byte| b"@_".contains(byte)).nth(1);
+    caller.check_database(number.and_then(|number| str::from_utf8(number).ok()?.parse().ok()))
+}
+
+/// Checks that `channel` is a valid name that starts with the caller's prefix, and does not concern another database.
 ///
 /// # Errors
 ///
@@ -82,5 +95,5 @@ pub fn check_channel(caller: &Caller, channel: &[u8]) -> Result<()> {
         let detail = format!("a channel name is limited to {MAX_CHANNEL_LEN} bytes");
         return Err(Error::new(ErrorCode::RequestTooLarge, detail));
     }
-    Ok(())
+    check_database(caller, channel)
 }

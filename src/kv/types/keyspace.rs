@@ -8,7 +8,7 @@ use crate::api::slots::{DATABASE_MARKER, slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::migrations::migrated_to;
-use crate::kv::model::{Failure, GroupCounts, Key, ListEntry, Page, Reply};
+use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
 use crate::kv::txn::{Txn, head, is_expired, sessions};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
@@ -25,13 +25,12 @@ const MAX_SCANNED_BYTES: usize = 16 << 20;
 /// rows per session.
 const MAX_SESSIONS_FOR_CLEAR: u64 = 50_000;
 
-/// A command that is addressed to a group. All commands except `List` and `Head` require a token that is not
-/// restricted to a key prefix.
+/// A command that is addressed to a group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum KeyspaceCommand {
     /// Replies with [`Reply::Page`].
     List(ListQuery),
-    /// Replies with [`Reply::Counts`], without reading any rows.
+    /// Replies with [`Reply::Counts`], without reading any rows. See [`visible_counts`].
     Count,
     /// Empties a database if that is possible without visiting its keys. Replies with [`Reply::Flushed`].
     Flush {
@@ -67,14 +66,18 @@ impl KeyspaceCommand {
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        if *self != Self::Head {
-            txn.caller().check_key(if let Self::List(query) = self { &query.prefix } else { &[] })?;
-        }
+        let caller = txn.caller();
+        match self {
+            Self::Head | Self::Count => Ok(()),
+            Self::List(query) => caller.check_key(&query.prefix),
+            Self::Flush { database } => caller.check_all_keys(*database),
+            Self::Clear => caller.check_all_keys(None),
+        }?;
         match self {
             Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
             Self::List(query) => list(txn, query),
             Self::Count => Ok(Reply::Counts(Box::new(GroupCounts {
-                databases: txn.database_counts(),
+                databases: visible_counts(txn),
                 slots: txn.slots().assigned_slots(),
                 migrated_to: migrated_to(txn.migrations()),
             }))),
@@ -82,6 +85,17 @@ impl KeyspaceCommand {
             Self::Clear => clear(txn),
         }
     }
+}
+
+/// Returns the number of keys in each database, or zero if the caller may not read all of them.
+pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
+    let mut counts = txn.database_counts();
+    for (database, count) in (0..).zip(&mut counts) {
+        if txn.caller().check_all_keys(Some(database)).is_err() {
+            *count = KeyCount::default();
+        }
+    }
+    counts
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
@@ -174,6 +188,8 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
     let to_remove =
         database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
     let can_clear = to_remove == total
+        // Clearing ends the watches on all databases, and would reveal that the others are empty.
+        && txn.caller().has_all_keys()
         && txn.migrations().active_id().is_none()
         && txn.counters().sessions <= MAX_SESSIONS_FOR_CLEAR
         // An upload does not record its database, so clearing the group would also discard uploads to other

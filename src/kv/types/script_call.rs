@@ -2,8 +2,8 @@
 
 use super::command::Command;
 use super::export::key_type;
-use super::keyspace::{KeyspaceCommand, ListQuery};
-use crate::api::slots::{SLOT_COUNT, database_prefix, database_slot, split_database};
+use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
+use crate::api::slots::{SLOT_COUNT, database_slot, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
@@ -49,6 +49,7 @@ impl ScriptCall {
             ScriptCall::Command(command) => execute_command(txn, &command, scope.read_only),
             ScriptCall::Reply(reply) => Ok(reply),
             ScriptCall::Select(database) => {
+                txn.caller().check_database(Some(database))?;
                 scope.database = database;
                 Ok(Reply::Ok)
             }
@@ -107,7 +108,7 @@ fn list(
     scan: &KeyScan,
     after: Option<Blob>,
 ) -> Result<(Vec<Reply>, Option<Blob>), Failure> {
-    let prefix = [&database_prefix(database)[..], txn.caller().narrow(fixed_prefix(&scan.pattern))?].concat();
+    let prefix = txn.caller().narrow_in(database, fixed_prefix(&scan.pattern))?;
     if prefix.len() > MAX_KEY_LEN {
         return Ok((Vec::new(), None));
     }
@@ -151,13 +152,13 @@ fn scan(txn: &mut Txn<'_>, database: u8, scan: &KeyScan) -> Result<Reply, Failur
 
 fn size(txn: &Txn<'_>, database: u8) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "DBSIZE")?;
-    txn.caller().check_key(b"")?;
+    txn.caller().check_all_keys(Some(database))?;
     Ok(Reply::Integer(txn.database_counts()[usize::from(database)].keys))
 }
 
 /// Appends the counts of the databases that are wholly in this group.
 fn describe_keyspace(txn: &Txn<'_>, text: &mut String) {
-    let counts = (0..).zip(txn.database_counts()).filter(|_| txn.caller().check_key(b"").is_ok());
+    let counts = (0..).zip(visible_counts(txn));
     for (database, count) in
         counts.filter(|(database, count)| count.keys > 0 && owns_database(txn, *database))
     {

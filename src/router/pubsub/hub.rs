@@ -120,7 +120,7 @@ impl Hub {
         let exact = channels.get(&message.channel).map(|set| (None, set));
         let matching =
             matching.into_iter().filter_map(|name| patterns.get(&name).map(|set| (Some(name), set)));
-        let (subject, mut copy, mut receivers) = (message.subject(), None, 0);
+        let (mut copy, mut receivers) = (None, 0);
         for (pattern, set) in exact.into_iter().chain(matching) {
             // The original is a slice of a connection's buffer, and would keep all of it alive.
             let message = copy.get_or_insert_with(|| Message {
@@ -128,7 +128,7 @@ impl Hub {
                 payload: message.payload.to_vec().into(),
                 is_sharded: message.is_sharded,
             });
-            let may_read = |mailbox: &&Arc<Mailbox>| subject.starts_with(mailbox.caller.prefix());
+            let may_read = |mailbox: &&Arc<Mailbox>| message.is_readable_by(&mailbox.caller);
             let mailboxes: Vec<&Arc<Mailbox>> = set.mailboxes.values().filter(may_read).collect();
             for mailboxes in mailboxes.chunk_by(|left, right| left.caller.tenant() == right.caller.tenant()) {
                 let memory = self

@@ -241,7 +241,7 @@ impl Router {
             TopicQuery { topic, prefix: caller.prefix().to_vec().into(), filter, tenant: caller.tenant() };
         let mut names = BTreeSet::new();
         for answer in self.broadcast(PubSubOperation::List(listing)).await {
-            names.extend(answer?.names);
+            names.extend(answer?.names.into_iter().filter(|name| check_channel(caller, name).is_ok()));
         }
         Ok(names)
     }

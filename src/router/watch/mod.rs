@@ -246,6 +246,5 @@ fn restrict(filter: Filter, caller: &Caller) -> Result<Filter> {
     if filter.exact {
         caller.check_key(&filter.prefix)?;
     }
-    // Copied, because a slice would keep the buffer of the request in memory.
-    Ok(Filter { exact: filter.exact, ..Filter::prefix(caller.narrow(&filter.prefix)?.to_vec()) })
+    Ok(Filter { exact: filter.exact, ..Filter::prefix(caller.narrow(&filter.prefix)?) })
 }

@@ -79,8 +79,7 @@ pub async fn delete(call: Call<'_>) -> Result<HttpResponse> {
 
 /// `/clear/GROUP`: removes every key of a group.
 pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
-    // Checking the empty key verifies that the caller has access to all keys.
-    call.caller.check_key(b"")?;
+    call.caller.check_all_keys(None)?;
     let group = call.index()?;
     let id = call.unconditional_request_id("remove the headers; clearing a group is unconditional")?;
     call.node.check_open()?;

@@ -142,9 +142,9 @@ impl Sender {
             }
             self.encoded = self.encode_piece().await?;
         }
-        // A token's prefix can change while the token remains valid.
+        // A token's prefix and databases can change while the token remains valid.
         let current = self.connection.with_token(|token| self.node.authenticate(token));
-        if current.is_none_or(|current| current.prefix() != self.caller.prefix()) {
+        if current.is_none_or(|current| !current.has_same_keys(&self.caller)) {
             return Ok(None);
         }
         Ok(Some(match self.encoded.len() {

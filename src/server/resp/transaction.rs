@@ -151,7 +151,7 @@ impl TransactionState {
         // As in Redis, a forbidden key is reported now, and an invalid argument only by `EXEC`.
         let caller = session.caller()?;
         if let Handler::Data(parse) = spec.handler
-            && !caller.prefix().is_empty()
+            && !caller.has_all_keys()
             && let Ok(command) = parse(&Args::new(arguments, session))
         {
             command

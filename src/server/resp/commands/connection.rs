@@ -107,7 +107,9 @@ fn reset(session: &mut Session, _: &Args<'_>) -> CommandResult {
 }
 
 fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    session.database = args.database_at(1)?;
+    let database = args.database_at(1)?;
+    session.caller()?.check_database(Some(database)).map_err(|error| from_error(&error))?;
+    session.database = database;
     Ok(Reply::Ok)
 }
 

@@ -48,7 +48,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn size(session: &Session) -> CommandResult {
     let caller = session.caller()?;
-    caller.check_key(b"").map_err(|error| from_error(&error))?;
+    caller.check_all_keys(Some(session.database)).map_err(|error| from_error(&error))?;
     let counts = session.node.router.count(caller, Options::new(DEFAULT_TIMEOUT)).await;
     Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?[usize::from(session.database)].keys))
 }
@@ -56,7 +56,7 @@ async fn size(session: &Session) -> CommandResult {
 /// `FLUSHDB`, or `FLUSHALL` if `database` is `None`.
 async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> CommandResult {
     let caller = session.caller()?;
-    caller.check_key(b"").map_err(|error| from_error(&error))?;
+    caller.check_all_keys(database).map_err(|error| from_error(&error))?;
     if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
         return Err(SYNTAX);
     }
@@ -217,10 +217,10 @@ impl<'a> KeyLister<'a> {
 
     /// Fetches up to `limit` keys that start with `prefix`.
     async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<NamePage> {
-        let stored = |key: &[u8]| [&self.database_prefix[..], key].concat().into();
         // The empty name has a stored form of its own, which is not the first.
         let position = |name: &[u8]| stored_key(self.database, name).into();
-        let (prefix, after) = (stored(self.caller.narrow(prefix)?), after.as_deref().map(position));
+        let (prefix, after) =
+            (self.caller.narrow_in(self.database, prefix)?.into(), after.as_deref().map(position));
         let query = ListQuery { prefix, after, limit, values: false };
         let (page, _) = self.node.router.list(self.caller, query, Options::new(DEFAULT_TIMEOUT)).await?;
         let name = |key: &[u8]| split_database(key).1.to_vec();

@@ -292,7 +292,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
         "Cluster" => "cluster_enabled:0".into(),
         "Keyspace" => {
             // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
-            let caller = session.caller.as_ref().filter(|caller| caller.check_key(b"").is_ok())?;
+            let caller = session.caller.as_ref().filter(|caller| !caller.is_restricted())?;
             let counts = node.router.count(caller, Options::new(INFO_TIMEOUT)).await.ok()?;
             let used = counts.iter().enumerate().filter(|(_, count)| count.keys > 0);
             used.map(|(index, count)| format!("db{index}:keys={},expires={} ", count.keys, count.expiring))

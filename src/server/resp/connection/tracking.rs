@@ -149,8 +149,9 @@ impl Client {
     ///
     /// Fails if the connection must be closed because its permissions have changed.
     pub(super) async fn deliver_invalidations(&mut self) -> io::Result<()> {
-        let prefix = self.session.caller.as_ref().map(|caller| caller.prefix());
-        if self.tracking.as_ref().is_some_and(|active| prefix != Some(active.tracker.caller().prefix())) {
+        let is_current =
+            |tracked| self.session.caller.as_ref().is_some_and(|caller| caller.has_same_keys(tracked));
+        if self.tracking.as_ref().is_some_and(|active| !is_current(active.tracker.caller())) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"));
         }
         let ((messages, _memory), resp3) = (self.listing.inbox.take(), self.session.resp3);
