@@ -4,5 +4,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    let _ = catstore::internals::server::http::parse_batch(bytes, u64::MAX);
+    let _ = catstore::internals::server::http::parse_batch(bytes, 0, u64::MAX);
 });

@@ -2,14 +2,14 @@
 //! `POST /admin/load`, with which the CLI restores and imports keys.
 
 use super::call::Call;
-use super::params::{bad_request, check_content_type, parse_ttl};
+use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
 use super::{body, respond};
 use crate::access::printable;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load;
 use crate::kv::{
-    Expected, Key, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
+    Expected, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
     check_value_size,
 };
 use crate::limits::{Reservation, blocking, pools};
@@ -33,10 +33,11 @@ pub struct ParsedBatch {
 /// Handles `POST /batch`.
 pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
-    let (options, max_value) = (call.options()?, call.node.router.max_value());
-    let (ParsedBatch { transaction, is_check }, _reservation) =
-        parse_body(&mut call, move |body| parse(body, max_value).map(|batch| (batch.is_check.len(), batch)))
-            .await?;
+    let (options, database, max_value) = (call.options()?, call.database.0, call.node.router.max_value());
+    let (ParsedBatch { transaction, is_check }, _reservation) = parse_body(&mut call, move |body| {
+        parse(body, database, max_value).map(|batch| (batch.is_check.len(), batch))
+    })
+    .await?;
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {
@@ -102,7 +103,7 @@ async fn parse_body<T: Send + 'static>(
 ///
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::ValueTooLarge`], [`ErrorCode::KeyEmpty`],
 /// [`ErrorCode::KeyTooLong`] or [`ErrorCode::CrossSlot`].
-pub fn parse(body: &[u8], max_value: u64) -> Result<ParsedBatch> {
+pub fn parse(body: &[u8], database: u8, max_value: u64) -> Result<ParsedBatch> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
         // The message can quote the whole input.
         bad_request(format!("invalid batch: {}", printable(error.to_string().as_bytes())))
@@ -118,7 +119,7 @@ pub fn parse(body: &[u8], max_value: u64) -> Result<ParsedBatch> {
     let mut batch = ParsedBatch::default();
     let slots = body.ops.into_iter().enumerate().map(|(position, operation)| {
         batch
-            .push(operation, max_value)
+            .push(operation, Namespace(database), max_value)
             .map_err(|error| error.context(&format!("operation {position} of the batch")))
     });
     let slots = slots.collect::<Result<Vec<u16>>>()?;
@@ -132,8 +133,8 @@ pub fn parse(body: &[u8], max_value: u64) -> Result<ParsedBatch> {
 
 impl ParsedBatch {
     /// Adds an operation, and returns the slot of its key.
-    fn push(&mut self, operation: BatchOp, max_value: u64) -> Result<u16> {
-        let parse_key = |key: JsonBytes| Key::from_stored(key.0.into()).map(|key| (key.slot(), key));
+    fn push(&mut self, operation: BatchOp, database: Namespace, max_value: u64) -> Result<u16> {
+        let parse_key = |key: JsonBytes| database.key(key.0).map(|key| (key.slot(), key));
         let Transaction { preconditions, commands, .. } = &mut self.transaction;
         self.is_check.push(matches!(operation, BatchOp::Check { .. }));
         match operation {
@@ -174,6 +175,7 @@ impl ParsedBatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::Key;
     use proptest::prelude::*;
 
     #[test]
@@ -183,7 +185,7 @@ mod tests {
             {"op":"put","key":"{a}2","value":{"base64":"/wA="},"ttl":"5s","content_type":"text/plain"},
             {"op":"check","key":"{a}1","version":7},
             {"op":"delete","key":"{a}3"}]}"#;
-        let ParsedBatch { transaction, is_check } = parse(body.as_bytes(), u64::MAX).unwrap();
+        let ParsedBatch { transaction, is_check } = parse(body.as_bytes(), 0, u64::MAX).unwrap();
         assert_eq!(is_check, [true, false, true, false]);
         let expected: Vec<_> = transaction.preconditions.iter().map(|check| check.expected).collect();
         assert_eq!(expected, [Expected::Absent, Expected::Version(7)]);
@@ -212,15 +214,15 @@ mod tests {
             (&too_many, ErrorCode::RequestTooLarge),
         ] {
             let body = format!(r#"{{"ops":[{operations}]}}"#);
-            assert_eq!(parse(body.as_bytes(), 4).unwrap_err().code(), code, "{operations:.80}");
+            assert_eq!(parse(body.as_bytes(), 0, 4).unwrap_err().code(), code, "{operations:.80}");
         }
     }
 
     proptest! {
         #[test]
         fn arbitrary_bodies_never_panic(body: Vec<u8>, text in r#"\{"ops":\[\{"op":"(put|delete|check)".{0,40}"#) {
-            let _ = parse(&body, u64::MAX);
-            let _ = parse(text.as_bytes(), u64::MAX);
+            let _ = parse(&body, 0, u64::MAX);
+            let _ = parse(text.as_bytes(), 0, u64::MAX);
         }
     }
 }

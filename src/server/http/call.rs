@@ -1,6 +1,6 @@
 //! An authenticated request, and accessors for the parts that several endpoints share.
 
-use super::params::{Query, bad_request, number, write_condition};
+use super::params::{Namespace, Query, bad_request, number, write_condition};
 use crate::access::Caller;
 use crate::api::Condition;
 use crate::error::{Error, ErrorCode, Result};
@@ -32,6 +32,7 @@ pub struct Call<'a> {
     /// The raw path after the endpoint's prefix.
     pub rest: &'a str,
     pub query: Query,
+    pub database: Namespace,
 }
 
 impl<'a> Call<'a> {
@@ -60,7 +61,7 @@ impl<'a> Call<'a> {
 
     /// Decodes a key from a part of the raw path, and checks that the caller may use it.
     pub fn key(&self, encoded: &str) -> Result<Key> {
-        let key = Key::from_stored(percent::decode(encoded.as_bytes())?.into())?;
+        let key = self.database.key(percent::decode(encoded.as_bytes())?)?;
         self.caller.check_key(&key).map(|()| key)
     }
 

@@ -23,8 +23,8 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         return Err(bad_request("Catstore-Request-Id is not supported when deleting by prefix")
             .hint("omit the header; a repeated request also deletes any keys written in the meantime"));
     }
-    let prefix: Blob = call.caller.narrow(&prefix)?.to_vec().into();
-    let after: Option<Blob> = call.query.bytes("after").map(Into::into);
+    let prefix: Blob = call.caller.narrow_in(call.database.0, &prefix)?.into();
+    let after: Option<Blob> = call.query.bytes("after").map(|after| call.database.stored(after).into());
     for bound in after.iter().chain([&prefix]).filter(|bound| !bound.is_empty()) {
         Key::from_stored(bound.clone())?;
     }
@@ -33,6 +33,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         return Err(bad_request(format!("limit must be between 1 and {MAX_LIMIT}")));
     }
     let deletion = PrefixDeletion { prefix, after, limit };
-    let deleted = call.node.router.delete_prefix(call.caller, deletion, call.options()?).await?;
+    let mut deleted = call.node.router.delete_prefix(call.caller, deletion, call.options()?).await?;
+    deleted.after.iter_mut().for_each(|after| call.database.strip(&mut after.0));
     Ok(respond::json(&deleted, false))
 }

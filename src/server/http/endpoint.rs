@@ -104,8 +104,8 @@ pub struct Endpoint {
     pub operation: Operation,
 }
 
-const LIST: &[&str] = &["prefix", "after", "limit", "values", "consistency"];
-const FINISH: &[&str] = &["upload", "size", "checksum", "ttl"];
+const LIST: &[&str] = &["db", "prefix", "after", "limit", "values", "consistency"];
+const FINISH: &[&str] = &["db", "upload", "size", "checksum", "ttl"];
 const READ_STATUSES: &[u16] = &[200, 206, 304, 404, 412, 416];
 const TEXT: (Shape, Shape) = (Empty, Shape::Text);
 const OBJECT: (Shape, Shape) = (Empty, Json("Object"));
@@ -118,17 +118,18 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         (Empty, Any),
     ),
-    on("GET HEAD", "/kv/{key}", &["consistency", "upload", "cursor", "limit"], Read, "get", Op::Get).doc(
-        "Get a value, a page of a collection, or the number of the next chunk of an upload",
-        READ_STATUSES,
-        (Empty, Any),
-    ),
-    on("PUT", "/kv/{key}", &["ttl", "upload", "part"], Write, "put", Op::Put).doc(
+    on("GET HEAD", "/kv/{key}", &["db", "consistency", "upload", "cursor", "limit"], Read, "get", Op::Get)
+        .doc(
+            "Get a value, a page of a collection, or the number of the next chunk of an upload",
+            READ_STATUSES,
+            (Empty, Any),
+        ),
+    on("PUT", "/kv/{key}", &["db", "ttl", "upload", "part"], Write, "put", Op::Put).doc(
         "Store a value, or one chunk of an upload",
         &[200, 201, 204, 404, 411, 412],
         (Any, Empty),
     ),
-    on("DELETE", "/kv/{key}", &["upload"], Write, "delete", Op::Delete).doc(
+    on("DELETE", "/kv/{key}", &["db", "upload"], Write, "delete", Op::Delete).doc(
         "Delete a key, or abort an upload",
         &[204, 404, 412],
         (Empty, Empty),
@@ -143,36 +144,34 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         (Empty, Json("ListPage")),
     ),
-    on("DELETE", "/kv", &["prefix", "after", "limit"], Write, "delete_prefix", Op::DeletePrefix).doc(
+    on("DELETE", "/kv", &["db", "prefix", "after", "limit"], Write, "delete_prefix", Op::DeletePrefix).doc(
         "Delete all keys with a non-empty prefix; not atomic",
         &[200],
         (Empty, Json("DeletedKeys")),
     ),
-    on("GET", "/watch", &["prefix", "key", "since", "initial", "values"], Read, "watch", Op::Watch).doc(
-        "Follow changes to keys as an endless stream of server-sent events",
-        &[200, 410],
-        (Empty, Shape::Events),
-    ),
-    on("POST", "/batch", &[], Write, "batch", Op::Batch).doc(
+    on("GET", "/watch", &["db", "prefix", "key", "since", "initial", "values"], Read, "watch", Op::Watch)
+        .doc(
+            "Follow changes to keys as an endless stream of server-sent events",
+            &[200, 410],
+            (Empty, Shape::Events),
+        ),
+    on("POST", "/batch", &["db"], Write, "batch", Op::Batch).doc(
         "Apply several operations on keys of one slot atomically",
         &[200, 412],
         (Json("Batch"), Json("BatchReply")),
     ),
-    on("GET HEAD", "/get/{key}", &["consistency", "cursor", "limit"], Read, "get", Op::ShorthandGet).doc(
-        "Get a value",
-        READ_STATUSES,
-        (Empty, Any),
-    ),
-    on("GET PUT POST", "/put/{key}/{value}", &["ttl"], Write, "put", Op::ShorthandPut).doc(
+    on("GET HEAD", "/get/{key}", &["db", "consistency", "cursor", "limit"], Read, "get", Op::ShorthandGet)
+        .doc("Get a value", READ_STATUSES, (Empty, Any)),
+    on("GET PUT POST", "/put/{key}/{value}", &["db", "ttl"], Write, "put", Op::ShorthandPut).doc(
         "Store the rest of the path as the value",
         &[200, 412],
         TEXT,
     ),
     // A worker's files may include secrets, so the write role is not enough.
-    on("GET PUT POST", "/put_file/{key}/{path}", &[], Write, "put_file", Op::ShorthandPutFile)
+    on("GET PUT POST", "/put_file/{key}/{path}", &["db"], Write, "put_file", Op::ShorthandPutFile)
         .doc("Store a file from the worker's disk", &[200, 404, 412], TEXT)
         .requires(Role::Admin),
-    on("GET DELETE POST", "/delete/{key}", &[], Write, "delete", Op::ShorthandDelete).doc(
+    on("GET DELETE POST", "/delete/{key}", &["db"], Write, "delete", Op::ShorthandDelete).doc(
         "Delete a key",
         &[200, 404, 412],
         TEXT,

@@ -176,8 +176,9 @@ impl Handler {
         if endpoint.access == Access::Read && may_be_foreign_read(request.headers(), host(request)) {
             return Ok(refuse_read(request.headers()));
         }
-        let query = endpoint.query(request.uri().query())?;
-        let call = Call { node: &self.node, request, payload, caller, rest, query };
+        let mut query = endpoint.query(request.uri().query())?;
+        let call =
+            Call { node: &self.node, request, payload, caller, rest, database: query.namespace()?, query };
         match endpoint.operation {
             Operation::Get => values::get(call).await,
             Operation::Put => Box::pin(values::put(call)).await,

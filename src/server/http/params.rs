@@ -1,7 +1,9 @@
 //! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
 
 use crate::api::Condition;
+use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Key;
 use crate::percent;
 use mime_guess::mime;
 use std::path::Path;
@@ -109,6 +111,27 @@ fn parse_etag(tag: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
+/// The Redis database that the keys of a request and of its response are relative to (`?db=N`). In database 0, they are
+/// in their stored form.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Namespace(pub u8);
+
+impl Namespace {
+    /// Returns the stored form of a name, or of a prefix of names.
+    pub fn stored(self, name: Vec<u8>) -> Vec<u8> {
+        if self.0 == 0 { name } else { [database_prefix(self.0), name].concat() }
+    }
+
+    pub fn key(self, name: Vec<u8>) -> Result<Key> {
+        Key::from_stored(self.stored(name).into())
+    }
+
+    /// Turns the stored form of a key in this database into its name.
+    pub fn strip(self, key: &mut Vec<u8>) {
+        key.drain(..database_prefix(self.0).len().min(key.len()));
+    }
+}
+
 /// The query parameters of a request. Unlike in a form, `+` is not a space, because the values include keys.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, Vec<u8>)>);
@@ -157,6 +180,14 @@ impl Query {
     /// Removes a required parameter and parses it as a number.
     pub fn required<T: std::str::FromStr>(&mut self, name: &str) -> Result<T> {
         number(&self.text(name)?.unwrap_or_default())
+    }
+
+    /// Removes the parameter `db`.
+    pub fn namespace(&mut self) -> Result<Namespace> {
+        match self.number("db")?.unwrap_or(0) {
+            database @ ..DATABASE_COUNT => Ok(Namespace(database)),
+            _ => Err(bad_request(format!("db must be between 0 and {}", DATABASE_COUNT - 1))),
+        }
     }
 
     /// Returns `true` if the request has `consistency=stale`.

@@ -67,14 +67,14 @@ async fn store(
         call.node.router.upload(call.caller, put, Some(length), body, call.options()?).await?;
     let unit = if size == 1 { "byte" } else { "bytes" };
     values::stored(&key, &reply, |version, _| {
-        respond::text(format!("{}: {size} {unit}, version {version}", printable(&key)))
+        respond::text(format!("{}: {size} {unit}, version {version}", printable(key.name())))
     })
 }
 
 /// `/delete/KEY`.
 pub async fn delete(call: Call<'_>) -> Result<HttpResponse> {
     let key = only_key(&call)?;
-    values::remove(&call, &key, || respond::text(format!("{}: deleted", printable(&key)))).await
+    values::remove(&call, &key, || respond::text(format!("{}: deleted", printable(key.name())))).await
 }
 
 /// `/clear/GROUP`: removes every key of a group.

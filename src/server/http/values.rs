@@ -252,15 +252,22 @@ pub async fn remove(
 pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
     let limit = page_limit(&mut call)?;
     let values = call.query.choice("values", ["false", "true"])?;
-    let prefix = call.caller.narrow(&call.query.bytes("prefix").unwrap_or_default())?.to_vec().into();
-    let query = ListQuery { prefix, after: call.query.bytes("after").map(Into::into), limit, values };
+    let database = call.database;
+    let prefix = call.caller.narrow_in(database.0, &call.query.bytes("prefix").unwrap_or_default())?.into();
+    let after = call.query.bytes("after").map(|after| database.stored(after).into());
+    let query = ListQuery { prefix, after, limit, values };
     for bound in query.after.iter().chain([&query.prefix]).filter(|bound| !bound.is_empty()) {
         Key::from_stored(bound.clone())?;
     }
     let stale = call.query.is_stale()?;
-    let (page, lag) = call.node.router.list(call.caller, query, call.options()?.stale(stale)).await?;
+    let (mut page, lag) = call.node.router.list(call.caller, query, call.options()?.stale(stale)).await?;
     // Serializing a full page takes milliseconds.
-    let json = blocking(move || Ok(serde_json::to_vec(&page).unwrap_or_default())).await?;
+    let serialize = move || {
+        let keys = page.keys.iter_mut().map(|listed| &mut listed.key).chain(&mut page.after);
+        keys.for_each(|key| database.strip(&mut key.0));
+        Ok(serde_json::to_vec(&page).unwrap_or_default())
+    };
+    let json = blocking(serialize).await?;
     let mut response = respond::json_bytes(json);
     if stale {
         respond::set_lag(&mut response, lag);
@@ -323,8 +330,8 @@ fn empty_success(_version: u64, created: bool) -> HttpResponse {
 /// Builds a 412 response. It includes the current version, so that the client can retry without reading the key.
 fn condition_failed(key: &Key, current: Option<u64>) -> HttpResponse {
     let detail = match current {
-        Some(version) => format!("key {} exists with version {version}", printable(key)),
-        None => format!("key {} not found", printable(key)),
+        Some(version) => format!("key {} exists with version {version}", printable(key.name())),
+        None => format!("key {} not found", printable(key.name())),
     };
     let error = Error::new(ErrorCode::ConditionFailed, detail);
     let mut response = error::respond(&error.hint("the condition failed, so nothing was written"));
@@ -335,5 +342,5 @@ fn condition_failed(key: &Key, current: Option<u64>) -> HttpResponse {
 }
 
 fn not_found(key: &Key) -> Error {
-    Error::new(ErrorCode::NotFound, format!("key {} not found", printable(key)))
+    Error::new(ErrorCode::NotFound, format!("key {} not found", printable(key.name())))
 }

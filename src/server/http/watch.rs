@@ -8,11 +8,10 @@
 //! reports the error if it persists.
 
 use super::call::Call;
-use super::params::bad_request;
+use super::params::{Namespace, bad_request};
 use crate::access::Caller;
 use crate::api::{ChangedKey, JsonBytes, WatchReset};
 use crate::error::Result;
-use crate::kv::Key;
 use crate::kv::changes::{ChangeKind, CursorKey, Event, EventKind, Filter, KeyChange};
 use crate::kv::types::export::key_type;
 use crate::limits::{Reservation, blocking, pools};
@@ -59,6 +58,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         node: Arc::clone(call.node),
         connection: Arc::clone(connection),
         caller: call.caller.clone(),
+        database: call.database,
         watcher,
         events: VecDeque::new(),
         encoded: Bytes::new(),
@@ -83,9 +83,9 @@ fn filter(call: &mut Call<'_>) -> Result<Filter> {
     match (call.query.bytes("prefix"), call.query.bytes("key")) {
         (Some(_), Some(_)) => Err(bad_request("`prefix` and `key` cannot be combined").hint("send only one")),
         (None, Some(key)) => {
-            Ok(Filter { exact: true, ..Filter::prefix(Key::from_stored(key.into())?.into_blob()) })
+            Ok(Filter { exact: true, ..Filter::prefix(call.database.key(key)?.into_blob()) })
         }
-        (prefix, None) => Ok(Filter::prefix(prefix.unwrap_or_default())),
+        (prefix, None) => Ok(Filter::prefix(call.database.stored(prefix.unwrap_or_default()))),
     }
 }
 
@@ -117,6 +117,7 @@ struct Sender {
     connection: Arc<OpenConnection>,
     /// The permissions with which the watch was started.
     caller: Caller,
+    database: Namespace,
     watcher: Watcher,
     /// The part of the current batch that has not been encoded.
     events: VecDeque<Event>,
@@ -167,14 +168,14 @@ impl Sender {
     /// Encodes the next piece, which holds either one large event or as many small events as fit.
     async fn encode_piece(&mut self) -> Result<Bytes> {
         let (mut piece, mut total, mut changes) = (Vec::new(), 0, 0);
-        let key = self.watcher.cursor_key();
+        let (key, database) = (self.watcher.cursor_key(), self.database);
         while let Some(event) = self.events.pop_front() {
             total += weight(&event);
             changes += u64::from(matches!(event.kind, EventKind::Change(_)));
             if weight(&event) > PIECE_BYTES {
-                piece = blocking(move || Ok(encode(&event, &key, piece))).await?;
+                piece = blocking(move || Ok(encode(&event, &key, database, piece))).await?;
             } else {
-                piece = encode(&event, &key, piece);
+                piece = encode(&event, &key, database, piece);
             }
             if total.max(piece.len()) >= PIECE_BYTES {
                 break;
@@ -197,11 +198,11 @@ fn weight(event: &Event) -> usize {
 }
 
 /// Appends an event to `piece`. JSON escapes line breaks, so a key or value cannot forge an event.
-fn encode(event: &Event, key: &CursorKey, mut piece: Vec<u8>) -> Vec<u8> {
+fn encode(event: &Event, key: &CursorKey, database: Namespace, mut piece: Vec<u8>) -> Vec<u8> {
     // Writing to a vector cannot fail, and the API's types always serialize.
     let _ = write!(piece, "event: {}\nid: {}\ndata: ", event.kind.name(), event.cursor.encode(key));
     let _ = match &event.kind {
-        EventKind::Change(change) => serde_json::to_writer(&mut piece, &changed_key(change)),
+        EventKind::Change(change) => serde_json::to_writer(&mut piece, &changed_key(change, database)),
         EventKind::Reset(reason) => {
             serde_json::to_writer(&mut piece, &WatchReset { reason: reason.as_str().to_owned() })
         }
@@ -214,9 +215,11 @@ fn encode(event: &Event, key: &CursorKey, mut piece: Vec<u8>) -> Vec<u8> {
     piece
 }
 
-fn changed_key(change: &KeyChange) -> ChangedKey {
+fn changed_key(change: &KeyChange, database: Namespace) -> ChangedKey {
+    let mut key = change.key.to_vec();
+    database.strip(&mut key);
     ChangedKey {
-        key: JsonBytes(change.key.to_vec()),
+        key: JsonBytes(key),
         key_type: key_type(change.value_type),
         version: change.version,
         size: matches!(change.kind, ChangeKind::Put).then_some(change.size),
