@@ -18,6 +18,7 @@ mod cluster;
 mod cmd;
 mod codec;
 mod kv;
+mod latency;
 mod limits;
 mod node;
 mod percent;

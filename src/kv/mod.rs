@@ -49,10 +49,11 @@ pub use model::number::{
     self, format_decimal, format_double, parse_double, parse_double_leniently, parse_integer,
 };
 pub use model::{
-    ChunkedValue, CommandError, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount, Keys,
-    ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS,
-    Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply, RequestLimits,
-    Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel, check_value_size, glob,
+    ChunkedValue, CommandError, Cost, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount,
+    Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_VALUE_SIZE, Message,
+    NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply,
+    RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel,
+    check_value_size, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;

@@ -4,10 +4,10 @@
 //! scripts have [dedicated threads](super::script_threads). Everything else is submitted to the replica, which
 //! evaluates it and commits its effects.
 
-use super::Router;
 use super::compile::needs_compiler;
 use super::dispatcher::result_size;
 use super::pieces::pin_snapshot;
+use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
@@ -23,6 +23,9 @@ use std::time::{Duration, Instant};
 
 /// A pipeline of read-only scripts releases its thread after running for this long.
 const SCRIPT_TURN: Duration = Duration::from_millis(10);
+
+/// The evaluation time of reads that visit no more rows than this is reported as 0, which saves reading the clock.
+const MAX_UNTIMED_ROWS: u64 = 4;
 
 /// The time at which a read takes place.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,12 +91,16 @@ impl Router {
         }
         // Shutdown waits for this gauge, and must not wait for parked requests.
         let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
-        let mut committed = replica.submit(request, deadline).await?;
+        let (before, submitted) = (replica.waited_us(), replica.submit(request, deadline).await);
+        let (mut committed, after) = (submitted?, replica.waited_us());
+        [committed.cost.fsync_us, committed.cost.replication_us] =
+            [0, 1].map(|at| (after[at] - before[at]) as u32);
         if !committed.publications.messages.is_empty() {
             let _slow = GaugeGuard::new(&self.slow_operations);
             Box::pin(self.publish_committed(&mut committed)).await;
         }
         if !response.results.is_empty() {
+            committed.cost += response.cost;
             committed.results.splice(..0, response.results);
         }
         Ok(Response { lag_ms: response.lag_ms.or(Some(0)), stop: committed.stop.or(final_stop), ..committed })
@@ -279,6 +286,7 @@ pub(super) fn read_now(replica: &Replica<Keyspace>, request: &Request) -> Option
         Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
     read(replica, &snapshot, request, &mut response, ReadBudget::Small, Clock::Current, None).ok()?;
     charge_response(request.caller.tenant(), &mut response, true).ok()?;
+    metering::charge(response.cost);
     Some(response.results).filter(|results| !results.is_empty())
 }
 
@@ -334,5 +342,8 @@ fn read(
     let elapsed_us = &|| if is_cancelled() { u64::MAX } else { started.elapsed().as_micros() as u64 };
     let progress =
         kv::read_until_cancelled(snapshot, request, response, clock, budget, (elapsed_us, cancelled));
+    if budget == ReadBudget::Small && response.cost.work.rows > MAX_UNTIMED_ROWS {
+        response.cost.evaluation_us = elapsed_us() as u32;
+    }
     progress.map_err(|error| replica.report_failure(snapshot, &error))
 }

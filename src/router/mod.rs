@@ -28,6 +28,7 @@ mod keyspace;
 mod leases;
 mod local;
 mod merge;
+mod metering;
 mod pieces;
 mod pipeline;
 mod prefetch;
@@ -48,6 +49,7 @@ pub use dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
 pub use errors::{NO_QUORUM_HINT, no_leader, no_routes};
+pub use metering::metered;
 pub use pipeline::Pipeline;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use request_ids::MAX_RETRIED_PIPELINE_LEN;

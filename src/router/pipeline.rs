@@ -12,7 +12,7 @@ use super::errors::{moved, unexpected_reply};
 use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
 use super::request_ids::RequestId;
 use super::routes::address_of;
-use super::{Options, Router};
+use super::{Options, Router, metering};
 use crate::access::{Caller, Role};
 use crate::api::ClusterView;
 use crate::error::{ErrorCode, Result};
@@ -156,6 +156,7 @@ impl Router {
             },
         };
         let AttemptResult::Executed { response, .. } = &mut result else { return (result, None) };
+        metering::charge(response.cost);
         match charge_response(tenant, response, is_read_only).map(|()| response.memory.take()) {
             Ok(reservation) => (result, reservation),
             Err(error) => (AttemptResult::Failed(error), None),
@@ -223,7 +224,9 @@ impl Pipeline<'_> {
                 let request =
                     Arc::new(Request { transactions, caller: self.request.caller.clone(), ..self.request });
                 let deadline = Instant::now() + self.options.timeout;
-                match router.execute_locally(&replica, Arc::clone(&request), deadline).await {
+                let result = router.execute_locally(&replica, Arc::clone(&request), deadline).await;
+                result.iter().for_each(|response| metering::charge(response.cost));
+                match result {
                     Ok(Response { results, memory: None, .. })
                         if results.len() == count && results_are_small(&results) =>
                     {

@@ -4,17 +4,36 @@
 //! and reorders unsynced writes.
 
 use super::{fs_util, page_cache};
+use crate::latency::{Latencies, micros};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
+use std::cell::Cell;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 /// An fsync that takes this long is logged. It is half of the shortest election timeout.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
+
+static SYNC_LATENCIES: LazyLock<Mutex<Latencies>> = LazyLock::new(Mutex::default);
+
+thread_local! {
+    static THREAD_SYNC_US: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns the durations of all fsyncs of a [`SystemDisk`] in this process.
+pub fn sync_latencies() -> Latencies {
+    SYNC_LATENCIES.lock().clone()
+}
+
+/// Returns the microseconds that the calling thread has spent in such fsyncs.
+pub fn thread_sync_us() -> u64 {
+    THREAD_SYNC_US.get()
+}
 
 /// A flat directory of files.
 pub trait Disk: Send + Sync {
@@ -91,7 +110,7 @@ impl Disk for SystemDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        log_if_slow(|| fs::File::open(&self.0)?.sync_all())
+        timed(|| fs::File::open(&self.0)?.sync_all())
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -149,15 +168,17 @@ impl DiskFile for fs::File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        log_if_slow(|| self.sync_data())
+        timed(|| self.sync_data())
     }
 }
 
-/// Runs `sync`, and logs a warning if it takes longer than [`SLOW_SYNC`].
-fn log_if_slow(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+/// Runs `sync`, records its duration, and logs a warning if it takes longer than [`SLOW_SYNC`].
+fn timed(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let started = Instant::now();
     let result = sync();
     let elapsed = started.elapsed();
+    SYNC_LATENCIES.lock().record(micros(elapsed), 1);
+    THREAD_SYNC_US.set(THREAD_SYNC_US.get() + micros(elapsed));
     if elapsed > SLOW_SYNC {
         log::warn!(
             "slow fsync: {} ms; this delays writes and can cause an election, so check the load on the disk",

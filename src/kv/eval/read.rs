@@ -85,6 +85,8 @@ pub fn read_until_cancelled(
     let reply_target = request.reply_target_bytes.min(config.strict_read.reply_bytes as usize);
     let mut reply_bytes: usize = response.results.iter().flatten().map(Outcome::size).sum();
     let (mut work_bytes, mut has_run_script, mut is_late) = (0, false, false);
+    // Only large reads are timed, because reading the clock would be a large part of a small one.
+    let mut finished_us = small.started_us();
     for transaction in request.transactions.iter().skip(response.results.len()) {
         if reply_bytes > reply_target || work_bytes > config.strict_read.work_bytes || is_late {
             response.stop = Some(Stop::Yield);
@@ -114,11 +116,14 @@ pub fn read_until_cancelled(
         reply_bytes += result.as_ref().map_or(0, Outcome::size);
         if let Some(large) = &large {
             work_bytes += large.work_bytes();
-            is_late = elapsed_us() > config.strict_read.time_us;
+            let (started_us, now_us) = (finished_us, elapsed_us());
+            response.cost.add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
+            finished_us = now_us;
+            is_late = now_us > config.strict_read.time_us;
             applied.rows_read.fetch_add(large.rows(), Ordering::Relaxed);
         }
         match response.add(result, applied) {
-            Ok(()) => {}
+            Ok(()) => response.cost.work += budget.take_work(),
             Err(Failure::Storage(error)) => return Err(error),
             Err(Failure::NeedsFullBudget) => return Ok(ReadProgress::OutOfBudget),
             Err(_) => return Ok(ReadProgress::NeedsLog),

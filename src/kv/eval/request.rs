@@ -199,6 +199,11 @@ impl Transaction {
         self.commands.iter().all(Command::is_read)
     }
 
+    /// Returns the [`Command::fingerprint`] of the first command.
+    pub fn fingerprint(&self) -> u32 {
+        self.commands.first().map_or(0, Command::fingerprint)
+    }
+
     /// Returns whether any command runs a script.
     pub fn has_script(&self) -> bool {
         self.scripts().next().is_some()

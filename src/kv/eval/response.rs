@@ -3,7 +3,7 @@
 use super::request::Transaction;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{Message, Outcome, Pin, Reply, not_owner};
+use crate::kv::model::{Cost, Message, Outcome, Pin, Reply, not_owner};
 use crate::kv::types::command::Command;
 use crate::limits::Reservation;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,7 @@ pub struct Response {
     pub stop: Option<Stop>,
     /// For stale reads, how many milliseconds the replica may lag behind its leader, if that is known.
     pub lag_ms: Option<u64>,
+    pub cost: Cost,
     /// The messages that the transactions published. They are delivered by the router on the leader's node.
     #[serde(skip)]
     pub publications: Publications,

@@ -3,7 +3,7 @@
 use super::config::Limits;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::{self, Matcher};
-use crate::kv::model::{Failure, MAX_KEY_LEN, MIN_CHANNEL_COST, Message};
+use crate::kv::model::{Failure, MAX_KEY_LEN, MIN_CHANNEL_COST, Message, Work};
 use std::cell::Cell;
 
 /// The number of rows between time checks. The time is also checked before each scan, and for each value once the
@@ -39,6 +39,10 @@ pub struct Budget<'a> {
     channel_bytes: Cell<u64>,
     message_bytes: Cell<u64>,
     match_steps: Cell<u64>,
+    /// See [`Budget::take_work`].
+    taken_rows: Cell<u64>,
+    hits: Cell<u32>,
+    misses: Cell<u32>,
 }
 
 impl<'a> Budget<'a> {
@@ -57,6 +61,9 @@ impl<'a> Budget<'a> {
             channel_bytes,
             message_bytes,
             match_steps,
+            taken_rows: Cell::new(0),
+            hits: Cell::new(0),
+            misses: Cell::new(0),
         }
     }
 
@@ -91,6 +98,22 @@ impl<'a> Budget<'a> {
     /// Returns the number of rows that were visited so far.
     pub fn rows(&self) -> u64 {
         self.rows.get()
+    }
+
+    /// Returns the reading of the clock at which the budget was created.
+    pub fn started_us(&self) -> u64 {
+        self.started_us
+    }
+
+    pub(super) fn count_lookup(&self, is_hit: bool) {
+        let counter = if is_hit { &self.hits } else { &self.misses };
+        counter.set(counter.get().wrapping_add(1));
+    }
+
+    /// Returns what was done since the last call.
+    pub fn take_work(&self) -> Work {
+        let rows = self.rows.get() - self.taken_rows.replace(self.rows.get());
+        Work { rows, hits: self.hits.take(), misses: self.misses.take() }
     }
 
     /// Returns the work so far. A step of pattern matching counts as a byte.

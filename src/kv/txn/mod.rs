@@ -119,6 +119,9 @@ pub struct Txn<'a> {
     pub may_stream: bool,
     /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
     grows: bool,
+    /// Set while lookups count as hits and misses. It holds the address of the key that was counted last, because a
+    /// command may look a key up repeatedly.
+    last_counted: Option<usize>,
     notify_flags: NotifyFlags,
 }
 
@@ -150,6 +153,7 @@ impl<'a> Txn<'a> {
             inlines_values: false,
             may_stream: false,
             grows: false,
+            last_counted: None,
             notify_flags: NotifyFlags(environment.applied.config.notify_flags.load(Ordering::Relaxed)),
         }
     }
@@ -221,6 +225,11 @@ impl<'a> Txn<'a> {
         let error =
             Error::new(ErrorCode::Internal, "a read-only command tried to write; nothing was written");
         Err(Failure::Abort(error.hint("this is a bug in catstore; please report it with the command")))
+    }
+
+    /// Sets whether the following lookups count as hits and misses.
+    pub fn count_hits(&mut self, is_on: bool) {
+        self.last_counted = is_on.then_some(0);
     }
 
     /// Returns the replica's settings.

@@ -142,6 +142,11 @@ impl Txn<'_> {
         if expired && !is_expired_at(self.logged_clock()) {
             self.environment.saw_unlogged_expiry.set(true);
         }
+        if let Some(last) = &mut self.last_counted
+            && std::mem::replace(last, key.as_ptr().addr()) != key.as_ptr().addr()
+        {
+            self.budget.count_lookup(stored.is_some() && !expired);
+        }
         Ok(KeyEntry { key, row, stored, expired })
     }
 

@@ -174,11 +174,28 @@ impl Command {
     /// Executes the command. If it fails with [`Failure::Command`], it has written nothing.
     pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
-            _ if self.is_read() => txn.without_writes(|txn| self.dispatch(txn)),
+            _ if self.is_read() => {
+                // Versions are read for `WATCH` and for tracking, not for the client.
+                txn.count_hits(!matches!(self, Command::Key(KeyCommand::Versions(_))));
+                let result = txn.without_writes(|txn| self.dispatch(txn));
+                txn.count_hits(false);
+                result
+            }
             // A script can fail in that way only before it starts. Its calls have their own savepoints.
             Command::Script(command) => command.execute(txn),
             _ => txn.with_savepoint(|txn| self.dispatch(txn)),
         }
+    }
+
+    /// Returns a checksum that tells this command from most others in its pipeline, on any node.
+    pub fn fingerprint(&self) -> u32 {
+        let (mut start, mut hasher) = ([0; 256], crc32fast::Hasher::new());
+        // The encoding of a long command ends where the buffer is full.
+        let _ = postcard::to_slice(self, &mut start);
+        hasher.update(&start);
+        self.script().inspect(|script| hasher.update(script.digest().as_bytes()));
+        self.keys().first().inspect(|key| hasher.update(key));
+        hasher.finalize()
     }
 
     fn dispatch(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -107,6 +107,9 @@ pub struct Shared<M: StateMachine> {
     /// The most recent digests, with the IDs of the instructions that requested them.
     pub digests: Mutex<VecDeque<(u64, Digest)>>,
     pub watchdog: Watchdog,
+    /// See [`super::handle::Replica::waited_us`].
+    pub fsync_us: AtomicU64,
+    pub replication_us: AtomicU64,
 }
 
 impl<M: StateMachine> Shared<M> {
@@ -132,6 +135,8 @@ impl<M: StateMachine> Shared<M> {
             transfer: Mutex::default(),
             digests: Mutex::default(),
             watchdog: Watchdog::new(),
+            fsync_us: AtomicU64::default(),
+            replication_us: AtomicU64::default(),
         }
     }
 

@@ -264,6 +264,14 @@ impl<'a> Batch<'a> {
         }
     }
 
+    fn is_full_at(&self, elapsed_us: u64) -> bool {
+        let config = &self.environment.applied.config;
+        self.sealed
+            || self.overlay.committed_bytes() >= config.batch_bytes
+            || self.work_bytes >= config.batch_work_bytes
+            || elapsed_us >= config.batch_time_us
+    }
+
     /// Prepares for a request with `effort`. Returns the response if the request has to wait.
     fn begin_request(&mut self, effort: Effort) -> Option<Response> {
         self.is_long = effort == Effort::Long;
@@ -293,13 +301,14 @@ impl<'a> Batch<'a> {
         let mut response =
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
         let (mut reply_bytes, mut channel_bytes, mut memory) = (0, 0, None);
+        let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
         for transaction in &request.transactions {
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
             let is_first = response.results.is_empty();
             let has_capacity = if is_first {
                 self.overlay.committed_bytes() < config.batch_bytes || !self.has_effects
             } else {
-                !self.is_full()
+                !self.is_full_at(now_us)
             };
             let is_response_full = reply_bytes > reply_target || channel_bytes >= MAX_CHANNEL_BYTES;
             if self.sealed || !has_capacity || is_response_full || (exclusive && self.has_effects) {
@@ -307,13 +316,12 @@ impl<'a> Batch<'a> {
                 break;
             }
             self.memory = memory;
-            let result = match &light {
-                _ if execute::is_internal(transaction) => {
-                    self.evaluate_transaction(request, transaction, &Budget::internal())
-                }
-                Some(light) => self.evaluate_transaction(request, transaction, light),
-                None => self.evaluate_transaction(request, transaction, &self.budget_for(request, effort)),
+            let budget = match &light {
+                _ if execute::is_internal(transaction) => &Budget::internal(),
+                Some(light) => light,
+                None => &self.budget_for(request, effort),
             };
+            let result = self.evaluate_transaction(request, transaction, budget);
             self.sealed = self.is_long || exclusive && self.has_effects;
             reply_bytes += result.as_ref().map_or(0, Outcome::size);
             if result.is_ok() && !self.messages.is_empty() {
@@ -326,8 +334,14 @@ impl<'a> Batch<'a> {
             if let Some(callers) = &mut callers {
                 self.wake_signaled(callers);
             }
+            let started_us = std::mem::replace(&mut now_us, (self.elapsed_us)());
             match response.add(result, applied) {
-                Ok(()) => {}
+                Ok(()) => {
+                    response.cost.work += budget.take_work();
+                    response
+                        .cost
+                        .add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
+                }
                 Err(Failure::Storage(error)) => {
                     response.stop = Some(Stop::Retry(error.clone()));
                     (self.storage_failure, self.sealed) = (Some(error), true);
@@ -376,11 +390,7 @@ impl Evaluator<Keyspace> for Batch<'_> {
     }
 
     fn is_full(&self) -> bool {
-        let config = &self.environment.applied.config;
-        self.sealed
-            || self.overlay.committed_bytes() >= config.batch_bytes
-            || self.work_bytes >= config.batch_work_bytes
-            || (self.elapsed_us)() >= config.batch_time_us
+        self.is_full_at((self.elapsed_us)())
     }
 
     fn finish(mut self) -> Result<Proposal> {

@@ -13,6 +13,7 @@ use super::transport::{self, PeerTransport};
 use crate::clock::{now_ms, wall_clock_ms};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
+use crate::latency::micros;
 use crate::replica::machine::{Snapshot, StateMachine, Ticket};
 use crate::replica::raft::core::{ELECTION_TICKS, Status, TICK_MS};
 use crate::replica::raft::envelope;
@@ -21,6 +22,7 @@ use crate::replica::raft::outputs::{MemberHost, Outputs};
 use crate::replica::raft::queue::overloaded;
 use crate::replica::raft::space::DiskAdmission;
 use crate::store::data_dir::FreeSpace;
+use crate::store::disk::thread_sync_us;
 use crate::store::gc::Relocation;
 use crate::store::log::RaftLog;
 use crate::store::state::Generations;
@@ -256,7 +258,12 @@ where
             true => Duration::ZERO,
             false => deadline.saturating_duration_since(Instant::now()).min(max_wait),
         };
+        let core = self.member.core();
+        let awaits_followers = (core.is_leader() && core.commit() < core.last_index()).then(Instant::now);
         let mut next = self.jobs.recv_timeout(timeout).ok();
+        if let Some(since) = awaits_followers {
+            self.inbox.shared.replication_us.fetch_add(micros(since.elapsed()), Ordering::Relaxed);
+        }
         let (mut handled, mut close) = (0, None);
         while let Some(job) = next {
             if let Job::Close(sender) = job {
@@ -379,6 +386,7 @@ where
         if evaluation + rest >= SLOW_STEP_MS {
             log::warn!("slow step: {evaluation} ms to evaluate, {rest} ms to sync the log and apply entries");
         }
+        shared.fsync_us.store(thread_sync_us(), Ordering::Relaxed);
         shared.watchdog.step_completed(self.member.core().log().sync_count());
         if !outputs.responses.is_empty() {
             let arrived = shared.submissions.lock().requests.len();

@@ -192,6 +192,11 @@ impl<M: StateMachine> Replica<M> {
         (remaining > 0).then(|| Instant::now() + Duration::from_millis(remaining))
     }
 
+    /// Returns the total time for which the replica thread has waited for fsyncs, and for followers to confirm entries.
+    pub fn waited_us(&self) -> [u64; 2] {
+        [&self.shared.fsync_us, &self.shared.replication_us].map(|total| total.load(Ordering::Relaxed))
+    }
+
     fn wait_for_write(&self, mut receiver: Responded<M>, mut deadline: Instant) -> Result<M::Response> {
         loop {
             let received = block_until(&mut receiver, deadline);
