@@ -7,7 +7,7 @@ use super::request::{Request, Transaction};
 use super::request_ids::{self, Lookup};
 use super::response::{Response, Stop};
 use super::{blocking, execute};
-use crate::access::Role;
+use crate::access::{Role, printable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
@@ -25,6 +25,8 @@ use std::borrow::Cow;
 
 /// An entry is allocated with the size of the previous one, up to this many bytes.
 const MAX_PREALLOCATED_BYTES: usize = 256 << 10;
+/// A long transaction is logged if it takes this many microseconds.
+const LOGGED_EVALUATION_US: u64 = 1_000_000;
 
 /// The transactions that are being evaluated into one log entry. Each sees the effects of the earlier ones.
 pub struct Batch<'a> {
@@ -205,6 +207,20 @@ fn suits_a_snapshot(transaction: &Transaction) -> bool {
         && transaction.wait.is_none()
 }
 
+/// Leaves a trace on the leader, because the client may have given up before the cost was known.
+fn log_long_transaction(transaction: &Transaction, time_us: u64, has_succeeded: bool) {
+    let script = transaction.scripts().next().map(|script| format!("script {}", script.digest()));
+    let key = transaction.keys().next();
+    let key = key.map(|key| format!(" on key {} of database {}", printable(key.name()), key.database()));
+    log::warn!(
+        "{}{} held up other writes for {} ms{}",
+        script.as_deref().unwrap_or("a transaction"),
+        key.unwrap_or_default(),
+        time_us / 1000,
+        if has_succeeded { "" } else { ", and failed" }
+    );
+}
+
 fn too_expensive_for_a_reader() -> Error {
     Error::new(
         ErrorCode::Overloaded,
@@ -335,6 +351,9 @@ impl<'a> Batch<'a> {
                 self.wake_signaled(callers);
             }
             let started_us = std::mem::replace(&mut now_us, (self.elapsed_us)());
+            if (LOGGED_EVALUATION_US..u64::MAX).contains(&now_us) && self.is_long {
+                log_long_transaction(transaction, now_us, result.is_ok());
+            }
             match response.add(result, applied) {
                 Ok(()) => {
                     response.cost.work += budget.take_work();
