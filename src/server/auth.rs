@@ -1,12 +1,15 @@
-//! Authentication for the client protocols.
+//! Authentication and auditing for the client protocols.
 
 use super::admission::OpenConnection;
 use crate::access::Caller;
+use crate::audit;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use sha1::{Digest as _, Sha1};
 use std::borrow::Cow;
+use std::fmt::Display;
 
 /// Authenticates `connection` with `token`, and logs a failed login for `protocol` if the token is invalid. Does
 /// not acquire a connection slot.
@@ -42,6 +45,26 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
         Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
             .hint("use a token from the node's token file")
     })
+}
+
+/// Runs `action`, after writing an audit line that names the token, the address and `what`. A failure gets a second line.
+pub async fn audited<T>(
+    node: &Node,
+    connection: &OpenConnection,
+    what: impl Display,
+    action: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let token = connection.with_token(|token| match node.authenticate(token) {
+        _ if node.tokens.is_none() => "a client".to_owned(),
+        caller => {
+            let fingerprint: String =
+                Sha1::digest(token)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+            format!("{} token {fingerprint}", caller.map_or("revoked", |caller| caller.role.as_str()))
+        }
+    });
+    let who = format!("{token} from {}", connection.address);
+    audit::record(&who, &what);
+    action.await.inspect_err(|error| audit::record(&who, format_args!("{what} failed: {}", error.detail())))
 }
 
 /// Extracts a bearer token, or the password of the Basic scheme that browsers use.

@@ -7,6 +7,7 @@
 use super::recovery::check_with_workers;
 use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
 use crate::api::NodeEntry;
+use crate::audit;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::planning;
 use crate::cluster::topology::{Settings, TopologyCommand, TopologyReply};
@@ -25,6 +26,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+/// The author of the changes that no client has asked for, in the audit trail.
+const MASTERS: &str = "the masters";
 /// How often the applied topology is loaded.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often all other work is done.
@@ -191,7 +194,7 @@ impl ControlLoop {
                 Ok(TopologyReply::Rejected { detail, .. }) => {
                     log::debug!("{command:?} no longer applies: {detail}")
                 }
-                Ok(_) => log::info!("{}", describe(command)),
+                Ok(_) => audit::record(MASTERS, describe(command)),
                 // The next round plans the command again if it is still needed.
                 Err(error) => log::debug!("cannot apply {command:?}: {error}"),
             }
@@ -213,6 +216,7 @@ impl ControlLoop {
         };
         if !self.settings_applied && desired != current {
             self.submit(master, replica, TopologyCommand::UpdateSettings(desired))?;
+            audit::record("the command line of this master", format_args!("{desired:?}"));
         }
         self.settings_applied = true;
         Ok(())
@@ -235,7 +239,9 @@ impl ControlLoop {
         let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         let commands: Vec<_> = workers.chain(masters).collect();
-        commands.iter().for_each(|command| log::warn!("{}", describe(command)));
+        commands
+            .iter()
+            .for_each(|command| log::warn!(target: audit::TARGET, "{MASTERS}: {}", describe(command)));
         self.submit_all(master, replica, &commands).into_iter().try_for_each(|reply| reply.map(drop))
     }
 

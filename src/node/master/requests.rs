@@ -8,6 +8,7 @@ use super::{Master, rejection_error};
 use crate::api::{
     DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, WorkerReport,
 };
+use crate::audit;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
 use crate::cluster::planning;
 use crate::cluster::topology::{
@@ -130,7 +131,8 @@ pub async fn register(
             if !is_master {
                 master.record_heartbeat(index, run_id, None);
             }
-            log::info!("{} {index} registered from {address}", if is_master { "master" } else { "worker" });
+            let kind = if is_master { "master" } else { "worker" };
+            audit::record("a node", format_args!("{kind} {index} registered from {address}"));
             let topology = Topology::clone(&master.topology());
             Ok(RegisterReply { index, group, note, slots, bootstrap, incarnation, topology })
         }

@@ -12,6 +12,7 @@ use crate::system::random_u64;
 use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, CONTENT_SECURITY_POLICY, HeaderName};
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 /// `Catstore-Node`: the address of the node that a request targets. A client that cannot reach that node, for
 /// example behind a mapped port, sends the request to another node, which relays it.
@@ -42,7 +43,32 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         }
         AdminOperation::EndBackup => AdminRequest::EndBackup { id: number(call.rest)? },
     };
-    send(&call, request).await
+    match describe_change(&request) {
+        Some(what) => call.audited(what, send(&call, request)).await,
+        None => send(&call, request).await,
+    }
+}
+
+/// Returns the text of the audit line, if `request` needs one.
+fn describe_change(request: &AdminRequest) -> Option<String> {
+    match request {
+        AdminRequest::Close { index: Some(index) } => Some(format!("close worker {index}")),
+        AdminRequest::Close { index: None } => Some("close a master".to_owned()),
+        AdminRequest::Promote(options) => Some(format!("promote {}", json!(options))),
+        AdminRequest::Rebalance(options) => Some(format!("rebalance {}", json!(options))),
+        AdminRequest::Drain(options) => Some(format!("drain {}", json!(options))),
+        AdminRequest::BeginBackup { group } => Some(format!("back up group {group}")),
+        AdminRequest::WorkerStatus { .. }
+        | AdminRequest::MasterStatus
+        | AdminRequest::Cluster
+        | AdminRequest::Health
+        | AdminRequest::Metrics
+        | AdminRequest::StartVerification { .. }
+        | AdminRequest::VerificationStatus { .. }
+        | AdminRequest::SetNotifications(_)
+        | AdminRequest::ReadBackup { .. }
+        | AdminRequest::EndBackup { .. } => None,
+    }
 }
 
 async fn read_json<T: DeserializeOwned>(call: &mut Call<'_>) -> Result<T> {

@@ -8,6 +8,8 @@ use crate::kv::Key;
 use crate::node::Node;
 use crate::percent;
 use crate::router::{DEFAULT_TIMEOUT, Options};
+use crate::server::admission::OpenConnection;
+use crate::server::auth;
 use actix_web::HttpRequest;
 use actix_web::dev::Payload;
 use actix_web::http::header::{
@@ -39,6 +41,15 @@ impl<'a> Call<'a> {
     /// Returns the first value of a request header.
     pub fn header(&self, name: HeaderName) -> Option<&'a [u8]> {
         header(self.request, name)
+    }
+
+    pub fn connection(&self) -> &'a Arc<OpenConnection> {
+        self.request.conn_data().expect("set by on_connect")
+    }
+
+    /// See [`auth::audited`].
+    pub async fn audited<T>(&self, what: String, action: impl Future<Output = Result<T>>) -> Result<T> {
+        auth::audited(self.node, self.connection(), what, action).await
     }
 
     /// Returns the routing options. The timeout starts when the router is called, so it excludes reading the body.

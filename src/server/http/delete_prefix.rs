@@ -3,6 +3,8 @@
 use super::call::Call;
 use super::params::bad_request;
 use super::respond;
+use crate::access::printable;
+use crate::api::slots::split_database;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::Key;
@@ -32,8 +34,12 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     if limit.is_some_and(|limit| !(1..=MAX_LIMIT).contains(&limit)) {
         return Err(bad_request(format!("limit must be between 1 and {MAX_LIMIT}")));
     }
+    let ((database, name), verb) =
+        (split_database(&prefix), if after.is_some() { "continue to delete" } else { "delete" });
+    let what = format!("{verb} the keys of database {database} with the prefix {}", printable(name));
     let deletion = PrefixDeletion { prefix, after, limit };
-    let mut deleted = call.node.router.delete_prefix(call.caller, deletion, call.options()?).await?;
+    let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);
+    let mut deleted = call.audited(what, delete).await?;
     deleted.after.iter_mut().for_each(|after| call.database.strip(&mut after.0));
     Ok(respond::json(&deleted, false))
 }

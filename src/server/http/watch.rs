@@ -52,7 +52,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         values: call.query.choice("values", ["false", "true"])?,
     };
     let watcher = call.node.router.watch(call.caller, options, call.options()?.timeout).await?;
-    let connection: &Arc<OpenConnection> = call.request.conn_data().expect("set by on_connect");
+    let connection = call.connection();
     let read_ahead: &Arc<ReadAhead> = call.request.conn_data().expect("set by on_connect");
     let sender = Box::new(Sender {
         node: Arc::clone(call.node),

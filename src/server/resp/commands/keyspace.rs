@@ -9,6 +9,7 @@ use crate::kv::{CommandError, KeyScan, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::{blocking, pools};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options};
+use crate::server::auth::audited;
 use crate::server::resp::errors::{SYNTAX, from_error};
 use crate::server::resp::session::Session;
 use crate::system::random_u64;
@@ -60,7 +61,9 @@ async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> Comm
     if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
         return Err(SYNTAX);
     }
-    let flushed = session.node.router.flush(caller, database, Options::new(DEFAULT_TIMEOUT)).await;
+    let what = database.map_or("FLUSHALL".to_owned(), |database| format!("FLUSHDB of database {database}"));
+    let flush = session.node.router.flush(caller, database, Options::new(DEFAULT_TIMEOUT));
+    let flushed = audited(&session.node, &session.connection, what, flush).await;
     flushed.map(|()| Reply::Ok).map_err(|error| from_error(&error))
 }
 
