@@ -106,6 +106,8 @@ pub enum ErrorCode {
     Io,
     /// A watch cannot be continued from its cursor. The watcher must list the keys again.
     CursorExpired,
+    /// `catstore status --check` has found the cluster available, but a voter down.
+    Degraded,
 }
 
 /// Whether and where a failed request can be retried.
@@ -123,7 +125,7 @@ pub enum RetryAdvice {
 
 impl ErrorCode {
     /// All error codes, in declaration order.
-    pub const ALL: [ErrorCode; 43] = [
+    pub const ALL: [ErrorCode; 44] = [
         ErrorCode::NotFound,
         ErrorCode::ConditionFailed,
         ErrorCode::BadRequest,
@@ -167,6 +169,7 @@ impl ErrorCode {
         ErrorCode::Usage,
         ErrorCode::Io,
         ErrorCode::CursorExpired,
+        ErrorCode::Degraded,
     ];
 
     /// Returns the code as it appears on the wire, such as `"not_found"`.
@@ -212,6 +215,7 @@ impl ErrorCode {
             ErrorCode::DataDirInUse => "data_dir_in_use",
             ErrorCode::ClusterMismatch => "cluster_mismatch",
             ErrorCode::Unreachable => "unreachable",
+            ErrorCode::Degraded => "degraded",
             ErrorCode::Usage => "usage",
             ErrorCode::Io => "io",
             ErrorCode::CursorExpired => "cursor_expired",

@@ -1,8 +1,48 @@
 //! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
 use super::reports::{confirmed_leader, latest_config_report};
-use crate::api::{GroupStatus, GroupView, Location, WorkerReport, WorkerStatus};
+use crate::api::{GroupStatus, GroupView, Location, MasterStatus, WorkerReport, WorkerStatus};
 use std::collections::BTreeSet;
+
+/// Returns the report of a worker that is alive and has a replica.
+fn serving(status: &MasterStatus, index: u32) -> Option<&WorkerReport> {
+    worker(status, index)?.live_report().filter(|report| report.has_replica())
+}
+
+fn worker(status: &MasterStatus, index: u32) -> Option<&WorkerStatus> {
+    status.workers.get(status.workers.binary_search_by_key(&index, |worker| worker.index).ok()?)
+}
+
+/// Returns whether the group's leader and a quorum of its voters are serving, according to their heartbeats.
+pub fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
+    let has_quorum =
+        |voters: &[u32]| voters.iter().filter_map(|index| serving(status, *index)).count() > voters.len() / 2;
+    // A joint configuration needs a quorum of the outgoing voters as well.
+    group.leader.and_then(|leader| serving(status, leader)).is_some_and(|leader| {
+        has_quorum(&group.voters)
+            && (leader.outgoing_voters.is_empty() || has_quorum(&leader.outgoing_voters))
+    })
+}
+
+/// Returns the voters of `group` that are not known to be serving.
+pub fn missing_voters(status: &MasterStatus, group: &GroupStatus) -> Vec<u32> {
+    group.voters.iter().copied().filter(|index| serving(status, *index).is_none()).collect()
+}
+
+/// Counts the groups that own slots by their state.
+pub fn count_groups(status: &MasterStatus) -> [(&'static str, u64); 4] {
+    let [mut healthy, mut degraded, mut unavailable, mut unknown] = [0; 4];
+    for group in status.groups.iter().filter(|group| group.slots > 0) {
+        let is_unknown = |index: &u32| worker(status, *index).is_some_and(|worker| worker.alive.is_none());
+        *match is_available(status, group) {
+            true if missing_voters(status, group).is_empty() => &mut healthy,
+            _ if group.members.iter().any(is_unknown) => &mut unknown,
+            true => &mut degraded,
+            false => &mut unavailable,
+        } += 1;
+    }
+    [("healthy", healthy), ("degraded", degraded), ("unavailable", unavailable), ("unknown", unknown)]
+}
 
 /// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index.
 pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {

@@ -104,6 +104,7 @@ fn exit_code(code: ErrorCode) -> u8 {
         | ErrorCode::DataDirInUse
         | ErrorCode::ClusterMismatch => 5,
         ErrorCode::UnknownOutcome => 6,
+        ErrorCode::Degraded => 7,
     }
 }
 
@@ -114,7 +115,7 @@ mod tests {
     #[test]
     fn every_error_code_maps_to_a_failure_exit_code() {
         for code in ErrorCode::ALL {
-            assert!((1..=6).contains(&exit_code(code)), "{code:?}");
+            assert!((1..=7).contains(&exit_code(code)), "{code:?}");
         }
         assert_eq!(exit_code(ErrorCode::NotFound), 1);
         assert_eq!(exit_code(ErrorCode::ValueTooLarge), 4);

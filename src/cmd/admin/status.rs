@@ -4,7 +4,7 @@
 use crate::api::{GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::cluster::overview::describe_critical_domains;
+use crate::cluster::overview::{describe_critical_domains, is_available, missing_voters};
 use crate::cluster::topology::DEFAULT_GROUP;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
@@ -27,7 +27,8 @@ pub struct Args {
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
-    /// Exit with status 3 unless every group that owns slots is known to be available, or if there are no workers
+    /// Exit with status 3 unless every group that owns slots is known to be available, and otherwise with 7 if a voter
+    /// is down
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     #[command(flatten)]
@@ -53,7 +54,11 @@ impl Args {
                 output::write(render(&status).as_bytes())
             };
             // A failed check takes precedence over a broken pipe, which exits with status 0.
-            return if self.check { check_availability(&status).and(written) } else { written };
+            return if self.check {
+                check_availability(&status).and(check_redundancy(&status)).and(written)
+            } else {
+                written
+            };
         }
         loop {
             // Keep watching through errors, so that the user sees the cluster recover.
@@ -96,19 +101,23 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     Err(Error::new(ErrorCode::NoQuorum, detail))
 }
 
-/// Returns true if the group's leader and a quorum of its voters are serving, according to their heartbeats.
-fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
-    let serving = |index: u32| {
-        let worker = status.workers.iter().find(|worker| worker.index == index)?;
-        worker.live_report().filter(|report| report.has_replica())
+/// Fails if a voter of a group or of the masters is not serving.
+fn check_redundancy(status: &MasterStatus) -> Result<()> {
+    let groups = status.groups.iter().filter(|group| group.slots > 0);
+    let workers =
+        groups.flat_map(|group| missing_voters(status, group)).map(|index| format!("worker {index}"));
+    let is_open = |index: u32| {
+        status.masters.iter().any(|master| master.index == index && master.state.as_deref() == Some("open"))
     };
-    let has_quorum =
-        |voters: &[u32]| voters.iter().filter_map(|index| serving(*index)).count() > voters.len() / 2;
-    // A joint configuration needs a quorum of the outgoing voters as well.
-    group.leader.and_then(serving).is_some_and(|leader| {
-        has_quorum(&group.voters)
-            && (leader.outgoing_voters.is_empty() || has_quorum(&leader.outgoing_voters))
-    })
+    let masters =
+        status.voters.iter().filter(|index| !is_open(**index)).map(|index| format!("master {index}"));
+    let missing: Vec<String> = workers.chain(masters).collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let detail =
+        format!("the cluster is available, but these voters are not serving: {}", missing.join(", "));
+    Err(Error::new(ErrorCode::Degraded, detail).hint("restart or replace them"))
 }
 
 /// Queries all masters concurrently and returns the leader's status, or the one with the highest epoch if
