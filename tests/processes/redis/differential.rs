@@ -283,7 +283,10 @@ const BEGIN_COMMANDS: &[&str] = &["MULTI"];
 const FLUSH_COMMANDS: &[&str] = &["FLUSHDB|FLUSHALL ?SYNC|ASYNC"];
 /// The commands that have no template, and why.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY ROLE WAIT", "the reply describes the server"),
+    (
+        "CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY MONITOR ROLE SLOWLOG WAIT",
+        "the reply describes the server",
+    ),
     ("AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
     ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
     ("DELEX", "Redis 7.0 does not have it"),
