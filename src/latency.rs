@@ -35,12 +35,11 @@ impl Latencies {
         self.total_us += other.total_us;
     }
 
-    /// Returns what was recorded since `earlier` was copied, or everything if there has been a reset in between.
+    /// Returns what was recorded since `earlier` was copied.
     pub fn since(&self, earlier: &Latencies) -> Latencies {
-        let mut histogram = self.histogram.clone();
-        match (histogram.subtract(&earlier.histogram), self.total_us.checked_sub(earlier.total_us)) {
-            (Ok(()), Some(total_us)) => Latencies { histogram, total_us },
-            _ => self.clone(),
+        Latencies {
+            histogram: self.histogram.clone() - &earlier.histogram,
+            total_us: self.total_us - earlier.total_us,
         }
     }
 

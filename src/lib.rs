@@ -13,6 +13,7 @@
 #![cfg_attr(not(feature = "internals"), allow(unused_imports))]
 
 mod access;
+mod activity;
 mod audit;
 mod clock;
 mod cluster;

@@ -12,10 +12,11 @@ use std::path::Path;
 /// The layers from top to bottom, and the other modules that each may use.
 const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["main"]),
-    ("cmd", &["transfer", "client", "server", "node", "kv", "store"]),
+    ("cmd", &["transfer", "client", "server", "node", "activity", "kv", "store"]),
     ("transfer", &["client", "kv", "store/record"]),
-    ("server", &["node", "router", "rpc", "kv", "store/record"]),
-    ("node", &["router", "rpc", "kv", "replica", "store"]),
+    ("server", &["node", "activity", "router", "rpc", "kv", "store/record"]),
+    ("node", &["activity", "router", "rpc", "kv", "replica", "store"]),
+    ("activity", &["router", "kv"]),
     ("router", &["rpc", "kv", "replica", "store/prefetch", "store/record"]),
     ("rpc", &[]),
     ("kv", &["replica", "store"]),

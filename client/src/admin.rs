@@ -2,7 +2,7 @@
 
 use crate::api::{
     BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, Plan, PromoteReply, PromoteRequest,
-    RebalanceRequest, Verification, WorkerReport,
+    RebalanceRequest, SlowLog, Top, Verification, WorkerReport,
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -59,6 +59,25 @@ impl Client {
             Err(error) if error.code() != ErrorCode::Overloaded => Err(error),
             _ => parse_json(self.query_node(&address, Method::GET, "/worker")?),
         }
+    }
+
+    /// Returns up to `limit` of the slowest recent requests of all nodes.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::BadRequest`] unless `limit` is between 1 and 1,000, or [`ErrorCode::Unreachable`].
+    pub fn slow_log(&self, limit: usize) -> Result<SlowLog> {
+        let request = NodeRequest::idempotent(Method::GET, format!("/slowlog?limit={limit}"));
+        self.execute(Target::Any, &request, NodeResponse::json)
+    }
+
+    /// Returns the busiest commands, keys and clients of the cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Unreachable`] if no node responds.
+    pub fn top(&self) -> Result<Top> {
+        self.execute(Target::Any, &NodeRequest::idempotent(Method::GET, "/top"), NodeResponse::json)
     }
 
     /// Closes the store of worker `index`. The process keeps running.

@@ -56,6 +56,9 @@ pools! {
     COMPILERS: Items(4), "scripts being compiled";
     LOG_READS: Items(4), "log reads for watchers";
     CURSOR_CHECKS: Items(16), "checks of watch cursors";
+    /// Each one adds work to every command.
+    MONITORS: Fixed(32), "clients in MONITOR mode";
+    REPORTS: Items(4), "reports on the activity of the cluster";
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use crate::system::random_u64;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,6 +45,7 @@ impl AdminRequest {
             | AdminRequest::Cluster
             | AdminRequest::Health
             | AdminRequest::Metrics
+            | AdminRequest::History { .. }
             | AdminRequest::VerificationStatus { .. } => Role::Read,
             _ => Role::Admin,
         }
@@ -64,6 +66,7 @@ impl AdminRequest {
             | AdminRequest::Cluster
             | AdminRequest::Health
             | AdminRequest::Metrics
+            | AdminRequest::History { .. }
             | AdminRequest::StartVerification { .. }
             | AdminRequest::VerificationStatus { .. }
             | AdminRequest::BeginBackup { .. }
@@ -203,7 +206,14 @@ async fn execute(
                 "software_version": SOFTWARE_VERSION,
             }))
         }
-        AdminRequest::Metrics => metrics::encode(node).map(AdminResponse::Metrics),
+        AdminRequest::Metrics => {
+            let node = Arc::clone(node);
+            blocking(move || metrics::encode(&node).map(AdminResponse::Metrics)).await
+        }
+        AdminRequest::History { since } => {
+            let points = node.activity.history.lock().since(since);
+            json(&BTreeMap::from([("points", points)]))
+        }
         AdminRequest::StartVerification { index } => {
             json(&verify::start(node, expect_worker(node, Some(index))?, index)?)
         }

@@ -1,7 +1,7 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
 use super::NodeInfo;
-use crate::access::Role;
+use crate::access::{Caller, Role};
 use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest};
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -59,6 +59,16 @@ endpoints! {
     Announce on Control: () => Announcement;
     /// Succeeds if the node is healthy.
     Ready on Control: () => ();
+    /// Fetches a node's part of a report, as far as the caller may see it, in JSON.
+    Report on Control: (Caller, ReportKind) => Blob;
+}
+
+/// A report on the activity of the whole cluster.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum ReportKind {
+    SlowLog { limit: usize },
+    Top,
+    Clients,
 }
 
 /// A batch of Raft messages for one member.
@@ -166,6 +176,8 @@ pub enum AdminRequest {
     Health,
     /// Returns the Prometheus metrics.
     Metrics,
+    /// Returns the node's history after this time, in Unix milliseconds.
+    History { since: u64 },
     /// Starts verifying a worker's data, unless a verification is running, and returns the progress.
     StartVerification {
         /// The worker's index.

@@ -8,12 +8,14 @@
 //! requests, and close the store.
 
 use super::address::host_of;
+use super::metrics::resident_bytes;
 use super::options::NodeOptions;
 use super::server::Server;
 use super::{Event, Node, health, spawn_thread};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
+use crate::store::disk::sync_latencies;
 use crate::{stderr, system};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -113,6 +115,11 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
         if Instant::now() >= next_router_tick {
             next_router_tick = Instant::now() + ROUTER_TICK_INTERVAL;
             node.router.tick();
+            node.activity.tick(
+                sync_latencies(),
+                node.metrics.connections.load(Ordering::Relaxed),
+                resident_bytes,
+            );
         }
         if let Some(tokens) = &node.tokens {
             let before = tokens.get();

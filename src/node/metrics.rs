@@ -1,20 +1,25 @@
 //! Node metrics in the Prometheus text format.
 //!
-//! The request path only updates the plain counters in [`Metrics`]. Each scrape copies them, together with
-//! the replica's statistics, into a `Scrape`, which `prometheus-client` encodes in the Prometheus text
-//! format. The crate's own histogram is not used because it records one observation per call, whereas a Redis
-//! pipeline records all of its commands at once.
+//! The request path only updates the plain counters in [`Metrics`] and the node's [`Statistics`]. Each scrape copies
+//! them, together with the replica's statistics, into a `Scrape`, which `prometheus-client` encodes.
 
 use super::{Node, NodeStats};
+use crate::activity::Statistics;
+use crate::api::Cause;
+use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
+use crate::latency::Latencies;
 use crate::limits::pools;
-use parking_lot::Mutex;
+use crate::store::disk::sync_latencies;
+use crate::store::identity::NodeKind;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, NoLabelSet, prometheus_text};
+use prometheus_client::encoding::{
+    DescriptorEncoder, EncodeGaugeValue, MetricEncoder, NoLabelSet, prometheus_text,
+};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -22,31 +27,22 @@ use std::time::Duration;
 /// The media type of the encoded metrics.
 pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
-/// Inclusive upper bounds of the request duration buckets, in seconds.
-const DURATION_BUCKETS: [f64; 9] = [0.00025, 0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, f64::INFINITY];
-
-/// Statistics of the completed requests of one route.
-#[derive(Debug, Clone, Default)]
-struct RouteStats {
-    /// Number of requests by HTTP status.
-    statuses: BTreeMap<u16, u64>,
-    /// Number of requests in each of [`DURATION_BUCKETS`]. The counts are not cumulative.
-    buckets: [u64; DURATION_BUCKETS.len()],
-    total_seconds: f64,
-}
+/// The inclusive upper bounds of the buckets of every histogram, in microseconds. There is also an infinite one.
+const BUCKETS_US: [u64; 12] =
+    [250, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 2_500_000, 10_000_000];
 
 /// The counters that a node updates while it serves requests.
 #[derive(Default)]
 pub struct Metrics {
-    routes: Mutex<BTreeMap<&'static str, RouteStats>>,
     /// HTTP requests in progress.
     pub http_in_flight: AtomicU64,
     /// Redis connections accepted since the node started.
     pub redis_connections_total: AtomicU64,
     /// Open Redis connections.
     pub redis_connections: AtomicU64,
-    /// Redis commands processed since the node started.
-    pub redis_commands: AtomicU64,
+    /// Bytes received from Redis clients, and sent to them, since the node started.
+    pub redis_input_bytes: AtomicU64,
+    pub redis_output_bytes: AtomicU64,
     /// Open client connections of either protocol.
     pub connections: AtomicU64,
     /// Bytes of HTTP request bodies received since the node started.
@@ -57,28 +53,25 @@ pub struct Metrics {
     pub watch_resets: AtomicU64,
 }
 
-impl Metrics {
-    /// Records `count` completed requests of `route`, each of which took `duration`.
-    pub fn record(&self, count: u64, route: &'static str, status: u16, duration: Duration) {
-        let seconds = duration.as_secs_f64();
-        let bucket = DURATION_BUCKETS.iter().position(|bound| seconds <= *bound).unwrap_or_default();
-        let mut routes = self.routes.lock();
-        let stats = routes.entry(route).or_default();
-        *stats.statuses.entry(status).or_default() += count;
-        stats.buckets[bucket] += count;
-        stats.total_seconds += seconds * count as f64;
-    }
-}
-
 /// Returns the current metrics of `node`.
-pub(super) fn encode(node: &Node) -> Result<String> {
+pub(super) fn encode(node: &Arc<Node>) -> Result<String> {
     Scrape::take(node).into_text()
 }
 
 /// The values of all metrics at the time of a scrape. A metric whose value is `None` is omitted.
 #[derive(Debug, Default)]
 struct Scrape {
-    routes: BTreeMap<&'static str, RouteStats>,
+    statistics: Statistics,
+    slow_requests: Vec<(Cause, u64)>,
+    fsyncs: Latencies,
+    is_ready: bool,
+    /// The free and the total bytes of the data directory's file system.
+    disk: Option<(u64, u64)>,
+    disk_reserve: u64,
+    certificate_expiry: Option<u64>,
+    /// Empty unless the node is a master or a server.
+    groups: Vec<(&'static str, u64)>,
+    master_voters_down: Option<u64>,
     requests_in_flight: u64,
     open_connections: u64,
     forwarded_requests: u64,
@@ -97,13 +90,31 @@ struct Scrape {
 }
 
 impl Scrape {
-    fn take(node: &Node) -> Scrape {
+    fn take(node: &Arc<Node>) -> Scrape {
         let replica = node.store().stats().map(|_| node.stats());
         let (snapshot, lag_ms) = node.replica().and_then(|replica| replica.stale_snapshot()).ok().unzip();
         let router = node.router.stats();
-        let routes = node.metrics.routes.lock().clone();
+        let statistics = node.activity.statistics.lock().clone();
+        let half = node.half(NodeKind::Master);
+        let status = half
+            .master()
+            .ok()
+            .filter(|master| master.check_started().is_ok())
+            .map(|master| master.status(&half));
+        let disk = node.info().and_then(|info| rustix::fs::statvfs(&info.data).ok());
         Scrape {
-            routes,
+            statistics,
+            slow_requests: node.activity.slow_log.totals().into(),
+            fsyncs: sync_latencies(),
+            is_ready: node.check_health().is_ok(),
+            disk: disk.map(|disk| (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)),
+            disk_reserve: node.store().disk_reserve(),
+            certificate_expiry: node.tls.as_ref().and_then(|tls| tls.expiry()),
+            groups: status.iter().flat_map(count_groups).collect(),
+            master_voters_down: status.filter(|status| status.role == "leader").map(|status| {
+                let down = status.masters.iter().filter(|master| master.alive == Some(false));
+                down.filter(|master| status.voters.contains(&master.index)).count() as u64
+            }),
             requests_in_flight: node.metrics.http_in_flight.load(Relaxed),
             open_connections: node.metrics.connections.load(Relaxed),
             forwarded_requests: router.forwards,
@@ -130,25 +141,89 @@ impl Scrape {
     }
 
     fn encode_routes(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let routes = self.statistics.routes();
         let help = "Completed requests by route and HTTP status. Redis commands have the route redis.";
         let mut requests = encoder.encode_descriptor("catstore_requests", help, None, MetricType::Counter)?;
-        for (route, stats) in &self.routes {
-            for (status, count) in &stats.statuses {
+        for (route, stats) in &routes {
+            for (status, count) in stats.statuses() {
                 let status = status.to_string();
                 let labels = [("route", *route), ("status", status.as_str())];
-                requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(count, None)?;
+                requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
             }
         }
 
         let (name, help) = ("catstore_request_duration_seconds", "Time taken to handle a request, by route.");
         let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-        for (route, stats) in &self.routes {
-            let buckets: Vec<_> = DURATION_BUCKETS.into_iter().zip(stats.buckets).collect();
-            let (labels, count) = ([("route", *route)], stats.buckets.iter().sum());
-            let mut histogram = durations.encode_family(&labels)?;
-            histogram.encode_histogram::<NoLabelSet>(stats.total_seconds, count, &buckets, None)?;
+        for (route, stats) in &routes {
+            histogram(durations.encode_family(&[("route", *route)])?, &stats.latencies)?;
         }
         Ok(())
+    }
+
+    fn encode_commands(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let commands = self.statistics.commands();
+        let (name, help) = ("catstore_command_duration_seconds", "Time taken to handle a Redis command.");
+        let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (command, stats) in &commands {
+            histogram(durations.encode_family(&[("command", *command)])?, &stats.latencies)?;
+        }
+        let errors =
+            commands.iter().map(|(command, stats)| (*command, stats.count_from(400) + stats.rejected));
+        counters(encoder, "catstore_command_errors", "Redis commands that have failed.", "command", errors)?;
+        let slow = self.slow_requests.iter().map(|(cause, count)| (cause.as_str(), *count));
+        counters(
+            encoder,
+            "catstore_slow_requests",
+            "Requests that qualify for the slow log.",
+            "cause",
+            slow,
+        )?;
+        counter(encoder, "catstore_keyspace_hits", "Keys that reads have found.", self.statistics.hits)?;
+        counter(
+            encoder,
+            "catstore_keyspace_misses",
+            "Keys that reads have not found.",
+            self.statistics.misses,
+        )
+    }
+
+    fn encode_health(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let (name, help) =
+            ("catstore_fsync_duration_seconds", "Time taken to sync a Raft log or a value log.");
+        histogram(encoder.encode_descriptor(name, help, None, MetricType::Histogram)?, &self.fsyncs)?;
+        let (free, size) = self.disk.unzip();
+        let gauges = [
+            (
+                "catstore_ready",
+                "1 if a request to this node can succeed, otherwise 0.",
+                Some(self.is_ready.into()),
+            ),
+            ("catstore_disk_free_bytes", "Free space on the disk of the data directory.", free),
+            ("catstore_disk_size_bytes", "Size of the disk of the data directory.", size),
+            (
+                "catstore_disk_reserve_bytes",
+                "Free space below which writes are rejected.",
+                Some(self.disk_reserve),
+            ),
+            (
+                "catstore_certificate_expiry_timestamp_seconds",
+                "When the certificate of this node expires.",
+                self.certificate_expiry,
+            ),
+            (
+                "catstore_master_voters_down",
+                "Voting masters that do not answer their leader.",
+                self.master_voters_down,
+            ),
+        ];
+        for (name, help, value) in gauges {
+            value.map_or(Ok(()), |value| gauge(encoder, name, help, value))?;
+        }
+        let help = "Groups that own slots, by their state as this master sees it.";
+        let mut groups = encoder.encode_descriptor("catstore_groups", help, None, MetricType::Gauge)?;
+        self.groups
+            .iter()
+            .try_for_each(|(state, count)| groups.encode_family(&[("state", *state)])?.encode_gauge(count))
     }
 }
 
@@ -156,6 +231,8 @@ impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let encoder = &mut encoder;
         self.encode_routes(encoder)?;
+        self.encode_commands(encoder)?;
+        self.encode_health(encoder)?;
         let counters = [
             ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
             ("catstore_disk_waits", "Requests whose keys were prefetched from the disk.", self.disk_waits),
@@ -245,6 +322,29 @@ fn counter(encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: u
     metric.encode_counter::<NoLabelSet, _, u64>(&value, None)
 }
 
+/// Encodes a counter for each value of `label`.
+fn counters(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    label: &str,
+    mut values: impl Iterator<Item = (&'static str, u64)>,
+) -> fmt::Result {
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    values.try_for_each(|(value, count)| {
+        metric.encode_family(&[(label, value)])?.encode_counter::<NoLabelSet, _, u64>(&count, None)
+    })
+}
+
+fn histogram(mut encoder: MetricEncoder<'_>, latencies: &Latencies) -> fmt::Result {
+    let (seconds, mut below) = (|time_us: u64| time_us as f64 / 1e6, 0);
+    let finite = BUCKETS_US.into_iter().map(|bound| (seconds(bound), latencies.count_up_to(bound)));
+    let cumulative = finite.chain([(f64::INFINITY, latencies.count())]);
+    let buckets: Vec<_> =
+        cumulative.map(|(bound, count)| (bound, count - std::mem::replace(&mut below, count))).collect();
+    encoder.encode_histogram::<NoLabelSet>(seconds(latencies.total_us), latencies.count(), &buckets, None)
+}
+
 /// Encodes a gauge without labels.
 fn gauge(
     encoder: &mut DescriptorEncoder<'_>,
@@ -263,6 +363,16 @@ pub fn resident_bytes() -> Option<u64> {
 /// Returns the peak resident memory of this process in bytes, if the system reports it.
 pub fn peak_resident_bytes() -> Option<u64> {
     memory_status("VmHWM:")
+}
+
+/// Returns the CPU time of this process in user mode and in the kernel, if the system reports it.
+pub fn cpu_seconds() -> Option<[f64; 2]> {
+    /// `USER_HZ`, which is part of the ABI of Linux.
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    let mut times =
+        stat.rsplit_once(") ")?.1.split(' ').skip(11).map_while(|ticks| ticks.parse::<f64>().ok());
+    Some([times.next()?, times.next()?].map(|ticks| ticks / TICKS_PER_SECOND))
 }
 
 fn memory_status(field: &str) -> Option<u64> {
@@ -285,11 +395,11 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_status_and_duration() {
-        let metrics = Metrics::default();
-        metrics.record(1, "get", 200, Duration::from_micros(900));
-        metrics.record(1, "get", 200, Duration::from_secs(60));
-        metrics.record(3, "put", 418, Duration::from_micros(1));
-        let text = Scrape { routes: metrics.routes.into_inner(), ..Scrape::default() }.into_text().unwrap();
+        let mut statistics = Statistics::default();
+        statistics.add_http("get", false, 200, 900);
+        statistics.add_http("get", false, 200, 60_000_000);
+        (0..3).for_each(|_| statistics.add_http("put", false, 418, 1));
+        let text = Scrape { statistics, ..Scrape::default() }.into_text().unwrap();
         assert_has_lines(
             &text,
             &[

@@ -13,7 +13,7 @@
 //! | `store` | A replica that can be closed and reopened |
 //! | [`bootstrap`], `registration` | Initializing a data directory and joining the cluster |
 //! | `endpoints`, `peers`, `service` | The node-to-node protocol, its client and its server |
-//! | `admin`, `health`, [`metrics`] | Operations on the node and the cluster |
+//! | `admin`, `health`, [`metrics`], `reports` | Operations on the node and the cluster |
 //! | [`topology`] | The masters' state machine |
 
 pub mod address;
@@ -28,6 +28,7 @@ pub mod metrics;
 mod options;
 mod peers;
 mod registration;
+mod reports;
 mod server;
 mod service;
 mod store;
@@ -36,7 +37,7 @@ pub mod tokens;
 pub mod topology;
 mod worker;
 
-pub use endpoints::{AdminRequest, AdminResponse};
+pub use endpoints::{AdminRequest, AdminResponse, ReportKind};
 pub use failed_logins::FailedLogins;
 pub use lifecycle::{Exit, Listen, Listener, wait_until};
 pub use master::recovery::recover_topology;
@@ -48,6 +49,7 @@ pub use tls::NodeTls;
 pub use tokens::{TokenFile, Tokens};
 
 use crate::access::Caller;
+use crate::activity::Activity;
 use crate::api::ClusterView;
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
@@ -270,6 +272,7 @@ pub struct Node {
     pub router: Arc<Router>,
     /// Request and connection counters.
     pub metrics: Metrics,
+    pub activity: Activity,
     /// The accepted tokens. With `None`, requests are not authenticated.
     pub tokens: Option<TokenFile>,
     /// Whether clients may load and run Lua scripts.
@@ -380,6 +383,7 @@ impl Node {
         Arc::new(Node {
             router: Router::new(state.clone(), peers.client().clone(), max_value, options.transactions),
             metrics: Metrics::default(),
+            activity: Activity::default(),
             tokens: options.tokens.clone(),
             allows_scripts: !options.no_scripts,
             failed_logins: FailedLogins::default(),

@@ -2,16 +2,18 @@
 
 use super::endpoints::{
     Admin, Announce, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
-    RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
-    Standing,
+    RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
+    SnapshotChunkRequest, Standing,
 };
 use super::master::requests;
+use super::reports::own_part;
 use super::store::has_current_state;
 use super::worker::{migration, verify};
 use super::{Node, admin, health, server};
 use crate::access::Role;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
+use crate::latency::micros;
 use crate::limits::{GaugeGuard, blocking, offload};
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest};
 use crate::store::identity::NodeKind;
@@ -132,11 +134,12 @@ impl rpc::Service for Service<'_> {
                 Box::pin(async {
                     let start = Instant::now();
                     let reply = handle_control(node, request).await;
-                    node.metrics.record(
-                        1,
+                    let status = if reply.is_ok() { 200 } else { 503 };
+                    node.activity.statistics.lock().add_http(
                         "internal",
-                        if reply.is_ok() { 200 } else { 503 },
-                        start.elapsed(),
+                        true,
+                        status,
+                        micros(start.elapsed()),
                     );
                     reply
                 })
@@ -185,6 +188,7 @@ fn receive_raft(node: &Arc<Node>, peer: &Peer, envelope: &RaftEnvelope) -> Resul
 async fn handle_control(node: &Arc<Node>, request: RpcRequest) -> Result<RpcReply> {
     let (deadline, master) = (request.deadline, node.half(NodeKind::Master));
     Ok(match request.method {
+        Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
         Method::SnapshotChunk => {
             let SnapshotChunkRequest { kind, snapshot_id, member, after } =
                 request.decode::<SnapshotChunk>()?;

@@ -46,6 +46,8 @@ pub struct Store<M: StateMachine> {
 
 /// The operations on a [`Store`] that do not depend on its state machine.
 pub trait Lifecycle {
+    /// Returns the free disk space below which writes are rejected, in bytes.
+    fn disk_reserve(&self) -> u64;
     /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.
     fn state(&self) -> &'static str;
     /// Opens the store if it is closed, and returns `false` if it was already open. Blocks. Fails with `Overloaded`
@@ -158,6 +160,10 @@ impl<M: StateMachine> Store<M> {
 }
 
 impl<M: StateMachine> Lifecycle for Store<M> {
+    fn disk_reserve(&self) -> u64 {
+        self.options.reserve
+    }
+
     fn state(&self) -> &'static str {
         match self.replica().map_err(|error| error.code()) {
             Ok(replica) if replica.failure().is_some() => "failed",

@@ -3,10 +3,10 @@
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::tls::{CaBundle, crypto_provider, handshake_error};
-use rustls::ServerConfig;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::{CertificateError, ServerConfig};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +39,18 @@ impl NodeTls {
     /// Checks that other nodes would still accept the certificate for `host` after `days` days.
     pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
         self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
+    }
+
+    /// Returns when the certificate expires, in seconds since the Unix epoch.
+    pub(super) fn expiry(&self) -> Option<u64> {
+        // rustls has no accessor for this, but its verifier reports it before it looks at anything else.
+        let (never, name) = (UnixTime::since_unix_epoch(Duration::MAX), "localhost".try_into().ok()?);
+        match self.authorities.verify_server_cert(&self.certificate.get().0[0], &[], &name, &[], never) {
+            Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+                not_after, ..
+            })) => Some(not_after.as_secs()),
+            _ => None,
+        }
     }
 
     /// Returns the first DNS name in the certificate, unless it is a wildcard.

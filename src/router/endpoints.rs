@@ -20,6 +20,7 @@ pub(super) struct ExecuteRequest {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "almost every response is the large variant")]
 pub(super) enum ExecuteResponse {
     Executed {
         response: Response,

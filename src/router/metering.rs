@@ -9,7 +9,8 @@ thread_local! {
     static CURRENT: Cell<Cost> = Cell::default();
 }
 
-/// Runs `future`, and adds the cost of all transactions that it executes to `total`. Calls must not be nested.
+/// Runs `future`, and adds the cost of all transactions that it executes to `total`. If calls are nested, only
+/// the innermost total is meaningful.
 pub fn metered<F: Future>(total: &mut Cost, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
     std::future::poll_fn(move |context| {
         CURRENT.set(*total);

@@ -122,6 +122,8 @@ pub enum Method {
     ReadPiece,
     /// Tells a starting server whether a node belongs to a cluster.
     Announce,
+    /// Reports on the activity of a node's clients.
+    Report,
 }
 
 impl Method {
@@ -148,6 +150,7 @@ impl Method {
         Method::Changes,
         Method::ReadPiece,
         Method::Announce,
+        Method::Report,
     ];
 }
 

@@ -391,6 +391,15 @@ impl OpenConnection {
         self.admission.table.lock().remove(self.id);
     }
 
+    pub fn is_http(&self) -> bool {
+        self.is_http.load(Relaxed)
+    }
+
+    /// Returns the number of clients that the node admits.
+    pub fn client_slots(&self) -> usize {
+        self.admission.client_slots
+    }
+
     /// Records that the client speaks HTTP.
     pub fn set_http(&self) {
         self.is_http.store(true, Relaxed);

@@ -97,7 +97,7 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let threads = options.threads.unwrap_or_else(default_threads).max(1);
     let slots = client_slots(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission = Arc::new(Admission::new(slots, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
-    let handler = Arc::new(http::Handler::new(Arc::clone(node)));
+    let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command));
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
     let sentinel_admission = Arc::new(Admission::new(slots / 10, None));
     let capacity =

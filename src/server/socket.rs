@@ -58,6 +58,10 @@ impl Socket {
         Socket { read_ahead: Some(Arc::default()), ..self }
     }
 
+    pub fn tcp(&mut self) -> &TcpStream {
+        self.stream.tcp()
+    }
+
     pub fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.stream.tcp().poll_read_ready(context).map(drop)
     }

@@ -2,6 +2,7 @@
 //!
 //! Unknown fields are ignored during deserialization so that newer nodes can add fields.
 
+mod activity;
 mod admin;
 mod changed_key;
 mod deletion;
@@ -14,6 +15,7 @@ mod status;
 mod verification;
 mod view;
 
+pub use activity::{Cause, Load, Phases, Sender, SlowLog, SlowRequest, Subject, Top, TopRow};
 pub use admin::{
     BackupView, DrainReply, DrainRequest, Plan, PlannedMigration, PromoteReply, PromoteRequest,
     RebalanceRequest,

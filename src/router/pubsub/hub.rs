@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A subscriber with a larger backlog is disconnected. Scaled down on machines with little memory.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
@@ -83,6 +83,9 @@ pub(super) struct Hub {
     topics: RwLock<[BTreeMap<Blob, SubscriberSet>; Topic::ALL.len()]>,
     mailboxes: Mutex<BTreeMap<SubscriberId, Arc<Mailbox>>>,
     next_id: AtomicU64,
+    /// The subscribers that have sent `MONITOR`, and whether there are any. Every request reads the latter.
+    monitors: RwLock<BTreeMap<SubscriberId, Arc<Mailbox>>>,
+    pub(super) has_monitors: AtomicBool,
 }
 
 impl Hub {
@@ -116,7 +119,6 @@ impl Hub {
     fn deliver(&self, message: &Message, matching: Vec<Blob>) -> u64 {
         let [channels, patterns, shard_channels] = &*self.topics.read();
         let channels = if message.is_sharded { shard_channels } else { channels };
-        let max_backlog = scale_to_memory(MAX_BACKLOG_BYTES);
         let exact = channels.get(&message.channel).map(|set| (None, set));
         let matching =
             matching.into_iter().filter_map(|name| patterns.get(&name).map(|set| (Some(name), set)));
@@ -128,18 +130,35 @@ impl Hub {
                 payload: message.payload.to_vec().into(),
                 is_sharded: message.is_sharded,
             });
-            let may_read = |mailbox: &&Arc<Mailbox>| message.is_readable_by(&mailbox.caller);
-            let mailboxes: Vec<&Arc<Mailbox>> = set.mailboxes.values().filter(may_read).collect();
-            for mailboxes in mailboxes.chunk_by(|left, right| left.caller.tenant() == right.caller.tenant()) {
-                let memory = self
-                    .make_room(mailboxes[0].caller.tenant(), SharedDelivery::cost(message, mailboxes.len()));
-                let shared = SharedDelivery::new(
-                    Delivery { pattern: pattern.clone(), message: message.clone() },
-                    memory,
-                );
-                receivers +=
-                    mailboxes.iter().filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
-            }
+            let readers = set.mailboxes.values().filter(|mailbox| message.is_readable_by(&mailbox.caller));
+            receivers +=
+                self.enqueue(&Delivery { pattern, message: message.clone() }, &readers.collect::<Vec<_>>());
+        }
+        receivers
+    }
+
+    /// Queues `line` as the payload of a message for the monitors that `may_read` it.
+    pub(super) fn feed_monitors(&self, line: Blob, may_read: impl Fn(&Caller) -> bool) {
+        let message = Message { channel: Blob::default(), payload: line, is_sharded: false };
+        let monitors = self.monitors.read();
+        let readers: Vec<_> = monitors.values().filter(|mailbox| may_read(&mailbox.caller)).collect();
+        self.enqueue(&Delivery { pattern: None, message }, &readers);
+    }
+
+    fn update_monitors(&self, update: impl FnOnce(&mut BTreeMap<SubscriberId, Arc<Mailbox>>)) {
+        let mut monitors = self.monitors.write();
+        update(&mut monitors);
+        self.has_monitors.store(!monitors.is_empty(), Ordering::SeqCst);
+    }
+
+    /// Adds `delivery` to `mailboxes`, which are ordered by tenant. Returns the number of those that have accepted it.
+    fn enqueue(&self, delivery: &Delivery, mailboxes: &[&Arc<Mailbox>]) -> u64 {
+        let (max_backlog, mut receivers) = (scale_to_memory(MAX_BACKLOG_BYTES), 0);
+        for mailboxes in mailboxes.chunk_by(|left, right| left.caller.tenant() == right.caller.tenant()) {
+            let bytes = SharedDelivery::cost(&delivery.message, mailboxes.len());
+            let shared =
+                SharedDelivery::new(delivery.clone(), self.make_room(mailboxes[0].caller.tenant(), bytes));
+            receivers += mailboxes.iter().filter(|mailbox| mailbox.push(&shared, max_backlog)).count() as u64;
         }
         receivers
     }
@@ -220,6 +239,8 @@ pub struct Subscriber {
     subscriptions: [BTreeMap<Blob, Reservation>; Topic::ALL.len()],
     /// Set once the client has subscribed to notifications.
     interest: Option<Interest>,
+    /// Set if the subscriber is a monitor.
+    monitor: Option<Reservation>,
 }
 
 impl Subscriber {
@@ -227,7 +248,15 @@ impl Subscriber {
         let id = (caller.tenant(), hub.next_id.fetch_add(1, Ordering::Relaxed));
         let mailbox = Arc::new(Mailbox::new(caller.clone()));
         hub.mailboxes.lock().insert(id, Arc::clone(&mailbox));
-        Subscriber { hub, id, caller, mailbox, subscriptions: Default::default(), interest: None }
+        Subscriber {
+            hub,
+            id,
+            caller,
+            mailbox,
+            subscriptions: Default::default(),
+            interest: None,
+            monitor: None,
+        }
     }
 
     /// Returns the permissions that the subscriptions were checked against.
@@ -244,6 +273,26 @@ impl Subscriber {
     pub fn count(&self, topic: Topic) -> usize {
         let [channels, patterns, shard_channels] = &self.subscriptions;
         if topic == Topic::ShardChannel { shard_channels.len() } else { channels.len() + patterns.len() }
+    }
+
+    /// Returns the numbers of channels, patterns and shard channels.
+    pub fn counts(&self) -> [usize; 3] {
+        self.subscriptions.each_ref().map(BTreeMap::len)
+    }
+
+    /// Makes the mailbox receive the lines of [`Router::feed_monitors`].
+    ///
+    /// # Errors
+    ///
+    /// `Overloaded` if there are too many monitors.
+    pub fn monitor(&mut self) -> Result<()> {
+        self.monitor = Some(pools::MONITORS.reserve(self.caller.tenant(), 1)?);
+        self.hub.update_monitors(|monitors| drop(monitors.insert(self.id, Arc::clone(&self.mailbox))));
+        Ok(())
+    }
+
+    pub fn is_monitor(&self) -> bool {
+        self.monitor.is_some()
     }
 
     /// Returns whether there are no subscriptions.
@@ -319,6 +368,9 @@ impl Drop for Subscriber {
     fn drop(&mut self) {
         for topic in Topic::ALL {
             self.subscriptions[topic as usize].keys().for_each(|name| self.hub.remove(topic, name, self.id));
+        }
+        if self.is_monitor() {
+            self.hub.update_monitors(|monitors| drop(monitors.remove(&self.id)));
         }
         self.hub.mailboxes.lock().remove(&self.id);
         self.mailbox.close();

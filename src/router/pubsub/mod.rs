@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
@@ -179,6 +180,16 @@ impl Router {
     /// Creates a subscriber without subscriptions.
     pub fn subscriber(&self, caller: Caller) -> Subscriber {
         Subscriber::new(Arc::clone(&self.pubsub.hub), caller)
+    }
+
+    /// Returns whether a client of this node has sent `MONITOR`.
+    pub fn has_monitors(&self) -> bool {
+        self.pubsub.hub.has_monitors.load(Ordering::SeqCst)
+    }
+
+    /// Sends `line` to those of these clients that `may_read` it.
+    pub fn feed_monitors(&self, line: String, may_read: impl Fn(&Caller) -> bool) {
+        self.pubsub.hub.feed_monitors(line.into_bytes().into_boxed_slice().into(), may_read);
     }
 
     /// Publishes `messages` in order, and returns the number of receivers per message. A message that fails with

@@ -33,6 +33,7 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::VerificationStatus => AdminRequest::VerificationStatus { index: call.index()? },
         AdminOperation::Cluster => AdminRequest::Cluster,
         AdminOperation::Metrics => AdminRequest::Metrics,
+        AdminOperation::History => AdminRequest::History { since: call.query.number("since")?.unwrap_or(0) },
         AdminOperation::Promote => AdminRequest::Promote(read_json(&mut call).await?),
         AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
         AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
@@ -63,6 +64,7 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         | AdminRequest::Cluster
         | AdminRequest::Health
         | AdminRequest::Metrics
+        | AdminRequest::History { .. }
         | AdminRequest::StartVerification { .. }
         | AdminRequest::VerificationStatus { .. }
         | AdminRequest::SetNotifications(_)

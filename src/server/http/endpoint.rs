@@ -26,6 +26,11 @@ pub enum Operation {
     ShorthandPutFile,
     ShorthandDelete,
     Clear,
+    Command,
+    Databases,
+    SlowLog,
+    Top,
+    Clients,
     Page,
     Live,
     Ready,
@@ -46,6 +51,7 @@ pub enum AdminOperation {
     VerificationStatus,
     Cluster,
     Metrics,
+    History,
     Promote,
     Rebalance,
     Drain,
@@ -238,6 +244,35 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         TEXT,
     ),
+    // Each command checks the role itself.
+    on("POST", "/command", &["db"], Write, "command", Op::Command)
+        .doc("Run one Redis command", &[200], (Json("Command"), Json("Object")))
+        .requires(Role::Read),
+    on("GET", "/databases", &[], Read, "report", Op::Databases).doc(
+        "Get the role and the databases of the token, with their numbers of keys",
+        &[200],
+        OBJECT,
+    ),
+    on("GET", "/slowlog", &["limit"], Read, "report", Op::SlowLog).doc(
+        "Get the slowest recent requests of all nodes",
+        &[200],
+        OBJECT,
+    ),
+    on("GET", "/top", &[], Read, "report", Op::Top).doc(
+        "Get the busiest commands, keys and clients of the cluster",
+        &[200],
+        OBJECT,
+    ),
+    on("GET", "/clients", &[], Read, "report", Op::Clients).doc(
+        "Get the Redis connections of all nodes",
+        &[200],
+        OBJECT,
+    ),
+    on("GET", "/history", &["since"], Inspect, "report", Op::Admin(AdminOperation::History)).doc(
+        "Get this node's request rates and latencies of the last hour",
+        &[200],
+        OBJECT,
+    ),
     on("GET HEAD", "/openapi.json", &[], Inspect, "other", Op::OpenApi).doc(
         "Get this OpenAPI document",
         &[200],
@@ -365,6 +400,11 @@ impl Endpoint {
     /// Returns `true` if a request may modify data, the node or the cluster.
     pub fn modifies(&self) -> bool {
         matches!(self.access, Write | Control)
+    }
+
+    /// Returns `true` if requests are sampled and can appear in the slow log. `/command` records the command instead.
+    pub fn is_observed(&self) -> bool {
+        matches!(self.access, Read | Write) && !matches!(self.label, "report" | "command")
     }
 
     /// Returns `true` if caches may store the endpoint's responses. Paths outside `/kv` can have side effects on

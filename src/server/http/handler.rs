@@ -1,13 +1,19 @@
 //! The entry point of every HTTP request: authentication, checks, dispatch and metrics.
 
 use super::call::{Call, content_length, header};
+use super::console::{self, CommandRunner};
 use super::endpoint::{self, Access, Endpoint, Operation};
 use super::guard::{Guard, check_browser, may_be_foreign_read, refuse_read};
+use super::observed::{Observed, cause_of};
 use super::{admin, batch, delete_prefix, error, openapi, respond, shorthand, values, watch};
 use crate::access::{Caller, Role, printable};
+use crate::activity::Execution;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Cost;
+use crate::latency::micros;
 use crate::limits::{GaugeGuard, pools};
-use crate::node::{Node, starting_error};
+use crate::node::{Node, ReportKind, starting_error};
+use crate::router::metered;
 use crate::server::admission::OpenConnection;
 use crate::server::auth;
 use crate::server::socket::{ReadAhead, Socket};
@@ -17,6 +23,7 @@ use actix_web::http::header::{
 };
 use actix_web::http::{ConnectionType, Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +38,8 @@ const YIELD_AFTER: Duration = Duration::from_micros(100);
 /// response, but the client may already have pipelined more requests.
 const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
 /// Paths that monitoring and `catstore status` need. They are answered even if all client slots are taken.
-const MONITORING_PATHS: [&str; 5] = ["/health", "/metrics", "/cluster", "/master", "/worker"];
+const MONITORING_PATHS: [&str; 8] =
+    ["/top", "/slowlog", "/clients", "/health", "/metrics", "/cluster", "/master", "/worker"];
 /// Maximum length of a conditional or range header.
 const MAX_CONDITION_BYTES: usize = 8 << 10;
 
@@ -39,6 +47,7 @@ const MAX_CONDITION_BYTES: usize = 8 << 10;
 pub struct Handler {
     node: Arc<Node>,
     guard: Guard,
+    run_command: CommandRunner,
 }
 
 /// A request that has passed all checks.
@@ -57,9 +66,9 @@ pub fn on_connect(socket: &Socket, data: &mut Extensions) {
 
 impl Handler {
     /// Creates a handler for `node`.
-    pub fn new(node: Arc<Node>) -> Handler {
+    pub fn new(node: Arc<Node>, run_command: CommandRunner) -> Handler {
         let guard = Guard::new(node.tokens.is_some(), node.host_names.iter().cloned());
-        Handler { node, guard }
+        Handler { node, guard, run_command }
     }
 
     /// Serves a request on a connection that was initialized by [`on_connect`]. Never fails: errors become
@@ -78,11 +87,32 @@ impl Handler {
         connection.set_busy(true);
         let serving = read_ahead.begin_request(content_length(&request).unwrap_or(0) as usize);
 
+        let (mut cost, mut elapsed) = (Cost::default(), Duration::ZERO);
         let (endpoint, mut response) = match self.authorize(&request, connection) {
             Ok(authorized) => {
-                let result = self.dispatch(&request, payload, connection, &authorized).await;
-                let Authorized { endpoint, caller, .. } = authorized;
-                let response = result.unwrap_or_else(|error| error::respond(&error));
+                let result =
+                    metered(&mut cost, pin!(self.dispatch(&request, payload, connection, &authorized))).await;
+                let Authorized { endpoint, caller, rest } = authorized;
+                let (response, error) = result
+                    .map_or_else(|error| (error::respond(&error), Some(error)), |response| (response, None));
+                elapsed = started.elapsed();
+                if endpoint.is_observed() {
+                    let status = response.status().as_u16();
+                    let failure =
+                        error.as_ref().and_then(|error| Some((0, cause_of(error, status)?, error.detail())));
+                    let observed = Observed {
+                        request: &request,
+                        endpoint,
+                        rest,
+                        caller: &caller,
+                        address: connection.address,
+                    };
+                    node.activity.observe(
+                        Execution { count: 1, duration_us: micros(elapsed), cost: &cost },
+                        failure,
+                        &observed,
+                    );
+                }
                 (
                     endpoint,
                     respond::charge(response, pools::REPLIES.empty(caller.tenant()), endpoint.modifies()),
@@ -104,8 +134,13 @@ impl Handler {
         if !has_slot || node.is_stopping() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
-        let elapsed = started.elapsed();
-        node.metrics.record(1, endpoint.label, response.status().as_u16(), elapsed);
+        {
+            let (mut statistics, is_observed) = (node.activity.statistics.lock(), endpoint.is_observed());
+            statistics.add_http(endpoint.label, !is_observed, response.status().as_u16(), micros(elapsed));
+            if is_observed {
+                statistics.add_cost(&cost);
+            }
+        }
         // actix handles pipelined requests back to back without yielding, and reads can complete without ever
         // waiting.
         if endpoint.access != Access::Write && elapsed > YIELD_AFTER {
@@ -144,7 +179,9 @@ impl Handler {
         if endpoint.modifies() || is_admin {
             match check_browser(method, headers, host) {
                 // With the read role, `/master` and `/worker` still report status but do not reopen a closed node.
-                Err(_) if endpoint.role == Role::Read => caller.role = Role::Read,
+                Err(_) if (endpoint.access, endpoint.role) == (Access::Control, Role::Read) => {
+                    caller.role = Role::Read
+                }
                 checked => checked?,
             }
         }
@@ -197,6 +234,11 @@ impl Handler {
             Operation::ShorthandPutFile => Box::pin(shorthand::put_file(call)).await,
             Operation::ShorthandDelete => Box::pin(shorthand::delete(call)).await,
             Operation::Clear => Box::pin(shorthand::clear(call)).await,
+            Operation::Command => Box::pin(console::command(call, self.run_command)).await,
+            Operation::Databases => Ok(Box::pin(console::databases(call)).await),
+            Operation::SlowLog => Box::pin(console::slow_log(call)).await,
+            Operation::Top => Box::pin(console::report(call, ReportKind::Top)).await,
+            Operation::Clients => Box::pin(console::report(call, ReportKind::Clients)).await,
             Operation::Page => Box::pin(admin::page(call)).await,
             Operation::Live => Ok(admin::live()),
             Operation::Ready => admin::ready(&call, connection),

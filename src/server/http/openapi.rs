@@ -37,7 +37,7 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
     let in_path = endpoint.template.split(['{', '}']).skip(1).step_by(2);
     let headers: &[&str] = match (endpoint.access, endpoint.template.contains("{key}")) {
         _ if endpoint.operation == Operation::Watch => &["Last-Event-ID"],
-        _ if endpoint.operation == Operation::DeletePrefix => &[],
+        _ if matches!(endpoint.operation, Operation::DeletePrefix | Operation::Command) => &[],
         (Access::Read, true) => &["If-Match", "If-None-Match", "Range"],
         (Access::Write, true) => &["If-Match", "If-None-Match", "Catstore-Request-Id"],
         (Access::Write, false) => &["Catstore-Request-Id"],
@@ -86,7 +86,10 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
 /// the name `LABEL.NAME`.
 fn parameter(endpoint: &Endpoint, name: &str) -> Value {
     match (endpoint.operation, name) {
-        (Operation::Watch, "key") | (Operation::DeletePrefix, "prefix" | "limit") => {
+        (Operation::Watch, "key")
+        | (Operation::SlowLog, "limit")
+        | (Operation::Admin(_), "since")
+        | (Operation::DeletePrefix, "prefix" | "limit") => {
             component("parameters", &format!("{}.{name}", endpoint.label))
         }
         _ => component("parameters", name),

@@ -1,5 +1,6 @@
 //! Redis error replies. Clients use the first word of an error to decide whether to retry.
 
+use crate::api::Cause;
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use crate::kv::{CommandError, Reply};
 
@@ -28,18 +29,50 @@ pub(super) fn wrong_arity(command: &str) -> CommandError {
     format!("ERR wrong number of arguments for '{command}' command").into()
 }
 
-/// Maps `reply` to an HTTP status code for use in metrics. An array takes the status of its first error, if any.
-pub(super) fn status_of(reply: &Reply) -> u16 {
+/// Returns the error of a command, or the first error in the reply to `EXEC`.
+pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
     match reply {
-        Reply::Error(error) if error.0.starts_with("ERR outcome unknown") => 504,
-        Reply::Error(error) => match error.0.split(' ').next().unwrap_or_default() {
-            "NOAUTH" | "WRONGPASS" => 401,
-            "NOPERM" => 403,
-            "LOADING" | "TRYAGAIN" | "CLUSTERDOWN" => 503,
-            "OOM" => 507,
-            _ => 400,
-        },
-        Reply::Array(elements) => elements.iter().map(status_of).find(|status| *status != 200).unwrap_or(200),
-        _ => 200,
+        Reply::Error(error) => Some(error),
+        Reply::Array(replies) if is_exec => replies.iter().find_map(|reply| error_of(reply, false)),
+        _ => None,
+    }
+}
+
+/// Maps an error reply to an HTTP status code, for the metrics and the slow log.
+pub(super) fn status_of(error: &str) -> u16 {
+    /// Redis has no class for errors at a limit, so each of ours uses one of these phrases.
+    const LIMIT_PHRASES: [&str; 11] = [
+        "limited to",
+        "the limit is",
+        " at most ",
+        " exceed",
+        "finish within",
+        "too expensive",
+        "too complex",
+        "too large",
+        "too many",
+        "max number of",
+        "bulk length",
+    ];
+    match error.split(' ').next().unwrap_or_default() {
+        _ if error.starts_with("ERR outcome unknown") => 504,
+        "NOAUTH" | "WRONGPASS" => 401,
+        "NOPERM" => 403,
+        "LOADING" | "TRYAGAIN" | "CLUSTERDOWN" => 503,
+        "OOM" => 507,
+        // The text of a script's own error is arbitrary.
+        _ if error.contains("@user_script") && !error.contains("limited to") => 400,
+        "ERR" | "EXECABORT" if LIMIT_PHRASES.iter().any(|phrase| error.contains(phrase)) => 413,
+        _ => 400,
+    }
+}
+
+/// Returns why a command with this error belongs in the slow log, if it does.
+pub(super) fn cause_of(error: &str) -> Option<Cause> {
+    match status_of(error) {
+        413 | 507 => Some(Cause::Limit),
+        503 if error.starts_with("TRYAGAIN") => Some(Cause::Limit),
+        503 | 504 => Some(Cause::Unavailable),
+        _ => None,
     }
 }

@@ -5,6 +5,7 @@
 //! - `connection` executes the requests of one client. Consecutive commands on keys, `MULTI` blocks and messages
 //!   form one pipeline.
 //! - `transport` buffers input and output, and applies backpressure.
+//! - `journal` records the commands for the statistics, the slow log and `MONITOR`.
 //! - `sentinel` answers the discovery commands of Redis Sentinel, on a port of its own.
 //!
 //! Replies are sent in the order of the requests. A command on keys gets a reply within about two seconds of
@@ -15,8 +16,10 @@ mod blocked;
 mod clients;
 mod commands;
 mod connection;
+mod console;
 mod encoder;
 mod errors;
+mod journal;
 pub mod parser;
 mod pause;
 pub(super) mod sentinel;
@@ -26,3 +29,4 @@ mod transport;
 
 pub use commands::{execute_script_call, parse_script_call};
 pub(super) use connection::serve;
+pub(super) use console::run_command;

@@ -1,12 +1,11 @@
 //! The state of a client that commands can read and change.
 
-use super::errors::NO_AUTH;
-use crate::access::{Caller, Tenant};
+use super::errors::{NO_AUTH, from_error};
+use crate::access::{Caller, Role, Tenant};
 use crate::codec::Blob;
 use crate::kv::CommandError;
 use crate::node::Node;
 use crate::server::admission::OpenConnection;
-use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
 
@@ -52,7 +51,9 @@ pub(super) struct Session {
     pub connection: Arc<OpenConnection>,
     /// The value of `CLIENT ID`. It is positive, and almost certainly not used by another node.
     pub id: i64,
-    pub name: Bytes,
+    pub name: Arc<str>,
+    /// The name and the version from `CLIENT SETINFO`.
+    pub library: [Arc<str>; 2],
     pub database: u8,
     /// The token that the client authenticated with, or empty.
     pub token: Vec<u8>,
@@ -74,7 +75,8 @@ impl Session {
             node,
             connection,
             id,
-            name: Bytes::new(),
+            name: Arc::default(),
+            library: Default::default(),
             database: 0,
             token: Vec::new(),
             resp3: false,
@@ -92,6 +94,10 @@ impl Session {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
+    }
+
+    pub(super) fn check_admin(&self) -> Result<(), CommandError> {
+        self.caller()?.check_role(Role::Admin).map_err(|error| from_error(&error))
     }
 
     pub(super) fn tenant(&self) -> Tenant {

@@ -6,6 +6,7 @@
 
 use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
+use super::journal::Call;
 use super::parser::Arguments;
 use super::session::Session;
 use crate::access::{Caller, Role};
@@ -50,6 +51,8 @@ struct Queue {
     arguments: usize,
     /// Whether a command was rejected, in which case `EXEC` must fail and no further commands are stored.
     rejected: bool,
+    /// The database that a queued `SELECT` will switch to.
+    database: Option<u8>,
 }
 
 /// A `MULTI` block that can join a pipeline.
@@ -122,10 +125,22 @@ impl TransactionState {
         self.is_open() && !is_control && !spec.allows_anonymous
     }
 
+    /// Describes a command that arrives now.
+    #[inline]
+    pub(super) fn call(&self, session: &Session, spec: &'static Spec) -> Call {
+        let database = self.queue.as_ref().and_then(|queue| queue.database).unwrap_or(session.database);
+        Call { spec, database, is_queued: self.queues(spec) }
+    }
+
+    /// Returns the number and the size of the queued commands, if the connection is between `MULTI` and `EXEC`.
+    pub(super) fn queued(&self) -> Option<(usize, usize)> {
+        self.queue.as_ref().map(|queue| (queue.commands.len(), queue.bytes))
+    }
+
     /// Records that the command `name` was rejected before it could be queued or executed.
     pub(super) fn reject(&mut self, name: &[u8]) {
         match &mut self.queue {
-            Some(queue) => *queue = Queue { rejected: true, ..Queue::default() },
+            Some(queue) => *queue = Queue { rejected: true, database: queue.database, ..Queue::default() },
             None => self.watch_failed |= name.eq_ignore_ascii_case(b"watch"),
         }
         self.release_unused_memory();
@@ -159,6 +174,11 @@ impl TransactionState {
                 .iter()
                 .try_for_each(|key| caller.check_key(key))
                 .map_err(|error| from_error(&error))?;
+        }
+        if let ("select", Some(queue)) = (spec.name, &mut self.queue) {
+            let selected = Args::new(arguments, session).database_at(1).ok();
+            queue.database =
+                selected.filter(|database| caller.databases().contains(*database)).or(queue.database);
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) else { return Ok(()) };
         queue.bytes += arguments.iter().map(Bytes::len).sum::<usize>();

@@ -18,6 +18,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
@@ -379,6 +380,7 @@ impl Transport {
             let mut limited = buffer.limit(max_read.try_into().unwrap_or(usize::MAX));
             let count = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
             self.traffic += count;
+            self.node.metrics.redis_input_bytes.fetch_add(count as u64, Relaxed);
             self.end_of_input = count == 0;
             Poll::Ready(Ok(true))
         })
@@ -397,6 +399,7 @@ impl Transport {
         }
         self.sent += written;
         self.traffic += written;
+        self.node.metrics.redis_output_bytes.fetch_add(written as u64, Relaxed);
         self.needs_flush = true;
         if self.sent > self.output.len() / 2 {
             self.output.drain(..std::mem::take(&mut self.sent));

@@ -42,6 +42,10 @@ impl<'a> Args<'a> {
         Args { arguments, database: session.database, tenant, allows_scripts: session.node.allows_scripts }
     }
 
+    pub(in crate::server::resp) fn in_database(self, database: u8) -> Args<'a> {
+        Args { database, ..self }
+    }
+
     /// Wraps the arguments of a command that is called from a script.
     pub(super) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
         Args { arguments, database, tenant: Tenant::ADMIN, allows_scripts: false }
@@ -113,7 +117,7 @@ impl<'a> Args<'a> {
     }
 
     /// Parses the argument at `index` as a database number.
-    pub(super) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
+    pub(in crate::server::resp) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
         let database = u8::try_from(self.integer(index)?).ok().filter(|database| *database < DATABASE_COUNT);
         database.ok_or(CommandError::new("ERR DB index is out of range"))
     }

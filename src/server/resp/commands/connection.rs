@@ -1,15 +1,13 @@
 //! Commands on the client's connection.
 
-use super::{Args, CommandResult, Spec, bulk, excerpt, fields, session, tracking};
-use crate::access::Role;
+use super::{Args, CommandResult, Spec, bulk, client_list, excerpt, fields, session, tracking};
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
 use crate::server::resp::blocked::{self, Unblock};
-use crate::server::resp::clients;
 use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
-use bytes::Bytes;
+use std::sync::Arc;
 use std::time::Duration;
 
 const ANONYMOUS: &str = "noscript loading stale fast no_auth";
@@ -45,7 +43,7 @@ fn ping(session: &mut Session, args: &Args<'_>) -> CommandResult {
 }
 
 /// Validates a client name and copies it, so that the session does not keep the request buffer alive.
-fn client_name(name: &[u8]) -> Result<Bytes, CommandError> {
+fn client_name(name: &[u8]) -> Result<Arc<str>, CommandError> {
     if name.len() > MAX_NAME_BYTES {
         return Err(format!("ERR Client names cannot be longer than {MAX_NAME_BYTES} bytes.").into());
     }
@@ -54,7 +52,7 @@ fn client_name(name: &[u8]) -> Result<Bytes, CommandError> {
             "ERR Client names cannot contain spaces, newlines or special characters.",
         ));
     }
-    Ok(Bytes::copy_from_slice(name))
+    Ok(String::from_utf8_lossy(name).into())
 }
 
 /// `HELLO [VERSION [AUTH USER PASSWORD] [SETNAME NAME]]`.
@@ -147,11 +145,18 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(match (&args.option(1).to_ascii_lowercase()[..], args.len()) {
         ("id", 2) => Reply::Integer(session.id),
         ("getname", 2) if session.name.is_empty() => Reply::Nil,
-        ("getname", 2) => bulk(session.name.to_vec()),
-        ("list", 2) => bulk(clients::list(session)?),
-        ("list", _) => return Err(CommandError::new("ERR CLIENT LIST does not support filters")),
-        ("info", 2) => bulk(clients::describe(session)),
-        ("setinfo", 4) | ("no-evict" | "no-touch", 3) => Reply::Ok,
+        ("getname", 2) => bulk(&*session.name),
+        ("kill", 3..) => client_list::kill(session, args)?,
+        ("kill", _) => return Err(wrong_arity("client|kill")),
+        ("info", 2) => client_list::info(session),
+        ("setinfo", 4) => {
+            // Redis 7.0 does not have this subcommand, so clients cannot depend on its errors.
+            if let Some(index) = ["LIB-NAME", "LIB-VER"].iter().position(|field| *field == args.option(2)) {
+                session.library[index] = client_name(excerpt(args.get(3)).as_bytes()).unwrap_or_default();
+            }
+            Reply::Ok
+        }
+        ("no-evict" | "no-touch", 3) => Reply::Ok,
         ("setname", 3) => {
             session.name = client_name(args.get(2))?;
             Reply::Ok
@@ -186,7 +191,7 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
 
 /// `CLIENT PAUSE milliseconds [WRITE | ALL]` and `CLIENT UNPAUSE`.
 fn pause_clients(session: &Session, args: &Args<'_>) -> CommandResult {
-    session.caller()?.check_role(Role::Admin).map_err(|error| from_error(&error))?;
+    session.check_admin()?;
     let scope = match (args.len(), &args.option(3)[..]) {
         (2, _) => {
             pause::end();

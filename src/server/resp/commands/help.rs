@@ -10,7 +10,7 @@ use crate::server::resp::session::Session;
 pub(super) static HELP: Spec = session("help", 2, "loading stale", reply);
 
 /// The help text of each command, by lower-case name.
-const TEXTS: [(&str, &str); 12] = [
+const TEXTS: &[(&str, &str)] = &[
     (
         "client",
         "CLIENT <subcommand> [<arg> ...]. Subcommands are:
@@ -24,7 +24,9 @@ ID
     Return the ID of this connection.
 INFO
     Return information about this connection.
-LIST
+KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER default] [SKIPME (YES|NO)]
+    Close connections to this node.
+LIST [TYPE (NORMAL|PUBSUB) | ID <id> ...]
     Return information about the connections to this node.
 NO-EVICT (ON|OFF)
     Accepted for compatibility. Has no effect.
@@ -34,8 +36,8 @@ PAUSE <milliseconds> [WRITE|ALL]
     Hold back the commands of the Redis clients of this node.
 REPLY (ON|OFF|SKIP)
     Control whether commands on this connection get replies.
-SETINFO <option> <value>
-    Accepted for compatibility. Has no effect.
+SETINFO (LIB-NAME|LIB-VER) <value>
+    Describe the library of this connection.
 SETNAME <name>
     Set the name of this connection.
 TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT] [NOLOOP]
@@ -86,8 +88,10 @@ LIST [FILTERBY (MODULE <name>|ACLCAT <category>|PATTERN <pattern>)]
         "CONFIG <subcommand> [<arg> ...]. Subcommands are:
 GET <pattern> [<pattern> ...]
     Return the parameters that match a glob pattern.
+RESETSTAT
+    Reset the statistics of commands, errors, hits and misses on this node.
 SET <parameter> <value> [<parameter> <value> ...]
-    Set notify-keyspace-events in the whole cluster. Ignore the parameters that tune the encodings of Redis.",
+    Set notify-keyspace-events in the whole cluster, or a parameter of the slow log on this node.",
     ),
     (
         "function",
@@ -99,9 +103,9 @@ FLUSH
         "latency",
         "LATENCY <subcommand> [<arg> ...]. The monitor is always off. Subcommands are:
 DOCTOR
-    Say where to find the latency histograms.
+    Say how to find out what is slow.
 HISTOGRAM [<command> ...]
-    Return an empty reply.
+    Return the latencies of commands on this node.
 HISTORY <event>
     Return an empty reply.
 LATEST
@@ -160,6 +164,16 @@ LOAD <script>
     Load a script and return its SHA-1 digest.",
     ),
     (
+        "slowlog",
+        "SLOWLOG <subcommand> [<arg> ...]. `catstore slowlog` shows more, for all nodes. Subcommands are:
+GET [<count>]
+    Return the latest slow requests to this node: 10 by default, or all for -1.
+LEN
+    Return their number.
+RESET
+    Remove them.",
+    ),
+    (
         "xgroup",
         "XGROUP <subcommand> [<arg> ...]. Subcommands are:
 CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]
@@ -189,8 +203,21 @@ STREAM <key> [FULL [COUNT <count>]]
 const FOOTER: [&str; 2] = ["HELP", "    Print this help."];
 
 /// Returns the help text of a command that has subcommands.
-pub(super) fn text(command: &[u8]) -> Option<&'static str> {
-    TEXTS.iter().find(|(name, _)| command.eq_ignore_ascii_case(name.as_bytes())).map(|(_, text)| *text)
+pub(super) const fn text(command: &[u8]) -> Option<&'static str> {
+    let mut texts = TEXTS;
+    while let [(name, text), rest @ ..] = texts {
+        if command.eq_ignore_ascii_case(name.as_bytes()) {
+            return Some(text);
+        }
+        texts = rest;
+    }
+    None
+}
+
+/// Returns the subcommands that the help text of `command` lists, in upper case.
+pub(super) fn subcommands(command: &str) -> impl Iterator<Item = &'static str> {
+    let lines = text(command.as_bytes()).unwrap_or_default().lines().skip(1);
+    lines.filter(|line| line.starts_with(char::is_uppercase)).filter_map(|line| line.split(' ').next())
 }
 
 /// Returns `true` if `arguments` is `<command> HELP` for a command that has subcommands.

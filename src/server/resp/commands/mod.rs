@@ -5,6 +5,7 @@
 
 mod args;
 mod bitmap;
+mod client_list;
 mod cluster;
 mod connection;
 mod geo;
@@ -20,6 +21,7 @@ mod script;
 mod server;
 mod set;
 mod sorted_set;
+mod statistics;
 mod stream;
 mod string;
 mod tracking;
@@ -33,7 +35,7 @@ use super::session::Session;
 use crate::access::Role;
 use crate::kv::{Command, CommandError, Reply};
 use bytes::Bytes;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use futures_util::future::LocalBoxFuture;
 use std::sync::LazyLock;
 
@@ -55,6 +57,7 @@ pub(super) struct Spec {
     pub role: Role,
     /// Whether the command is accepted before authentication. Such commands are not queued by `MULTI`.
     pub allows_anonymous: bool,
+    pub has_subcommands: bool,
     pub handler: Handler,
 }
 
@@ -100,7 +103,16 @@ const fn row(
 ) -> Spec {
     let accesses_keys = matches!(handler, Handler::Data(_) | Handler::Keyspace(_));
     let role = if accesses_keys && !has_flag(flags, "readonly") { Role::Write } else { Role::Read };
-    Spec { name, arity, flags, keys, role, allows_anonymous: has_flag(flags, "no_auth"), handler }
+    Spec {
+        name,
+        arity,
+        flags,
+        keys,
+        role,
+        allows_anonymous: has_flag(flags, "no_auth"),
+        has_subcommands: help::text(name.as_bytes()).is_some(),
+        handler,
+    }
 }
 
 /// Creates a row for a command on keys. The command requires the write role unless it has the `readonly` flag.
@@ -180,13 +192,29 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     BY_NAME.get(&*lower_case).copied()
 }
 
-/// Returns the row to use instead of the command's own if its subcommand is executed in another way.
-pub(super) fn for_subcommand(arguments: &[Bytes]) -> Option<&'static Spec> {
+/// Returns the command's own row, unless its subcommand is executed in another way.
+pub(super) fn for_subcommand(spec: &'static Spec, arguments: &[Bytes]) -> &'static Spec {
     match arguments {
-        _ if help::is_requested(arguments) => Some(&help::HELP),
-        [command, _] if command.eq_ignore_ascii_case(b"memory") => Some(&server::MEMORY),
-        _ => None,
+        _ if !spec.has_subcommands => spec,
+        _ if help::is_requested(arguments) => &help::HELP,
+        [_, _] if spec.name == "memory" => &server::MEMORY,
+        [_, name, ..] if spec.name == "client" && name.eq_ignore_ascii_case(b"list") => &client_list::LIST,
+        _ => spec,
     }
+}
+
+/// Returns the name that statistics use for a request, such as `get` or `client|list`.
+#[inline]
+pub(super) fn full_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
+    static NAMES: LazyLock<HashSet<String>> = LazyLock::new(|| {
+        let join =
+            |spec: &'static Spec| help::subcommands(spec.name).map(|name| format!("{}|{name}", spec.name));
+        all().flat_map(join).map(|name| name.to_ascii_lowercase()).collect()
+    });
+    let Some(subcommand) = arguments.get(1).filter(|_| spec.has_subcommands) else { return spec.name };
+    NAMES
+        .get(&format!("{}|{}", spec.name, excerpt(subcommand)).to_ascii_lowercase())
+        .map_or(spec.name, |name| name)
 }
 
 /// Executes a command that this node handles itself, rather than the group that owns some key.
@@ -206,6 +234,15 @@ pub(super) async fn execute_locally(
 }
 
 impl Spec {
+    /// Returns the position of the first key among the arguments, if it is fixed.
+    pub(super) fn first_key(&self) -> Option<usize> {
+        (self.keys.0 > 0).then_some(self.keys.0 as usize)
+    }
+
+    pub(super) fn is_administrative(&self) -> bool {
+        has_flag(self.flags, "admin")
+    }
+
     /// Whether the command's reply may be cached, so that its keys are tracked.
     pub(super) fn is_cacheable(&self, command: &Command) -> bool {
         has_flag(self.flags, "readonly") || command.script().is_some()
@@ -236,9 +273,7 @@ mod tests {
 
     /// Returns the name of a command, followed by the subcommands that its help text lists.
     fn describe(spec: &Spec) -> String {
-        let lines = help::text(spec.name.as_bytes()).unwrap_or_default().lines().skip(1);
-        let usages = lines.filter(|line| line.starts_with(char::is_uppercase));
-        let mut subcommands: Vec<_> = usages.filter_map(|line| line.split(' ').next()).collect();
+        let mut subcommands: Vec<_> = help::subcommands(spec.name).collect();
         subcommands.dedup();
         let name = spec.name.to_ascii_uppercase();
         if subcommands.is_empty() {

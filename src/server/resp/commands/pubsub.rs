@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// Rejects a subscription command inside `MULTI`. Such commands send one reply per channel or pattern, which the
 /// reply to `EXEC` cannot represent.
-fn in_transaction(_: &mut Session, _: &Args<'_>) -> CommandResult {
+pub(super) fn in_transaction(_: &mut Session, _: &Args<'_>) -> CommandResult {
     Err(CommandError::new("ERR Command not allowed inside a transaction"))
 }
 

@@ -2,17 +2,19 @@
 
 use super::cluster::host_and_port;
 use super::connection::VERSION;
+use super::statistics::{self, SlowLogSetting};
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
 use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
 use crate::node::Node;
-use crate::node::metrics::{peak_resident_bytes, resident_bytes};
+use crate::node::metrics::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use crate::server::resp::{blocked, pause};
+use crate::system::memory_limit;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("lolwut", -1, "readonly fast", |_, _| {
         Ok(bulk(format!(" /\\_/\\\n( o.o )\ncatstore, as Redis ver. {VERSION}\n")))
     }),
+    session("monitor", 1, "admin noscript loading stale", super::pubsub::in_transaction),
+    session("slowlog", -2, "admin loading stale", statistics::slow_log),
     session("role", 1, "noscript loading stale fast", role),
     session("time", 1, "loading stale fast", time),
     session("wait", 3, "noscript", wait),
@@ -50,6 +54,7 @@ pub(super) static MEMORY: Spec = session("memory", 2, "loading stale", memory);
 /// Maximum length of a `CONFIG GET` pattern, and maximum number of pattern matching steps per command.
 const MAX_CONFIG_PATTERN_BYTES: usize = 256;
 const MAX_CONFIG_MATCH_STEPS: u64 = 1 << 18;
+const INFO_SECTIONS: &str = "Server Clients Memory Persistence Stats Replication CPU Commandstats Errorstats Latencystats Cluster Keyspace";
 /// How long `INFO` waits for key counts. Clients use `INFO` to check a new connection, so it must reply quickly.
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -89,13 +94,13 @@ fn memory(_: &mut Session, args: &Args<'_>) -> CommandResult {
 }
 
 /// `LATENCY`. The latency monitor is always off.
-fn latency(_: &mut Session, args: &Args<'_>) -> CommandResult {
+fn latency(session: &mut Session, args: &Args<'_>) -> CommandResult {
     match (&args.option(1)[..], args.len()) {
         ("LATEST", 2) | ("HISTORY", 3) => Ok(Reply::Array(Vec::new())),
-        ("HISTOGRAM", _) => Ok(Reply::Map(Vec::new())),
+        ("HISTOGRAM", _) => statistics::latency_histogram(session, args),
         ("RESET", _) => Ok(Reply::Integer(0)),
         ("DOCTOR", 2) => {
-            Ok(bulk("catstore has no latency monitor. Its latency histograms are at /metrics.\n"))
+            Ok(bulk("catstore has no latency monitor. Run `catstore top` or `catstore slowlog`.\n"))
         }
         ("GRAPH", 3) => {
             Err(format!("ERR No samples available for event '{}'", super::excerpt(args.get(2))).into())
@@ -147,10 +152,10 @@ fn wait(session: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
 }
 
-/// Changes `notify-keyspace-events` in the whole cluster. Another setting is accepted only if that would change nothing
-/// that a client can observe.
+/// Changes `notify-keyspace-events` in the whole cluster, or the slow log of this node. Another setting is accepted only
+/// if that would change nothing that a client can observe.
 async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
-    let mut notifications = None;
+    let (mut notifications, mut slow_log) = (None, Vec::new());
     for pair in args.rest(2).chunks_exact(2) {
         let (name, value) = (super::excerpt(&pair[0]).to_ascii_lowercase(), &pair[1]);
         if name == NOTIFICATIONS_SETTING {
@@ -160,6 +165,9 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
                      Use 'Ag$lshzxeKEtmdn'."
                 )
             })?);
+        } else if let Some(setting) = SlowLogSetting::parse(&name, value)? {
+            session.check_admin()?;
+            slow_log.push(setting);
         } else if !settings(ENCODING_SETTINGS).any(|(known, _)| known == name)
             && !settings(SETTINGS).any(|(known, current)| known == name && current.as_bytes() == value)
         {
@@ -172,6 +180,7 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
     if let Some(flags) = notifications {
         session.node.set_notifications(session.caller()?, flags).await.map_err(|error| from_error(&error))?;
     }
+    slow_log.into_iter().for_each(|setting| setting.apply(&session.node.activity.slow_log));
     Ok(Reply::Ok)
 }
 
@@ -179,6 +188,11 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     match args.option(1).as_str() {
         "GET" if args.len() > 2 => {}
         "SET" if args.len() > 2 && args.len().is_multiple_of(2) => return config_set(session, args).await,
+        "RESETSTAT" if args.len() == 2 => {
+            session.check_admin()?;
+            session.node.activity.statistics.lock().reset();
+            return Ok(Reply::Ok);
+        }
         "REWRITE" => return Err(CommandError::new("ERR The server is running without a config file")),
         "GET" => return Err(wrong_arity("config|get")),
         "SET" => return Err(wrong_arity("config|set")),
@@ -191,8 +205,13 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
     let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
+    let mut variable = vec![
+        (NOTIFICATIONS_SETTING, notifications),
+        ("maxclients", session.connection.client_slots().to_string()),
+    ];
+    variable.extend(SlowLogSetting::all(&session.node.activity.slow_log));
     let fixed: Vec<(&str, &str)> = settings(SETTINGS).chain(settings(ENCODING_SETTINGS)).collect();
-    for (name, value) in fixed.into_iter().chain([(NOTIFICATIONS_SETTING, &*notifications)]) {
+    for (name, value) in fixed.into_iter().chain(variable.iter().map(|(name, value)| (*name, &**value))) {
         for pattern in &patterns {
             if matcher.matches(pattern, name.as_bytes()).map_err(|error| from_error(&error))? {
                 found.push((bulk(name), bulk(value)));
@@ -205,9 +224,13 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
 
 /// Returns whether the arguments of `INFO` select the section `title`.
 fn selects_section(args: &Args<'_>, title: &str) -> bool {
-    let selects =
-        |name: String| ["ALL", "DEFAULT", "EVERYTHING"].contains(&&*name) || name.eq_ignore_ascii_case(title);
-    args.len() == 1 || (1..args.len()).any(|index| selects(args.option(index)))
+    let is_default = !matches!(title, "Commandstats" | "Latencystats");
+    let selects = |name: String| match &name[..] {
+        "ALL" | "EVERYTHING" => true,
+        "DEFAULT" => is_default,
+        name => name.eq_ignore_ascii_case(title),
+    };
+    args.len() == 1 && is_default || (1..args.len()).any(|index| selects(args.option(index)))
 }
 
 fn format_section(title: &str, fields: &str) -> String {
@@ -235,8 +258,7 @@ pub(super) fn info_in_script(args: &Args<'_>) -> Result<ScriptCall, CommandError
 async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let mut sections = Vec::new();
-    for title in ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "Cluster", "Keyspace"]
-    {
+    for title in INFO_SECTIONS.split(' ') {
         if selects_section(args, title)
             && let Some(fields) = info_section(session, title).await
         {
@@ -257,16 +279,19 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
     Some(match title {
         "Server" => format!(
             "redis_version:{VERSION} server_name:catstore redis_mode:standalone os:Linux arch_bits:{} \
-             process_id:{} tcp_port:{} uptime_in_seconds:{} uptime_in_days:{}",
+             process_id:{} run_id:{:040x} tcp_port:{} server_time_usec:{} uptime_in_seconds:{} uptime_in_days:{}",
             usize::BITS,
             std::process::id(),
+            node.info().map_or(0, |info| info.instance_id),
             host_and_port(node.address()).1,
+            wall_clock_ms() * 1000,
             node.started_at.elapsed().as_secs(),
             node.started_at.elapsed().as_secs() / 86_400,
         ),
         "Clients" => format!(
-            "connected_clients:{} blocked_clients:{}",
+            "connected_clients:{} maxclients:{} blocked_clients:{}",
             load(&node.metrics.redis_connections),
+            session.connection.client_slots(),
             blocked::count() as u64 + load(&pause::WAITING)
         ),
         "Memory" => {
@@ -274,9 +299,10 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
                 .map(|bytes| memory_info("used_memory", bytes) + &memory_info("used_memory_rss", bytes));
             let peak = peak_resident_bytes().map(|bytes| memory_info("used_memory_peak", bytes));
             let (used, peak) = (used.unwrap_or_default(), peak.unwrap_or_default());
+            let total = memory_info("total_system_memory", memory_limit() as u64);
             let scripts = script_cache::count(session.tenant());
             format!(
-                "{used} {peak} number_of_cached_scripts:{scripts} maxmemory:0 maxmemory_policy:noeviction"
+                "{used} {peak} {total} number_of_cached_scripts:{scripts} maxmemory:0 maxmemory_policy:noeviction"
             )
         }
         "Persistence" => {
@@ -284,19 +310,28 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
             format!("loading:{} aof_enabled:1 aof_rewrite_in_progress:0", u8::from(is_loading))
         }
         "Stats" => format!(
-            "total_connections_received:{} total_commands_processed:{} evicted_keys:0",
+            "total_connections_received:{} {} evicted_keys:0",
             load(&node.metrics.redis_connections_total),
-            load(&node.metrics.redis_commands),
+            statistics::totals(session).unwrap_or_default(),
         ),
         "Replication" => replication_info(node),
+        "CPU" => {
+            cpu_seconds().map(|[user, system]| format!("used_cpu_sys:{system:.6} used_cpu_user:{user:.6}"))?
+        }
+        "Commandstats" => statistics::command_stats(session)?,
+        "Errorstats" => statistics::error_stats(session)?,
+        "Latencystats" => statistics::latency_stats(session)?,
         "Cluster" => "cluster_enabled:0".into(),
         "Keyspace" => {
             // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
             let caller = session.caller.as_ref().filter(|caller| !caller.is_restricted())?;
             let counts = node.router.count(caller, Options::new(INFO_TIMEOUT)).await.ok()?;
             let used = counts.iter().enumerate().filter(|(_, count)| count.keys > 0);
-            used.map(|(index, count)| format!("db{index}:keys={},expires={} ", count.keys, count.expiring))
-                .collect()
+            // redis_exporter ignores a line without `avg_ttl`. As in Redis, 0 means that there is no estimate.
+            used.map(|(index, count)| {
+                format!("db{index}:keys={},expires={},avg_ttl=0 ", count.keys, count.expiring)
+            })
+            .collect()
         }
         _ => return None,
     })

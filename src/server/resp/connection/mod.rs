@@ -10,19 +10,21 @@ use self::pubsub::{SubscriptionChange, next_delivery};
 use self::tracking::{ActiveTracking, next_invalidation};
 use super::clients::{ListedClient, id_of_connection};
 use super::commands::{self, Args, Control, Handler, Spec, excerpt};
-use super::errors::{NO_AUTH, SYNTAX, from_error, status_of, wrong_arity};
+use super::errors::{NO_AUTH, SYNTAX, error_of, from_error, wrong_arity};
+use super::journal::{self, Call, Journal};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::pause;
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
+use crate::activity::clients::{Progress, Settings};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
-use crate::kv::{Command, CommandError, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
+use crate::kv::{Command, CommandError, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::Node;
-use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber};
+use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber, metered};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -45,18 +47,22 @@ const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
 const ANONYMOUS_READ_BYTES: u64 = 1024;
 const NO_SLOT: &str = "ERR max number of clients reached";
 const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data in flight";
+const ABANDONED: CommandError =
+    CommandError::new("ERR outcome unknown: the client has closed the connection");
 
 /// Serves a client until it disconnects or the node stops.
-pub(in crate::server) async fn serve(node: Arc<Node>, socket: Socket) {
+pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
     let _connected = GaugeGuard::new(&node.metrics.redis_connections);
     let id = id_of_connection(node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) + 1);
     let session = Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id);
     let mut client = Client {
-        listing: ListedClient::new(&session),
+        listing: ListedClient::new(&session, socket.tcp()),
         session,
         transport: Transport::new(Arc::clone(&node), socket),
         transaction: TransactionState::default(),
         pipeline: Pipeline::default(),
+        journal: Journal::default(),
+        active_at: None,
         requests: 0,
         last_command: None,
         subscriber: None,
@@ -92,6 +98,10 @@ struct Client {
     transport: Transport,
     transaction: TransactionState,
     pipeline: Pipeline,
+    /// The commands of the pipeline.
+    journal: Journal,
+    /// When the last command began.
+    active_at: Option<Instant>,
     /// The number of requests so far.
     requests: u64,
     /// Saves a lookup if the next request has the same command.
@@ -156,6 +166,7 @@ impl Client {
         let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
         loop {
             self.transport.write_now().transpose()?;
+            self.publish_progress(self.journal.last_name);
             if !self.check_limits() && !self.transport.wait_for_input_memory().await {
                 self.fail(NO_MEMORY);
             }
@@ -193,6 +204,35 @@ impl Client {
                 }
             }
         }
+    }
+
+    /// Updates the client's line in `CLIENT LIST`, as does [`Client::publish_settings`].
+    fn publish_progress(&self, command: &'static str) {
+        *self.listing.progress.lock() = Progress {
+            command,
+            commands: self.requests,
+            active_at: self.active_at,
+            queued: self.transaction.queued(),
+            input: self.transport.parser.buffer.len(),
+            input_capacity: self.transport.parser.buffer.capacity(),
+            arguments: self.transport.pending_request_bytes,
+            output: self.transport.unsent(),
+        };
+    }
+
+    fn publish_settings(&self) {
+        let (session, subscriber) = (&self.session, self.subscriber.as_deref());
+        *self.listing.settings.lock() = Settings {
+            tenant: session.tenant(),
+            name: Arc::clone(&session.name),
+            library: session.library.clone(),
+            database: session.database,
+            resp3: session.resp3,
+            subscriptions: subscriber.map(Subscriber::counts).unwrap_or_default(),
+            is_monitor: subscriber.is_some_and(Subscriber::is_monitor),
+            is_blocked: false,
+            redirect: session.tracking.as_ref().map(|tracking| tracking.redirect.unwrap_or(0)),
+        };
     }
 
     fn has_large_request(&self) -> bool {
@@ -235,6 +275,7 @@ impl Client {
 
     /// Closes the connection with an error.
     fn fail(&mut self, text: &str) {
+        journal::record_rejection(&self.session, &[], text);
         self.transport.write_error(text);
         self.session.closing = true;
     }
@@ -276,8 +317,22 @@ impl Client {
                         self.session.reply_mode = ReplyMode::Skipping;
                     }
                     let overrode_caching = self.session.overrides_caching;
-                    if let Some(request) = self.enqueue(&arguments, true) {
-                        Box::pin(self.handle(request, std::mem::take(&mut arguments))).await?;
+                    let size = size_of_request(&arguments);
+                    match self.look_up(&arguments, size) {
+                        Ok(spec) => {
+                            let call = self.transaction.call(&self.session, spec);
+                            if self.session.node.router.has_monitors() {
+                                journal::feed_monitors(&self.session, call, &arguments);
+                            }
+                            match self.enqueue(spec, &arguments, size, true) {
+                                Some(request) => {
+                                    Box::pin(self.handle(request, call, std::mem::take(&mut arguments)))
+                                        .await?
+                                }
+                                None => self.journal.push(call, &mut arguments),
+                            }
+                        }
+                        Err(error) => Box::pin(self.reject(std::mem::take(&mut arguments), error)).await?,
                     }
                     if overrode_caching && !self.transaction.is_open() {
                         self.session.overrides_caching &=
@@ -308,21 +363,18 @@ impl Client {
         if self.tracking.is_some() && self.pipeline.is_empty() {
             Box::pin(self.deliver_invalidations()).await?;
         }
-        self.session.node.metrics.redis_commands.fetch_add(self.requests - before, Ordering::Relaxed);
         Ok(())
     }
 
     /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone. If
     /// `may_fetch` is set, that includes a request for a script that this node lacks.
-    fn enqueue(&mut self, arguments: &Arguments, may_fetch: bool) -> Option<Request> {
-        let size = size_of_request(arguments);
-        let spec = match self.look_up(arguments, size) {
-            Ok(spec) => spec,
-            Err(error) => {
-                self.transaction.reject(&arguments[0]);
-                return Some(Request::Invalid(error));
-            }
-        };
+    fn enqueue(
+        &mut self,
+        spec: &'static Spec,
+        arguments: &Arguments,
+        size: usize,
+        may_fetch: bool,
+    ) -> Option<Request> {
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &Args::new(arguments, session));
         let (transaction, slot) = match spec.handler {
@@ -385,8 +437,27 @@ impl Client {
         None
     }
 
+    /// Executes the pipeline, and then answers a request that is unknown, forbidden or has the wrong size.
+    async fn reject(&mut self, arguments: Arguments, error: CommandError) -> io::Result<()> {
+        self.transaction.reject(&arguments[0]);
+        journal::record_rejection(&self.session, &arguments, &error.0);
+        drop(arguments);
+        self.execute_pipeline(true).await?;
+        self.send_reply(Reply::Error(error)).await
+    }
+
+    async fn send_reply(&mut self, reply: Reply) -> io::Result<()> {
+        // `CLIENT REPLY OFF` and `SKIP` get no reply themselves, whereas `ON` does.
+        if self.session.reply_mode == ReplyMode::On {
+            self.transport.pending_reply_bytes = reply.size();
+            self.transport.write_reply(reply, self.session.resp3, self.session.caller.as_ref()).await?;
+            self.transport.pending_reply_bytes = 0;
+        }
+        Ok(())
+    }
+
     /// Executes the pipeline, and then a request that could not join it.
-    async fn handle(&mut self, request: Request, arguments: Arguments) -> io::Result<()> {
+    async fn handle(&mut self, request: Request, call: Call, mut arguments: Arguments) -> io::Result<()> {
         if !self.pipeline.is_empty() {
             self.execute_pipeline(true).await?;
             self.session.check_token_unchanged()?;
@@ -401,20 +472,28 @@ impl Client {
             self.fail(NO_MEMORY);
             return Ok(());
         }
-        let mut started = Instant::now();
+        let (mut started, mut cost) = (Instant::now(), Cost::default());
+        self.active_at = Some(started);
+        self.publish_progress(commands::full_name(call.spec, &arguments));
         let reply = match request {
             Request::NextPipeline(next) => {
                 self.push_tracked(next.0, next.1);
+                self.journal.push(call, &mut arguments);
                 return Ok(());
             }
             Request::UnknownScript => {
                 commands::fetch_script(&self.session, &Args::new(&arguments, &self.session)).await;
                 self.transport.pending_request_bytes = 0;
-                let Some(request) = self.enqueue(&arguments, false) else { return Ok(()) };
-                return Box::pin(self.handle(request, arguments)).await;
+                let Some(request) = self.enqueue(call.spec, &arguments, size_of_request(&arguments), false)
+                else {
+                    self.journal.push(call, &mut arguments);
+                    return Ok(());
+                };
+                return Box::pin(self.handle(request, call, arguments)).await;
             }
             Request::Invalid(error) => Err(error),
             Request::Blocking(command) => {
+                self.listing.settings.lock().is_blocked = true;
                 let Some(reply) = Box::pin(self.block(command)).await? else {
                     self.session.closing = true;
                     return Ok(());
@@ -423,12 +502,19 @@ impl Client {
                 started = Instant::now();
                 Ok(reply)
             }
-            Request::Upload(command) => Box::pin(self.upload(&command)).await,
+            Request::Upload(command) => metered(&mut cost, Box::pin(self.upload(&command)).as_mut()).await,
             Request::Local(spec) => {
                 if let Some(change) =
                     SubscriptionChange::of(spec.name).filter(|_| !self.transaction.is_open())
                 {
-                    Box::pin(self.change_subscriptions(change, arguments)).await?;
+                    Box::pin(self.change_subscriptions(change, &arguments)).await?;
+                    self.journal.record_single(
+                        &self.session,
+                        (call, arguments),
+                        (started.elapsed(), &cost),
+                        None,
+                    );
+                    self.publish_settings();
                     self.transport.pending_request_bytes = 0;
                     return Ok(());
                 }
@@ -437,7 +523,7 @@ impl Client {
                     self.deliver_invalidations().await?;
                 }
                 let changes_tracking = spec.name == "exec" && self.transaction.changes_tracking();
-                let reply = self.execute(spec, &arguments).await;
+                let reply = metered(&mut cost, pin!(self.execute(spec, &arguments))).await;
                 let updated = self.update_tracking().await;
                 if changes_tracking {
                     self.flush_cache();
@@ -445,17 +531,12 @@ impl Client {
                 updated.and(reply)
             }
         };
-        drop(arguments);
-        self.listing.update(&self.session);
-        self.transport.pending_request_bytes = 0;
         let reply = reply.unwrap_or_else(Reply::Error);
-        self.session.node.metrics.record(1, "redis", status_of(&reply), started.elapsed());
-        // `CLIENT REPLY OFF` and `SKIP` get no reply themselves, whereas `ON` does.
-        if self.session.reply_mode == ReplyMode::On {
-            self.transport.pending_reply_bytes = reply.size();
-            self.transport.write_reply(reply, self.session.resp3, self.session.caller.as_ref()).await?;
-            self.transport.pending_reply_bytes = 0;
-        }
+        let error = error_of(&reply, call.spec.name == "exec");
+        self.journal.record_single(&self.session, (call, arguments), (started.elapsed(), &cost), error);
+        self.publish_settings();
+        self.transport.pending_request_bytes = 0;
+        self.send_reply(reply).await?;
         if started.elapsed() > YIELD_AFTER {
             tokio::task::yield_now().await;
         }
@@ -479,7 +560,7 @@ impl Client {
             let (name, rest) = (excerpt(name), rest.collect::<String>());
             return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
         };
-        let spec = commands::for_subcommand(arguments).unwrap_or(spec);
+        let spec = commands::for_subcommand(spec, arguments);
         if !spec.accepts(arguments.len()) {
             return Err(wrong_arity(spec.name));
         }
@@ -511,10 +592,9 @@ impl Client {
                 let execution = Box::pin(self.transaction.control(&mut self.session, control, arguments));
                 let reply = unless_abandoned(execution, &mut self.transport, Instant::now()).await;
                 self.session.closing |= reply.is_none();
-                reply.unwrap_or(Err(CommandError::new(
-                    "ERR outcome unknown: the client has closed the connection",
-                )))
+                reply.unwrap_or(Err(ABANDONED))
             }
+            _ if spec.name == "monitor" => self.monitor(),
             _ => commands::execute_locally(&mut self.session, spec, arguments).await,
         }
     }

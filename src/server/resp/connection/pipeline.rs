@@ -4,15 +4,18 @@
 //! the router as one sequence. A message is sent once the transactions before it have completed.
 
 use super::tracking::VersionCheck;
-use super::{Client, NO_MEMORY, unless_abandoned};
+use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
+use crate::activity::Execution;
 use crate::error::Result;
-use crate::kv::{Command, Message, Outcome, Reply, Transaction};
-use crate::router::{MAX_RETRIED_PIPELINE_LEN, Options, Router};
-use crate::server::resp::errors::{from_error, status_of};
+use crate::kv::{Command, CommandError, Cost, Message, Outcome, Reply, Transaction};
+use crate::latency::micros;
+use crate::router::{MAX_RETRIED_PIPELINE_LEN, Options, Router, metered};
+use crate::server::resp::errors::{error_of, from_error};
 use crate::server::resp::transaction::{COMMAND_TIMEOUT, ExecReplies};
 use std::collections::VecDeque;
 use std::io;
-use std::time::Instant;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 /// A pipeline is executed once its size or its number of requests reaches these limits.
 const MAX_BYTES: usize = 1 << 20;
@@ -104,13 +107,14 @@ impl Client {
         if self.pipeline.is_empty() {
             return Ok(());
         }
-        let Client { session, transport, pipeline, tracking, .. } = self;
+        let Client { session, transport, pipeline, tracking, journal, active_at, .. } = self;
         // Requests join the pipeline only for an authenticated client.
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let (router, transactions) = (&session.node.router, std::mem::take(&mut pipeline.transactions));
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         (pipeline.has_exec, pipeline.expected_len) = (false, transactions.len().min(IDLE_CAPACITY));
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
+            journal.record_failure(session, Duration::ZERO, &CommandError::new(NO_MEMORY));
             for slot in pipeline.slots.drain(..) {
                 match slot {
                     Slot::Versions(check) => {
@@ -126,9 +130,14 @@ impl Client {
         }
         let mut execution = router.pipeline(caller, transactions, Options::new(COMMAND_TIMEOUT));
         loop {
-            let started = Instant::now();
-            let results = unless_abandoned(execution.next(), transport, started).await;
-            let results = results.ok_or(io::ErrorKind::ConnectionAborted)?.unwrap_or_default();
+            let (started, mut cost) = (Instant::now(), Cost::default());
+            *active_at = Some(started);
+            let results =
+                unless_abandoned(metered(&mut cost, pin!(execution.next())), transport, started).await;
+            let Some(results) = results.map(Option::unwrap_or_default) else {
+                journal.record_failure(session, started.elapsed(), &ABANDONED);
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            };
             let count = pipeline.answerable(results.len());
             if count == 0 {
                 return Err(io::Error::other("the router returned too few results"));
@@ -145,9 +154,9 @@ impl Client {
             }
             let (mut results, mut receivers, elapsed) =
                 (results.into_iter(), receivers.into_iter(), started.elapsed());
-            // Consecutive replies with the same status are recorded together.
-            let (mut status, mut run) = (0, 0);
+            let (mut answered, mut failures) = (0, Vec::new());
             for slot in pipeline.slots.drain(..count) {
+                let is_exec = matches!(slot, Slot::Exec(_));
                 let reply = match slot {
                     Slot::Command => results.next().map(|result| or_error(result.map(Outcome::into_reply))),
                     Slot::Exec(replies) => {
@@ -164,16 +173,21 @@ impl Client {
                     Slot::Ready(reply) => Some(reply),
                 };
                 let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
-                let previous = std::mem::replace(&mut status, status_of(&reply));
-                if previous != status && run > 0 {
-                    session.node.metrics.record(std::mem::take(&mut run), "redis", previous, elapsed);
+                if let Some(error) = error_of(&reply, is_exec) {
+                    failures.push((answered, error.clone()));
                 }
-                run += 1;
+                answered += 1;
                 if send_replies && !transport.try_write_reply(&reply) {
                     transport.write_reply(reply, session.resp3, Some(caller)).await?;
                 }
             }
-            session.node.metrics.record(run, "redis", status, elapsed);
+            if answered > 0 {
+                journal.record(
+                    session,
+                    Execution { count: answered, duration_us: micros(elapsed), cost: &cost },
+                    &failures,
+                );
+            }
             transport.pending_reply_bytes = 0;
             if pipeline.is_empty() {
                 break;

@@ -10,6 +10,8 @@ use std::io;
 
 /// A connection yields to others after this many messages or subscriptions.
 const PUSHES_PER_TURN: usize = 256;
+const MONITOR_AND_SUBSCRIBER: CommandError =
+    CommandError::new("ERR a connection cannot both subscribe and monitor");
 
 /// A command that changes the subscriptions.
 #[derive(Debug, Clone, Copy)]
@@ -45,11 +47,28 @@ pub(super) async fn next_delivery(subscriber: Option<&Subscriber>) {
 impl Client {
     /// Whether the connection is in RESP2's subscribed mode, where replies must look like messages.
     pub(super) fn is_subscribed_mode(&self) -> bool {
-        self.subscriber.is_some() && !self.session.resp3
+        self.subscriber.is_some() && !self.session.resp3 && !self.is_monitor()
+    }
+
+    fn is_monitor(&self) -> bool {
+        self.subscriber.as_deref().is_some_and(Subscriber::is_monitor)
+    }
+
+    /// Executes `MONITOR`.
+    pub(super) fn monitor(&mut self) -> Result<Reply, CommandError> {
+        if self.subscriber.is_none() {
+            let mut monitor = self.session.node.router.subscriber(self.session.caller()?.clone());
+            monitor.monitor().map_err(|error| from_error(&error))?;
+            self.subscriber = Some(Box::new(monitor));
+        }
+        if self.is_monitor() { Ok(Reply::Ok) } else { Err(MONITOR_AND_SUBSCRIBER) }
     }
 
     /// Rejects the commands that subscribed mode does not allow.
     pub(super) fn check_subscribed_mode(&self, name: &'static str) -> Result<(), CommandError> {
+        if self.is_monitor() && SubscriptionChange::of(name).is_some() {
+            return Err(MONITOR_AND_SUBSCRIBER);
+        }
         if !self.is_subscribed_mode()
             || SubscriptionChange::of(name).is_some()
             || matches!(name, "ping" | "quit" | "reset")
@@ -64,7 +83,7 @@ impl Client {
     pub(super) async fn change_subscriptions(
         &mut self,
         SubscriptionChange { name: command, topic, subscribes }: SubscriptionChange,
-        arguments: Arguments,
+        arguments: &Arguments,
     ) -> io::Result<()> {
         // `AUTH` may have changed the permissions earlier in this pipeline.
         self.deliver_messages().await?;
@@ -142,11 +161,19 @@ impl Client {
                 (None, true) => "smessage",
                 (None, false) => "message",
             };
-            let elements = [Some(kind.into()), pattern, Some(message.channel), Some(message.payload)];
-            let elements = elements.into_iter().flatten().map(Reply::Bytes).collect();
+            let write = async {
+                if subscriber.is_monitor() {
+                    let line = Reply::Status(String::from_utf8_lossy(&message.payload).into_owned().into());
+                    return transport.write_reply(line, session.resp3, None).await;
+                }
+                let elements = [Some(kind.into()), pattern, Some(message.channel), Some(message.payload)];
+                transport
+                    .write_push(elements.into_iter().flatten().map(Reply::Bytes).collect(), session.resp3)
+                    .await
+            };
             tokio::select! {
                 biased;
-                written = transport.write_push(elements, session.resp3) => written?,
+                written = write => written?,
                 () = mailbox.closed() => break,
             }
             mailbox.acknowledge();
@@ -155,7 +182,7 @@ impl Client {
             }
         }
         if mailbox.is_closed() {
-            log::warn!("disconnecting Redis client {}: it reads pub/sub messages too slowly", session.id);
+            log::warn!("disconnecting Redis client {}: it reads its messages too slowly", session.id);
             return Err(io::Error::other("the subscriber is too slow"));
         }
         Ok(())

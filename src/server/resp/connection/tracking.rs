@@ -64,7 +64,7 @@ impl Client {
 
     /// Whether the protocol lets the client receive messages that are not replies.
     pub(super) fn accepts_pushes(&self) -> bool {
-        self.session.resp3 || self.subscriber.is_some()
+        self.session.resp3 || self.is_subscribed_mode()
     }
 
     /// Starts, changes or stops tracking, if the last command has asked for that.

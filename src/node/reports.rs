@@ -1,0 +1,114 @@
+//! Reports on the activity of the whole cluster. Any node collects them, without a master or a leader.
+
+use super::Node;
+use super::endpoints::{Report, ReportKind};
+use crate::access::Caller;
+use crate::activity::clients::ClientReport;
+use crate::activity::{slow_log, top};
+use crate::api::{SlowLog, SlowRequest};
+use crate::codec::Blob;
+use crate::error::{Error, ErrorCode, Result};
+use crate::limits::{blocking, pools};
+use crate::router::DEFAULT_TIMEOUT;
+use crate::rpc::CallError;
+use futures_util::{StreamExt as _, stream};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A node that takes longer is reported as unreachable.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+const CONCURRENT_NODES: usize = 16;
+
+#[derive(Serialize)]
+struct ClientList {
+    clients: Vec<ClientReport>,
+    unreachable: Vec<String>,
+}
+
+impl Node {
+    /// Returns a report in JSON, with what `viewer` may see.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Starting`], or [`ErrorCode::Overloaded`] if there is no room for another report.
+    pub async fn report(self: &Arc<Self>, viewer: &Caller, kind: ReportKind) -> Result<Vec<u8>> {
+        self.check_routes()?;
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
+        let permit =
+            tokio::time::timeout(DEFAULT_TIMEOUT / 2, pools::REPORTS.acquire(viewer.tenant(), 1)).await;
+        let permit =
+            permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many reports are in progress"))?;
+        let (view, request) = (self.view(), &(viewer.clone(), kind));
+        let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
+        let addresses: BTreeSet<String> = view.masters.iter().chain(workers).cloned().collect();
+        let fetch = async |address: String| {
+            let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
+            let part = match address == self.address() {
+                true => own_part(self, request.clone()).await,
+                false => self
+                    .peers
+                    .client()
+                    .call::<Report>(&address, request, deadline)
+                    .await
+                    .map_err(CallError::into_error),
+            };
+            part.map_err(|_| address)
+        };
+        let (mut parts, mut unreachable, mut memory) =
+            (Vec::new(), Vec::new(), pools::REPLIES.empty(viewer.tenant()));
+        let mut replies = stream::iter(addresses).map(fetch).buffered(CONCURRENT_NODES);
+        while let Some(reply) = replies.next().await {
+            match reply {
+                // A part is in memory as text, as data, and as text again.
+                Ok(part) => memory.grow(3 * part.len()).map(|()| parts.push(part))?,
+                Err(address) => unreachable.push(address),
+            }
+        }
+        blocking(move || {
+            let _held = (permit, memory);
+            merge(kind, &parts, unreachable).map_err(malformed)
+        })
+        .await
+    }
+}
+
+/// Returns this node's part of a report.
+pub(super) async fn own_part(node: &Arc<Node>, (viewer, kind): (Caller, ReportKind)) -> Result<Blob> {
+    let node = Arc::clone(node);
+    blocking(move || {
+        let (activity, address) = (&node.activity, node.address());
+        let part = match kind {
+            ReportKind::SlowLog { limit } => {
+                serde_json::to_vec(&activity.slow_log.report(&viewer, address, limit))
+            }
+            ReportKind::Top => serde_json::to_vec(&activity.top(&viewer, address)),
+            ReportKind::Clients => serde_json::to_vec(&activity.clients.report(&viewer, address)),
+        };
+        part.map(Blob::from).map_err(malformed)
+    })
+    .await
+}
+
+fn merge(kind: ReportKind, parts: &[Blob], unreachable: Vec<String>) -> serde_json::Result<Vec<u8>> {
+    fn decode<T: DeserializeOwned>(parts: &[Blob]) -> serde_json::Result<Vec<T>> {
+        parts.iter().map(|part| serde_json::from_slice(part)).collect()
+    }
+    match kind {
+        ReportKind::SlowLog { limit } => {
+            let requests = decode::<Vec<SlowRequest>>(parts)?.into_iter().flatten().collect();
+            serde_json::to_vec(&SlowLog { requests: slow_log::slowest(requests, limit), unreachable })
+        }
+        ReportKind::Top => serde_json::to_vec(&top::merge(decode(parts)?, unreachable)),
+        ReportKind::Clients => {
+            let clients = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
+            serde_json::to_vec(&ClientList { clients, unreachable })
+        }
+    }
+}
+
+fn malformed(error: serde_json::Error) -> Error {
+    Error::new(ErrorCode::Internal, "a report is malformed").cause(error)
+}

@@ -1,0 +1,139 @@
+//! The endpoints that the web UI adds to those for keys: Redis commands, the databases, and reports on the activity.
+
+use super::call::Call;
+use super::params::bad_request;
+use super::{body, respond};
+use crate::access::Caller;
+use crate::api::JsonBytes;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{Reply, ValueData, format_decimal, format_double};
+use crate::limits::{MAX_INLINE_ARGUMENTS, blocking};
+use crate::node::{Node, ReportKind};
+use crate::router::Options;
+use crate::server::admission::OpenConnection;
+use actix_web::HttpResponse;
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+
+const MAX_COMMAND_BYTES: usize = 1 << 20;
+/// A reply is truncated at this size. Each of its elements counts as its length plus the overhead.
+const MAX_REPLY_BYTES: usize = 5 << 18;
+const ELEMENT_OVERHEAD: usize = 32;
+const DEFAULT_SLOW_REQUESTS: usize = 100;
+const MAX_SLOW_REQUESTS: usize = 1000;
+/// How long `/databases` waits for the numbers of keys.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Executes a Redis command for a client, in a database. The listener supplies this, because only the Redis adapter knows
+/// the commands.
+pub type CommandRunner =
+    fn((&Arc<Node>, &Arc<OpenConnection>, &Caller), u8, Vec<Bytes>) -> LocalBoxFuture<'static, Reply>;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CommandBody {
+    args: Vec<JsonBytes>,
+}
+
+/// `POST /command`
+pub async fn command(mut call: Call<'_>, run: CommandRunner) -> Result<HttpResponse> {
+    if call.unconditional_request_id("use a script instead")?.is_some() {
+        return Err(bad_request("Catstore-Request-Id is not supported for commands").hint("omit the header"));
+    }
+    let (body, mut reservation) = body::read(&mut call, MAX_COMMAND_BYTES).await?;
+    let CommandBody { args } =
+        serde_json::from_slice(&body).ok().filter(|body: &CommandBody| !body.args.is_empty()).ok_or_else(
+            || bad_request("malformed request body").hint(r#"send JSON such as {"args":["GET","A"]}"#),
+        )?;
+    if args.len() > MAX_INLINE_ARGUMENTS {
+        let detail = format!("a command over HTTP is limited to {MAX_INLINE_ARGUMENTS} arguments");
+        return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a Redis client"));
+    }
+    reservation.grow(body.len() + 2 * args.len() * size_of::<Bytes>())?;
+    let arguments = args.into_iter().map(|argument| argument.0.into()).collect();
+    let reply = run((call.node, call.connection(), call.caller), call.database.0, arguments).await;
+    let json = blocking(move || Ok(json!({ "reply": to_json(reply, &mut { MAX_REPLY_BYTES }) }).to_string()))
+        .await?;
+    Ok(respond::json_bytes(json.into_bytes()))
+}
+
+/// Converts a reply to the shape that it has in RESP2, using up `room`. Integers are text, because JavaScript would round
+/// them.
+fn to_json(reply: Reply, room: &mut usize) -> Value {
+    let truncated = || json!({ "truncated": true });
+    let flatten = |pairs: Vec<(Reply, Reply)>| pairs.into_iter().map(<[Reply; 2]>::from);
+    let size = match &reply {
+        Reply::Bytes(_) | Reply::Status(_) | Reply::Error(_) | Reply::BigNumber(_) => reply.size(),
+        _ => ELEMENT_OVERHEAD,
+    };
+    let Some(rest) = room.checked_sub(size) else { return truncated() };
+    *room = rest;
+    match reply {
+        Reply::Ok | Reply::Stored { .. } => json!({ "status": "OK" }),
+        Reply::Status(text) => json!({ "status": text }),
+        Reply::Error(error) => json!({ "error": error.0 }),
+        Reply::Nil | Reply::NilArray | Reply::ConditionFailed { .. } => Value::Null,
+        Reply::Integer(integer) => json!({ "integer": integer.to_string() }),
+        Reply::Boolean(boolean) => to_json(Reply::from_bool(boolean), room),
+        Reply::Double(double) => format_double(double).into(),
+        Reply::Decimal(double) => format_decimal(double).into(),
+        Reply::BigNumber(digits) => digits.into(),
+        Reply::Bytes(bytes) => json!(JsonBytes(bytes.to_vec())),
+        Reply::Value(value) => match value.data {
+            ValueData::Inline(bytes) => to_json(Reply::Bytes(bytes), room),
+            ValueData::Chunked(_) | ValueData::Streamed(_) | ValueData::Omitted => truncated(),
+        },
+        Reply::Array(elements) | Reply::Set(elements) => {
+            let mut values = Vec::new();
+            for element in elements {
+                values.push(to_json(element, room));
+                if values.last().is_some_and(|last| last.get("truncated").is_some()) {
+                    break;
+                }
+            }
+            values.into()
+        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            to_json(Reply::Array(flatten(pairs).flatten().collect()), room)
+        }
+        Reply::PairMap(pairs) => {
+            to_json(Reply::Array(flatten(pairs).map(|pair| Reply::Array(pair.into())).collect()), room)
+        }
+        Reply::Streamed(streamed) => match to_json(streamed.head, room) {
+            Value::Array(elements) => elements.into_iter().chain([truncated()]).collect(),
+            _ => truncated(),
+        },
+        Reply::Page(_) | Reply::Counts(_) | Reply::Flushed(_) | Reply::Migration(_) | Reply::Head(_) => {
+            Value::Null
+        }
+    }
+}
+
+/// `GET /databases`
+pub async fn databases(call: Call<'_>) -> HttpResponse {
+    let caller = call.caller;
+    let counts = if caller.is_restricted() {
+        None
+    } else {
+        call.node.router.count(caller, Options::new(COUNT_TIMEOUT)).await.ok()
+    };
+    let describe = |db: u8| json!({ "db": db, "keys": counts.map(|counts| counts[usize::from(db)].keys) });
+    let databases: Value = caller.databases().iter().map(describe).collect();
+    respond::json(&json!({ "role": caller.role.as_str(), "databases": databases }), false)
+}
+
+/// `GET /slowlog`
+pub async fn slow_log(mut call: Call<'_>) -> Result<HttpResponse> {
+    match call.query.number("limit")?.unwrap_or(DEFAULT_SLOW_REQUESTS) {
+        limit @ 1..=MAX_SLOW_REQUESTS => report(call, ReportKind::SlowLog { limit }).await,
+        _ => Err(bad_request(format!("limit must be between 1 and {MAX_SLOW_REQUESTS}"))),
+    }
+}
+
+pub async fn report(call: Call<'_>, kind: ReportKind) -> Result<HttpResponse> {
+    call.node.report(call.caller, kind).await.map(respond::json_bytes)
+}

@@ -1,0 +1,53 @@
+//! Describes an HTTP request to the node's [activity](crate::activity).
+
+use super::endpoint::Endpoint;
+use crate::access::Caller;
+use crate::activity::{Audience, Commands, Summary, shorten};
+use crate::api::{Cause, Sender};
+use crate::error::{Error, ErrorCode};
+use crate::percent;
+use actix_web::HttpRequest;
+use std::net::SocketAddr;
+
+/// A request for keys.
+pub struct Observed<'a> {
+    pub request: &'a HttpRequest,
+    pub endpoint: &'static Endpoint,
+    /// The raw path after the endpoint's prefix.
+    pub rest: &'a str,
+    pub caller: &'a Caller,
+    pub address: SocketAddr,
+}
+
+impl Commands for Observed<'_> {
+    fn summarize(&self, _: usize) -> Summary {
+        let Observed { request, endpoint, rest, caller, address } = *self;
+        let mut query = endpoint.query(request.uri().query()).unwrap_or_default();
+        let database = query.namespace().unwrap_or_default();
+        // The rest of a shorthand path is a value or a file.
+        let encoded = if endpoint.template.starts_with("/kv/") { Some(rest) } else { rest.split('/').next() };
+        let name = encoded
+            .filter(|_| endpoint.template.contains("{key}"))
+            .and_then(|key| percent::decode(key.as_bytes()).ok());
+        let subject = name.clone().or_else(|| query.bytes("prefix"));
+        let arguments = [request.method().as_str().as_bytes(), endpoint.template.as_bytes()]
+            .into_iter()
+            .chain(subject.as_deref());
+        Summary {
+            audience: Audience::new(caller, name.map(|name| database.stored(name)).as_deref(), true),
+            client: Sender { address: address.to_string(), name: String::new(), protocol: "http".into() },
+            command: format!("http {}", endpoint.label),
+            database: database.0,
+            arguments: shorten(arguments.clone(), arguments.count()),
+        }
+    }
+}
+
+/// Returns why a request that has failed with `error` and this `status` belongs in the slow log, if it does.
+pub fn cause_of(error: &Error, status: u16) -> Option<Cause> {
+    match (error.code(), status) {
+        (ErrorCode::Overloaded | ErrorCode::KeyTooLong, _) | (_, 408 | 413 | 507) => Some(Cause::Limit),
+        (_, 500..) => Some(Cause::Unavailable),
+        _ => None,
+    }
+}

@@ -1,0 +1,130 @@
+//! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. They cover the connections to this node that use the same token as the
+//! caller, or all of them for an admin.
+
+use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, excerpt, row};
+use crate::activity::clients::{Connected, Progress, Settings};
+use crate::kv::{CommandError, Reply};
+use crate::limits::{blocking, pools};
+use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::session::Session;
+use std::collections::BTreeSet;
+
+/// Stands in for the row of `CLIENT`, because a long list is too much work for a network thread.
+pub(super) static LIST: Spec = row(
+    "client",
+    -2,
+    "noscript loading stale",
+    NO_KEYS,
+    Handler::Offloaded(|session, args| Box::pin(list(session, args))),
+);
+
+/// Returns whether the type at `index` selects subscribers or the other clients, or `None` if it selects nobody.
+fn parse_type(args: &Args<'_>, index: usize) -> Result<Option<bool>, CommandError> {
+    match &args.option(index)[..] {
+        "NORMAL" => Ok(Some(false)),
+        "PUBSUB" => Ok(Some(true)),
+        "MASTER" | "REPLICA" | "SLAVE" => Ok(None),
+        _ => Err(format!("ERR Unknown client type '{}'", excerpt(args.get(index))).into()),
+    }
+}
+
+/// `CLIENT LIST [TYPE type | ID id ...]`
+async fn list(session: &Session, args: &Args<'_>) -> CommandResult {
+    let (mut kind, mut ids) = (None, BTreeSet::new());
+    match (&args.option(2)[..], args.len()) {
+        (_, 2) => {}
+        ("TYPE", 4) => kind = Some(parse_type(args, 3)?),
+        ("ID", 4..) => {
+            let parsed = (3..args.len()).map(|index| args.integer(index)).collect::<Result<_, _>>();
+            ids = parsed.map_err(|_| CommandError::new("ERR Invalid client ID"))?;
+        }
+        _ => return Err(SYNTAX),
+    }
+    let (node, caller) = (session.node.clone(), session.caller()?.clone());
+    let permit = pools::REPORTS.acquire(caller.tenant(), 1).await;
+    let listing = blocking(move || {
+        let (_permit, mut clients) = (permit, node.activity.clients.visible_to(&caller));
+        clients.retain(|client| ids.is_empty() || ids.contains(&client.id));
+        clients.retain(|client| kind.is_none_or(|kind| kind == Some(client.is_subscriber())));
+        Ok(bulk(clients.iter().map(|client| describe(client)).collect::<String>()))
+    });
+    listing.await.map_err(|error| from_error(&error))
+}
+
+pub(super) fn info(session: &Session) -> Reply {
+    session.node.activity.clients.get(session.id).map_or(Reply::Nil, |client| bulk(describe(&client)))
+}
+
+fn describe(client: &Connected) -> String {
+    let Settings {
+        name,
+        library: [library, version],
+        database,
+        resp3,
+        subscriptions: [sub, psub, ssub],
+        redirect,
+        ..
+    } = client.settings.lock().clone();
+    let Progress { command, commands, queued, input, input_capacity, arguments, output, .. } =
+        *client.progress.lock();
+    let (multi, multi_bytes) = queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
+    // All output is in one buffer, so there is no list of replies (`oll`).
+    format!(
+        "id={} addr={} laddr={} fd={} name={name} age={} idle={} flags={} db={database} sub={sub} psub={psub} \
+         ssub={ssub} multi={multi} qbuf={input} qbuf-free={} argv-mem={arguments} multi-mem={multi_bytes} obl={output} \
+         oll=0 omem={output} tot-mem={} events={} cmd={} user=default redir={} resp={} lib-name={library} \
+         lib-ver={version} tot-cmds={commands}\n",
+        client.id,
+        client.address,
+        client.local_address.map(|address| address.to_string()).unwrap_or_default(),
+        client.descriptor,
+        client.since.elapsed().as_secs(),
+        client.idle_seconds(),
+        client.flags(),
+        input_capacity - input,
+        input_capacity + arguments + multi_bytes + output,
+        if output > 0 { "rw" } else { "r" },
+        if command.is_empty() { "NULL" } else { command },
+        redirect.unwrap_or(-1),
+        if resp3 { 3 } else { 2 },
+    )
+}
+
+/// `CLIENT KILL address`, and `CLIENT KILL filter value ...`
+pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    let address_at = |index| Some(excerpt(args.get(index)).parse().ok());
+    let is_legacy = args.len() == 3;
+    let (mut id, mut kind, mut local_address, mut skips_self) = (None, None, None, !is_legacy);
+    let mut address = address_at(2).filter(|_| is_legacy);
+    for index in (3..=args.len()).step_by(2).filter(|_| !is_legacy) {
+        match (&args.option(index - 1)[..], &args.option(index)[..]) {
+            _ if index == args.len() => return Err(SYNTAX),
+            ("ID", _) => id = Some(args.at_least(index, 1, "ERR client-id should be greater than 0")? as i64),
+            ("TYPE", _) => kind = Some(parse_type(args, index)?),
+            ("ADDR", _) => address = address_at(index),
+            ("LADDR", _) => local_address = address_at(index),
+            ("USER", _) if args.get(index) == b"default" => {}
+            ("USER", _) => return Err(format!("ERR No such user '{}'", excerpt(args.get(index))).into()),
+            ("SKIPME", answer @ ("YES" | "NO")) => skips_self = answer == "YES",
+            _ => return Err(SYNTAX),
+        }
+    }
+    let clients = &session.node.activity.clients;
+    let mut selected = clients.visible_to(session.caller()?);
+    selected.retain(|client| {
+        id.is_none_or(|id| id == client.id)
+            && address.is_none_or(|address| address == Some(client.address))
+            && local_address.is_none_or(|address| address == client.local_address)
+            && kind.is_none_or(|kind| kind == Some(client.is_subscriber()))
+            && !(skips_self && client.id == session.id)
+    });
+    for client in &selected {
+        clients.remove(client.id);
+        if client.id == session.id { session.closing = true } else { (client.abort)() }
+    }
+    match (is_legacy, selected.len()) {
+        (true, 0) => Err(CommandError::new("ERR No such client")),
+        (true, _) => Ok(Reply::Ok),
+        (false, count) => Ok(Reply::Integer(count as i64)),
+    }
+}

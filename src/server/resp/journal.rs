@@ -1,0 +1,296 @@
+//! Describes a client's commands to the node's [activity](crate::activity), and to `MONITOR`.
+//!
+//! Which commands are slow or sampled is known only after they have run. A journal therefore keeps the arguments of a
+//! pipeline until then, and parses them again for the few that need a description.
+
+use super::commands::{self, Args, Handler, Spec};
+use super::errors::{cause_of, status_of};
+use super::parser::Arguments;
+use super::session::Session;
+use crate::access::{Caller, Role};
+use crate::activity::{Audience, Commands, Execution, Summary, shorten};
+use crate::api::slots::stored_key;
+use crate::api::{Cause, Sender};
+use crate::kv::{Command, CommandError, Cost, MAX_KEY_LEN};
+use crate::latency::micros;
+use bytes::Bytes;
+use std::fmt::Write as _;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// This many arguments of a command are kept. A command with more is not parsed again.
+const MAX_ARGUMENTS: usize = 64;
+/// An idle connection keeps room for this many commands, and as many arguments as one may have.
+const IDLE_CALLS: usize = 32;
+/// A line of `MONITOR` ends after this many bytes of arguments.
+const MAX_MONITORED_BYTES: usize = 16 << 10;
+const REDACTED: &[u8] = b"(redacted)";
+
+/// A command, without its arguments.
+#[derive(Clone, Copy)]
+pub(super) struct Call {
+    pub spec: &'static Spec,
+    /// The database that it runs in.
+    pub database: u8,
+    /// Whether it follows `MULTI`.
+    pub is_queued: bool,
+}
+
+struct Line {
+    call: Call,
+    /// The index of its first argument in the journal, and how many it had.
+    start: u32,
+    count: u32,
+}
+
+/// The commands that a client has sent, and that have not been recorded yet.
+#[derive(Default)]
+pub(super) struct Journal {
+    lines: Vec<Line>,
+    arguments: Vec<Bytes>,
+    /// The number of lines that have been recorded.
+    recorded: usize,
+    /// The name of the command that was recorded last.
+    pub last_name: &'static str,
+}
+
+/// The errors of some commands, each with the position of its command among them.
+pub(super) type Failures = [(usize, CommandError)];
+
+impl Journal {
+    /// Adds a command, and takes its arguments.
+    #[inline]
+    pub fn push(&mut self, call: Call, arguments: &mut Arguments) {
+        self.lines.push(Line { call, start: self.arguments.len() as u32, count: arguments.len() as u32 });
+        if arguments.len() > MAX_ARGUMENTS {
+            arguments.truncate(MAX_ARGUMENTS);
+        }
+        if self.arguments.is_empty() && arguments.capacity() <= MAX_ARGUMENTS {
+            std::mem::swap(&mut self.arguments, arguments);
+        } else {
+            self.arguments.append(arguments);
+        }
+    }
+
+    /// Records the next `execution.count` commands.
+    pub fn record(&mut self, session: &Session, execution: Execution<'_>, failures: &Failures) {
+        let (activity, lines) = (&session.node.activity, &self.lines[self.recorded..][..execution.count]);
+        let name = |line: &Line| {
+            commands::full_name(
+                line.call.spec,
+                &self.arguments[line.start as usize..][..line.count.min(2) as usize],
+            )
+        };
+        let is_repeated = |left: &Line, right: &Line| {
+            std::ptr::eq(left.call.spec, right.call.spec) && !left.call.spec.has_subcommands
+        };
+        let mut statistics = activity.statistics.lock();
+        statistics.add_cost(execution.cost);
+        for run in lines.chunk_by(is_repeated) {
+            self.last_name = name(&run[0]);
+            statistics.add_calls(self.last_name, run.len() as u64, execution.duration_us);
+        }
+        for (index, CommandError(error)) in failures {
+            statistics.add_failure(name(&lines[*index]), status_of(error), error);
+        }
+        drop(statistics);
+        if let Some(caller) = &session.caller {
+            let pending = Pending { session, caller, lines, arguments: &self.arguments };
+            let mut logged =
+                failures.iter().filter_map(|(index, error)| Some((*index, cause_of(&error.0)?, &*error.0)));
+            activity.observe(execution, logged.next(), &pending);
+            for (index, cause, error) in logged.filter(|(_, cause, _)| *cause == Cause::Limit) {
+                activity.slow_log.add_failure(execution, pending.summarize(index), cause, error);
+            }
+        }
+        self.recorded += execution.count;
+        if self.recorded == self.lines.len() {
+            self.recorded = 0;
+            self.lines.clear();
+            self.lines.shrink_to(IDLE_CALLS);
+            self.arguments.clear();
+            self.arguments.shrink_to(MAX_ARGUMENTS);
+        }
+    }
+
+    /// Records all remaining commands as having failed with `error` after `duration`.
+    pub fn record_failure(&mut self, session: &Session, duration: Duration, error: &CommandError) {
+        if let count @ 1.. = self.lines.len() - self.recorded {
+            let failures: Vec<_> = (0..count).map(|index| (index, error.clone())).collect();
+            self.record(
+                session,
+                Execution { count, duration_us: micros(duration), cost: &Cost::default() },
+                &failures,
+            );
+        }
+    }
+
+    /// Records a command that has run alone. The journal must be empty.
+    pub fn record_single(
+        &mut self,
+        session: &Session,
+        (call, mut arguments): (Call, Arguments),
+        (duration, cost): (Duration, &Cost),
+        error: Option<&CommandError>,
+    ) {
+        self.push(call, &mut arguments);
+        let failure = error.map(|error| (0, error.clone()));
+        self.record(session, Execution { count: 1, duration_us: micros(duration), cost }, failure.as_slice());
+    }
+}
+
+/// Records a request that was refused before it was parsed. `arguments` is empty if it could not even be read.
+pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &str) {
+    let spec = arguments.first().and_then(|name| commands::find(name));
+    let (activity, name) = (&session.node.activity, spec.map(|spec| commands::full_name(spec, arguments)));
+    activity.statistics.lock().add_rejection(name, status_of(error), error);
+    // The error for an unknown command quotes its arguments, which may be a password.
+    let cause = cause_of(error).filter(|_| spec.is_some() || arguments.is_empty());
+    if let Some((caller, cause)) = session.caller.as_ref().zip(cause) {
+        let (command, database) = (name.unwrap_or("(unknown)").to_owned(), session.database);
+        let key = spec.and_then(|spec| first_key(spec, database, arguments));
+        let (audience, arguments) =
+            (Audience::new(caller, key.as_deref(), false), vec![command.clone().into()]);
+        let summary = Summary { audience, client: sender(session), command, database, arguments };
+        activity.slow_log.add_failure(
+            Execution { count: 1, duration_us: 0, cost: &Cost::default() },
+            summary,
+            cause,
+            error,
+        );
+    }
+}
+
+/// The commands that are being recorded.
+struct Pending<'a> {
+    session: &'a Session,
+    caller: &'a Caller,
+    lines: &'a [Line],
+    arguments: &'a [Bytes],
+}
+
+impl Pending<'_> {
+    fn request(&self, index: usize) -> Received<'_> {
+        let Line { call, start, count } = self.lines[index];
+        let arguments = &self.arguments[start as usize..][..MAX_ARGUMENTS.min(count as usize)];
+        Received { session: self.session, call, arguments, count: count as usize }
+    }
+}
+
+impl Commands for Pending<'_> {
+    fn summarize(&self, index: usize) -> Summary {
+        let request = self.request(index);
+        let audience = match request.call.spec.name {
+            // A transaction is known by the key of its first command.
+            "exec" => {
+                let first = (0..index).rev().take_while(|index| self.lines[*index].call.is_queued).last();
+                self.request(first.unwrap_or(index)).audience(self.caller, false)
+            }
+            _ => request.audience(self.caller, true),
+        };
+        Summary {
+            audience,
+            client: sender(self.session),
+            command: commands::full_name(request.call.spec, request.arguments).to_owned(),
+            database: request.call.database,
+            arguments: shorten(request.without_secrets(), request.count),
+        }
+    }
+
+    fn find_slowest(&self, fingerprint: u32) -> usize {
+        let (indexes, call) = (0..self.lines.len(), |index: usize| self.lines[index].call);
+        let matches = |index: &usize| {
+            self.request(*index).parse().is_some_and(|command| command.fingerprint() == fingerprint)
+        };
+        let found = (fingerprint != 0 && indexes.len() > 1).then(|| indexes.clone().find(matches)).flatten();
+        let suspicion = |index: &usize| (call(*index).spec.role == Role::Write, self.lines[*index].count);
+        let index = found.or_else(|| indexes.clone().rev().max_by_key(suspicion)).unwrap_or(0);
+        (index..indexes.end).find(|index| !call(*index).is_queued).unwrap_or(index)
+    }
+}
+
+/// A command with at least the first [`MAX_ARGUMENTS`] of its `count` arguments.
+struct Received<'a> {
+    session: &'a Session,
+    call: Call,
+    arguments: &'a [Bytes],
+    count: usize,
+}
+
+impl Received<'_> {
+    fn parse(&self) -> Option<Command> {
+        let (Handler::Data(parse), ..=MAX_ARGUMENTS) = (self.call.spec.handler, self.count) else {
+            return None;
+        };
+        parse(&Args::new(self.arguments, self.session).in_database(self.call.database)).ok()
+    }
+
+    fn audience(&self, sender: &Caller, is_whole: bool) -> Audience {
+        let Some(command) = self.parse() else {
+            return Audience::new(
+                sender,
+                first_key(self.call.spec, self.call.database, self.arguments).as_deref(),
+                false,
+            );
+        };
+        // Scripts and the patterns of `SORT` name further keys.
+        let is_confined = is_whole && command.script().is_none() && !self.call.spec.name.starts_with("sort");
+        Audience::new(sender, command.keys().into_iter().map(|key| &key[..]), is_confined)
+    }
+
+    fn without_secrets(&self) -> impl Iterator<Item = &[u8]> {
+        let shown = match self.call.spec.name {
+            "auth" => 1,
+            "hello" if self.arguments.get(1).is_some_and(|version| version.len() > 1) => 1,
+            "hello" => 2,
+            "config" => 3,
+            _ => usize::MAX,
+        };
+        self.arguments
+            .iter()
+            .enumerate()
+            .map(move |(index, argument)| if index < shown { argument } else { REDACTED })
+    }
+}
+
+/// Returns the stored form of the first key of a command that cannot be parsed.
+fn first_key(spec: &Spec, database: u8, arguments: &[Bytes]) -> Option<Vec<u8>> {
+    arguments.get(spec.first_key()?).map(|name| stored_key(database, &name[..name.len().min(MAX_KEY_LEN)]))
+}
+
+fn sender(session: &Session) -> Sender {
+    let protocol = if session.connection.is_http() { "http" } else { "redis" };
+    Sender {
+        address: session.connection.address.to_string(),
+        name: format!("{:.128}", session.name),
+        protocol: protocol.into(),
+    }
+}
+
+/// Shows a command to the monitors that may see it. As in Redis, they see no administrative commands.
+pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) {
+    let Some(caller) = session.caller.as_ref().filter(|_| !call.spec.is_administrative()) else { return };
+    let request = Received { session, call, arguments, count: arguments.len() };
+    let (now, address) =
+        (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), session.connection.address);
+    let mut line = format!("{}.{:06} [{} {address}]", now.as_secs(), now.subsec_micros(), call.database);
+    let mut room = MAX_MONITORED_BYTES;
+    for argument in request.without_secrets() {
+        line += " \"";
+        for byte in argument.iter().take(room) {
+            match byte {
+                7 => line += "\\a",
+                8 => line += "\\b",
+                b'\'' => line.push('\''),
+                _ => _ = write!(line, "{}", byte.escape_ascii()),
+            }
+        }
+        line.push('"');
+        let Some(rest) = room.checked_sub(argument.len().max(1)) else {
+            line += " \"... (truncated)\"";
+            break;
+        };
+        room = rest;
+    }
+    let audience = request.audience(caller, true);
+    session.node.router.feed_monitors(line, |viewer| audience.includes(viewer));
+}
