@@ -24,7 +24,7 @@ pub use exit::main;
 
 use crate::error::{Error, ErrorCode};
 use crate::kv;
-use admin::{maintenance, rebalance, status, token, verify};
+use admin::{activity, maintenance, rebalance, status, token, verify};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keys::{get, list, put, stat, watch};
@@ -98,6 +98,17 @@ pub enum CliCommand {
     Open(maintenance::CloseArgs),
     /// Show the state of nodes, groups and migrations
     Status(status::Args),
+    /// Show the busiest commands, keys and clients of the cluster
+    ///
+    /// The figures are estimated from a sample of the last ten seconds. A slow client, a hot key or a slow disk is
+    /// named at the top.
+    Top(activity::TopArgs),
+    /// Show the slowest recent requests of all nodes, and why they were slow
+    ///
+    /// EVALUATION is a request's own work. FSYNC and REPLICATION are waits for the leader's disk and for its
+    /// followers. QUEUE is the rest: other requests, the network or an election. A request that hits a limit is
+    /// recorded however fast it is.
+    Slowlog(activity::SlowLogArgs),
     /// Recover a group that has permanently lost its quorum
     ///
     /// Restarts the group from the replica on one worker, which may lose acknowledged writes. Without
@@ -185,6 +196,8 @@ impl Cli {
             CliCommand::Close(args) => args.run(true),
             CliCommand::Open(args) => args.run(false),
             CliCommand::Status(args) => args.run(),
+            CliCommand::Top(args) => args.run(),
+            CliCommand::Slowlog(args) => args.run(),
             CliCommand::Promote(args) => args.run(),
             CliCommand::Rebalance(args) => args.run(),
             CliCommand::Drain(args) => args.run(),
@@ -226,6 +239,8 @@ impl Cli {
             CliCommand::List(args) => args.json,
             CliCommand::Stat(args) => args.json,
             CliCommand::Status(args) => args.json,
+            CliCommand::Top(args) => args.json,
+            CliCommand::Slowlog(args) => args.json,
             CliCommand::Promote(args) => args.json,
             CliCommand::Verify(args) => args.json,
             CliCommand::Bench(args) => args.json,

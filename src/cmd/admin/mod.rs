@@ -1,5 +1,6 @@
 //! The subcommands that inspect and change a cluster.
 
+pub mod activity;
 pub mod maintenance;
 pub mod rebalance;
 pub mod status;

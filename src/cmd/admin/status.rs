@@ -60,14 +60,7 @@ impl Args {
                 written
             };
         }
-        loop {
-            // Keep watching through errors, so that the user sees the cluster recover.
-            let screen = fetch(&client)
-                .map_or_else(|error| output::format_error(&error) + "\n", |status| render(&status));
-            let clear = if output::is_terminal() { "\x1b[H\x1b[2J" } else { "" };
-            output::write(format!("{clear}{screen}").as_bytes())?;
-            std::thread::sleep(Duration::from_secs(1));
-        }
+        output::refresh_every_second(|| fetch(&client).map(|status| render(&status)))
     }
 }
 

@@ -69,7 +69,8 @@ pub fn init(node_format: Option<LogFormat>) {
     }
     // On a terminal, erase the current status line, if any, before each log message.
     let erase = if is_terminal { "\r\x1b[K" } else { "" };
-    let mut builder = env_logger::Builder::from_env(env);
+    let mut builder = env_logger::Builder::new();
+    builder.filter_module(crate::audit::TARGET, log::LevelFilter::Info).parse_env(env);
     builder.format(move |out, record| {
         let (level, target, message) = (record.level(), record.target(), record.args().to_string());
         // Messages may quote client input, which must not be able to control a terminal or forge a line.

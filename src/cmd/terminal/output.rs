@@ -33,6 +33,16 @@ pub fn write(bytes: &[u8]) -> Result<()> {
         .map_err(|error| Error::new(ErrorCode::Io, "cannot write to standard output").cause(error))
 }
 
+/// Shows the result of `render` until the user interrupts. That includes errors, so that the user sees a recovery.
+pub fn refresh_every_second(render: impl Fn() -> Result<String>) -> Result<()> {
+    loop {
+        let screen = render().unwrap_or_else(|error| format_error(&error) + "\n");
+        let clear = if is_terminal() { "\x1b[H\x1b[2J" } else { "" };
+        write(format!("{clear}{screen}").as_bytes())?;
+        std::thread::sleep(std::time::Duration::from_secs(1));
+    }
+}
+
 /// Returns true once [`write()`] has been called. After that, a JSON error must not be appended to the
 /// output.
 pub fn has_written() -> bool {
