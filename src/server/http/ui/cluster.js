@@ -1,0 +1,216 @@
+// The state of the cluster: the headline, and the cards of the groups and the masters.
+
+import {NODE_TIMEOUT_MS, request, requestJson} from './api.js';
+import {byId, html, setChildren, svg} from './dom.js';
+import {formatSize, plural} from './format.js';
+import {Panel} from './poll.js';
+
+const SLOT_COUNT = 16384;
+const POLL_INTERVAL_MS = 2000;
+const CLUSTER_TIMEOUT_MS = 4000;
+
+/** Error codes of a node that is open but cannot serve yet. Mirrors `ErrorCode::is_unavailable`. */
+const UNAVAILABLE_CODES = ['no_quorum', 'deadline_exceeded', 'starting', 'not_ready', 'stalled', 'interrupted'];
+
+const panel = new Panel('groups');
+/** Whether the token is limited to databases, and so may see only the routing table and each node's health. */
+let isLimited = false;
+
+/** Returns a master's status or, if it provides none, its `state`. */
+async function fetchMaster(node) {
+  const options = {node, timeout: NODE_TIMEOUT_MS};
+  let health = {state: 'unknown'};
+  try {
+    // GET /master reopens a closed master, so check /health first.
+    health = await request('/health', options).then(() => ({state: 'open', role: 'up'}), error => {
+      if (!UNAVAILABLE_CODES.includes(error.code)) throw error;
+      return {state: 'not ready'};
+    });
+    return isLimited ? health : await requestJson('/master', options);
+  } catch (error) {
+    if (error.code === 'forbidden') {
+      isLimited = true;
+      return health;
+    }
+    return {state: ['closed', 'starting'].includes(error.code) ? error.code : 'unreachable'};
+  }
+}
+
+/**
+ * Returns the status from the master leader or, failing that, from the master with the highest epoch. The state of
+ * each master is taken from its own reply.
+ */
+async function fetchStatus(view) {
+  const replies = await Promise.all(view.masters.map(fetchMaster));
+  const rank = status => (status.index === status.leader ? 1e15 : 0) + status.epoch;
+  const status = replies.filter(reply => reply.cluster).sort((a, b) => rank(b) - rank(a))[0] ?? statusFromRoutes(view);
+  const masters = status.masters.map(master => {
+    const {state = 'unknown', role} = replies[view.masters.indexOf(master.address)] ?? {};
+    return {...master, state, role, leader: master.leader && state === 'open'};
+  });
+  return {...status, masters};
+}
+
+/** Returns what the routing table says, for when no master gives its status. It has no sizes and no Raft roles. */
+function statusFromRoutes(view) {
+  const workers = view.groups.flatMap(group => group.members.map(member => ({
+    ...member,
+    report: {role: member.index === group.leader ? 'leader' : 'up', state: 'open'},
+  })));
+  const groups = view.groups.filter(group => group.members.length).map(group => ({
+    ...group,
+    members: group.members.map(member => member.index),
+    fault_tolerance: !isLimited ? 'unknown: no master is reachable' : group.leader === null ? 'no known leader' : '',
+    slots: view.slots
+      .filter(range => range.group === group.group)
+      .reduce((sum, range) => sum + range.last - range.first + 1, 0),
+  }));
+  return {workers, groups, masters: view.masters.map(address => ({address})), migrations: [], isPartial: true};
+}
+
+/** Draws a node as a cat that sleeps unless the node is known to be up, and wears a crown if it is the leader. */
+function nodeItem({title, name, role, address, zone, isUp, isLeader}) {
+  const icon = svg('svg', {viewBox: '0 0 64 64', 'aria-hidden': 'true'},
+    svg('use', {href: isUp ? '#cat-awake' : '#cat-asleep'}));
+  if (isLeader) icon.append(svg('use', {href: '#crown'}));
+  const className = isUp ? (isLeader ? 'leader' : '') : 'down';
+  return html('li', {className, title},
+    icon, html('b', {}, name), html('br'), role, html('br'),
+    html('span', {className: 'muted'}, address, ...zone ? [html('br'), `zone ${zone}`] : []));
+}
+
+function workerRole({alive, report}) {
+  if (!alive) return alive === false ? 'down' : 'unknown';
+  if (report?.state !== 'open') return report?.state ?? 'starting';
+  const {snapshot} = report;
+  if (snapshot && !snapshot.done) {
+    const total = Math.max(snapshot.total_bytes, snapshot.bytes, 1);
+    return `receiving snapshot, ${Math.floor(100 * snapshot.bytes / total)}%`;
+  }
+  return report.role || 'member';
+}
+
+/** Returns the CSS class for a group's `fault_tolerance` text. */
+function severity(faultTolerance) {
+  if (/^(tolerates|no slots)/.test(faultTolerance) && !faultTolerance.includes('but not')) return 'ok';
+  return /^unavailable/.test(faultTolerance) ? 'error' : 'warning';
+}
+
+function progressBar(percent) {
+  const fill = html('i');
+  fill.style.width = `${percent}%`;
+  return html('div', {className: 'progress'}, fill);
+}
+
+function groupCard(status, group) {
+  const members = status.workers.filter(worker => group.members.includes(worker.index)).map(worker => {
+    const isUp = worker.alive && worker.report?.state === 'open';
+    return nodeItem({
+      title: worker.restart_command ? `To restart: ${worker.restart_command}` : '',
+      name: `worker ${worker.index}`,
+      role: workerRole(worker),
+      address: worker.address,
+      zone: worker.zone,
+      isUp,
+      isLeader: isUp && group.leader === worker.index,
+    });
+  });
+  const migrations = status.migrations.filter(migration => migration.from === group.group).map(migration => {
+    const {bytes = 0, total_bytes: total = 0} = migration.progress ?? {};
+    const percent = total ? Math.min(100, Math.floor(100 * bytes / total)) : 0;
+    return html('p', {className: 'muted'},
+      `Migrating slots to group ${migration.to}: ${percent}%`, progressBar(percent));
+  });
+  const usage = group.keys == null ? '' : `${plural(group.keys, 'key')}, ${formatSize(group.bytes)}`;
+  const name = group.name && group.name !== 'default' ? ` (${group.name})` : '';
+  const share = 100 * group.slots / SLOT_COUNT;
+  let slots = `${share.toFixed(share % 1 ? 1 : 0)}% of slots`;
+  if (group.draining) slots += ', draining';
+  if (group.waiting_reason) slots += `; ${group.waiting_reason}`;
+  return html('article', {className: 'card'},
+    html('div', {className: 'card-header'},
+      html('h3', {}, `Group ${group.group}${name}`), html('span', {className: 'muted'}, usage)),
+    html('ul', {className: 'nodes'}, ...members),
+    html('p', {className: severity(group.fault_tolerance)}, group.fault_tolerance),
+    html('p', {className: 'muted'}, slots, progressBar(share)),
+    ...migrations);
+}
+
+function mastersCard({masters, isPartial, critical_domains: domains}) {
+  const items = masters.map(master => {
+    const isUp = master.state === 'open';
+    return nodeItem({
+      title: master.restart_command && !isUp ? `To restart: ${master.restart_command}` : '',
+      name: `master ${master.index ?? ''}`,
+      role: isUp ? master.role : master.state,
+      address: master.address,
+      zone: master.zone,
+      isUp,
+      isLeader: master.leader,
+    });
+  });
+  const risk = masters.length > 2 && domains?.length
+    ? `The masters do not tolerate the loss of ${domains.join(' or ')}.` : null;
+  const problem = isPartial ? 'This node cannot get the status from any master.'
+    : masters.some(master => master.leader) ? risk : 'The masters have no leader, so the topology cannot change.';
+  const warning = isLimited ? html('p', {className: 'muted'}, 'A token that is limited to databases sees no details.')
+    : problem && html('p', {className: 'warning'}, `${problem} Reads and writes do not need a master.`);
+  return html('article', {className: 'card'},
+    html('div', {className: 'card-header'},
+      html('h3', {}, 'Masters'), html('span', {className: 'muted'}, 'membership and slot assignment')),
+    html('ul', {className: 'nodes small'}, ...items),
+    warning);
+}
+
+function renderCluster(status) {
+  setChildren(byId('groups'), ...status.groups.map(group => groupCard(status, group)), mastersCard(status));
+
+  const workers = status.workers.filter(worker => !worker.removal_reason);
+  // A group without slots holds no keys.
+  const owners = status.groups.filter(group => group.slots);
+  const total = field => owners.reduce((sum, group) => sum + group[field], 0);
+  const usage = owners.every(group => group.keys != null)
+    ? `${plural(total('keys'), 'key')}, ${formatSize(total('bytes'))}` : 'number of keys unknown';
+  const [className, health] = describeHealth(status, workers, owners);
+  const size = `${plural(workers.length, 'worker')} in ${plural(status.groups.length, 'group')}, ${usage}. `;
+  setChildren(byId('summary'), workers.length ? size : '', html('b', {className}, health));
+}
+
+/** Returns the CSS class and the text of the headline. It is green only if everything is known to be well. */
+function describeHealth(status, workers, owners) {
+  const down = workers.filter(worker => worker.alive === false).length;
+  const unknown = workers.filter(worker => worker.alive === null).length;
+  const notOpen = workers.filter(worker => worker.alive && worker.report?.state !== 'open').length;
+  const unavailable = owners.filter(group => severity(group.fault_tolerance) === 'error').length;
+  const leaderless = owners.filter(group => group.leader === null).length;
+  const mastersDown = status.masters.filter(master => !['open', 'unknown'].includes(master.state)).length;
+  const hasLeader = status.masters.some(master => master.leader);
+  const problems = [
+    unavailable && `${plural(unavailable, 'group')} unavailable`,
+    down && `${plural(down, 'worker')} down`,
+    notOpen && `${plural(notOpen, 'worker')} not serving`,
+    unknown && `${plural(unknown, 'worker')} in an unknown state`,
+    isLimited && leaderless && `${plural(leaderless, 'group')} without a known leader`,
+    !isLimited && !hasLeader && (status.isPartial ? 'no master is reachable' : 'the masters have no leader'),
+    (isLimited || hasLeader) && mastersDown && `${plural(mastersDown, 'master')} not serving`,
+  ].filter(Boolean).join(', ');
+  if (problems) return [unavailable || down ? 'error' : 'warning', problems[0].toUpperCase() + problems.slice(1)];
+  return workers.length ? ['ok', 'All workers are up']
+    : ['warning', 'No workers yet; start one with: catstore worker 3001'];
+}
+
+export function startCluster(signal) {
+  byId('summary').classList.add('stale');
+  panel.poll(signal, POLL_INTERVAL_MS, async () => {
+    try {
+      renderCluster(await fetchStatus(await requestJson('/cluster', {timeout: CLUSTER_TIMEOUT_MS})));
+      document.body.classList.remove('disconnected');
+    } catch (error) {
+      setChildren(byId('summary'), html('b', {className: 'warning'}, 'The state of the cluster is unknown'));
+      document.body.classList.add('disconnected');
+      throw error;
+    } finally {
+      byId('summary').classList.remove('stale');
+    }
+  });
+}

@@ -1,0 +1,78 @@
+// The entry point. It shows the view that the address names, as in `#keys?db=1`, and stops all others.
+
+import {startCharts} from './charts.js';
+import {startClients} from './clients.js';
+import {startCluster} from './cluster.js';
+import {byId, showMessage} from './dom.js';
+import {startKeys} from './keys.js';
+import {selectDatabase, session, startSession} from './session.js';
+import {startSlowLog} from './slowlog.js';
+import {startTerminal} from './terminal.js';
+import {startFindings, startTop} from './top.js';
+
+const VIEWS = {
+  overview: {start: signal => { startFindings(signal); startCharts(signal); }},
+  keys: {start: startKeys, needsSession: true, hasDatabase: true},
+  terminal: {start: startTerminal, needsSession: true, hasDatabase: true},
+  top: {start: startTop},
+  slowlog: {start: startSlowLog},
+  clients: {start: startClients, needsSession: true},
+};
+
+let pageController = null, viewController = null;
+
+function currentRoute() {
+  const [name, query] = location.hash.slice(1).split('?');
+  return {name: Object.hasOwn(VIEWS, name) ? name : 'overview', parameters: new URLSearchParams(query)};
+}
+
+async function showView() {
+  viewController?.abort();
+  if (document.hidden) return;
+  const {signal} = viewController = new AbortController();
+  const {name, parameters} = currentRoute(), view = VIEWS[name];
+  for (const link of document.querySelectorAll('nav a')) {
+    const isCurrent = link.hash === `#${name}`;
+    link.setAttribute('aria-current', isCurrent ? 'page' : 'false');
+    if (isCurrent) document.title = `${link.textContent} · catstore`;
+    else byId(`${link.hash.slice(1)}-view`).hidden = true;
+  }
+  byId('session').hidden = !view.hasDatabase;
+  byId('session-error').hidden = !view.needsSession;
+  if (view.needsSession) {
+    await startSession(signal);
+    if (signal.aborted) return;
+    selectDatabase(Number(parameters.get('db') ?? session.db));
+  }
+  if (view.hasDatabase) history.replaceState(null, '', `#${name}?db=${session.db}`);
+  byId(`${name}-view`).hidden = false;
+  view.start(signal, parameters);
+}
+
+/** A hidden tab sends nothing. Browsers allow only six connections to a node, shared across all tabs. */
+function followVisibility() {
+  pageController?.abort();
+  pageController = new AbortController();
+  if (!document.hidden) startCluster(pageController.signal);
+  showView();
+}
+
+addEventListener('hashchange', () => {
+  showMessage('');
+  document.querySelector('dialog')?.close();
+  showView();
+});
+document.addEventListener('visibilitychange', followVisibility);
+byId('database').addEventListener('change', event => {
+  location.hash = `${currentRoute().name}?db=${event.target.value}`;
+});
+document.addEventListener('keydown', async event => {
+  if (event.key !== '/' || event.target.closest('input, textarea, select, dialog')) return;
+  event.preventDefault();
+  if (currentRoute().name !== 'keys') {
+    history.pushState(null, '', '#keys');
+    await showView();
+  }
+  byId('prefix').focus();
+});
+followVisibility();
