@@ -16,7 +16,8 @@ export async function request(path, {node, signal, timeout = REQUEST_TIMEOUT_MS,
   const signals = [AbortSignal.timeout(timeout), signal].filter(Boolean);
   // A relative URL would inherit any credentials in the page's address, which `fetch` rejects.
   const url = location.origin + path;
-  const response = await fetch(url, {...options, headers, signal: AbortSignal.any(signals)}).catch(() => {
+  const settings = {...options, headers, cache: 'no-store', signal: AbortSignal.any(signals)};
+  const response = await fetch(url, settings).catch(() => {
     const mayWrite = ['POST', 'PUT', 'DELETE'].includes(options.method);
     throw new Error(`the node did not reply${mayWrite ? '; the request may or may not have taken effect' : ''}`);
   });

@@ -9,6 +9,7 @@ import {Panel, showMissing} from './poll.js';
 const STEP_MS = 5000;
 const MINUTE_MS = 60000;
 const MAX_POINTS = 60 * MINUTE_MS / STEP_MS;
+const TIME_STEPS_MS = [0.25, 0.5, 1, 2, 5, 10, 15, 30].map(minutes => minutes * MINUTE_MS);
 const HEIGHT = 150;
 /** Leaves some of the browser's six connections to other requests, even if nodes hang. */
 const CONCURRENT_REQUESTS = 3;
@@ -97,8 +98,8 @@ class Chart {
       legend: {markers: {fill: (plot, line) => plot.series[line].stroke?.()}},
       scales: {y: {range: (_plot, _lowest, highest) => [0, 1.1 * highest || 2]}},
       axes: [
-        {...axis, size: 26, space: 65, values: timeLabels},
-        {...axis, size: 64, space: 24, values: (_, ticks) => ticks.map(format), ...tickSteps && {incrs: tickSteps}},
+        {...axis, size: 26, space: 60, incrs: TIME_STEPS_MS, values: timeLabels},
+        {...axis, size: 68, space: 24, values: (_, ticks) => ticks.map(format), ...tickSteps && {incrs: tickSteps}},
       ],
       series: [
         {label: 'time', value: legend(formatClock)},

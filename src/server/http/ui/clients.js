@@ -41,9 +41,10 @@ const table = new Table({
     {title: 'Actions', kind: 'actions writes', cell: client => button('Disconnect', () => disconnect(client))},
   ],
 });
-let clients = [];
+let clients = null;
 
 function render() {
+  if (!clients) return;
   const filter = byId('client-filter').value.toLowerCase();
   table.show(clients.filter(client =>
     ['name', 'address', 'library', 'node', 'command'].some(field => client[field]?.toLowerCase().includes(filter))));

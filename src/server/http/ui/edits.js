@@ -15,11 +15,16 @@ local function step()
   return redis.call(ARGV[first], KEYS[1], unpack(ARGV, first + 1, position - 1))
 end
 local current = step()
-if not current or tostring(current) ~= ARGV[1] then return 0 end
+local parse = ARGV[3] == 'ZSCORE' and tonumber or tostring
+if not current or parse(current) ~= parse(ARGV[1]) then return 0 end
 while ARGV[position] do step() end
 return 1`;
 
 const CONFLICT = 'this element was modified by another client, so nothing was changed';
+
+/** Compares as the script does. `ZSCORE` and the HTTP API write the same score with different digits. */
+const matches = ([name], current, expected) =>
+  isEqual(current, expected) || (name === 'ZSCORE' && parseFloat(current) === parseFloat(expected));
 
 export const runStep = ({db, key}, [name, ...args]) => command(db, [name, key, ...args]);
 
@@ -31,7 +36,7 @@ export async function applyEdit(target, {check, expected, steps, withoutScript, 
   const args = [check, ...steps].flatMap(step => [String(step.length), ...step]);
   const reply = await command(target.db, ['EVAL', SCRIPT, '1', target.key, expected, ...args]).catch(async error => {
     if (!error.message.includes('--no-scripts')) throw error;
-    if (!isEqual(await runStep(target, check), expected)) return '0';
+    if (!matches(check, await runStep(target, check), expected)) return '0';
     for (const step of await withoutScript?.(target) ?? steps) await runStep(target, step);
     return '1';
   });
