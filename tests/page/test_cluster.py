@@ -1,0 +1,141 @@
+"""The overview, and what the UI shows when nodes fail."""
+import functools
+import random
+import re
+import signal
+import time
+
+from playwright.sync_api import expect
+
+from console import HOSTILE
+from nodes import repeating
+
+
+def port_of(worker):
+    return int(worker["address"].rsplit(":")[-1])
+
+
+def write_and_read(redis):
+    key = f"load/{random.randrange(5000)}"
+    redis("SET", key, "x" * 200)
+    redis("GET", key)
+
+
+def brightness(page, style):
+    """Returns the sum of the channels of one of the page's colors."""
+    return sum(map(int, re.findall(r"\d+", page.evaluate(f"getComputedStyle(document.body).{style}"))))
+
+
+def test_two_groups(cluster, console):
+    cluster.start_two_groups()
+    page = console.open()
+
+    # Only the group that cannot survive the loss of a zone has a warning.
+    spread, crowded = cards = [page.locator("article", has_text=f"Group {group}") for group in [0, 1]]
+    crowded.locator(".warning", has_text="but not the loss of zone a").wait_for()
+    spread.locator(".ok", has_text="tolerates 1 failure").wait_for()
+    spread.get_by_text("zone c").wait_for()
+    for card, group in zip(cards, cluster.status()["groups"]):
+        for worker in group["members"]:
+            card.get_by_text(f"worker {worker}", exact=True).wait_for()
+
+    # The legends of the charts show the latest values.
+    with repeating(0.02, functools.partial(write_and_read, cluster.redis())):
+        console.see(re.compile(r"requests\s*[1-9]\d"), "[aria-label='Requests per second']")
+        console.see(re.compile(r"p99\s*[1-9]"), "[aria-label=Latency]")
+        console.see(re.compile(r"worker 5\s*[\d.]+ MiB"), "[aria-label=Memory]")
+    console.check_page()
+    page.get_by_label("Node", exact=True).select_option(label="worker 2")
+    expect(page.get_by_label("Memory")).not_to_contain_text("worker 5")
+    page.get_by_label("Node", exact=True).select_option(label="All nodes")
+    contrast = brightness(page, "color") - brightness(page, "backgroundColor")
+    assert contrast > 300 if console.device.get("color_scheme") == "dark" else contrast < -300
+
+    # A client of another node can be disconnected.
+    bystander, victim = cluster.redis(name="bystander"), cluster.redis(name=HOSTILE, port=list(cluster.nodes)[-1])
+    console.go("Clients")
+    page.get_by_label("Filter clients").fill("<img")
+    console.click("Disconnect")
+    console.see("Disconnected")
+    assert victim.replies.read() == b"" and bystander("PING") == b"PONG"
+
+    # After a leader is killed, the page reports the failure and keeps working.
+    status = cluster.status()
+    leader = next(worker for worker in status["workers"] if worker["index"] == status["groups"][0]["leader"])
+    cluster.kill(port_of(leader))
+    console.see("1 worker down")
+    for view in ["Clients", "Slow log", "Hot spots"]:
+        console.go(view)
+        console.see(f"no current data from {leader['address']}")
+    console.go("Overview")
+    console.see("one more failure makes group")
+    console.see(f"no current data from worker {leader['index']}")
+    console.check_page()
+    cluster.request("PUT", "/kv/after", b"failover")
+    console.go("Keys")
+    console.key("after").click()
+    expect(console.editor).to_have_value("failover")
+
+    # Without the master and the other group, a surviving worker does not pass off old news as the current state.
+    workers = cluster.status()["workers"]
+    survivor = next(worker for worker in workers if worker["group"] == 0 and worker["alive"])
+    cluster.kill(cluster.port, *(port_of(worker) for worker in workers if worker["group"] == 1))
+    console.see("The state of the cluster is unknown")
+    page = console.open(port=port_of(survivor))
+    console.see("workers in an unknown state, no master is reachable")
+    assert "number of keys unknown" in page.inner_text("#summary") and page.locator("#summary .ok").count() == 0
+    assert page.locator("article", has_text="Group 1").locator("li.leader").count() == 0
+    console.go("Keys")
+    console.see("Cannot update")
+    assert "No matching keys" not in page.inner_text("#list")
+
+
+def test_outage(cluster, console):
+    cluster.start("server")
+    cluster.redis()("SET", "key", "before")
+    page = console.open("keys")
+    console.key("key").click()
+    expect(console.editor).to_have_value("before")
+    views = {
+        "Overview": "#traffic",
+        "Slow log": "#slow-requests",
+        "Clients": "#connections",
+        "Keys": "#value",
+        "Hot spots": "#top-content",
+    }
+    for view, panel in views.items():
+        console.go(view)
+        page.locator(f"{panel}:not(.stale)").wait_for()
+
+    # The node hangs, and then it dies.
+    cluster.nodes[cluster.port].send_signal(signal.SIGSTOP)
+    console.see("The data below is from")
+    console.see("The state of the cluster is unknown")
+    cluster.kill(cluster.port)
+    for view, panel in views.items():
+        console.go(view)
+        console.see("did not reply. The data below is from", f".notice:has(+ {panel}.stale)")
+    console.go("Command line")
+    assert "may or may not have taken effect" in console.run("INCR number")
+    console.go("Keys")
+    console.check_page()
+
+    cluster.start("server", port=cluster.port)
+    cluster.redis()("SET", "key", "after")
+    expect(console.editor).to_have_value("after")
+    console.see("All workers are up")
+    expect(page.locator(".notice:visible, .stale:visible")).to_have_count(0)
+
+
+def take_screenshot(path, cluster, console):
+    """Saves a picture of the overview, after enough varying load to fill the charts."""
+    cluster.start_two_groups()
+    ports = list(cluster.nodes)[1:]
+    for count in [3, 5, 6, 9, 11, 8, 7, 9, 10]:
+        clients = [cluster.redis(port=ports[number % len(ports)]) for number in range(count)]
+        with repeating(0.03, *(functools.partial(write_and_read, client) for client in clients)):
+            time.sleep(15)
+    page = console.open()
+    console.see("All workers are up")
+    page.locator("#traffic:not(.stale) canvas").first.wait_for()
+    page.screenshot(path=path, full_page=True)
