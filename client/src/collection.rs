@@ -4,7 +4,7 @@ use crate::Client;
 use crate::api::{CollectionPage, KeyType};
 use crate::error::{Error, ErrorCode, Result};
 use crate::http::{NodeRequest, NodeResponse};
-use crate::kv::{key_path, not_found_as_none, percent_encode, validate_key};
+use crate::kv::{key_path, not_found_as_none, percent_encode};
 use crate::routes::Target;
 use ureq::http::Method;
 
@@ -38,7 +38,7 @@ impl Client {
         cursor: Option<&str>,
         allow_stale: bool,
     ) -> Result<Option<CollectionPage>> {
-        let key = validate_key(key.as_ref())?;
+        let key = &self.stored_key(key.as_ref())?;
         let (target, consistency) =
             if allow_stale { (Target::Replica(key), "stale") } else { (Target::Key(key), "linearizable") };
         let cursor =

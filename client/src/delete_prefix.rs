@@ -2,7 +2,7 @@
 
 use crate::Client;
 use crate::api::DeletedKeys;
-use crate::error::Result;
+use crate::error::{Error, ErrorCode, Result};
 use crate::http::{NodeRequest, NodeResponse};
 use crate::kv::percent_encode;
 use crate::routes::Target;
@@ -19,8 +19,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// - [`BadRequest`](crate::error::ErrorCode::BadRequest) if `prefix` is empty.
-    /// - [`UnknownOutcome`](crate::error::ErrorCode::UnknownOutcome) if some keys may have been deleted and others
+    /// - [`BadRequest`](ErrorCode::BadRequest) if `prefix` is empty.
+    /// - [`UnknownOutcome`](ErrorCode::UnknownOutcome) if some keys may have been deleted and others
     ///   may remain. Call the method again to finish. Any other error means that nothing was deleted.
     ///
     /// # Examples
@@ -32,7 +32,12 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64> {
-        let (prefix, mut after, mut deleted) = (percent_encode(prefix.as_ref()), String::new(), 0);
+        // The server cannot check this: the stored form of an empty prefix selects a whole database.
+        if prefix.as_ref().is_empty() {
+            return Err(Error::new(ErrorCode::BadRequest, "the prefix is empty; nothing was deleted"));
+        }
+        let prefix = percent_encode(&self.stored_prefix(prefix.as_ref()));
+        let (mut after, mut deleted) = (String::new(), 0);
         loop {
             // A request with an unknown outcome is not resent. Otherwise, the original request could be executed
             // after this method has reported success, and delete keys that the caller has written since.

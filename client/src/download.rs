@@ -8,7 +8,7 @@ use crate::api::KeyType;
 use crate::collection::key_type;
 use crate::error::{Error, ErrorCode, Result};
 use crate::http::NodeRequest;
-use crate::kv::{key_path, not_found_as_none, validate_key};
+use crate::kv::{key_path, not_found_as_none};
 use crate::routes::Target;
 use std::io::{self, Read, Write};
 use std::sync::mpsc::{channel, sync_channel};
@@ -125,7 +125,8 @@ impl Client {
         allow_stale: bool,
         resume: ResumePoint,
     ) -> Result<Option<Download<'_>>> {
-        let key = validate_key(key.as_ref())?;
+        let name = key.as_ref();
+        let key = &self.stored_key(name)?;
         let (target, query) =
             if allow_stale { (Target::Replica(key), "?consistency=stale") } else { (Target::Key(key), "") };
         let mut request = NodeRequest::idempotent(Method::GET, key_path(key) + query);
@@ -167,7 +168,7 @@ impl Client {
             replica_lag: response.header("Catstore-Applied-Lag").map(str::to_owned),
             checksum: checksum.and_then(|digits| u32::from_str_radix(digits, 16).ok()),
         };
-        let (key, body) = (key.to_owned(), Box::new(response.into_reader()));
+        let (key, body) = (name.to_owned(), Box::new(response.into_reader()));
         Ok(Some(Download {
             client: self,
             key,

@@ -6,7 +6,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::http::{AttemptError, NodeRequest, NodeResponse};
 use crate::routes::Target;
 use crate::upload::CHUNK_SIZE;
-use crate::{Client, MAX_BUFFERED_BYTES, MAX_KEY_LEN, ResumePoint};
+use crate::{Client, MAX_BUFFERED_BYTES, ResumePoint};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use std::io::Cursor;
 use std::time::Duration;
@@ -106,10 +106,11 @@ impl Client {
         value: impl AsRef<[u8]>,
         options: PutOptions<'_>,
     ) -> Result<PutResponse> {
-        let (key, value) = (validate_key(key.as_ref())?, value.as_ref());
+        let value = value.as_ref();
         if value.len() > CHUNK_SIZE {
             return self.put_file(key, &mut Cursor::new(value), options);
         }
+        let key = &self.stored_key(key.as_ref())?;
         let request = NodeRequest::write(
             Method::PUT,
             key_path(key) + &options.ttl_query('?'),
@@ -224,7 +225,7 @@ impl Client {
     ///
     /// As for [`Client::delete`]. Also returns [`ErrorCode::ConditionFailed`] if the condition does not hold.
     pub fn delete_if(&self, key: impl AsRef<[u8]>, condition: Condition) -> Result<bool> {
-        let key = validate_key(key.as_ref())?;
+        let key = &self.stored_key(key.as_ref())?;
         let definitive_errors = &[ErrorCode::ConditionFailed, ErrorCode::NotFound];
         let mut request = NodeRequest::write(Method::DELETE, key_path(key), definitive_errors);
         request.headers.extend(condition_header(condition));
@@ -247,7 +248,7 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn scan(&self, prefix: impl AsRef<[u8]>) -> Scan<'_> {
-        let prefix = prefix.as_ref().to_owned();
+        let prefix = self.stored_prefix(prefix.as_ref());
         Scan { client: self, prefix, after: Some(Vec::new()), page: Vec::new().into_iter() }
     }
 
@@ -278,6 +279,7 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn batch(&self, body: &BatchBody) -> Result<BatchReply> {
+        let body = &*self.stored_batch(body)?;
         let first = body.ops.first().map(|op| match op {
             BatchOp::Put { key, .. } | BatchOp::Delete { key } | BatchOp::Check { key, .. } => &key.0,
         });
@@ -292,7 +294,7 @@ impl Client {
 pub struct Scan<'a> {
     client: &'a Client,
     prefix: Vec<u8>,
-    /// The key after which the next page starts, or `None` if there are no more pages.
+    /// The stored key after which the next page starts, or `None` if there are no more pages.
     after: Option<Vec<u8>>,
     page: std::vec::IntoIter<ListedKey>,
 }
@@ -300,7 +302,7 @@ pub struct Scan<'a> {
 impl Scan<'_> {
     /// Starts the scan after `key`. Call this before iterating.
     pub fn after(mut self, key: impl AsRef<[u8]>) -> Self {
-        self.after = Some(key.as_ref().to_owned());
+        self.after = Some(self.client.stored_prefix(key.as_ref()));
         self
     }
 }
@@ -311,7 +313,7 @@ impl Iterator for Scan<'_> {
     fn next(&mut self) -> Option<Result<ListedKey>> {
         loop {
             if let Some(entry) = self.page.next() {
-                return Some(Ok(entry));
+                return Some(Ok(ListedKey { key: self.client.key_name(entry.key), ..entry }));
             }
             let (prefix, after) = (percent_encode(&self.prefix), percent_encode(&self.after.take()?));
             let request = NodeRequest::idempotent(
@@ -372,18 +374,6 @@ pub(crate) fn not_found_as_none<T>(result: Result<T>) -> Result<Option<T>> {
         Err(error) if error.code() == ErrorCode::NotFound => Ok(None),
         result => result.map(Some),
     }
-}
-
-/// Checks the key length. This cannot be left to the server, because an empty key would address a different
-/// route.
-pub(crate) fn validate_key(key: &[u8]) -> Result<&[u8]> {
-    let code = match key.len() {
-        0 => ErrorCode::KeyEmpty,
-        1..=MAX_KEY_LEN => return Ok(key),
-        _ => ErrorCode::KeyTooLong,
-    };
-    Err(Error::new(code, format!("the key is {} bytes long", key.len()))
-        .hint("keys must be 1 to 4096 bytes long"))
 }
 
 /// Returns the URL path of `key`.

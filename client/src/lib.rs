@@ -21,6 +21,7 @@
 //! | Task | Method |
 //! |---|---|
 //! | Authenticate, enable TLS or set a timeout | [`builder`](Client::builder) |
+//! | Use a Redis database other than 0 | [`database`](Client::database) |
 //! | Set a TTL, a content type or a precondition | [`put_with`](Client::put_with) |
 //! | Update a value without losing concurrent writes | [`compare_and_swap`](Client::compare_and_swap) |
 //! | Write several keys atomically | [`batch`](Client::batch) |
@@ -77,6 +78,7 @@ pub mod api;
 #[doc(hidden)]
 pub mod backoff;
 mod collection;
+mod database;
 mod delete_prefix;
 mod download;
 pub mod error;
@@ -164,8 +166,10 @@ pub struct Client {
     seeds: Vec<String>,
     timeout: Duration,
     on_retry: Option<RetryCallback>,
-    routes: Mutex<RoutingTable>,
-    sessions: SessionPool,
+    routes: Arc<Mutex<RoutingTable>>,
+    sessions: Arc<SessionPool>,
+    /// The start of every stored key of the selected database. Empty for database 0.
+    database_prefix: Vec<u8>,
 }
 
 /// Configures and connects a [`Client`]. Created by [`Client::builder`].
@@ -298,8 +302,9 @@ impl Client {
             seeds: Vec::new(),
             timeout: Duration::from_secs(30),
             on_retry: None,
-            routes: Mutex::default(),
-            sessions: SessionPool::default(),
+            routes: Arc::default(),
+            sessions: Arc::default(),
+            database_prefix: Vec::new(),
         };
         ClientBuilder { nodes: nodes.to_owned(), ca_file: None, cross_check: DEFAULT_CROSS_CHECK, client }
     }

@@ -190,6 +190,7 @@ impl Client {
             on_retry: None,
             routes: Default::default(),
             sessions: Default::default(),
+            database_prefix: Vec::new(),
         }
     }
 

@@ -5,7 +5,7 @@ use crate::api::KeyType;
 use crate::collection::key_type;
 use crate::error::Result;
 use crate::http::NodeRequest;
-use crate::kv::{key_path, not_found_as_none, validate_key};
+use crate::kv::{key_path, not_found_as_none};
 use crate::routes::Target;
 use std::time::Duration;
 use ureq::http::Method;
@@ -37,7 +37,7 @@ impl Client {
     ///
     /// Fails if the key is invalid, the token may not read it, or its group is unavailable.
     pub fn stat(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyStat>> {
-        let key = validate_key(key.as_ref())?;
+        let key = &self.stored_key(key.as_ref())?;
         // Request one byte instead of using HEAD, whose error responses have no problem document.
         let mut request = NodeRequest::idempotent(Method::GET, key_path(key));
         request.headers.push(("Range", "bytes=0-0".to_owned()));

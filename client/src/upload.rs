@@ -8,9 +8,7 @@
 use crate::Client;
 use crate::error::{Error, ErrorCode, Result};
 use crate::http::{AttemptError, NodeRequest, NodeResponse};
-use crate::kv::{
-    PutOptions, PutResponse, key_path, not_found_as_none, parse_put_response, percent_encode, validate_key,
-};
+use crate::kv::{PutOptions, PutResponse, key_path, not_found_as_none, parse_put_response, percent_encode};
 use crate::parallel::parallel_map;
 use crate::retry::WriteSession;
 use crate::routes::Target;
@@ -64,14 +62,15 @@ impl Client {
         file: &mut dyn ReadSeek,
         options: PutOptions<'_>,
     ) -> Result<PutResponse> {
-        let key = validate_key(key.as_ref())?;
+        let name = key.as_ref();
+        let key = &self.stored_key(name)?;
         let start = file.stream_position().map_err(read_error)?;
         let length = file.seek(SeekFrom::End(0)).map_err(read_error)?.saturating_sub(start);
         file.seek(SeekFrom::Start(start)).map_err(read_error)?;
         if length <= CHUNK_SIZE as u64 {
             let mut value = vec![0; length as usize];
             file.read_exact(&mut value).map_err(read_error)?;
-            return self.put_with(key, value, options);
+            return self.put_with(name, value, options);
         }
         let upload_id = match &options.upload_id {
             Some(upload_id) => upload_id.clone(),

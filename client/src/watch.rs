@@ -6,7 +6,7 @@ use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::event_stream::{EventStream, RawEvent};
 use crate::http::{AttemptError, NodeRequest};
-use crate::kv::{percent_encode, validate_key};
+use crate::kv::percent_encode;
 use crate::retry::{MAX_ATTEMPT_TIMEOUT, MAX_BACKOFF};
 use crate::routes::{METADATA_TIMEOUT, Target};
 use std::time::{Duration, Instant};
@@ -129,7 +129,11 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn watch_with(&self, prefix: impl AsRef<[u8]>, options: WatchOptions) -> Result<Watch<'_>> {
-        Watch::start(self, &format!("prefix={}", percent_encode(prefix.as_ref())), options)
+        Watch::start(
+            self,
+            &format!("prefix={}", percent_encode(&self.stored_prefix(prefix.as_ref()))),
+            options,
+        )
     }
 
     /// Like [`Client::watch_with`], but for a single key.
@@ -146,7 +150,7 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn watch_key(&self, key: impl AsRef<[u8]>, options: WatchOptions) -> Result<Watch<'_>> {
-        Watch::start(self, &format!("key={}", percent_encode(validate_key(key.as_ref())?)), options)
+        Watch::start(self, &format!("key={}", percent_encode(&self.stored_key(key.as_ref())?)), options)
     }
 }
 
@@ -294,10 +298,14 @@ impl<'a> Watch<'a> {
 
     /// Parses an event and advances the cursor. Returns `None` if the event should be skipped.
     fn accept(&mut self, RawEvent { name, id: cursor, data }: RawEvent) -> Result<Option<WatchEvent>> {
+        let change = || {
+            parse(&data)
+                .map(|change: ChangedKey| ChangedKey { key: self.client.key_name(change.key), ..change })
+        };
         let kind = match name.as_str() {
-            "put" => Some(WatchEventKind::Put(parse(&data)?)),
-            "delete" => Some(WatchEventKind::Delete(parse(&data)?)),
-            "expire" => Some(WatchEventKind::Expire(parse(&data)?)),
+            "put" => Some(WatchEventKind::Put(change()?)),
+            "delete" => Some(WatchEventKind::Delete(change()?)),
+            "expire" => Some(WatchEventKind::Expire(change()?)),
             "synced" => Some(WatchEventKind::Synced),
             "progress" if self.options.progress => Some(WatchEventKind::Progress),
             "reset" => return Ok(Some(self.reset(parse(&data)?, cursor))),

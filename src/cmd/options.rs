@@ -2,7 +2,7 @@
 
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
-use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::api::slots::DATABASE_COUNT;
 use crate::client::{Client, ClientBuilder, parse_address};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
@@ -55,23 +55,6 @@ pub struct DatabaseArgs {
     /// Redis database, 0 to 15
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_database)]
     pub db: u8,
-}
-
-impl DatabaseArgs {
-    /// Returns the stored form of a key prefix.
-    pub fn prefix(self, prefix: &OsStr) -> Vec<u8> {
-        [&database_prefix(self.db), arg_bytes(prefix)].concat()
-    }
-
-    /// Returns the stored form of a key. An empty key stays empty, so that it is rejected in every database.
-    pub fn key(self, name: &OsStr) -> Vec<u8> {
-        if name.is_empty() { Vec::new() } else { self.prefix(name) }
-    }
-
-    /// Returns the length of the database prefix in stored keys.
-    pub fn prefix_len(self) -> usize {
-        database_prefix(self.db).len()
-    }
 }
 
 /// Options shared by servers, masters and workers.
@@ -161,6 +144,11 @@ impl ClientArgs {
     /// Connects to the configured cluster.
     pub fn connect(&self) -> Result<Client> {
         connect(&self.master, &self.token)
+    }
+
+    /// Returns a client for the keys of `database`.
+    pub fn connect_to(&self, database: DatabaseArgs) -> Result<Client> {
+        self.connect()?.database(database.db)
     }
 
     /// Like [`ClientArgs::connect`], but gives slow addresses more time to reveal a second cluster. For commands

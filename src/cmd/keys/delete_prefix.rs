@@ -1,6 +1,6 @@
 //! `catstore delete --prefix PREFIX`: deletes all keys that start with a prefix.
 
-use crate::cmd::options::{ClientArgs, DatabaseArgs};
+use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::text;
@@ -8,12 +8,10 @@ use std::ffi::OsStr;
 
 /// Prints the keys that [`delete`] would delete, one per line.
 pub fn dry_run(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr) -> Result<()> {
-    let prefix = stored_prefix(database, prefix)?;
+    let prefix = check_prefix(database, prefix)?;
     let mut count = 0;
-    for listed in client.connect()?.scan(&prefix) {
-        let key = listed?.key.0;
-        let name = key.get(database.prefix_len()..).unwrap_or_default();
-        output::write((text::escape(name) + "\n").as_bytes())?;
+    for listed in client.connect_to(database)?.scan(prefix) {
+        output::write((text::escape(&listed?.key.0) + "\n").as_bytes())?;
         count += 1;
     }
     output::eprint_if_terminal(format!("{} would be deleted", text::pluralize(count, "key")));
@@ -22,25 +20,25 @@ pub fn dry_run(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr) -> R
 
 /// Prompts for confirmation unless `is_confirmed` is set, deletes the keys, and prints how many were deleted.
 pub fn delete(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr, is_confirmed: bool) -> Result<()> {
-    let prefix = stored_prefix(database, prefix)?;
-    let client = client.connect()?;
+    let prefix = check_prefix(database, prefix)?;
+    let client = client.connect_to(database)?;
     if !is_confirmed {
         let scope = match database.db {
             0 => String::new(),
             db => format!(" in database {db}"),
         };
-        let name = text::escape(&prefix[database.prefix_len()..]);
+        let name = text::escape(prefix);
         let question = format!("Delete every key{scope} that starts with `{name}`?");
         output::confirm("delete --prefix", &question)?;
     }
-    let count = client.delete_prefix(&prefix)?;
+    let count = client.delete_prefix(prefix)?;
     output::write(format!("deleted {}\n", text::pluralize(count, "key")).as_bytes())
 }
 
-/// Returns the stored form of `prefix`, which must not be empty.
-fn stored_prefix(database: DatabaseArgs, prefix: &OsStr) -> Result<Vec<u8>> {
+/// Returns the bytes of `prefix`, which must not be empty.
+fn check_prefix(database: DatabaseArgs, prefix: &OsStr) -> Result<&[u8]> {
     if !prefix.is_empty() {
-        return Ok(database.prefix(prefix));
+        return Ok(arg_bytes(prefix));
     }
     let hint = match database.db {
         0 => "to delete all keys in all databases, run `catstore clear --all`".to_owned(),

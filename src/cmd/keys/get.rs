@@ -1,6 +1,5 @@
 //! `catstore get KEY`: prints a value or the elements of a collection, or writes them to a file.
 
-use crate::api::slots::split_database;
 use crate::api::{CollectionPage, Item};
 use crate::client::{Client, Download, MAX_BUFFERED_BYTES, ResumePoint, ValueMetadata};
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
@@ -38,7 +37,7 @@ pub struct Args {
 impl Args {
     /// Prints or writes the value.
     pub fn run(self) -> Result<()> {
-        let client = self.client.connect()?;
+        let client = self.client.connect_to(self.database)?;
         let is_stdout = |path: &PathBuf| ["-", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name);
         let path = self.output.as_ref().filter(|path| !is_stdout(path));
         let downloaded = match path {
@@ -67,9 +66,11 @@ impl Args {
 
     /// Fetches a collection page by page, and passes the formatted lines of each page to `write`.
     fn copy_collection(&self, client: &Client, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let key = &self.database.key(&self.key)[..];
+        let key = arg_bytes(&self.key);
         let fetch = |cursor: Option<&str>| {
-            client.collection_page(key, cursor, self.stale)?.ok_or_else(|| key_not_found(key))
+            client
+                .collection_page(key, cursor, self.stale)?
+                .ok_or_else(|| key_not_found(self.database.db, key))
         };
         let mut page: CollectionPage = fetch(None)?;
         let first_version = page.version;
@@ -101,10 +102,11 @@ impl Args {
     }
 
     fn download<'a>(&self, client: &'a Client, resume_point: ResumePoint) -> Result<Download<'a>> {
-        let key = &self.database.key(&self.key)[..];
+        let key = arg_bytes(&self.key);
         client.download(key, self.stale, resume_point)?.ok_or_else(|| match self.stale {
-            true => key_not_found(key).hint("a lagging replica may not have it yet; retry without --stale"),
-            false => key_not_found(key),
+            true => key_not_found(self.database.db, key)
+                .hint("a lagging replica may not have it yet; retry without --stale"),
+            false => key_not_found(self.database.db, key),
         })
     }
 
@@ -271,8 +273,7 @@ pub fn write_error(path: &Path) -> impl Fn(io::Error) -> Error {
 }
 
 /// Returns the error for a key that does not exist.
-pub fn key_not_found(key: &[u8]) -> Error {
-    let (database, name) = split_database(key);
+pub fn key_not_found(database: u8, name: &[u8]) -> Error {
     let place = if database == 0 { String::new() } else { format!(" in database {database}") };
     Error::new(ErrorCode::NotFound, format!("the key {} does not exist{place}", text::escape(name)))
 }

@@ -1,7 +1,7 @@
 //! `catstore list [PREFIX]`: lists keys in byte order.
 
 use crate::api::{KeyType, ListedKey};
-use crate::cmd::options::{ClientArgs, DatabaseArgs};
+use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
 use crate::error::Result;
 use crate::text;
@@ -41,17 +41,11 @@ pub struct Args {
 impl Args {
     /// Lists the keys.
     pub fn run(self) -> Result<()> {
-        let client = self.client.connect()?;
-        let mut keys = client.scan(self.database.prefix(&self.prefix));
+        let client = self.client.connect_to(self.database)?;
+        let mut keys = client.scan(arg_bytes(&self.prefix));
         if let Some(key) = &self.after {
-            keys = keys.after(self.database.prefix(key));
+            keys = keys.after(arg_bytes(key));
         }
-        let prefix_len = self.database.prefix_len();
-        let mut keys = keys.map(|listed| {
-            let mut listed = listed?;
-            listed.key.0.drain(..prefix_len.min(listed.key.0.len()));
-            Ok(listed)
-        });
         let mut remaining = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         if self.json {
             return write_json(&mut keys, remaining);

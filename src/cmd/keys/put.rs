@@ -3,6 +3,7 @@
 use super::delete_prefix;
 use super::get::key_not_found;
 use crate::api::Condition;
+use crate::api::slots::stored_key;
 use crate::client::{Client, PutOptions, ReadSeek};
 use crate::cmd::options::{
     ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration,
@@ -115,12 +116,12 @@ impl DeleteArgs {
     }
 
     fn delete_key(&self, name: &OsStr) -> Result<()> {
-        let key = &self.database.key(name);
+        let key = arg_bytes(name);
         let condition = self.if_version.map_or(Condition::Any, Condition::Version);
-        if !self.client.connect()?.delete_if(key, condition)? {
-            return Err(key_not_found(key));
+        if !self.client.connect_to(self.database)?.delete_if(key, condition)? {
+            return Err(key_not_found(self.database.db, key));
         }
-        output::eprint_if_terminal(format!("{}: deleted", text::escape(arg_bytes(name))));
+        output::eprint_if_terminal(format!("{}: deleted", text::escape(key)));
         Ok(())
     }
 }
@@ -129,9 +130,9 @@ impl Args {
     /// Stores the value.
     pub fn run(self) -> Result<()> {
         let destination = Destination {
-            client: self.client.connect()?,
-            key: &self.database.key(&self.key),
-            name: arg_bytes(&self.key),
+            client: self.client.connect_to(self.database)?,
+            database: self.database.db,
+            key: arg_bytes(&self.key),
             condition: &self.condition,
         };
         match arg_bytes(&self.value) {
@@ -145,9 +146,9 @@ impl FileArgs {
     /// Stores the file.
     pub fn run(self) -> Result<()> {
         let destination = Destination {
-            client: self.client.connect()?,
-            key: &self.database.key(&self.key),
-            name: arg_bytes(&self.key),
+            client: self.client.connect_to(self.database)?,
+            database: self.database.db,
+            key: arg_bytes(&self.key),
             condition: &self.condition,
         };
         let opened = File::open(&self.path).and_then(|file| file.metadata().map(|metadata| (file, metadata)));
@@ -174,9 +175,8 @@ impl FileArgs {
 /// The cluster, key and conditions of a write.
 struct Destination<'a> {
     client: Client,
+    database: u8,
     key: &'a [u8],
-    /// The key as the user typed it, without the database prefix.
-    name: &'a [u8],
     condition: &'a ConditionArgs,
 }
 
@@ -208,7 +208,7 @@ impl Destination<'_> {
         });
         let length =
             length.map_err(|error| Error::new(ErrorCode::Io, "cannot read the file").cause(error))?;
-        let bar = progress::bytes_bar(&text::escape(self.name), length);
+        let bar = progress::bytes_bar(&text::escape(self.key), length);
         let progress = |done| bar.set_position(done);
         let is_resumable = upload_id.is_some();
         let content_type = guess_content_type(path, &head);
@@ -227,12 +227,13 @@ impl Destination<'_> {
             _ => error,
         })?;
         let view = self.client.cached_view();
-        let members = view.group_of_key(self.key).map(|group| group.members.as_slice()).unwrap_or_default();
+        let group = view.group_of_key(&stored_key(self.database, self.key));
+        let members = group.map(|group| group.members.as_slice()).unwrap_or_default();
         let durability = match members.iter().filter(|member| member.voter).count() {
             0 => String::new(),
             voters => format!(", durable on at least {} of {voters} voters", voters / 2 + 1),
         };
-        let (key, size) = (text::escape(self.name), text::format_bytes(length));
+        let (key, size) = (text::escape(self.key), text::format_bytes(length));
         output::eprint_if_terminal(format!("{key}: {size}, version {}{durability}", stored.version));
         Ok(())
     }

@@ -29,8 +29,8 @@ pub struct Args {
 impl Args {
     /// Prints the metadata of the key.
     pub fn run(self) -> Result<()> {
-        let (key, stored) = (arg_bytes(&self.key), self.database.key(&self.key));
-        let stat = self.client.connect()?.stat(&stored)?.ok_or_else(|| key_not_found(&stored))?;
+        let (key, client) = (arg_bytes(&self.key), self.client.connect_to(self.database)?);
+        let stat = client.stat(key)?.ok_or_else(|| key_not_found(self.database.db, key))?;
         let modified = stat.last_modified.as_deref().and_then(http_date_to_rfc3339);
         if self.json {
             return output::write_json(&json!({

@@ -1,7 +1,7 @@
 //! `catstore watch [PREFIX]`: prints changes as they happen.
 
 use crate::client::{WatchEvent, WatchEventKind, WatchOptions};
-use crate::cmd::options::{ClientArgs, DatabaseArgs};
+use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::stderr;
@@ -47,21 +47,16 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let Args { prefix, prefix_option, key, since, initial, values, progress, json, database, client } =
             self;
-        let (client, options) = (client.connect()?, WatchOptions { since, initial, values, progress });
+        let (client, options) =
+            (client.connect_to(database)?, WatchOptions { since, initial, values, progress });
         let watch = match key {
-            Some(key) => client.watch_key(database.key(&key), options),
-            None => client.watch_with(database.prefix(&prefix_option.unwrap_or(prefix)), options),
+            Some(key) => client.watch_key(arg_bytes(&key), options),
+            None => client.watch_with(arg_bytes(&prefix_option.unwrap_or(prefix)), options),
         };
         let watch = watch.map_err(with_cli_hint)?.on_connection_change(report_connection);
         let format = if json { json_line } else { text_line };
         for event in watch {
-            let mut event = event.map_err(with_cli_hint)?;
-            if let WatchEventKind::Put(change)
-            | WatchEventKind::Delete(change)
-            | WatchEventKind::Expire(change) = &mut event.kind
-            {
-                change.key.0.drain(..database.prefix_len().min(change.key.0.len()));
-            }
+            let event = event.map_err(with_cli_hint)?;
             output::write(format(&event).as_bytes())?;
         }
         Ok(())

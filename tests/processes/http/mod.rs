@@ -1,6 +1,7 @@
 //! The HTTP API.
 
 mod api;
+mod client_databases;
 mod collections;
 mod limits;
 mod malformed_requests;
