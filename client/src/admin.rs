@@ -247,16 +247,20 @@ impl Client {
         })
     }
 
-    /// Executes a load, which writes keys of any type atomically. `key` is one of its keys. The encoding of `load` is
+    /// Executes a load, which writes keys of any type atomically, and returns the reply. `key` is one of its keys, in
+    /// its stored form. A `purpose` is written to the node's audit log. The encodings of `load` and of the reply are
     /// not a stable interface.
     ///
     /// # Errors
     ///
-    /// As for [`Client::batch`].
-    pub fn load(&self, key: Option<&[u8]>, load: &[u8]) -> Result<()> {
-        let request = NodeRequest::write(Method::POST, "/admin/load", &[ErrorCode::ConditionFailed]);
+    /// As for [`Client::batch`], and [`ErrorCode::NotFound`] if the load continues a key that does not exist.
+    pub fn load(&self, key: Option<&[u8]>, load: &[u8], purpose: Option<&str>) -> Result<Vec<u8>> {
+        let query = purpose.map(|text| format!("?purpose={}", crate::kv::percent_encode(text.as_bytes())));
+        let path = format!("/admin/load{}", query.unwrap_or_default());
+        let request =
+            NodeRequest::write(Method::POST, path, &[ErrorCode::ConditionFailed, ErrorCode::NotFound]);
         let request = request.body("application/octet-stream", load);
-        self.execute_write(key.map_or(Target::Any, Target::Key), request, NodeResponse::bytes).map(drop)
+        self.execute_write(key.map_or(Target::Any, Target::Key), request, NodeResponse::bytes)
     }
 
     /// Releases the snapshot of a backup. Errors are ignored, because the node releases an unused snapshot

@@ -5,20 +5,28 @@
 //!
 //! Metadata is stored in PAX records as extended attributes, which `tar` accepts without warnings: the
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
-//! [`INDEX_NAME`]. An archive without it is incomplete.
+//! [`INDEX_NAME`]. An archive without it is incomplete. The first entry is [`ORIGIN_NAME`], except in
+//! older archives.
 
+use super::gzip;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::percent::decode;
 use crate::text;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::cell::Cell;
-use std::io::{self, Read, Write};
+use std::fmt;
+use std::io::{self, BufReader, Read, Write};
 use tar::{Builder, EntryType, Header};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// Name of the last entry. It cannot collide with a key, because `%` in a key is encoded as `%25`.
 const INDEX_NAME: &str = "%index.json";
+/// Name of the first entry, which holds the [`Origin`] as one block of JSON.
+const ORIGIN_NAME: &str = "%backup.json";
+const BLOCK_LEN: usize = 512;
 /// Maximum length of a file name on common file systems, in bytes.
 const MAX_FILE_NAME_LEN: usize = 255;
 /// Maximum length of the name in a ustar header. Longer names go in a PAX record.
@@ -68,6 +76,23 @@ impl PartNumber {
     fn parse(text: &str) -> Option<PartNumber> {
         let number = text.strip_suffix(" last");
         Some(PartNumber { number: number.unwrap_or(text).parse().ok()?, is_last: number.is_some() })
+    }
+}
+
+/// Where and when a backup was taken.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The cluster ID.
+    pub cluster: String,
+    /// The start of the backup, in milliseconds since the Unix epoch.
+    pub time: u64,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = OffsetDateTime::from_unix_timestamp((self.time / 1000) as i64).ok();
+        let time = text::or_dash(time.and_then(|time| time.format(&Rfc3339).ok()));
+        write!(formatter, "backup of cluster {} at {time}", text::escape(self.cluster.as_bytes()))
     }
 }
 
@@ -165,6 +190,15 @@ impl ArchiveIndex {
 }
 
 impl<W: Write> ArchiveWriter<W> {
+    /// Writes the first entry.
+    pub fn write_origin(&mut self, origin: &Origin) -> io::Result<()> {
+        let mut block = [b' '; BLOCK_LEN];
+        serde_json::to_writer(&mut block[..BLOCK_LEN - 1], origin)?;
+        block[BLOCK_LEN - 1] = b'\n';
+        self.write_header(ORIGIN_NAME, BLOCK_LEN as u64, origin.time / 1000)?;
+        self.write_all(&block)
+    }
+
     /// Writes the headers of an entry. `value_crc` is the CRC-32 of its value. The caller must then write the
     /// value and call [`ArchiveWriter::end_entry`].
     pub fn begin_entry(&mut self, entry: &ArchiveEntry, value_crc: u32) -> io::Result<()> {
@@ -222,15 +256,53 @@ impl<W: Write> ArchiveWriter<W> {
     }
 }
 
-/// The number of leading bytes that identify a compression format.
-const MAGIC_LEN: u64 = 4;
+/// An archive whose entries have not been read yet.
+pub struct ArchiveReader<'a> {
+    /// The whole tar file.
+    reader: Box<dyn Read + 'a>,
+    /// The size of the tar file, if known.
+    length: Option<u64>,
+    is_compressed: bool,
+    /// `None` for an older archive. Only the checksum in the index covers it.
+    pub origin: Option<Origin>,
+}
 
-/// Rejects an archive whose first bytes, `magic`, show that it is compressed.
-fn check_uncompressed(magic: &[u8]) -> Result<()> {
-    let program = match magic {
-        [0x1f, 0x8b, ..] => "gzip",
-        b"\x28\xb5\x2f\xfd" => "zstd",
-        b"\xfd7zX" => "xz",
+impl<'a> ArchiveReader<'a> {
+    /// Reads the start of an archive, which may be compressed with gzip. `length` is the size of `reader`, if known.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Usage`] for another known file format, and those of [`read_error`].
+    pub fn open(reader: impl Read + 'a, length: Option<u64>) -> Result<ArchiveReader<'a>> {
+        let (mut head, mut reader) = peek(reader)?;
+        let is_compressed = head.starts_with(gzip::MAGIC);
+        if is_compressed {
+            (head, reader) = peek(BufReader::with_capacity(64 << 10, gzip::Decoder::new(reader)))?;
+        }
+        check_format(&head)?;
+        let json = head.get(BLOCK_LEN..).filter(|_| head.starts_with(ORIGIN_NAME.as_bytes()));
+        let origin = json.map(serde_json::from_slice).transpose();
+        let origin =
+            origin.map_err(|_| corrupt_archive(&format!("{ORIGIN_NAME} is truncated or malformed")))?;
+        Ok(ArchiveReader { reader, length: length.filter(|_| !is_compressed), is_compressed, origin })
+    }
+}
+
+/// Returns up to two blocks from the start of `reader`, and a reader that still includes them.
+fn peek<'a>(mut reader: impl Read + 'a) -> Result<(Vec<u8>, Box<dyn Read + 'a>)> {
+    let mut head = Vec::new();
+    reader.by_ref().take(2 * BLOCK_LEN as u64).read_to_end(&mut head).map_err(read_error)?;
+    Ok((head.clone(), Box::new(io::Cursor::new(head).chain(reader))))
+}
+
+/// Rejects a file whose first bytes show another format. An archive never starts with the name of a key.
+fn check_format(head: &[u8]) -> Result<()> {
+    if head.starts_with(b"REDIS") || head.starts_with(b"VALKEY") {
+        return Err(Error::new(ErrorCode::Usage, "this is an RDB file").hint("use `catstore import`"));
+    }
+    let program = match head.first_chunk() {
+        Some(b"\x28\xb5\x2f\xfd") => "zstd",
+        Some(b"\xfd7zX") => "xz",
         _ => return Ok(()),
     };
     Err(Error::new(ErrorCode::Usage, format!("the archive is compressed with {program}"))
@@ -239,24 +311,20 @@ fn check_uncompressed(magic: &[u8]) -> Result<()> {
 
 /// Calls `visit` for each entry of an archive and returns the verified index.
 ///
-/// `visit` must read the value to the end and call [`EntryReader::verify`] before using it. `length` is the
-/// size of the archive, if known.
+/// `visit` must read the value to the end and call [`EntryReader::verify`] before using it.
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Corrupt`] if the archive is truncated, modified, or not a catstore backup, [`ErrorCode::Usage`] if
-/// it is compressed, and any error from `visit`.
+/// [`ErrorCode::Corrupt`] if the archive is truncated, modified, or not a catstore backup, and any error from
+/// `visit`.
 pub fn read_entries(
-    mut reader: impl Read,
-    length: Option<u64>,
+    ArchiveReader { reader, length, is_compressed, .. }: ArchiveReader<'_>,
     mut visit: impl FnMut(&ArchiveEntry, &mut EntryReader<'_>) -> Result<()>,
 ) -> Result<ArchiveIndex> {
-    let tar_error =
-        |error: io::Error| corrupt_archive(&format!("it is truncated or not a tar file: {error}"));
-    let mut magic = Vec::new();
-    reader.by_ref().take(MAGIC_LEN).read_to_end(&mut magic).map_err(tar_error)?;
-    check_uncompressed(&magic)?;
-    let reader = magic.as_slice().chain(reader);
+    let tar_error = |error: io::Error| match error.kind() {
+        io::ErrorKind::InvalidData => read_error(error),
+        _ => corrupt_archive(&format!("it is truncated or not a tar file: {error}")),
+    };
     let (crc, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
     let mut archive = tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance });
     let mut found = ArchiveIndex::default();
@@ -271,6 +339,9 @@ pub fn read_entries(
             return Err(corrupt_archive(&format!(
                 "{name} is not a regular file, so this is not a catstore backup"
             )));
+        }
+        if path == ORIGIN_NAME.as_bytes() && entry.raw_header_position() == 0 {
+            continue;
         }
         if path == INDEX_NAME.as_bytes() {
             break;
@@ -334,10 +405,15 @@ pub fn read_entries(
     }
     found.crc32 = crc.get();
     let mut trailer = found.trailer();
-    archive
-        .into_inner()
-        .read_exact(&mut trailer)
-        .map_err(|_| corrupt_archive("it is truncated: the index is missing"))?;
+    let mut rest = archive.into_inner();
+    rest.read_exact(&mut trailer).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => read_error(error),
+        _ => corrupt_archive("it is truncated: the index is missing"),
+    })?;
+    if is_compressed {
+        // The last gzip checksum follows the end of the tar file.
+        io::copy(&mut rest.reader.take(MAX_HEADER_BYTES), &mut io::sink()).map_err(read_error)?;
+    }
     if trailer == found.trailer() && unfinished.is_none() {
         Ok(found)
     } else {
@@ -386,6 +462,14 @@ pub fn corrupt_archive(reason: &str) -> Error {
     Error::new(ErrorCode::Corrupt, format!("the archive is corrupt: {reason}"))
 }
 
+/// Returns [`ErrorCode::Corrupt`] if decompression failed, and otherwise [`ErrorCode::Io`].
+pub fn read_error(error: io::Error) -> Error {
+    match error.kind() {
+        io::ErrorKind::InvalidData => corrupt_archive(&error.to_string()),
+        _ => Error::new(ErrorCode::Io, "cannot read the archive").cause(error),
+    }
+}
+
 /// Returns the file name for a key. A name that is too long is truncated, and `%~` and a hash of the key are
 /// inserted before `suffix`.
 fn file_name(key: &[u8], suffix: &str) -> String {
@@ -428,6 +512,7 @@ mod tests {
 
     fn archive(entries: &[(ArchiveEntry, Vec<u8>)]) -> Vec<u8> {
         let mut archive = ArchiveWriter { writer: Vec::new(), index: ArchiveIndex::default() };
+        archive.write_origin(&Origin { cluster: "cats".to_owned(), time: 86_400_000 }).unwrap();
         for (entry, value) in entries {
             archive.begin_entry(entry, crc32fast::hash(value)).unwrap();
             archive.write_all(value).unwrap();
@@ -438,9 +523,9 @@ mod tests {
 
     fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveEntry, Vec<u8>)>> {
         let mut entries = Vec::new();
-        read_entries(archive, None, |entry, value| {
+        read_entries(ArchiveReader::open(archive, None)?, |entry, value| {
             let mut bytes = Vec::new();
-            value.read_to_end(&mut bytes).map_err(|error| corrupt_archive(&error.to_string()))?;
+            value.read_to_end(&mut bytes).map_err(read_error)?;
             value.verify(entry)?;
             entries.push((entry.clone(), bytes));
             Ok(())
@@ -508,6 +593,19 @@ mod tests {
         let intact = archive(&sample_entries());
 
         for length in (0..intact.len()).step_by(97) {
+            assert_eq!(read_all(&intact[..length]).unwrap_err().code(), ErrorCode::Corrupt, "{length}");
+        }
+    }
+
+    #[test]
+    fn compressed_archive_is_read_unless_any_of_it_is_missing() {
+        let plain = archive(&sample_entries());
+        let intact: Vec<u8> = plain.chunks(5000).flat_map(|chunk| gzip::member(chunk).unwrap()).collect();
+        // A pipe may deliver less than the magic number at first.
+        let origin = ArchiveReader::open(intact[..1].chain(&intact[1..]), None).unwrap().origin.unwrap();
+        assert_eq!(origin.to_string(), "backup of cluster cats at 1970-01-02T00:00:00Z");
+        assert_eq!(read_all(&intact).unwrap(), sample_entries());
+        for length in 0..intact.len() {
             assert_eq!(read_all(&intact[..length]).unwrap_err().code(), ErrorCode::Corrupt, "{length}");
         }
     }

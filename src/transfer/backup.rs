@@ -3,7 +3,8 @@
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times. A snapshot is
 //! lost with its leader. What was read from it is then discarded, so that the output never mixes two snapshots.
 
-use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, PartNumber};
+use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, Origin, PartNumber};
+use super::gzip;
 use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot, split_database};
 use crate::api::{BackupView, CollectionPage, SlotSet, SlotSpan};
 use crate::backoff::Backoff;
@@ -33,6 +34,10 @@ pub trait Format {
     /// The state of the writer between two keys.
     type Checkpoint;
 
+    /// Records the origin before the first key, if the format has a place for it.
+    fn begin(&mut self, _out: &mut dyn Write, _origin: &Origin) -> io::Result<()> {
+        Ok(())
+    }
     fn checkpoint(&self) -> Self::Checkpoint;
     /// Continues from `checkpoint`. The output has been cut back to the same point.
     fn roll_back(&mut self, checkpoint: Self::Checkpoint);
@@ -103,6 +108,8 @@ impl Write for ThrottledFile {
 struct Output {
     target: ThrottledFile,
     can_truncate: bool,
+    /// Whether each write becomes a gzip member. A group starts with a new write, so it can still be removed.
+    compresses: bool,
     /// The offset of the group in a file.
     group_start: u64,
     /// The spool, and the number of bytes that it may still take.
@@ -137,16 +144,24 @@ impl Output {
         file.rewind()?;
         io::copy(&mut BufReader::with_capacity(1 << 20, file), &mut self.target).map(drop)
     }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if let Some((spool, room)) = self.spool.as_mut().filter(|(_, room)| *room >= bytes.len() as u64) {
+            *room -= bytes.len() as u64;
+            return spool.write_all(bytes).map_err(|error| io::Error::other(format!("in $TMPDIR: {error}")));
+        }
+        self.drain_spool()?;
+        self.target.write_all(bytes)
+    }
 }
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if let Some((spool, room)) = self.spool.as_mut().filter(|(_, room)| *room >= bytes.len() as u64) {
-            *room -= bytes.len() as u64;
-            return spool.write(bytes).map_err(|error| io::Error::other(format!("in $TMPDIR: {error}")));
+        match self.compresses {
+            true => self.append(&gzip::member(bytes)?)?,
+            false => self.append(bytes)?,
         }
-        self.drain_spool()?;
-        self.target.write(bytes)
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -161,6 +176,8 @@ pub struct Backup<'a> {
     pub prefix: &'a [u8],
     /// The database to write, or `None` for all of them.
     pub database: Option<u8>,
+    /// Whether the output is compressed with gzip.
+    pub compresses: bool,
     /// The name of the destination, for error messages.
     pub name: &'a str,
     /// Creates a progress bar from a label and a number of bytes.
@@ -176,9 +193,18 @@ impl Backup<'_> {
     /// a group that stays unavailable.
     pub fn write<F: Format>(&self, format: F, file: File, can_truncate: bool) -> Result<(File, Totals)> {
         let write_error = |error| self.write_error(error);
-        let output = Output { target: ThrottledFile::new(file), can_truncate, group_start: 0, spool: None };
+        let output = Output {
+            target: ThrottledFile::new(file),
+            can_truncate,
+            compresses: self.compresses,
+            group_start: 0,
+            spool: None,
+        };
         let mut to =
             Destination { format, out: BufWriter::with_capacity(1 << 20, output), totals: Totals::default() };
+        let origin = Origin { cluster: self.client.cached_view().cluster.clone(), time: wall_clock_ms() };
+        // Without the flush, the origin would be discarded together with the first group.
+        to.format.begin(&mut to.out, &origin).and_then(|()| to.out.flush()).map_err(write_error)?;
         let only_slot =
             self.database.and_then(database_slot).map(|slot| SlotSpan { first: slot, last: slot });
         let (mut missing, mut snapshots) =
@@ -343,6 +369,13 @@ pub struct Archive {
 impl Format for Archive {
     type Checkpoint = ArchiveIndex;
 
+    fn begin(&mut self, out: &mut dyn Write, origin: &Origin) -> io::Result<()> {
+        let mut archive = ArchiveWriter { writer: out, index: self.index };
+        archive.write_origin(origin)?;
+        self.index = archive.index;
+        Ok(())
+    }
+
     fn checkpoint(&self) -> ArchiveIndex {
         self.index
     }
@@ -434,8 +467,13 @@ mod tests {
     #[test]
     fn group_that_outgrows_the_spool_is_passed_on_in_order() {
         let file = || ThrottledFile::new(tempfile::tempfile().unwrap());
-        let mut output =
-            Output { target: file(), can_truncate: false, group_start: 0, spool: Some((file(), 3)) };
+        let mut output = Output {
+            target: file(),
+            can_truncate: false,
+            compresses: false,
+            group_start: 0,
+            spool: Some((file(), 3)),
+        };
         [b"ab", b"cd", b"ef"].iter().for_each(|bytes| output.write_all(*bytes).unwrap());
         assert!(!output.discard_group().unwrap());
         output.target.file.rewind().unwrap();

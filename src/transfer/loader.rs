@@ -4,6 +4,9 @@
 //! - A larger key is built under a *staging key* in the same slot, and then renamed. The staging key has a TTL, so it
 //!   disappears if this process is killed.
 //!
+//! To keep existing keys, the load that creates a key requires it to be absent. That alone is correct, but a single
+//! existing key fails a whole load, so the keys are first *probed*, and those that exist are left out.
+//!
 //! Every load has a request ID, so the client library can retry it without applying it twice.
 
 use crate::api::slots::{slot, split_database, stored_key};
@@ -37,6 +40,15 @@ const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
 const MAX_STAGING_SUFFIX_LEN: usize = 48;
 /// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.
 const MAX_TTL_MS: i64 = i64::MAX / 2;
+/// The length at which a node cuts off the purpose in its audit line.
+const MAX_PURPOSE_CHARS: usize = 200;
+
+/// Why a key is left as it was.
+enum Omission {
+    /// It exists, and [`Loader::if_absent`] is set.
+    Exists,
+    Rejected(String),
+}
 
 /// A key that was not written, and why.
 #[derive(Debug)]
@@ -57,7 +69,7 @@ pub struct Incoming {
     /// The staging key, once it has been created.
     staging: Option<Vec<u8>>,
     /// Once this is set, further pieces are ignored.
-    rejection: Option<String>,
+    omission: Option<Omission>,
     rejects_repeats: bool,
 }
 
@@ -65,15 +77,15 @@ impl Incoming {
     pub fn new(info: KeyInfo) -> Incoming {
         static HAS_TEMP_DIR: LazyLock<bool> = LazyLock::new(|| tempfile::tempfile().is_ok());
         let string = tempfile::spooled_tempfile(if *HAS_TEMP_DIR { CHUNK_SIZE } else { MAX_UNSPOOLED_BYTES });
-        let rejection =
-            (info.key.len() > MAX_KEY_LEN).then(|| format!("the key is longer than {MAX_KEY_LEN} bytes"));
+        let omission = (info.key.len() > MAX_KEY_LEN)
+            .then(|| Omission::Rejected(format!("the key is longer than {MAX_KEY_LEN} bytes")));
         Incoming {
             info,
             string,
             steps: Vec::new(),
             weight: 0,
             staging: None,
-            rejection,
+            omission,
             rejects_repeats: false,
         }
     }
@@ -126,15 +138,28 @@ pub struct Loader<'a> {
     buffered: BTreeMap<Option<u32>, SmallKeys>,
     /// The number of keys that have been written.
     pub written: u64,
+    /// Whether keys that exist are kept instead of replaced.
+    pub if_absent: bool,
+    /// The number of keys that were kept for that reason.
+    pub existing: u64,
     /// The keys that could not be written. The caller removes those that it has reported.
     pub rejections: Vec<Rejection>,
 }
 
 impl<'a> Loader<'a> {
-    /// Creates a loader, after checking that the client's token may write.
-    pub fn new(client: &'a Client) -> Result<Loader<'a>> {
-        client.load(None, &[])?;
-        Ok(Loader { client, buffered: BTreeMap::new(), written: 0, rejections: Vec::new() })
+    /// Creates a loader, after checking that the client's token may write. `purpose` goes into a node's audit log, so
+    /// it must hold no secret.
+    pub fn new(client: &'a Client, purpose: &str) -> Result<Loader<'a>> {
+        let purpose: String = purpose.chars().take(MAX_PURPOSE_CHARS).collect();
+        client.load(None, &[], Some(&purpose))?;
+        Ok(Loader {
+            client,
+            buffered: BTreeMap::new(),
+            written: 0,
+            if_absent: false,
+            existing: 0,
+            rejections: Vec::new(),
+        })
     }
 
     /// Adds the next piece to a value.
@@ -150,9 +175,11 @@ impl<'a> Loader<'a> {
             let has_too_many_fields =
                 matches!(&item, Item::Entry { fields, .. } if fields.len() > MAX_ENTRY_FIELDS);
             if has_too_many_fields || item.size() > MAX_ELEMENT_BYTES {
-                value.rejection.get_or_insert_with(|| "one of its elements is too large".to_owned());
+                value
+                    .omission
+                    .get_or_insert_with(|| Omission::Rejected("one of its elements is too large".to_owned()));
             }
-            if value.rejection.is_some() {
+            if value.omission.is_some() {
                 break;
             }
             let weight = weight(&item, &value.info.key);
@@ -163,26 +190,29 @@ impl<'a> Loader<'a> {
 
     /// Replaces the key of `value` with the pieces that were added.
     pub fn finish(&mut self, mut value: Incoming, expires_at_ms: Option<u64>) -> Result<()> {
-        if value.info.key_type == KeyType::String && value.rejection.is_none() {
+        if value.info.key_type == KeyType::String && value.omission.is_none() {
             self.write_string(&mut value)?;
         }
         let (key, weight) = (value.info.key.clone(), value.weight);
         match value.staging.clone() {
-            _ if value.rejection.is_some() => {}
+            _ if value.omission.is_some() => {}
             // Writing it would only delete the existing key.
-            None if value.steps.is_empty() => value.rejection = Some("it has no elements".to_owned()),
+            None if value.steps.is_empty() => {
+                value.omission = Some(Omission::Rejected("it has no elements".to_owned()))
+            }
             None => return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight),
             Some(staging) => {
                 let mut load = value.take_load(&staging);
+                self.guard(&key, &mut load);
                 encode(&LoadStep::RenameTo(key.clone().into()), &mut load);
                 encode(&LoadStep::Expire(expires_at_ms.map(expiry)), &mut load);
-                value.rejection = rejection(self.client.load(Some(&key), &load))?;
+                value.omission = omission(self.send(&key, &load))?;
             }
         }
-        match value.rejection.take() {
+        match value.omission.take() {
             None => self.written += 1,
-            Some(reason) => {
-                self.rejections.push(Rejection { key, reason });
+            Some(omission) => {
+                self.omit(key, omission);
                 self.abandon(value);
             }
         }
@@ -197,7 +227,7 @@ impl<'a> Loader<'a> {
 
     /// Writes all buffered keys.
     pub fn flush(&mut self) -> Result<()> {
-        std::mem::take(&mut self.buffered).into_values().try_for_each(|small| self.write_small(&small.keys))
+        std::mem::take(&mut self.buffered).into_values().try_for_each(|small| self.write_small(small.keys))
     }
 
     /// Turns the bytes of a string into a step if they are few, and otherwise writes them to the staging key.
@@ -220,6 +250,10 @@ impl<'a> Loader<'a> {
                 self.stage(value)?;
             }
         } else {
+            self.probe_large(value)?;
+            if value.omission.is_some() {
+                return Ok(());
+            }
             let staging = value.staging.insert(staging_key(&value.info.key));
             // The TTL starts when the upload completes.
             let options = PutOptions {
@@ -227,19 +261,33 @@ impl<'a> Loader<'a> {
                 ttl: Some(STAGING_TTL),
                 ..PutOptions::default()
             };
-            value.rejection = rejection(self.client.put_file(staging, &mut value.string, options).map(drop))?;
+            value.omission = omission(self.client.put_file(staging, &mut value.string, options).map(drop))?;
         }
         Ok(())
     }
 
     /// Applies the unsent steps of `value` to its staging key.
     fn stage(&mut self, value: &mut Incoming) -> Result<()> {
+        self.probe_large(value)?;
+        if value.omission.is_some() {
+            (value.steps, value.weight) = (Vec::new(), 0);
+            return Ok(());
+        }
         let staging = value.staging.clone().unwrap_or_else(|| staging_key(&value.info.key));
         let mut load = value.take_load(&staging);
         encode(&LoadStep::Expire(Some(Expiry::In(STAGING_TTL.as_millis() as i64))), &mut load);
-        if value.rejection.is_none() {
-            value.rejection = rejection(self.client.load(Some(&staging), &load))?;
-            value.staging = Some(staging);
+        value.omission = omission(self.send(&staging, &load))?;
+        value.staging = Some(staging);
+        Ok(())
+    }
+
+    /// Avoids creating a staging key for a value whose key exists and is to be kept.
+    fn probe_large(&self, value: &mut Incoming) -> Result<()> {
+        if self.if_absent && value.staging.is_none() && value.omission.is_none() {
+            value.omission = match self.probe(&[&value.info.key]) {
+                Ok(exists) => (exists == [true]).then_some(Omission::Exists),
+                Err(error) => omission(Err(error))?,
+            };
         }
         Ok(())
     }
@@ -252,33 +300,73 @@ impl<'a> Loader<'a> {
             return Ok(());
         }
         let keys = std::mem::take(small).keys;
-        self.write_small(&keys)
+        self.write_small(keys)
     }
 
-    /// Writes `keys` in one load. If it is rejected, each half is tried separately.
-    fn write_small(&mut self, keys: &[SmallKey]) -> Result<()> {
-        let Some(first) = keys.first() else { return Ok(()) };
-        let mut load = Vec::new();
-        for key in keys {
-            load.extend_from_slice(&key.load);
-            key.expires_at_ms.iter().for_each(|at| encode(&LoadStep::Expire(Some(expiry(*at))), &mut load));
-        }
-        let result = self.client.load(Some(&first.key), &load);
+    /// Writes `keys` in one load. If that fails, each half is tried separately.
+    fn write_small(&mut self, mut keys: Vec<SmallKey>) -> Result<()> {
+        let result = self.remove_existing(&mut keys).and_then(|()| self.send_small(&keys));
         if result.as_ref().is_err_and(|error| error.code() == ErrorCode::CrossSlot) {
             self.client.cluster()?;
         }
-        match rejection(result)? {
+        match omission(result)? {
             None => self.written += keys.len() as u64,
-            Some(reason) if keys.len() == 1 => {
-                self.rejections.push(Rejection { key: first.key.clone(), reason })
-            }
+            Some(omission) if keys.len() == 1 => self.omit(keys.remove(0).key, omission),
             Some(_) => {
-                let (left, right) = keys.split_at(keys.len() / 2);
-                self.write_small(left)?;
-                self.write_small(right)?;
+                let second_half = keys.split_off(keys.len() / 2);
+                self.write_small(keys)?;
+                self.write_small(second_half)?;
             }
         }
         Ok(())
+    }
+
+    fn remove_existing(&mut self, keys: &mut Vec<SmallKey>) -> Result<()> {
+        if self.if_absent && !keys.is_empty() {
+            let stored: Vec<&[u8]> = keys.iter().map(|small| &small.key[..]).collect();
+            let (mut exists, before) = (self.probe(&stored)?.into_iter(), keys.len());
+            keys.retain(|_| exists.next() != Some(true));
+            self.existing += (before - keys.len()) as u64;
+        }
+        Ok(())
+    }
+
+    fn send_small(&self, keys: &[SmallKey]) -> Result<()> {
+        let Some(first) = keys.first() else { return Ok(()) };
+        let mut load = Vec::new();
+        for key in keys {
+            self.guard(&key.key, &mut load);
+            load.extend_from_slice(&key.load);
+            key.expires_at_ms.iter().for_each(|at| encode(&LoadStep::Expire(Some(expiry(*at))), &mut load));
+        }
+        self.send(&first.key, &load)
+    }
+
+    /// Makes `load` fail if `key` exists and is to be kept.
+    fn guard(&self, key: &[u8], load: &mut Vec<u8>) {
+        if self.if_absent {
+            encode(&LoadStep::RequireAbsent(key.to_vec().into()), load);
+        }
+    }
+
+    /// Returns whether each of `keys` exists. They must belong to one group.
+    fn probe(&self, keys: &[&[u8]]) -> Result<Vec<bool>> {
+        let mut load = Vec::new();
+        keys.iter().for_each(|key| encode(&LoadStep::Probe(key.to_vec().into()), &mut load));
+        let reply = self.client.load(keys.first().copied(), &load, None)?;
+        serde_json::from_slice(&reply)
+            .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))
+    }
+
+    fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
+        self.client.load(Some(key), load, None).map(drop)
+    }
+
+    fn omit(&mut self, key: Vec<u8>, omission: Omission) {
+        match omission {
+            Omission::Exists => self.existing += 1,
+            Omission::Rejected(reason) => self.rejections.push(Rejection { key, reason }),
+        }
     }
 }
 
@@ -300,15 +388,16 @@ pub fn matches_pattern(pattern: Option<&[u8]>, name: &[u8]) -> bool {
     pattern.is_none_or(|pattern| glob::limited_to(MAX_STEPS).matches(pattern, name).unwrap_or(false))
 }
 
-/// Returns the reason if a write was rejected, and fails if other writes would fail too.
-fn rejection(result: Result<()>) -> Result<Option<String>> {
+/// Returns the reason if a write had no effect, and fails if other writes would fail too.
+fn omission(result: Result<()>) -> Result<Option<Omission>> {
     let Err(error) = result else { return Ok(None) };
     match error.code() {
         ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io => Err(error),
         _ if error.is_transient() => Err(error),
-        ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(error.to_string())),
+        ErrorCode::ConditionFailed => Ok(Some(Omission::Exists)),
+        ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(Omission::Rejected(error.to_string()))),
         // Other hints are advice on the request, which the user did not write.
-        _ => Ok(Some(error.detail().to_owned())),
+        _ => Ok(Some(Omission::Rejected(error.detail().to_owned()))),
     }
 }
 

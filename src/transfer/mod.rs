@@ -12,6 +12,7 @@
 
 pub mod archive;
 pub mod backup;
+mod gzip;
 pub mod loader;
 pub mod rdb;
 pub mod redis;

@@ -1,63 +1,119 @@
 //! Verifies an archive, or writes its keys to a cluster while reading it.
 
-use super::archive::{self, ArchiveEntry, ArchiveIndex, EntryReader};
+use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveReader, EntryReader, Origin, read_error};
 use super::loader::{Incoming, Loader, Rejection};
 use crate::api::slots::{split_database, stored_key};
 use crate::api::{CollectionPage, KeyType};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, Result};
 use crate::kv::dump::{KeyInfo, Piece};
 use crate::store::record::CHUNK_SIZE;
 use crate::text;
 use std::io::{self, Read};
 
+/// Which keys of an archive are restored, and how.
+#[derive(Debug)]
+pub struct RestoreOptions<'a> {
+    /// Selects the keys whose names in the archive start with this.
+    pub prefix: &'a [u8],
+    /// Selects one database, or all of them.
+    pub database: Option<u8>,
+    /// Prepended to every selected key, within its database.
+    pub into: &'a [u8],
+    /// Whether a key that exists under its new name is kept.
+    pub if_absent: bool,
+}
+
+impl RestoreOptions<'_> {
+    pub fn is_selective(&self) -> bool {
+        !self.prefix.is_empty() || self.database.is_some()
+    }
+
+    fn selects(&self, entry: &ArchiveEntry) -> bool {
+        let (database, name) = split_database(&entry.key);
+        self.database.is_none_or(|only| only == database) && name.starts_with(self.prefix)
+    }
+
+    /// Describes the restore for the audit log. The prefixes come last, because a long text is cut off.
+    fn purpose(&self, origin: Option<&Origin>) -> String {
+        let source = origin.map_or_else(|| "backup of an unknown cluster".to_owned(), Origin::to_string);
+        let mut purpose = format!("restore from a {source}");
+        purpose.extend(self.if_absent.then_some(" --if-absent"));
+        purpose.extend(self.database.map(|database| format!(" --db {database}")));
+        for (option, prefix) in [("prefix", self.prefix), ("into", self.into)] {
+            if !prefix.is_empty() {
+                purpose += &format!(" --{option} {}", text::escape(prefix));
+            }
+        }
+        purpose
+    }
+}
+
 /// The result of a restore that read the whole archive.
 #[derive(Debug, Default)]
 pub struct Restored {
     pub index: ArchiveIndex,
+    /// The number of selected keys. The other counts are parts of it.
+    pub selected: u64,
+    pub written: u64,
+    /// The number of keys that were skipped because they exist.
+    pub existing: u64,
     /// The number of keys that were skipped because they had expired.
     pub expired: u64,
     /// The number of keys that the cluster rejected.
     pub rejected: u64,
 }
 
-/// Checks every checksum of an archive. `length` is its size, if known.
+/// Checks every checksum of an archive, and counts the keys that are selected and expired.
 ///
 /// # Errors
 ///
 /// As for [`archive::read_entries`].
-pub fn verify(reader: impl Read, length: Option<u64>) -> Result<ArchiveIndex> {
-    archive::read_entries(reader, length, |entry, value| read_pieces(entry, value, |_, _| Ok(())))
+pub fn verify(archive: ArchiveReader<'_>, options: &RestoreOptions<'_>) -> Result<Restored> {
+    let mut restored = Restored::default();
+    let index = archive::read_entries(archive, |entry, value| {
+        if entry.completes_key() && options.selects(entry) {
+            restored.selected += 1;
+            restored.expired += u64::from(is_expired(entry));
+        }
+        read_pieces(entry, value, |_, _| Ok(()))
+    })?;
+    Ok(Restored { index, ..restored })
 }
 
-/// Writes the keys of an archive, with the prefix `into` within their databases. Calls `report` for each key that
-/// the cluster rejects.
+/// Writes the selected keys of an archive. Calls `report` for each key that the cluster rejects.
 ///
 /// # Errors
 ///
 /// Fails if the archive is corrupt or the cluster accepts no writes. The hint says how far the restore got.
 pub fn restore(
     client: &Client,
-    (reader, length): (impl Read, Option<u64>),
-    into: &[u8],
+    archive: ArchiveReader<'_>,
+    options: &RestoreOptions<'_>,
     report: impl Fn(&Rejection),
 ) -> Result<Restored> {
-    let (mut loader, mut incoming, mut restored) = (Loader::new(client)?, None, Restored::default());
+    let mut loader = Loader::new(client, &options.purpose(archive.origin.as_ref()))?;
+    loader.if_absent = options.if_absent;
+    let (mut incoming, mut restored) = (None, Restored::default());
     let (mut sent, mut last) = (0, Vec::new());
     let mut report_rejections = |loader: &mut Loader<'_>| {
         restored.rejected += loader.rejections.drain(..).inspect(&report).count() as u64;
     };
-    let read = archive::read_entries(reader, length, |entry, value| {
-        if entry.expires_at_ms.is_some_and(|at| at <= wall_clock_ms()) {
+    let read = archive::read_entries(archive, |entry, value| {
+        if !options.selects(entry) {
+            return skip(entry, value);
+        }
+        restored.selected += u64::from(entry.completes_key());
+        if is_expired(entry) {
             restored.expired += u64::from(entry.completes_key());
             incoming.take().into_iter().for_each(|value| loader.abandon(value));
-            return read_pieces(entry, value, |_, _| Ok(()));
+            return skip(entry, value);
         }
         read_pieces(entry, value, |key_type, piece| {
             // If the clock steps back, the later parts of a key that had expired must not replace it.
             if incoming.is_none() && entry.part.is_none_or(|part| part.number == 1) {
-                incoming = Some(Incoming::new(key_info(entry, key_type, into)));
+                incoming = Some(Incoming::new(key_info(entry, key_type, options.into)));
             }
             incoming.as_mut().map_or(Ok(()), |value| loader.write(value, piece))
         })?;
@@ -86,7 +142,17 @@ pub fn restore(
         let hint = error.hint_text().map(|hint| format!("{detail}; {hint}")).unwrap_or(detail);
         error.hint(hint)
     })?;
-    Ok(Restored { index, ..restored })
+    Ok(Restored { index, written: loader.written, existing: loader.existing, ..restored })
+}
+
+fn is_expired(entry: &ArchiveEntry) -> bool {
+    entry.expires_at_ms.is_some_and(|at| at <= wall_clock_ms())
+}
+
+/// Verifies an entry without parsing its value.
+fn skip(entry: &ArchiveEntry, value: &mut EntryReader<'_>) -> Result<()> {
+    io::copy(value, &mut io::sink()).map_err(read_error)?;
+    value.verify(entry)
 }
 
 fn key_info(entry: &ArchiveEntry, key_type: KeyType, into: &[u8]) -> KeyInfo {
@@ -124,8 +190,4 @@ fn read_pieces(
             return value.verify(entry);
         }
     }
-}
-
-pub fn read_error(error: io::Error) -> Error {
-    Error::new(ErrorCode::Io, "cannot read the archive").cause(error)
 }

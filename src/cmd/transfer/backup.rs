@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 /// Arguments of `catstore backup`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Archive to write; an existing file is replaced atomically. Omit it or use `-` for standard output
+    /// Archive to write, compressed if the name ends in .gz or .tgz; an existing file is replaced atomically.
+    /// Omit it or use `-` for standard output
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
     /// Back up only keys with this prefix, in every database
@@ -43,7 +44,9 @@ pub struct ExportArgs {
 impl Args {
     /// Writes the archive.
     pub fn run(self) -> Result<()> {
-        let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), database: None };
+        let extension = self.file.as_deref().and_then(Path::extension).unwrap_or_default();
+        let compresses = ["gz", "tgz"].iter().any(|known| extension.eq_ignore_ascii_case(known));
+        let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), database: None, compresses };
         keys.save(Archive::default(), self.file.as_deref())
     }
 }
@@ -51,7 +54,7 @@ impl Args {
 impl ExportArgs {
     /// Writes the RDB file.
     pub fn run(self) -> Result<()> {
-        Keys { client: &self.client, prefix: &[], database: self.db }
+        Keys { client: &self.client, prefix: &[], database: self.db, compresses: false }
             .save(RdbFile::default(), Some(&self.file))
     }
 }
@@ -61,6 +64,7 @@ struct Keys<'a> {
     client: &'a ClientArgs,
     prefix: &'a [u8],
     database: Option<u8>,
+    compresses: bool,
 }
 
 impl Keys<'_> {
@@ -95,6 +99,7 @@ impl Keys<'_> {
             client,
             prefix: self.prefix,
             database: self.database,
+            compresses: self.compresses,
             name,
             progress: progress::bytes_bar,
         };

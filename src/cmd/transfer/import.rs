@@ -69,6 +69,16 @@ impl Args {
         if self.url.contains("://") { self.import_server() } else { self.import_file() }
     }
 
+    /// Describes the import for the audit log. `source` must not be the URL, which may contain a password.
+    fn purpose(&self, source: &str) -> String {
+        let mut purpose = format!("import from {source}");
+        purpose.extend(self.db.map(|database| format!(" --db {database}")));
+        purpose.extend(
+            self.pattern.as_ref().map(|pattern| format!(" --match {}", text::escape(arg_bytes(pattern)))),
+        );
+        purpose
+    }
+
     fn import_file(&self) -> Result<()> {
         let (started, (mut file, length)) = (Instant::now(), open_seekable(&self.url)?);
         let selection = rdb::Selection { database: self.db, pattern: self.pattern.as_deref().map(arg_bytes) };
@@ -85,7 +95,7 @@ impl Args {
             ("would import", read(&file, "checking", None, true)?)
         } else {
             let client = self.client.connect()?;
-            let mut loader = Loader::new(&client)?;
+            let mut loader = Loader::new(&client, &self.purpose("an RDB file"))?;
             // The checksum is at the end.
             read(&file, "checking", None, false).map_err(|error| error.context("nothing was imported"))?;
             file.rewind().map_err(unreadable_file)?;
@@ -110,7 +120,8 @@ impl Args {
         })?;
         let mut source = Source::connect(&location, &self.source_ca)?;
         let client = if self.dry_run { None } else { Some(self.client.connect()?) };
-        let loader = client.as_ref().map(Loader::new).transpose()?;
+        let purpose = self.purpose(&format!("Redis at {}/{}", location.address, location.database));
+        let loader = client.as_ref().map(|client| Loader::new(client, &purpose)).transpose()?;
         source.notes(location.database)?.iter().for_each(|note| output::eprint_line(format!("note: {note}")));
         let (started, pattern) = (Instant::now(), self.pattern.as_deref().map(arg_bytes));
         let mut import = Import {

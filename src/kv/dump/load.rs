@@ -45,6 +45,10 @@ pub enum LoadStep {
     Expire(Option<Expiry>),
     /// Makes the load fail if a later item for this key repeats a field or a member.
     RejectRepeats,
+    /// Makes the load fail if this key exists before it.
+    RequireAbsent(Blob),
+    /// Asks whether this key exists. A load that writes nothing is answered with a JSON boolean for each probe.
+    Probe(Blob),
 }
 
 /// Parses a load. Returns the number of its elements or of its commands, whichever is greater, and its transaction.
@@ -66,6 +70,10 @@ pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
         if elements > MAX_ELEMENTS || builder.transaction.commands.len() > STRICT_REQUEST_KEYS {
             return Err(RequestLimits::strict(0).too_many_keys());
         }
+    }
+    if builder.transaction.is_read_only() {
+        // There is nothing to roll back, and `AllOrNothing` would discard the replies.
+        builder.transaction.atomicity = Atomicity::Atomic;
     }
     Ok((elements.max(builder.transaction.commands.len()), builder.transaction))
 }
@@ -121,6 +129,11 @@ impl Builder {
             }
             (LoadStep::Expire(None), Some((key, _))) => self.push(KeyCommand::Persist(key)),
             (LoadStep::RejectRepeats, Some(_)) => self.rejects_repeats = true,
+            (LoadStep::RequireAbsent(key), _) => {
+                let key = Key::from_stored(key)?;
+                self.transaction.preconditions.push(Precondition { key, expected: Expected::Absent });
+            }
+            (LoadStep::Probe(key), _) => self.push(KeyCommand::Exists(vec![Key::from_stored(key)?])),
             _ => return Err(invalid("a step of the load does not fit its key")),
         }
         Ok(())
@@ -177,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..9u8, 0..60)) {
+        fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..11u8, 0..60)) {
             let _ = parse(&load);
         }
     }

@@ -71,10 +71,19 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if transaction.commands.is_empty() {
         return Ok(HttpResponse::NoContent().finish());
     }
+    // Probes are safe to repeat, and their replies could be too large to remember.
+    let id = id.filter(|_| !transaction.is_read_only());
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
-        Outcome::Executed(_) => Ok(HttpResponse::NoContent().finish()),
-        Outcome::PreconditionFailed { .. } => {
-            Err(Error::new(ErrorCode::ConditionFailed, "its staging key expired or was deleted"))
+        Outcome::Executed(replies) if replies.is_empty() => Ok(HttpResponse::NoContent().finish()),
+        Outcome::Executed(replies) => {
+            let exists: Vec<bool> = replies.iter().map(|reply| matches!(reply, Reply::Integer(1))).collect();
+            Ok(respond::json(&exists, false))
+        }
+        Outcome::PreconditionFailed { current: Some(_), .. } => {
+            Err(Error::new(ErrorCode::ConditionFailed, "the key exists"))
+        }
+        Outcome::PreconditionFailed { current: None, .. } => {
+            Err(Error::new(ErrorCode::NotFound, "its staging key expired or was deleted"))
         }
     }
 }

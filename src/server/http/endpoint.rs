@@ -285,7 +285,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),
     unstable("POST", "/admin/backups/{id}", &[], Inspect, AdminOperation::ReadBackup),
     unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
-    on("POST", "/admin/load", &[], Write, "load", Op::Load),
+    on("POST", "/admin/load", &["purpose"], Write, "load", Op::Load),
 ];
 
 /// The placeholder endpoint for requests that match no row in the table.

@@ -38,7 +38,7 @@ const MAX_DATABASE_NOTES: usize = 32;
 /// A parsed `redis://` URL. It does not implement `Debug`, because it holds a password.
 pub struct Location {
     /// `host:port`.
-    address: String,
+    pub address: String,
     tls: bool,
     user: Option<Vec<u8>>,
     /// The password, if the server requires one.

@@ -93,18 +93,28 @@ fn backup_during_migration_restores_into_a_new_cluster() {
 
 #[test]
 fn backup_to_a_file_or_a_stream_survives_a_leader_failure() {
+    check_backups_survive_a_leader_failure(&["all.tar", "-"]);
+}
+
+#[test]
+fn compressed_backup_survives_a_leader_failure() {
+    check_backups_survive_a_leader_failure(&["all.tgz"]);
+}
+
+fn check_backups_survive_a_leader_failure(targets: &[&str]) {
     let mut group = Group::start(3, &[]);
     let large_value = Rng::from_env().bytes(60 << 20);
-    let (input_file, archive) = (group.env.path("film"), group.env.path("all.tar"));
+    let input_file = group.env.path("film");
     std::fs::write(&input_file, &large_value).unwrap();
     group.env.run_at(&group.master, &["put-file", "film", &input_file.display().to_string()]).assert_exit(0);
     group.master.put("A", "happy");
     let (leader, streamed) = (group.wait_stable(), group.env.path("streamed.tar"));
-    let mut backups = [archive.as_os_str(), "-".as_ref()].map(|target| {
+    let backups = targets.iter().map(|target| {
         let mut command = group.env.command(binary());
         command.arg("backup").arg(target).env("CATSTORE_MASTER", group.master.port.to_string());
         ChildGuard(command.stdout(std::fs::File::create(&streamed).unwrap()).spawn().unwrap())
     });
+    let mut backups: Vec<ChildGuard> = backups.collect();
     for ChildGuard(backup) in &backups {
         wait_until("the backup has written 5 MiB to any file", || {
             let files = std::fs::read_dir(format!("/proc/{}/fd", backup.id())).ok()?;
@@ -113,7 +123,8 @@ fn backup_to_a_file_or_a_stream_survives_a_leader_failure() {
         });
     }
     group.workers[leader].kill();
-    for (ChildGuard(backup), archive) in backups.iter_mut().zip([archive, streamed]) {
+    for (ChildGuard(backup), target) in backups.iter_mut().zip(targets) {
+        let archive = if *target == "-" { streamed.clone() } else { group.env.path("cwd").join(target) };
         assert!(wait_until("the backup has ended", || backup.try_wait().unwrap()).success(), "{archive:?}");
         let env = TestEnv::new();
         let (_master, worker) = restore_into_new_cluster(&env, &archive.display().to_string());
@@ -295,4 +306,30 @@ fn restore_survives_the_failure_of_the_node_that_it_was_given() {
     });
     let replies = redis.pipeline(&["LRANGE queue 0 -1", "LRANGE copy/queue 0 -1", "DBSIZE"]);
     assert!(replies[0] == replies[1] && replies[2] == Value::Integer(2));
+}
+
+#[test]
+fn compressed_archive_is_an_ordinary_one_that_names_its_cluster() {
+    let cluster = Cluster::start();
+    fill(&cluster.worker, KEYS / 100, 10);
+    cluster.run(&["backup", "keys.tar.gz"]).assert_exit(0);
+    let mut archive = std::fs::read(cluster.env.path("cwd/keys.tar.gz")).unwrap();
+    assert!(archive.len() < KEYS * 200, "{} bytes", archive.len());
+    let mut tar = cluster.env.command("tar");
+    tar.args(["-xzOf", "keys.tar.gz", "%backup.json"]);
+    let id = &run_command(tar, b"").assert_exit(0).json()["cluster"];
+    assert_eq!(*id, cluster.master.get("/cluster").json()["cluster"]);
+
+    let restore =
+        |input: &[u8]| cluster.env.run_with_input(&cluster.master, &["restore", "--into", "copy/"], input);
+    let stderr = restore(&archive).assert_exit(0).stderr;
+    assert!(stderr.contains(&format!("backup of cluster {} at 20", id.as_str().unwrap())), "{stderr}");
+    assert_eq!(keys_with_prefix("copy/", cluster.worker.port).len(), KEYS);
+    let length = archive.len();
+    // This byte is part of the last gzip checksum.
+    archive[length - 6] ^= 1;
+    for damaged in [&archive[..length - 100], &archive] {
+        let stderr = restore(damaged).assert_exit(5).stderr;
+        assert!(stderr.contains("the archive is corrupt") && stderr.contains("truncated"), "{stderr}");
+    }
 }

@@ -4,3 +4,4 @@ mod backup_restore;
 mod malicious_archives;
 mod rdb_files;
 mod redis_import;
+mod selective_restore;
