@@ -4,13 +4,12 @@ use super::body;
 use super::call::Call;
 use super::endpoint::AdminOperation;
 use super::params::{bad_request, number};
-use super::respond;
+use super::{respond, ui};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
 use crate::server::admission::OpenConnection;
-use crate::system::random_u64;
 use actix_web::HttpResponse;
-use actix_web::http::header::{ACCEPT, CONTENT_SECURITY_POLICY, HeaderName};
+use actix_web::http::header::{ACCEPT, HeaderName};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -20,8 +19,6 @@ const NODE: HeaderName = HeaderName::from_static("catstore-node");
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// A position in a backup can contain the names of a consumer group and a consumer, in Base64.
 const MAX_BACKUP_POSITION_BYTES: usize = 1 << 20;
-/// The web page. `NONCE` is a placeholder for the nonce of its content security policy.
-const PAGE: &str = include_str!("page.html");
 
 /// Executes `operation` on the node.
 pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<HttpResponse> {
@@ -100,15 +97,7 @@ pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
     if memchr::memmem::find(call.header(ACCEPT).unwrap_or_default(), b"text/html").is_none() {
         return send(&call, AdminRequest::Cluster).await;
     }
-    // Only the page's own script runs, and it can connect only to this node.
-    let nonce = format!("{:016x}{:016x}", random_u64()?, random_u64()?);
-    let policy = format!(
-        "default-src 'none'; connect-src 'self'; img-src blob: data:; style-src 'nonce-{nonce}'; \
-         script-src 'nonce-{nonce}'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    );
-    let mut response = HttpResponse::Ok();
-    response.content_type("text/html; charset=utf-8").insert_header((CONTENT_SECURITY_POLICY, policy));
-    Ok(response.body(PAGE.replace("NONCE", &nonce)))
+    ui::file("index.html")
 }
 
 /// Handles `GET /health`. Reports whether the node can serve requests and accept new clients, and if not, why.

@@ -32,6 +32,7 @@ pub enum Operation {
     Top,
     Clients,
     Page,
+    UiFile,
     Live,
     Ready,
     Health,
@@ -122,6 +123,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
     on("GET HEAD", "", &[], Inspect, "page", Op::Page).doc(
         "Get the web page (for browsers) or the routing table (for other clients)",
         &[200],
+        (Empty, Any),
+    ),
+    on("GET HEAD", "/ui/{file}", &[], Inspect, "page", Op::UiFile).doc(
+        "Get a file of the web page",
+        &[200, 404],
         (Empty, Any),
     ),
     on("GET HEAD", "/kv/{key}", &["db", "consistency", "upload", "cursor", "limit"], Read, "get", Op::Get)

@@ -239,6 +239,7 @@ impl Handler {
             Operation::SlowLog => Box::pin(console::slow_log(call)).await,
             Operation::Top => Box::pin(console::report(call, ReportKind::Top)).await,
             Operation::Clients => Box::pin(console::report(call, ReportKind::Clients)).await,
+            Operation::UiFile => super::ui::file(call.rest),
             Operation::Page => Box::pin(admin::page(call)).await,
             Operation::Live => Ok(admin::live()),
             Operation::Ready => admin::ready(&call, connection),

@@ -26,6 +26,7 @@ mod params;
 mod respond;
 mod secret_files;
 mod shorthand;
+mod ui;
 mod values;
 mod watch;
 
