@@ -23,6 +23,17 @@ impl Value {
         Value::Simple("OK".into())
     }
 
+    /// Returns all strings and numbers of the reply, separated by spaces.
+    pub fn text(&self) -> String {
+        match self {
+            Value::Nil => String::new(),
+            Value::Simple(text) | Value::Error(text) => text.clone(),
+            Value::Integer(number) => number.to_string(),
+            Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Value::Array(items) => items.iter().map(Value::text).collect::<Vec<_>>().join(" "),
+        }
+    }
+
     /// Asserts that this is an error that contains `text`.
     #[track_caller]
     pub fn assert_error(&self, text: &str) {

@@ -1,5 +1,6 @@
 //! A cluster with tokens for several tenants.
 
+use super::redis_client::{self, Redis};
 use super::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
 use serde_json::Value;
 
@@ -21,8 +22,18 @@ pub const PREFIX_WRITER: Token =
 /// The tenant that must not be affected by the others.
 pub const BYSTANDER: Token =
     Token { secret: "bystander-0123456789abcdef012345", role: "write", prefix: "b/" };
+/// A token that is limited to database 1.
+pub const DATABASE_WRITER: Token =
+    Token { secret: "database-0123456789abcdef0123456", role: "write", prefix: "" };
 
 impl Token {
+    /// Opens a Redis connection with this token.
+    pub fn connect(&self, node: &Node) -> Redis {
+        let mut redis = Redis::connect(node.port).expect("connect");
+        assert_eq!(redis.call(&["AUTH", self.secret]), redis_client::Value::ok());
+        redis
+    }
+
     /// Returns the value of the `Authorization` header.
     pub fn bearer(&self) -> String {
         format!("Bearer {}", self.secret)
@@ -92,7 +103,8 @@ impl TenantCluster {
         let env = TestEnv::new();
         let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
         let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
-        std::fs::write(env.path("cwd/tokens"), lines.concat()).expect("write the token file");
+        let text = format!("{}write {} db=1\n", lines.concat(), DATABASE_WRITER.secret);
+        std::fs::write(env.path("cwd/tokens"), text).expect("write the token file");
         let master = env.start("master", &["--token-file", "tokens"]);
         let port = master.port.to_string();
         let start = |index| {

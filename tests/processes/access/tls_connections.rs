@@ -48,6 +48,12 @@ fn http_and_redis_require_tls() {
         let curl =
             "curl -f --cacert catstore-ca.pem -u :$(cat catstore-token) https://localhost:$PORT/kv/film";
         assert!(run(curl).assert_exit(0).stdout == value);
+        let expiry = run("date +%s -d \"$(openssl x509 -in cat.pem -noout -enddate | cut -d= -f2)\"").text();
+        let metrics = run(&curl.replace("kv/film", "metrics")).text();
+        assert!(
+            metrics.contains(&format!("catstore_certificate_expiry_timestamp_seconds {expiry}")),
+            "{metrics}"
+        );
         let redis = "redis-cli --tls --cacert catstore-ca.pem -a $(cat catstore-token) -p $PORT get film";
         assert!(run(redis).assert_exit(0).stdout.starts_with(&value));
         assert!(run("$BIN get film").assert_exit(4).stderr.contains("requires TLS"));

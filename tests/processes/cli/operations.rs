@@ -88,16 +88,17 @@ fn stat_reports_the_metadata_of_a_key() {
 }
 
 #[test]
-fn status_check_fails_only_without_a_quorum() {
+fn status_check_tells_a_degraded_cluster_from_an_unavailable_one() {
     let mut group = Group::start(3, &[]);
     let check = || group.env.run_at(&group.master, &["status", "--check", "--json"]);
+    wait_until("the check passes", || (check().code == 0).then_some(()));
     group.workers[2].kill();
-    wait_until("the degraded group passes the check", || {
+    wait_until("the group is degraded", || {
         let output = check();
-        (output.json()["workers"][2]["alive"] == false && output.code == 0).then_some(())
+        (output.json()["workers"][2]["alive"] == false && output.code == 7).then_some(())
     });
     group.workers[1].kill();
-    let failed = wait_until("the check fails", || Some(check()).filter(|output| output.code != 0));
+    let failed = wait_until("the check fails", || Some(check()).filter(|output| output.code != 7));
     assert!(failed.stderr.contains("group 0 is unavailable"), "{}", failed.stderr);
     assert!(failed.assert_exit(3).json()["groups"].is_array());
     group.env.run_at(&group.master, &["status"]).assert_exit(0);

@@ -12,4 +12,5 @@ mod long_transactions;
 mod malformed_requests;
 mod pubsub;
 mod scripts;
+mod tools;
 mod transactions;

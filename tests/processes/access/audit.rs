@@ -1,0 +1,35 @@
+//! Destructive requests and changes of the topology leave a line in the log.
+
+use catstore_harness::tenants::{ADMIN, TenantCluster, WRITER};
+
+#[test]
+fn the_log_says_who_did_what_and_from_where() {
+    let cluster = TenantCluster::start(1);
+    let mut redis = WRITER.connect(&cluster.master);
+    let address = redis.0.get_ref().local_addr().unwrap();
+    redis.pipeline(&["FLUSHALL", "SELECT 3", "MULTI", "FLUSHDB", "EXEC", "SET session/1 x"]);
+    for line in [
+        "backup keys.tar",
+        "delete --db 3 --prefix session/\nforged --yes",
+        "clear --all --yes",
+        "restore keys.tar",
+        "rebalance",
+    ] {
+        let args: Vec<&str> = line.split(' ').chain(["--token-file", "tokens"]).collect();
+        cluster.env.run_at(&cluster.master, &args).assert_exit(0);
+    }
+    let log = || cluster.master.log() + &cluster.workers[0].log();
+    for (who, what) in [
+        ("write token", &*format!("from {address}: FLUSHALL")),
+        ("write token", "FLUSHDB of database 3"),
+        ("admin token", "forged"),
+        ("admin token", "clear group 0"),
+        ("admin token", "keys.tar"),
+        ("admin token", "rebalance"),
+        ("a node", "worker 0 registered"),
+    ] {
+        let matches = |line: &str| ["audit", who, what].iter().all(|part| line.contains(part));
+        catstore_harness::wait_until(what, || log().lines().any(matches).then_some(()));
+    }
+    assert!(!log().contains(ADMIN.secret) && !log().contains(WRITER.secret));
+}

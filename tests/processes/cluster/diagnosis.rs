@@ -1,0 +1,64 @@
+//! `catstore top` and `catstore slowlog` name the reason why a cluster is slow.
+
+use catstore_harness::redis_client::Redis;
+use catstore_harness::{Node, TestEnv, free_port, run_command, sleep_ms, wait_until};
+use serde_json::Value;
+
+const SLOW_SCRIPT: &str =
+    "for i = 1, 30000 do redis.call('hget', KEYS[1], i) end redis.call('hset', KEYS[1], 1, 1)";
+
+/// Starts a client that repeats `command` until the node stops.
+fn start_client(node: &Node, name: &str, command: &[&str], pause_ms: u64) {
+    let mut redis = Redis::connect(node.port).unwrap();
+    redis.call(&["CLIENT", "SETNAME", name]);
+    let request = catstore_harness::redis_client::encode_command(command);
+    std::thread::spawn(move || {
+        while redis.send(&request).and_then(|()| redis.read()).is_ok() {
+            sleep_ms(pause_ms);
+        }
+    });
+}
+
+#[test]
+fn a_slow_client_a_hot_key_and_a_slow_disk_are_identified() {
+    let env = TestEnv::new();
+    let mut compile = env.command("cc");
+    compile.args(["-shared", "-fPIC", "-xc", "-", "-o", "slow_fsync.so"]);
+    run_command(compile, include_bytes!("../../common/slow_fsync.c")).assert_exit(0);
+    let master = env.master();
+    let spec = env.node_spec("worker", free_port(), &["--master", &master.address()]);
+    let library = env.path("cwd/slow_fsync.so");
+    let worker = spec.env("LD_PRELOAD", library.to_str().unwrap()).env("SLOW_FSYNC_FLAG", "slow").spawn();
+    let top_shows = |finding: &str, subject: &str| {
+        wait_until(finding, || {
+            let text = env.run_at(&master, &["top", "--once"]).assert_exit(0).text();
+            text.lines().any(|line| line.contains(finding) && line.contains(subject)).then_some(())
+        });
+    };
+    let log_shows = |cause: &str, matches: &dyn Fn(&Value) -> bool| {
+        wait_until(cause, || {
+            let log = env.run_at(&worker, &["slowlog", "--json"]).assert_exit(0).json();
+            log["requests"]
+                .as_array()?
+                .iter()
+                .any(|entry| entry["cause"] == cause && matches(entry))
+                .then_some(())
+        });
+    };
+
+    for number in 0..48 {
+        start_client([&master, &worker][number % 2], "app", &["INCR", &number.to_string()], 500);
+    }
+    start_client(&master, "reporter", &["EVAL", SLOW_SCRIPT, "1", "report"], 500);
+    top_shows("slow client", "(reporter)");
+    log_shows("evaluation", &|entry| {
+        entry["client"]["name"] == "reporter" && entry["key"] == "report" && entry["rows"].as_u64() > Some(0)
+    });
+
+    start_client(&worker, "hammer", &["INCR", "celebrity"], 1);
+    top_shows("hot key", "celebrity");
+
+    std::fs::write(env.path("cwd/slow"), "").unwrap();
+    top_shows("slow disk", &worker.address());
+    log_shows("fsync", &|entry| entry["phases"]["fsync_us"].as_u64() >= Some(50_000));
+}

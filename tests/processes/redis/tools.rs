@@ -1,0 +1,58 @@
+//! The commands that report on a node and its clients.
+
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::{Cluster, wait_until};
+
+#[test]
+fn statistics_count_what_was_sent() {
+    let cluster = Cluster::start();
+    for node in [&cluster.worker, &cluster.master] {
+        let mut redis = Redis::connect(node.port).unwrap();
+        redis.pipeline(&["GET a", "CONFIG RESETSTAT"]);
+        redis.pipeline(&["SET a 1", "GET a", "GET b", "GET", "MGET a b c", "LPUSH a x"]);
+        let info = redis.query("INFO ALL").unwrap().text();
+        for (start, end) in [
+            ("cmdstat_get:calls=2,", "rejected_calls=1,failed_calls=0"),
+            ("cmdstat_lpush:calls=1,", "rejected_calls=0,failed_calls=1"),
+            ("errorstat_WRONGTYPE", ":count=1"),
+            ("keyspace_hits", ":2"),
+            ("keyspace_misses", ":3"),
+        ] {
+            assert!(
+                info.lines().any(|line| line.starts_with(start) && line.ends_with(end)),
+                "{start}: {info}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_killed_waiter_takes_no_element() {
+    let cluster = Cluster::start();
+    for node in [&cluster.worker, &cluster.master] {
+        let [mut waiter, mut admin] = [(); 2].map(|()| Redis::connect(node.port).unwrap());
+        let id = waiter.query("CLIENT ID").unwrap().text();
+        waiter.send(b"BLPOP jobs 0\r\n").unwrap();
+        wait_until("the client is listed as blocked", || {
+            let line = admin.call(&["CLIENT", "LIST", "ID", &id]).text();
+            (line.contains("flags=b") && line.contains("cmd=blpop")).then_some(())
+        });
+        assert_eq!(admin.call(&["CLIENT", "KILL", "ID", &id]), Value::Integer(1));
+        assert!(waiter.read().is_err());
+        admin.query("RPUSH jobs job").unwrap();
+        assert_eq!(admin.query("LPOP jobs").unwrap().text(), "job");
+    }
+}
+
+#[test]
+fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
+    let cluster = Cluster::start_with(&["--max-transaction-time", "1s"]);
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    assert_eq!(redis.query("CONFIG SET slowlog-log-slower-than -1").unwrap(), Value::ok());
+    redis.call(&["EVAL", "while true do end", "1", "spin"]);
+    cluster.worker.put("k".repeat(5000), "");
+    let log = cluster.run(&["slowlog", "--json"]).assert_exit(0).json();
+    let [script, put] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
+    assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
+    assert!(put["client"]["protocol"] == "http" && put["cause"] == "limit", "{log}");
+}
