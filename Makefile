@@ -23,7 +23,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 .PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
     test-deb test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
-    test-rdb test-upgrade test-web-ui
+    test-monitoring test-rdb test-upgrade test-web-ui
 
 help:
 	@echo 'Development:'
@@ -57,6 +57,7 @@ help:
 	@echo '  make test-helm          Check the Helm chart, and run its pods in network namespaces (needs root)'
 	@echo '  make test-sentinel      Measure the outage of Sentinel clients, next to Redis (needs root)'
 	@echo '  make test-rdb           Exchange RDB files with Redis 7, Redis 8 and Valkey (needs micromamba)'
+	@echo '  make test-monitoring    Test the alert rules and the dashboard with Prometheus, and test redis_exporter'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
@@ -202,6 +203,10 @@ test-helm: build-test-binary
 test-sentinel: setup
 	@scripts/setup multi-host
 	@scripts/test-clients sentinel
+
+test-monitoring: build-test-binary
+	@scripts/setup monitoring
+	@tests/monitoring/monitoring.py '$(TEST_BIN)'
 
 test-openapi: build-test-binary
 	@CATSTORE_BIN='$(TEST_BIN)' scripts/test-openapi
