@@ -30,14 +30,14 @@ export async function request(path, {node, signal, timeout = REQUEST_TIMEOUT_MS,
 export const requestJson = (path, options) => request(path, options).then(response => response.json());
 
 /** Runs a Redis command and returns its reply, which may be an error. */
-export async function sendCommand(db, args, node) {
+export async function sendCommand(db, args) {
   const headers = {'Content-Type': 'application/json'}, body = JSON.stringify({args});
-  return (await requestJson(`/command?db=${db}`, {method: 'POST', headers, body, node})).reply;
+  return (await requestJson(`/command?db=${db}`, {method: 'POST', headers, body})).reply;
 }
 
 /** Like `sendCommand`, but throws errors and returns integers as strings. */
-export async function command(db, args, node) {
-  const reply = await sendCommand(db, args, node);
+export async function command(db, args) {
+  const reply = await sendCommand(db, args);
   if (reply?.error) throw new Error(reply.error);
   return reply?.integer ?? reply;
 }

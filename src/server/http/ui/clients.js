@@ -14,9 +14,12 @@ const FLAGS = {b: 'blocked', P: 'subscribed', O: 'monitoring', x: 'in a transact
 
 async function disconnect({node, id, address}) {
   if (!confirm(`Disconnect ${address}?`)) return;
-  // IDs start over when a node restarts, so the address must match too.
-  const count = await command(session.db, ['CLIENT', 'KILL', 'ID', String(id), 'ADDR', address], node);
-  showMessage(count === '0' ? `${address} is no longer connected.` : `Disconnected ${address}.`);
+  // Only the node that serves this page runs the command. IDs are per node, so the address must match too.
+  const count = await command(session.db, ['CLIENT', 'KILL', 'ID', String(id), 'ADDR', address]);
+  if (count === '0') {
+    throw new Error(`${address} is not connected to this node; if it is still listed, disconnect it on ${node}`);
+  }
+  showMessage(`Disconnected ${address}.`);
 }
 
 const describeFlags = flags => [...flags].flatMap(flag => FLAGS[flag] ?? []).join(', ');
@@ -32,7 +35,7 @@ const table = new Table({
   columns: [
     {title: 'Client', kind: 'text', cell: clientCell},
     {title: 'Library', cell: client => html('code', {}, client.library ? label(client.library, 60) : '–')},
-    {title: 'Node', cell: client => client.node},
+    {title: 'Node', cell: ({node}) => html('a', {href: `//${node}/#clients`}, node)},
     {title: 'Database', cell: client => client.db},
     {title: 'Last command', cell: client => [html('code', {}, client.command), muted(describeFlags(client.flags))]},
     numberColumn('Commands', 'commands', formatNumber),

@@ -13,8 +13,8 @@ const CLUSTER_TIMEOUT_MS = 4000;
 const UNAVAILABLE_CODES = ['no_quorum', 'deadline_exceeded', 'starting', 'not_ready', 'stalled', 'interrupted'];
 
 const panel = new Panel('groups');
-/** Whether the token is limited to databases, and so may see only the routing table and each node's health. */
-let isLimited = false;
+/** Why the status is forbidden, as it is to a token limited to databases. The routing table then stands in. */
+let refusal = null;
 
 /** Returns a master's status or, if it provides none, its `state`. */
 async function fetchMaster(node) {
@@ -26,10 +26,10 @@ async function fetchMaster(node) {
       if (!UNAVAILABLE_CODES.includes(error.code)) throw error;
       return {state: 'not ready'};
     });
-    return isLimited ? health : await requestJson('/master', options);
+    return refusal ? health : await requestJson('/master', options);
   } catch (error) {
     if (error.code === 'forbidden') {
-      isLimited = true;
+      refusal = error.message;
       return health;
     }
     return {state: ['closed', 'starting'].includes(error.code) ? error.code : 'unreachable'};
@@ -60,7 +60,7 @@ function statusFromRoutes(view) {
   const groups = view.groups.filter(group => group.members.length).map(group => ({
     ...group,
     members: group.members.map(member => member.index),
-    fault_tolerance: !isLimited ? 'unknown: no master is reachable' : group.leader === null ? 'no known leader' : '',
+    fault_tolerance: !refusal ? 'unknown: no master is reachable' : group.leader === null ? 'no known leader' : '',
     slots: view.slots
       .filter(range => range.group === group.group)
       .reduce((sum, range) => sum + range.last - range.first + 1, 0),
@@ -153,7 +153,7 @@ function mastersCard({masters, isPartial, critical_domains: domains}) {
     ? `The masters do not tolerate the loss of ${domains.join(' or ')}.` : null;
   const problem = isPartial ? 'This node cannot get the status from any master.'
     : masters.some(master => master.leader) ? risk : 'The masters have no leader, so the topology cannot change.';
-  const warning = isLimited ? html('p', {className: 'muted'}, 'A token that is limited to databases sees no details.')
+  const warning = refusal ? html('p', {className: 'muted'}, `No details: ${refusal}.`)
     : problem && html('p', {className: 'warning'}, `${problem} Reads and writes do not need a master.`);
   return html('article', {className: 'card'},
     html('div', {className: 'card-header'},
@@ -190,9 +190,9 @@ function describeHealth(status, workers, owners) {
     down && `${plural(down, 'worker')} down`,
     notOpen && `${plural(notOpen, 'worker')} not serving`,
     unknown && `${plural(unknown, 'worker')} in an unknown state`,
-    isLimited && leaderless && `${plural(leaderless, 'group')} without a known leader`,
-    !isLimited && !hasLeader && (status.isPartial ? 'no master is reachable' : 'the masters have no leader'),
-    (isLimited || hasLeader) && mastersDown && `${plural(mastersDown, 'master')} not serving`,
+    refusal && leaderless && `${plural(leaderless, 'group')} without a known leader`,
+    !refusal && !hasLeader && (status.isPartial ? 'no master is reachable' : 'the masters have no leader'),
+    (refusal || hasLeader) && mastersDown && `${plural(mastersDown, 'master')} not serving`,
   ].filter(Boolean).join(', ');
   if (problems) return [unavailable || down ? 'error' : 'warning', problems[0].toUpperCase() + problems.slice(1)];
   return workers.length ? ['ok', 'All workers are up']

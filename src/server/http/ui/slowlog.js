@@ -12,7 +12,8 @@ const POLL_INTERVAL_MS = 3000;
 const CAUSES = ['limit', 'unavailable', 'evaluation', 'fsync', 'replication', 'queue'];
 
 function requestCell(entry) {
-  const args = entry.arguments.map(argument => label(argument)).join(' ');
+  const isRedundant = entry.key && entry.arguments.length <= 2;
+  const args = isRedundant ? '' : entry.arguments.map(argument => label(argument)).join(' ');
   const pipeline = entry.pipelined > 1 ? `, in a pipeline of ${entry.pipelined}` : '';
   return [
     html('b', {}, entry.command), ' ', entry.key && keyLink(entry),
