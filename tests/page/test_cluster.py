@@ -51,13 +51,16 @@ def test_two_groups(cluster, console):
     contrast = brightness(page, "color") - brightness(page, "backgroundColor")
     assert contrast > 300 if console.device.get("color_scheme") == "dark" else contrast < -300
 
-    # A client of another node can be disconnected.
-    bystander, victim = cluster.redis(name="bystander"), cluster.redis(name=HOSTILE, port=list(cluster.nodes)[-1])
+    # The clients of all nodes are listed, but a node can disconnect only its own.
+    local, remote = cluster.redis(name=HOSTILE), cluster.redis(name="remote", port=list(cluster.nodes)[-1])
     console.go("Clients")
+    console.click("Disconnect", console.row("remote"))
+    console.see("is not connected to this node")
+    assert local("PING") == remote("PING") == b"PONG"
     page.get_by_label("Filter clients").fill("<img")
     console.click("Disconnect")
     console.see("Disconnected")
-    assert victim.replies.read() == b"" and bystander("PING") == b"PONG"
+    assert local.replies.read() == b""
 
     # After a leader is killed, the page reports the failure and keeps working.
     status = cluster.status()

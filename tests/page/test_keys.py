@@ -270,7 +270,7 @@ def test_database_token(cluster, console):
     cluster.start("server")
     other = cluster.redis(db=1, name="secret-client")
     other("SET", "secret", "x")
-    other("EVAL", "for i = 1, 1e7 do end", 1, "secret")
+    other("EVAL", "for i = 1, 4e6 do end", 1, "secret")
     cluster.redis(db=2)("SET", "mine", "x")
     page = console.open("keys?db=1", DATABASE_TOKEN)
     console.key("mine").click()

@@ -59,7 +59,7 @@ def test_finding_the_cause(cluster, console):
     hot_key = f"hot{HOSTILE}"
     cluster.redis(db=1)("SET", hot_key, "popular")
     light = [client(f"light-{number}", "INCR", f"counter:{number}") for number in range(50)]
-    slow = client(f"report{HOSTILE}", "EVAL", "for i = 1, 2e7 do end", 1, "totals", HOSTILE)
+    slow = client(f"report{HOSTILE}", "EVAL", "for i = 1, 1e7 do end", 1, "totals", HOSTILE)
     page = console.open("top")
     with repeating(0.5, *light):
         with repeating(0.2, slow), repeating(0.001, client("hammer", "GET", hot_key)):
@@ -79,7 +79,7 @@ def test_finding_the_cause(cluster, console):
 
         flag.touch()
         console.go("Overview")
-        console.see(re.compile("disk|fsync"), "#overview-findings")
+        console.see(re.compile("slow disk", re.IGNORECASE), "#overview-findings")
         console.check_page()
         console.go("Slow log")
         page.get_by_label("Cause").select_option("fsync")
