@@ -24,7 +24,7 @@ fn the_log_says_who_did_what_and_from_where() {
         ("write token", "FLUSHDB of database 3"),
         ("admin token", "forged"),
         ("admin token", "clear group 0"),
-        ("admin token", "keys.tar"),
+        ("admin token", "restore from a backup of cluster"),
         ("admin token", "rebalance"),
         ("a node", "worker 0 registered"),
     ] {

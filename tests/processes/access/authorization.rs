@@ -61,6 +61,8 @@ fn every_http_endpoint_enforces_its_role() {
             // These endpoints do not require a token; see `health_checks.rs`.
             ("livez" | "readyz", _) => continue,
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
+            // These apply the token's limits to each command or entry; see `database_tokens.rs`.
+            ("command" | "databases" | "slowlog" | "top" | "clients" | "history" | "ui", _) => (0, false),
             ("kv" | "get", "GET" | "HEAD") => (0, true),
             ("watch", "GET") => (0, true),
             ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),
@@ -74,7 +76,11 @@ fn every_http_endpoint_enforces_its_role() {
                 template => template,
             };
             let path = path.replace("{key}", &key.replace('/', "%2F")).replace("{index}", "0");
-            let path = path.replace("{value}", "x").replace("{path}", "x").replace("{id}", "1");
+            let path = path
+                .replace("{value}", "x")
+                .replace("{path}", "x")
+                .replace("{id}", "1")
+                .replace("{file}", "x");
             let body = format!(r#"{{"ops":[{{"op":"delete","key":"{key}"}}]}}"#);
             node.request(&method, &path, &[], None).assert_status(401);
             request_as(node, "wrong", &method, &path, &body).assert_status(401);
@@ -98,7 +104,7 @@ const READ_COMMANDS: &str = "\
     expiretime K,function flush,get K,getrange K 0 1,info,keys K*,latency latest,memory usage K,\
     mget app/a K,multi,pexpiretime K,ping,pttl K,randomkey,readonly,readwrite,role,scan 0 match K*,\
     script flush,select 1,strlen K,substr K 0 1,time,touch K,ttl K,type K,unwatch,wait 0 0,watch app/a K,\
-    eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,hello 2,\
+    eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,hello 2,monitor,slowlog get,\
     bitcount K,bitfield_ro K get u8 0,bitpos K 1,getbit K 0,object encoding K,hexists K f,hget K f,\
     hgetall K,hkeys K,hlen K,hmget K f,hrandfield K,hscan K 0,hstrlen K f,hvals K,lindex K 0,llen K,\
     lpos K x,lrange K 0 1,scard K,sdiff app/a K,sinter app/a K,sintercard 2 app/a K,sismember K x,\

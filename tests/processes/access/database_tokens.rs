@@ -60,7 +60,7 @@ fn other_databases_are_out_of_reach() {
         }
         request("POST", "/batch?db=2", Some(r#"{"ops":[{"op":"delete","key":"hidden"}]}"#))
             .assert_status(403);
-        request("POST", "/command?db=2", Some(r#"{"args":["FLUSHDB"]}"#)).assert_status(403);
+        assert!(request("POST", "/command?db=2", Some(r#"{"args":["FLUSHDB"]}"#)).text().contains("NOPERM"));
 
         request("PUT", "/kv/own?db=1", Some("mine")).assert_status(201);
         assert_eq!(request("GET", "/kv?db=1", None).json()["keys"][0]["key"], "own");

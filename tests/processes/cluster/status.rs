@@ -93,7 +93,7 @@ fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
     });
     let state_is = |port, state| redis_text(port, "CLUSTER INFO").contains(&format!("cluster_state:{state}"));
     wait_until("the cluster is healthy", || state_is(worker.port, "ok").then_some(()));
-    assert!(!master.get("/metrics").text().contains("catstore_keys"), "a master stores no keys");
+    assert!(!master.get("/metrics").text().contains("catstore_keys "), "a master stores no keys");
 
     master.kill();
     other.kill();

@@ -50,9 +50,9 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     let mut redis = Redis::connect(cluster.worker.port).unwrap();
     assert_eq!(redis.query("CONFIG SET slowlog-log-slower-than -1").unwrap(), Value::ok());
     redis.call(&["EVAL", "while true do end", "1", "spin"]);
-    cluster.worker.put("k".repeat(5000), "");
+    cluster.worker.get(&format!("/kv/{}", "k".repeat(5000)));
     let log = cluster.run(&["slowlog", "--json"]).assert_exit(0).json();
-    let [script, put] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
+    let [script, get] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
     assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
-    assert!(put["client"]["protocol"] == "http" && put["cause"] == "limit", "{log}");
+    assert!(get["client"]["protocol"] == "http" && get["cause"] == "limit", "{log}");
 }
