@@ -165,9 +165,10 @@ impl TransactionState {
     ) -> Result<(), CommandError> {
         // As in Redis, a forbidden key is reported now, and an invalid argument only by `EXEC`.
         let caller = session.caller()?;
+        let args = || Args::new(arguments, session).in_database(self.call(session, spec).database);
         if let Handler::Data(parse) = spec.handler
             && !caller.has_all_keys()
-            && let Ok(command) = parse(&Args::new(arguments, session))
+            && let Ok(command) = parse(&args())
         {
             command
                 .keys()
@@ -175,10 +176,12 @@ impl TransactionState {
                 .try_for_each(|key| caller.check_key(key))
                 .map_err(|error| from_error(&error))?;
         }
-        if let ("select", Some(queue)) = (spec.name, &mut self.queue) {
-            let selected = Args::new(arguments, session).database_at(1).ok();
-            queue.database =
-                selected.filter(|database| caller.databases().contains(*database)).or(queue.database);
+        if spec.name == "select"
+            && let (Ok(database), Some(queue)) = (args().database_at(1), &mut self.queue)
+        {
+            // If this failed only in `EXEC`, the commands after it would run in the wrong database.
+            caller.check_database(Some(database)).map_err(|error| from_error(&error))?;
+            queue.database = Some(database);
         }
         let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) else { return Ok(()) };
         queue.bytes += arguments.iter().map(Bytes::len).sum::<usize>();

@@ -77,6 +77,15 @@ fn other_databases_are_out_of_reach() {
     assert_eq!(Value::Array(left).text(), "hidden OK hidden");
 }
 
+#[test]
+fn a_forbidden_select_aborts_its_transaction() {
+    let cluster = TenantCluster::start(1);
+    let mut redis = DATABASE_WRITER.connect(&cluster.master);
+    redis.pipeline(&["SELECT 1", "SET own 1", "MULTI", "SELECT 2", "FLUSHDB", "EXEC"]);
+    assert_eq!(redis.query("GET own").unwrap().text(), "1");
+    assert_eq!(DATABASE_WRITER.connect(&cluster.master).transaction(&["SELECT 1", "GET own"]).text(), "OK 1");
+}
+
 /// Returns what the connection receives, up to the first message about the key `own`.
 fn read_until_own(redis: &mut Redis) -> String {
     let mut text = String::new();
