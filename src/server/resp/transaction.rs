@@ -386,16 +386,18 @@ async fn execute_queued(
     mut transaction: Transaction,
 ) -> Result<(ExecReplies, Result<Outcome>)> {
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
-    let accesses =
-        queued.iter().filter(|(spec, _)| is_keyspace(spec) || matches!(spec.handler, Handler::Data(_)));
+    let is_data = |spec: &Spec| matches!(spec.handler, Handler::Data(_));
+    // Commands such as `SCRIPT LOAD` and `CLIENT KILL` take effect before the commit, and cannot be undone. A change to a
+    // watched key also takes precedence over the error below, so that the client retries as usual.
+    if queued.iter().any(|(spec, _)| is_keyspace(spec) || spec.has_subcommands && !is_data(spec))
+        && let failed @ Outcome::PreconditionFailed { .. } = submit(session, transaction.clone()).await?
+    {
+        return Ok((ExecReplies::new(&transaction, Vec::new()), Ok(failed)));
+    }
+    let accesses = queued.iter().filter(|(spec, _)| is_keyspace(spec) || is_data(spec));
     if let Some((spec, _)) = queued.iter().find(|(spec, _)| is_keyspace(spec))
         && (accesses.count() > 1 || !transaction.preconditions.is_empty())
     {
-        // A change to a watched key takes precedence, so that the client retries as usual.
-        let replies = ExecReplies::new(&transaction, Vec::new());
-        if let failed @ Outcome::PreconditionFailed { .. } = submit(session, transaction).await? {
-            return Ok((replies, Ok(failed)));
-        }
         let name = spec.name.to_ascii_uppercase();
         let detail = format!("{name} cannot share a transaction with WATCH or with commands on keys");
         return Err(Error::new(ErrorCode::BadRequest, detail).hint("send it outside of MULTI"));

@@ -56,3 +56,12 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
     assert!(get["client"]["protocol"] == "http" && get["cause"] == "limit", "{log}");
 }
+
+#[test]
+fn an_aborted_transaction_kills_nobody() {
+    let cluster = Cluster::start();
+    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
+    redis.query("WATCH a").and_then(|_| other.query("SET a 1")).unwrap();
+    assert_eq!(redis.transaction(&["CLIENT KILL TYPE normal"]), Value::Nil);
+    other.query("PING").unwrap();
+}
