@@ -3,7 +3,7 @@
 use crate::access::{Caller, Role, Tenant};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// The blocked clients, keyed by client ID.
 static BLOCKED: Mutex<BTreeMap<i64, BlockedClient>> = Mutex::new(BTreeMap::new());
@@ -11,6 +11,17 @@ static BLOCKED: Mutex<BTreeMap<i64, BlockedClient>> = Mutex::new(BTreeMap::new()
 struct BlockedClient {
     tenant: Tenant,
     interrupt: oneshot::Sender<Unblock>,
+    wait: Wait,
+}
+
+/// The wait of a client that has been unblocked. It can still take an element until the leader has canceled it.
+#[derive(Clone)]
+pub(super) struct Wait(watch::Receiver<()>);
+
+impl Wait {
+    pub(super) async fn ended(mut self) {
+        let _ = self.0.changed().await;
+    }
 }
 
 /// How `CLIENT UNBLOCK` ends a wait.
@@ -25,13 +36,15 @@ pub(super) struct Registration {
     client: i64,
     /// Completes on `CLIENT UNBLOCK`.
     pub unblocked: oneshot::Receiver<Unblock>,
+    _waiting: watch::Sender<()>,
 }
 
 impl Registration {
     pub(super) fn new(client: i64, caller: &Caller) -> Registration {
         let (interrupt, unblocked) = oneshot::channel();
-        BLOCKED.lock().insert(client, BlockedClient { tenant: caller.tenant(), interrupt });
-        Registration { client, unblocked }
+        let (_waiting, wait) = watch::channel(());
+        BLOCKED.lock().insert(client, BlockedClient { tenant: caller.tenant(), interrupt, wait: Wait(wait) });
+        Registration { client, unblocked, _waiting }
     }
 }
 
@@ -46,10 +59,10 @@ pub(super) fn count() -> usize {
     BLOCKED.lock().len()
 }
 
-/// Unblocks `client` if `caller` is an admin or uses the same token. Returns whether the client was unblocked.
-pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> bool {
+/// Unblocks `client` if `caller` is an admin or uses the same token. Returns `None` if it was not unblocked.
+pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> Option<Wait> {
     let mut blocked = BLOCKED.lock();
-    let is_allowed = |entry: &BlockedClient| caller.role == Role::Admin || entry.tenant == caller.tenant();
-    blocked.get(&client).is_some_and(is_allowed)
-        && blocked.remove(&client).is_some_and(|entry| entry.interrupt.send(how).is_ok())
+    blocked.get(&client).filter(|entry| caller.role == Role::Admin || entry.tenant == caller.tenant())?;
+    let BlockedClient { interrupt, wait, .. } = blocked.remove(&client)?;
+    interrupt.send(how).ok().map(|()| wait)
 }

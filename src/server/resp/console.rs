@@ -36,6 +36,7 @@ pub(in crate::server) fn run_command(
         }
         let (started, mut cost) = (Instant::now(), Cost::default());
         let result = metered(&mut cost, pin!(execute(&mut session, call.spec, &arguments))).await;
+        session.await_interrupted().await;
         Journal::default().record_single(
             &session,
             (call, arguments),

@@ -1,5 +1,6 @@
 //! The state of a client that commands can read and change.
 
+use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
 use crate::access::{Caller, Role, Tenant};
 use crate::codec::Blob;
@@ -66,6 +67,8 @@ pub(super) struct Session {
     pub overrides_caching: bool,
     /// Whether to close the connection once the pending replies have been sent.
     pub closing: bool,
+    /// The waits of other clients that the current command has interrupted. Its reply follows their end.
+    pub interrupted: Vec<Wait>,
 }
 
 impl Session {
@@ -84,6 +87,7 @@ impl Session {
             tracking: None,
             overrides_caching: false,
             closing: false,
+            interrupted: Vec::new(),
         }
     }
 
@@ -107,5 +111,20 @@ impl Session {
     /// Returns the authenticated caller, or a `NOAUTH` error if the client has not authenticated.
     pub(super) fn caller(&self) -> Result<&Caller, CommandError> {
         self.caller.as_ref().ok_or(NO_AUTH)
+    }
+
+    /// Interrupts the blocking command of another client. Returns `false` if there is none, or that is not allowed.
+    pub(super) fn unblock(&mut self, client: i64, how: Unblock) -> bool {
+        let wait = self.caller.as_ref().and_then(|caller| blocked::unblock(caller, client, how));
+        wait.map(|wait| self.interrupted.push(wait)).is_some()
+    }
+
+    /// Waits until the clients that were unblocked can no longer take an element.
+    pub(super) async fn await_interrupted(&mut self) {
+        const MAX_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
+        if !self.interrupted.is_empty() {
+            let waits = std::mem::take(&mut self.interrupted).into_iter().map(Wait::ended);
+            let _ = tokio::time::timeout(MAX_WAIT, futures_util::future::join_all(waits)).await;
+        }
     }
 }

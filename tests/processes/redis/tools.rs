@@ -29,7 +29,7 @@ fn statistics_count_what_was_sent() {
 #[test]
 fn a_killed_waiter_takes_no_element() {
     let cluster = Cluster::start();
-    for node in [&cluster.worker, &cluster.master] {
+    for node in [&cluster.worker, &cluster.master].repeat(20) {
         let [mut waiter, mut admin] = [(); 2].map(|()| Redis::connect(node.port).unwrap());
         let id = waiter.query("CLIENT ID").unwrap().text();
         waiter.send(b"BLPOP jobs 0\r\n").unwrap();
@@ -37,9 +37,11 @@ fn a_killed_waiter_takes_no_element() {
             let line = admin.call(&["CLIENT", "LIST", "ID", &id]).text();
             (line.contains("flags=b") && line.contains("cmd=blpop")).then_some(())
         });
-        assert_eq!(admin.call(&["CLIENT", "KILL", "ID", &id]), Value::Integer(1));
+        assert_eq!(
+            admin.pipeline(&[&format!("CLIENT KILL ID {id}"), "RPUSH jobs job"])[0],
+            Value::Integer(1)
+        );
         assert!(waiter.read().is_err());
-        admin.query("RPUSH jobs job").unwrap();
         assert_eq!(admin.query("LPOP jobs").unwrap().text(), "job");
     }
 }

@@ -5,6 +5,7 @@ use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, excerpt, row};
 use crate::activity::clients::{Connected, Progress, Settings};
 use crate::kv::{CommandError, Reply};
 use crate::limits::{blocking, pools};
+use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::{SYNTAX, from_error};
 use crate::server::resp::session::Session;
 use std::collections::BTreeSet;
@@ -109,8 +110,7 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
             _ => return Err(SYNTAX),
         }
     }
-    let clients = &session.node.activity.clients;
-    let mut selected = clients.visible_to(session.caller()?);
+    let mut selected = session.node.activity.clients.visible_to(session.caller()?);
     selected.retain(|client| {
         id.is_none_or(|id| id == client.id)
             && address.is_none_or(|address| address == Some(client.address))
@@ -119,8 +119,13 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
             && !(skips_self && client.id == session.id)
     });
     for client in &selected {
-        clients.remove(client.id);
-        if client.id == session.id { session.closing = true } else { (client.abort)() }
+        // A blocked client closes its connection itself, when its wait has ended and it finds that it is not listed.
+        session.node.activity.clients.remove(client.id);
+        if client.id == session.id {
+            session.closing = true;
+        } else if !session.unblock(client.id, Unblock::Timeout) {
+            (client.abort)();
+        }
     }
     match (is_legacy, selected.len()) {
         (true, 0) => Err(CommandError::new("ERR No such client")),

@@ -3,7 +3,7 @@
 use super::{Args, CommandResult, Spec, bulk, client_list, excerpt, fields, session, tracking};
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
-use crate::server::resp::blocked::{self, Unblock};
+use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
@@ -168,7 +168,7 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
                 "ERROR" => Unblock::Error,
                 _ => return Err(CommandError::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
             };
-            Reply::from_bool(blocked::unblock(session.caller()?, args.integer(2)?, how))
+            Reply::from_bool(session.unblock(args.integer(2)?, how))
         }
         ("pause", 3 | 4) | ("unpause", 2) => pause_clients(session, args)?,
         ("tracking", 3..) => tracking::configure(session, args)?,

@@ -494,7 +494,10 @@ impl Client {
             Request::Invalid(error) => Err(error),
             Request::Blocking(command) => {
                 self.listing.settings.lock().is_blocked = true;
-                let Some(reply) = Box::pin(self.block(command)).await? else {
+                let reply = Box::pin(self.block(command)).await?;
+                let was_killed = self.session.node.activity.clients.get(self.session.id).is_none();
+                self.session.closing |= was_killed;
+                let Some(reply) = reply.filter(|reply| !was_killed || *reply != Reply::NilArray) else {
                     self.session.closing = true;
                     return Ok(());
                 };
@@ -524,6 +527,7 @@ impl Client {
                 }
                 let changes_tracking = spec.name == "exec" && self.transaction.changes_tracking();
                 let reply = metered(&mut cost, pin!(self.execute(spec, &arguments))).await;
+                self.session.await_interrupted().await;
                 let updated = self.update_tracking().await;
                 if changes_tracking {
                     self.flush_cache();
