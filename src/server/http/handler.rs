@@ -96,7 +96,7 @@ impl Handler {
                 let (response, error) = result
                     .map_or_else(|error| (error::respond(&error), Some(error)), |response| (response, None));
                 elapsed = started.elapsed();
-                if endpoint.is_observed() {
+                if endpoint.is_observed() || endpoint.operation == Operation::Command && error.is_some() {
                     let status = response.status().as_u16();
                     let failure =
                         error.as_ref().and_then(|error| Some((0, cause_of(error, status)?, error.detail())));

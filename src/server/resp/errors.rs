@@ -29,11 +29,14 @@ pub(super) fn wrong_arity(command: &str) -> CommandError {
     format!("ERR wrong number of arguments for '{command}' command").into()
 }
 
-/// Returns the error of a command, or the first error in the reply to `EXEC`.
+/// Returns the error of a command, or an error in the reply to `EXEC`, preferably one for the slow log.
 pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
     match reply {
         Reply::Error(error) => Some(error),
-        Reply::Array(replies) if is_exec => replies.iter().find_map(|reply| error_of(reply, false)),
+        Reply::Array(replies) if is_exec => replies
+            .iter()
+            .filter_map(|reply| error_of(reply, false))
+            .min_by_key(|error| cause_of(&error.0).is_none()),
         _ => None,
     }
 }
@@ -41,10 +44,11 @@ pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
 /// Maps an error reply to an HTTP status code, for the metrics and the slow log.
 pub(super) fn status_of(error: &str) -> u16 {
     /// Redis has no class for errors at a limit, so each of ours uses one of these phrases.
-    const LIMIT_PHRASES: [&str; 11] = [
-        "limited to",
-        "the limit is",
-        " at most ",
+    const LIMIT_PHRASES: &[&str] =
+        &["limited to", "the limit is", " at most ", "maximum allowed", "stack overflow"];
+    /// A script may well use these in an error of its own.
+    const COMMON_LIMIT_PHRASES: &[&str] = &[
+        "cannot be longer",
         " exceed",
         "finish within",
         "too expensive",
@@ -54,15 +58,16 @@ pub(super) fn status_of(error: &str) -> u16 {
         "max number of",
         "bulk length",
     ];
+    let has = |phrases: &[&str]| phrases.iter().any(|phrase| error.contains(phrase));
     match error.split(' ').next().unwrap_or_default() {
         _ if error.starts_with("ERR outcome unknown") => 504,
         "NOAUTH" | "WRONGPASS" => 401,
         "NOPERM" => 403,
         "LOADING" | "TRYAGAIN" | "CLUSTERDOWN" => 503,
         "OOM" => 507,
-        // The text of a script's own error is arbitrary.
-        _ if error.contains("@user_script") && !error.contains("limited to") => 400,
-        "ERR" | "EXECABORT" if LIMIT_PHRASES.iter().any(|phrase| error.contains(phrase)) => 413,
+        "ERR" | "EXECABORT" if has(LIMIT_PHRASES) || has(COMMON_LIMIT_PHRASES) && !has(&["@user_script"]) => {
+            413
+        }
         _ => 400,
     }
 }

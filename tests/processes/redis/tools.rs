@@ -57,6 +57,19 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     let [script, get] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
     assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
     assert!(get["client"]["protocol"] == "http" && get["cause"] == "limit", "{log}");
+
+    let long = "x".repeat(5000);
+    for commands in [
+        "EVAL redis.call('setrange','a',2^40,1) 0",
+        &format!("EVAL redis.call('get','{long}') 0"),
+        "LPUSH list x;MULTI;INCR list;SETRANGE a 1099511627776 1;EXEC",
+        &format!("SUBSCRIBE {long}"),
+        &format!("CLIENT SETNAME {long}"),
+    ] {
+        redis.query("SLOWLOG RESET").unwrap();
+        let replies = redis.pipeline(&commands.split(';').collect::<Vec<_>>());
+        assert_eq!(redis.query("SLOWLOG LEN").unwrap(), Value::Integer(1), "{replies:?}");
+    }
 }
 
 #[test]

@@ -510,12 +510,12 @@ impl Client {
                 if let Some(change) =
                     SubscriptionChange::of(spec.name).filter(|_| !self.transaction.is_open())
                 {
-                    Box::pin(self.change_subscriptions(change, &arguments)).await?;
+                    let error = Box::pin(self.change_subscriptions(change, &arguments)).await?;
                     self.journal.record_single(
                         &self.session,
                         (call, arguments),
                         (started.elapsed(), &cost),
-                        None,
+                        error.as_ref(),
                     );
                     self.publish_settings();
                     self.transport.pending_request_bytes = 0;

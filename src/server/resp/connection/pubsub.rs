@@ -80,11 +80,12 @@ impl Client {
     }
 
     /// Executes a form of `SUBSCRIBE` or `UNSUBSCRIBE`. Like messages, the confirmations ignore `CLIENT REPLY`.
+    /// Returns the last error that it has sent.
     pub(super) async fn change_subscriptions(
         &mut self,
         SubscriptionChange { name: command, topic, subscribes }: SubscriptionChange,
         arguments: &Arguments,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<CommandError>> {
         // `AUTH` may have changed the permissions earlier in this pipeline.
         self.deliver_messages().await?;
         let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
@@ -98,8 +99,10 @@ impl Client {
             names.push(None);
         }
         let mut checked = names.iter().flatten().filter(|_| subscribes);
-        if let Err(error) = checked.try_for_each(|name| subscriber.check(topic, name)) {
-            self.transport.write_reply(Reply::Error(from_error(&error)), self.session.resp3, None).await?;
+        let mut failure =
+            checked.find_map(|name| subscriber.check(topic, name).err()).as_ref().map(from_error);
+        if let Some(error) = failure.clone() {
+            self.transport.write_reply(Reply::Error(error), self.session.resp3, None).await?;
             names.clear();
         }
         for (index, name) in names.into_iter().enumerate() {
@@ -128,7 +131,8 @@ impl Client {
                     self.transport.write_push(elements.into(), resp3).await?;
                 }
                 Err(error) => {
-                    self.transport.write_reply(Reply::Error(from_error(&error)), resp3, None).await?
+                    let error = failure.insert(from_error(&error)).clone();
+                    self.transport.write_reply(Reply::Error(error), resp3, None).await?;
                 }
             }
             if (index + 1).is_multiple_of(PUSHES_PER_TURN) {
@@ -136,7 +140,7 @@ impl Client {
             }
         }
         self.subscriber.take_if(|subscriber| subscriber.is_empty());
-        Ok(())
+        Ok(failure)
     }
 
     /// Writes the messages that have arrived so far.
