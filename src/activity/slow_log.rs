@@ -45,6 +45,8 @@ struct Lists {
     /// Each list is ordered from old to new.
     lists: BTreeMap<(Tenant, Cause), VecDeque<Arc<Logged>>>,
     next_id: u64,
+    /// The value of `next_id` when each tenant last reset the log.
+    resets: BTreeMap<Tenant, u64>,
 }
 
 /// The slow log of a node.
@@ -126,10 +128,12 @@ impl Log {
         earlier.saturating_sub(self.totals_at_tick[cause as usize].load(Relaxed))
     }
 
-    fn add(&self, execution: Execution<'_>, summary: Summary, cause: Cause, error: Option<String>) {
+    fn add(&self, execution: Execution<'_>, mut summary: Summary, cause: Cause, error: Option<String>) {
         let (Execution { count: pipelined, duration_us, cost }, phases) = (execution, execution.phases());
+        // The figures are those of the whole pipeline, which may have used other keys.
+        summary.audience.is_confined &= pipelined == 1;
         let (time, rows) = (wall_clock_ms(), cost.work.rows);
-        let Lists { lists, next_id } = &mut *self.lists.lock();
+        let Lists { lists, next_id, .. } = &mut *self.lists.lock();
         let list = lists.entry((summary.audience.sender.tenant(), cause)).or_default();
         list.push_back(Arc::new(Logged {
             id: *next_id,
@@ -163,15 +167,20 @@ impl Log {
 
     /// Returns the entries that `viewer` may see, newest first.
     pub fn entries(&self, viewer: &Caller) -> Vec<Arc<Logged>> {
-        let mut entries: Vec<_> = self.lists.lock().lists.values().flatten().cloned().collect();
+        let mut entries: Vec<_> = {
+            let Lists { lists, resets, .. } = &*self.lists.lock();
+            let first = resets.get(&viewer.tenant()).copied().unwrap_or(0);
+            lists.values().flatten().filter(|entry| entry.id >= first).cloned().collect()
+        };
         entries.retain(|entry| entry.summary.audience.includes(viewer));
         entries.sort_unstable_by_key(|entry| Reverse(entry.id));
         entries
     }
 
-    /// Removes the entries of a tenant. An admin removes all.
+    /// Hides the current entries from `tenant`. They remain for the others, so that no client can erase its traces.
     pub fn reset(&self, tenant: Tenant) {
-        self.lists.lock().lists.retain(|(owner, _), _| ![*owner, Tenant::ADMIN].contains(&tenant));
+        let Lists { next_id, resets, .. } = &mut *self.lists.lock();
+        resets.insert(tenant, *next_id);
     }
 
     /// Returns the [`slowest`] entries that `viewer` may see. `node` is the address of this node.

@@ -85,6 +85,8 @@ impl Statistics {
     }
 
     fn add_error(&mut self, error: &str) {
+        /// The classes that scripts invent must not crowd these out.
+        const OWN_CLASSES: &str = "CLUSTERDOWN CROSSSLOT ERR EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM TRYAGAIN WRONGPASS WRONGTYPE";
         let is_class = |word: &&str| {
             (1..=MAX_ERROR_CLASS_BYTES).contains(&word.len())
                 && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -93,7 +95,9 @@ impl Statistics {
         self.errors += 1;
         if let Some(count) = self.error_classes.get_mut(class) {
             *count += 1;
-        } else if self.error_classes.len() < MAX_ERROR_CLASSES {
+        } else if self.error_classes.len() < MAX_ERROR_CLASSES
+            || OWN_CLASSES.split(' ').any(|own| own == class)
+        {
             self.error_classes.insert(class.to_owned(), 1);
         }
     }
