@@ -64,7 +64,10 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
 /// Handles `POST /admin/load`.
 pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if let Some(purpose) = call.query.bytes("purpose") {
-        call.audited(format!("load keys: {}", printable(&purpose)), async { Ok(()) }).await?;
+        call.audited(format!("load keys; the client says: {}", crate::text::excerpt(&purpose)), async {
+            Ok(())
+        })
+        .await?;
     }
     let (id, options) = (call.unconditional_request_id("remove the header")?, call.options()?);
     let (transaction, _reservation) = parse_body(&mut call, load::parse).await?;

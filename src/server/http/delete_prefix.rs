@@ -3,12 +3,12 @@
 use super::call::Call;
 use super::params::bad_request;
 use super::respond;
-use crate::access::printable;
 use crate::api::slots::split_database;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::Key;
 use crate::router::PrefixDeletion;
+use crate::text::excerpt;
 use actix_web::HttpResponse;
 
 const MAX_LIMIT: usize = 10_000;
@@ -36,7 +36,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     }
     let ((database, name), verb) =
         (split_database(&prefix), if after.is_some() { "continue to delete" } else { "delete" });
-    let what = format!("{verb} the keys of database {database} with the prefix {}", printable(name));
+    let what = format!("{verb} the keys of database {database} with the prefix {}", excerpt(name));
     let deletion = PrefixDeletion { prefix, after, limit };
     let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);
     let mut deleted = call.audited(what, delete).await?;
