@@ -76,7 +76,7 @@ async fn read_json<T: DeserializeOwned>(call: &mut Call<'_>) -> Result<T> {
 }
 
 /// Returns the address of the node that the request targets, or `None` if it targets this node.
-fn target<'a>(call: &Call<'a>) -> Option<&'a str> {
+pub fn target<'a>(call: &Call<'a>) -> Option<&'a str> {
     str::from_utf8(call.header(NODE)?).ok().filter(|address| *address != call.node.address())
 }
 

@@ -44,6 +44,9 @@ pub async fn command(mut call: Call<'_>, run: CommandRunner) -> Result<HttpRespo
     if call.unconditional_request_id("use a script instead")?.is_some() {
         return Err(bad_request("Catstore-Request-Id is not supported for commands").hint("omit the header"));
     }
+    if let Some(address) = super::admin::target(&call) {
+        return Err(bad_request("commands are not relayed").hint(format!("send this one to {address}")));
+    }
     let (body, mut reservation) = body::read(&mut call, MAX_COMMAND_BYTES).await?;
     let CommandBody { args } =
         serde_json::from_slice(&body).ok().filter(|body: &CommandBody| !body.args.is_empty()).ok_or_else(
