@@ -48,7 +48,10 @@ impl RequestStats {
 pub struct Statistics {
     /// The route `redis` has only the requests that are not in `commands`.
     routes: HashMap<&'static str, RequestStats>,
-    commands: HashMap<&'static str, RequestStats>,
+    commands: Vec<(&'static str, RequestStats)>,
+    /// Indexes into `commands`: by name, and of the last one used.
+    indexes: HashMap<&'static str, usize>,
+    last: usize,
     /// The number of Redis errors, by their first word and in total.
     pub error_classes: BTreeMap<String, u64>,
     pub errors: u64,
@@ -66,20 +69,32 @@ impl Statistics {
         }
     }
 
+    #[inline]
+    fn command(&mut self, name: &'static str) -> &mut RequestStats {
+        if !self.commands.get(self.last).is_some_and(|(last, _)| std::ptr::eq(*last, name)) {
+            self.last = *self.indexes.entry(name).or_insert_with(|| {
+                self.commands.push((name, RequestStats::default()));
+                self.commands.len() - 1
+            });
+        }
+        &mut self.commands[self.last].1
+    }
+
     /// Records `count` calls of a Redis command, each of which took `duration_us`.
+    #[inline]
     pub fn add_calls(&mut self, command: &'static str, count: u64, duration_us: u64) {
-        self.commands.entry(command).or_default().latencies.record(duration_us, count);
+        self.command(command).latencies.record(duration_us, count);
     }
 
     /// Marks one of the recorded calls as failed.
     pub fn add_failure(&mut self, command: &'static str, status: u16, error: &str) {
-        *self.commands.entry(command).or_default().other_statuses.entry(status).or_default() += 1;
+        *self.command(command).other_statuses.entry(status).or_default() += 1;
         self.add_error(error);
     }
 
     /// Records a Redis request that was not executed. `command` is `None` if it is unknown.
     pub fn add_rejection(&mut self, command: Option<&'static str>, status: u16, error: &str) {
-        command.into_iter().for_each(|command| self.commands.entry(command).or_default().rejected += 1);
+        command.into_iter().for_each(|command| self.command(command).rejected += 1);
         self.add_http(REDIS_ROUTE, false, status, 0);
         self.add_error(error);
     }
@@ -115,13 +130,16 @@ impl Statistics {
     /// Returns the statistics of each route. All Redis commands share one.
     pub fn routes(&self) -> BTreeMap<&'static str, RequestStats> {
         let mut routes = BTreeMap::from_iter(self.routes.clone());
-        self.commands.values().for_each(|stats| routes.entry(REDIS_ROUTE).or_default().merge(stats));
+        self.commands.iter().for_each(|(_, stats)| routes.entry(REDIS_ROUTE).or_default().merge(stats));
         routes
     }
 
     /// Adds up the Redis commands, and the HTTP requests for keys.
     pub(super) fn total(&self) -> RequestStats {
-        let (mut total, all) = (RequestStats::default(), self.routes.values().chain(self.commands.values()));
+        let (mut total, all) = (
+            RequestStats::default(),
+            self.routes.values().chain(self.commands.iter().map(|(_, stats)| stats)),
+        );
         all.filter(|stats| !stats.is_operational).for_each(|stats| total.merge(stats));
         total
     }

@@ -64,11 +64,7 @@ impl Journal {
         if arguments.len() > MAX_ARGUMENTS {
             arguments.truncate(MAX_ARGUMENTS);
         }
-        if self.arguments.is_empty() && arguments.capacity() <= MAX_ARGUMENTS {
-            std::mem::swap(&mut self.arguments, arguments);
-        } else {
-            self.arguments.append(arguments);
-        }
+        self.arguments.append(arguments);
     }
 
     /// Records the next `execution.count` commands.

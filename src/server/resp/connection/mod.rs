@@ -38,6 +38,8 @@ use std::time::{Duration, Instant};
 /// A connection yields to others after this many requests, or after a request that took this long. Requests that
 /// are answered locally would otherwise never yield.
 const REQUESTS_PER_TURN: u64 = 256;
+/// The number of arguments for which an idle connection keeps room.
+const IDLE_ARGUMENTS: usize = 8;
 const YIELD_AFTER: Duration = Duration::from_micros(100);
 /// How long an incomplete request may make no progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,6 +64,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
         transaction: TransactionState::default(),
         pipeline: Pipeline::default(),
         journal: Journal::default(),
+        spare_arguments: Arguments::new(),
         active_at: None,
         requests: 0,
         last_command: None,
@@ -100,6 +103,8 @@ struct Client {
     pipeline: Pipeline,
     /// The commands of the pipeline.
     journal: Journal,
+    /// An empty vector, which saves the next request an allocation.
+    spare_arguments: Arguments,
     /// When the last command began.
     active_at: Option<Instant>,
     /// The number of requests so far.
@@ -295,7 +300,7 @@ impl Client {
         if self.listing.inbox.is_pending() {
             Box::pin(self.deliver_invalidations()).await?;
         }
-        let (before, mut arguments) = (self.requests, Arguments::new());
+        let (before, mut arguments) = (self.requests, std::mem::take(&mut self.spare_arguments));
         while !self.session.closing {
             if self.transaction.is_large() && !self.transport.parser.is_offloaded {
                 self.execute_pipeline(true).await?;
@@ -358,6 +363,9 @@ impl Client {
                     self.fail(&format!("ERR Protocol error: {message}"));
                 }
             }
+        }
+        if arguments.is_empty() && arguments.capacity() <= IDLE_ARGUMENTS {
+            self.spare_arguments = arguments;
         }
         // A client must not find the old value in its cache after its own write.
         if self.tracking.is_some() && self.pipeline.is_empty() {
@@ -548,6 +556,7 @@ impl Client {
     }
 
     /// Finds the command of a request, and checks that the client may send it.
+    #[inline(always)]
     fn look_up(&mut self, arguments: &Arguments, size: usize) -> Result<&'static Spec, CommandError> {
         let repeated =
             self.last_command.filter(|spec| spec.name.as_bytes().eq_ignore_ascii_case(&arguments[0]));
