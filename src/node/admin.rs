@@ -289,7 +289,7 @@ async fn reopen(node: &Arc<Node>, role: Role) -> Result<()> {
     blocking(move || {
         match node.store().open() {
             Ok(true) => {
-                log::info!("this node was reopened");
+                crate::audit::record("an admin", "this node was reopened");
                 match &node.state.role {
                     NodeRole::Worker(worker) => worker.heartbeat.wake(),
                     NodeRole::Master(master) => {

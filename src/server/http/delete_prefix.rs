@@ -34,9 +34,10 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     if limit.is_some_and(|limit| !(1..=MAX_LIMIT).contains(&limit)) {
         return Err(bad_request(format!("limit must be between 1 and {MAX_LIMIT}")));
     }
-    let ((database, name), verb) =
-        (split_database(&prefix), if after.is_some() { "continue to delete" } else { "delete" });
-    let what = format!("{verb} the keys of database {database} with the prefix {}", excerpt(name));
+    let (database, name) = split_database(&prefix);
+    let mut what = format!("delete the keys of database {database} with the prefix {}", excerpt(name));
+    let start = after.as_ref().map(|after| split_database(after).1).filter(|start| !start.is_empty());
+    what.extend(start.map(|start| format!(" after {}", excerpt(start))));
     let deletion = PrefixDeletion { prefix, after, limit };
     let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);
     let mut deleted = call.audited(what, delete).await?;
