@@ -79,14 +79,18 @@ fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog) -> String {
         return format!("no slow requests\n{}", note_unreachable(unreachable));
     }
     let row = |request: &SlowRequest| {
-        let others =
-            if request.pipelined > 1 { format!(" +{}", request.pipelined - 1) } else { String::new() };
+        let others = if request.pipelined > 1 {
+            format!(" (pipeline of {})", request.pipelined)
+        } else {
+            String::new()
+        };
         let cells = [
             text::format_seconds(wall_clock_ms().saturating_sub(request.time) / 1000),
             format_time(request.duration_us as f64),
             request.cause.as_str().to_owned(),
             request.phases.to_array().map(|time_us| format_time(time_us as f64)).join("\t"),
             request.rows.to_string(),
+            text::sanitize(&request.node),
             text::excerpt(request.client.to_string().as_bytes()),
             text::excerpt(request.command.as_bytes()) + &others,
             request.db.to_string(),
@@ -94,8 +98,8 @@ fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog) -> String {
         ];
         cells.join("\t")
     };
-    let header = format!("AGE\tDURATION\tCAUSE\t{PHASE_COLUMNS}\tROWS\tCLIENT\tCOMMAND\tDB\tKEY");
-    let mut out = text::format_table(&header, &[0, 1, 3, 4, 5, 6, 7, 10], requests.iter().map(row));
+    let header = format!("AGE\tDURATION\tCAUSE\t{PHASE_COLUMNS}\tROWS\tNODE\tCLIENT\tCOMMAND\tDB\tKEY");
+    let mut out = text::format_table(&header, &[0, 1, 3, 4, 5, 6, 7, 11], requests.iter().map(row));
     let error =
         |request: &SlowRequest| Some(format!("{} failed: {}", request.command, request.error.as_ref()?));
     out.extend(
