@@ -35,13 +35,18 @@ impl Client {
     /// An entry is [`ErrorCode::Closed`] if that master is closed, or [`ErrorCode::Unreachable`] if it does
     /// not respond.
     pub fn master_statuses(&self, addresses: &[String]) -> Vec<Result<MasterStatus>> {
-        parallel_map(addresses, |address| match self.query_node(address, Method::GET, "/health") {
-            // `GET /master` would reopen a closed master, so `/health` is checked first. A master without a
-            // leader can still report its status.
-            Err(error) if !error.code().is_unavailable() && error.code() != ErrorCode::Overloaded => {
-                Err(error)
+        parallel_map(addresses, |address| {
+            let status: MasterStatus =
+                parse_json(self.query_node(address, Method::GET, "/master?reopen=false")?)?;
+            match status.state.as_str() {
+                "closed" => Err(Error::new(ErrorCode::Closed, format!("the master at {address} is closed"))
+                    .hint(format!("reopen it with `catstore open --master {address}`"))),
+                "failed" => {
+                    Err(Error::new(ErrorCode::StorageFailure, format!("the master at {address} has failed"))
+                        .hint("check its log"))
+                }
+                _ => Ok(status),
             }
-            _ => parse_json(self.query_node(address, Method::GET, "/master")?),
         })
     }
 

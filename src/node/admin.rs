@@ -41,7 +41,7 @@ impl AdminRequest {
     fn required_role(&self) -> Role {
         match self {
             AdminRequest::WorkerStatus { .. }
-            | AdminRequest::MasterStatus
+            | AdminRequest::MasterStatus { .. }
             | AdminRequest::Cluster
             | AdminRequest::Health
             | AdminRequest::Metrics
@@ -54,7 +54,7 @@ impl AdminRequest {
     /// Returns the half of the server `node` that handles this request.
     fn recipient(&self, node: &Node) -> NodeKind {
         match self {
-            AdminRequest::MasterStatus
+            AdminRequest::MasterStatus { .. }
             | AdminRequest::Close { index: None }
             | AdminRequest::Promote(_)
             | AdminRequest::Rebalance(_)
@@ -190,7 +190,9 @@ async fn execute(
     let node = &*node.half(request.recipient(node));
     match request {
         AdminRequest::WorkerStatus { index } => worker_status(node, role, index).await,
-        AdminRequest::MasterStatus => master_status(node, role).await,
+        AdminRequest::MasterStatus { reopen } => {
+            master_status(node, if reopen { role } else { Role::Read }).await
+        }
         AdminRequest::Close { index } => close(node, index).await,
         AdminRequest::Cluster => {
             node.check_routes()?;

@@ -164,7 +164,7 @@ pub enum AdminRequest {
         index: Option<u32>,
     },
     /// Describes the cluster as a master sees it. For an administrator, this also reopens a closed store.
-    MasterStatus,
+    MasterStatus { reopen: bool },
     /// Transfers leadership and closes the store.
     Close {
         /// The worker's index, or `None` for a master.

@@ -25,7 +25,11 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
     let request = match operation {
         AdminOperation::Close => AdminRequest::Close { index: call.optional_index()? },
         AdminOperation::WorkerStatus => AdminRequest::WorkerStatus { index: call.optional_index()? },
-        AdminOperation::MasterStatus => AdminRequest::MasterStatus,
+        AdminOperation::MasterStatus => match call.query.bytes("reopen").as_deref() {
+            None | Some(b"true") => AdminRequest::MasterStatus { reopen: true },
+            Some(b"false") => AdminRequest::MasterStatus { reopen: false },
+            Some(_) => return Err(bad_request("reopen must be true or false")),
+        },
         AdminOperation::StartVerification => AdminRequest::StartVerification { index: call.index()? },
         AdminOperation::VerificationStatus => AdminRequest::VerificationStatus { index: call.index()? },
         AdminOperation::Cluster => AdminRequest::Cluster,
@@ -57,7 +61,7 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         AdminRequest::Drain(options) => Some(format!("drain {}", json!(options))),
         AdminRequest::BeginBackup { group } => Some(format!("back up group {group}")),
         AdminRequest::WorkerStatus { .. }
-        | AdminRequest::MasterStatus
+        | AdminRequest::MasterStatus { .. }
         | AdminRequest::Cluster
         | AdminRequest::Health
         | AdminRequest::Metrics

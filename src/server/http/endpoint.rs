@@ -213,7 +213,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     on("GET POST", "/worker/{index}", &[], Control, "open", Op::Admin(AdminOperation::WorkerStatus))
         .doc("Same as /worker, but fails unless this worker has the given index", &[200, 404], OBJECT)
         .requires(Role::Read),
-    on("GET POST", "/master", &[], Control, "open", Op::Admin(AdminOperation::MasterStatus))
+    on("GET POST", "/master", &["reopen"], Control, "open", Op::Admin(AdminOperation::MasterStatus))
         .doc("Get the cluster status; reopens a closed master if the caller is an admin", &[200, 404], OBJECT)
         .requires(Role::Read),
     on("POST", "/verify/{index}", &[], Control, "other", Op::Admin(AdminOperation::StartVerification)).doc(

@@ -343,3 +343,14 @@ fn sentinel_names_the_leader_and_announces_its_loss() {
     let expected = bulk(&format!("jobs 127.0.0.1 {} 127.0.0.1 {}", peers.ports[leader], peers.ports[new]));
     while !matches!(subscriber.read().unwrap(), Value::Array(message) if message[3] == expected) {}
 }
+
+#[test]
+fn status_tells_which_half_of_a_server_is_closed() {
+    let env = TestEnv::new();
+    let server = env.start("server", &[]);
+    env.run_at(&server, &["close", "0"]).assert_exit(0);
+    assert_eq!(env.status(&server)["masters"][0]["state"], "open");
+    env.run_at(&server, &["open", "0"]).assert_exit(0);
+    server.get("/close").assert_status(200);
+    assert!(env.run_at(&server, &["status"]).stderr.contains("is closed"));
+}
