@@ -30,15 +30,18 @@ pub(super) fn wrong_arity(command: &str) -> CommandError {
 }
 
 /// Returns the error of a command, or an error in the reply to `EXEC`, preferably one for the slow log.
+#[inline]
 pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
     match reply {
         Reply::Error(error) => Some(error),
-        Reply::Array(replies) if is_exec => replies
-            .iter()
-            .filter_map(|reply| error_of(reply, false))
-            .min_by_key(|error| cause_of(&error.0).is_none()),
+        Reply::Array(replies) if is_exec => error_among(replies),
         _ => None,
     }
+}
+
+#[inline(never)]
+fn error_among(replies: &[Reply]) -> Option<&CommandError> {
+    replies.iter().filter_map(|reply| error_of(reply, false)).min_by_key(|error| cause_of(&error.0).is_none())
 }
 
 /// Maps an error reply to an HTTP status code, for the metrics and the slow log.

@@ -58,7 +58,7 @@ pub(super) type Failures = [(usize, CommandError)];
 
 impl Journal {
     /// Adds a command, and takes its arguments.
-    #[inline]
+    #[inline(always)]
     pub fn push(&mut self, call: Call, arguments: &mut Arguments) {
         self.lines.push(Line { call, start: self.arguments.len() as u32, count: arguments.len() as u32 });
         if arguments.len() > MAX_ARGUMENTS {

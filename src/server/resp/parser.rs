@@ -155,6 +155,7 @@ impl Parser {
     }
 
     /// Consumes a line such as `$3`, and returns its first byte and its number, if that is valid.
+    #[inline(always)]
     fn header(&mut self, what: &str) -> Result<Option<(u8, Option<i64>)>, String> {
         // Nearly all headers have at most three digits.
         let digit = |byte: u8| i64::from(byte - b'0');

@@ -376,6 +376,7 @@ impl Client {
 
     /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone. If
     /// `may_fetch` is set, that includes a request for a script that this node lacks.
+    #[inline(always)]
     fn enqueue(
         &mut self,
         spec: &'static Spec,
@@ -577,7 +578,9 @@ impl Client {
         if !spec.accepts(arguments.len()) {
             return Err(wrong_arity(spec.name));
         }
-        self.check_subscribed_mode(spec.name)?;
+        if self.subscriber.is_some() {
+            self.check_subscribed_mode(spec.name)?;
+        }
         if let Some(caller) = &self.session.caller {
             // Checked before parsing, which allocates for each argument. The router checks the exact limits.
             if size > UNCHARGED_BYTES {

@@ -73,6 +73,7 @@ impl Pipeline {
             && self.transactions.iter().rfind(|previous| previous.may_publish()).is_none_or(is_ordered_after)
     }
 
+    #[inline(always)]
     pub(super) fn push_transaction(&mut self, transaction: Transaction, slot: Slot) {
         self.has_exec |= matches!(slot, Slot::Exec(_));
         if self.transactions.is_empty() {
