@@ -18,3 +18,13 @@ pub fn now_ms() -> u64 {
 pub fn wall_clock_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
+
+/// Returns [`now_ms`] and [`wall_clock_ms`] as of the same moment, even if the thread is preempted between them.
+pub fn read_both() -> (u64, u64) {
+    loop {
+        let (now, wall_clock) = (now_ms(), wall_clock_ms());
+        if now_ms() == now {
+            return (now, wall_clock);
+        }
+    }
+}

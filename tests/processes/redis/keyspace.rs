@@ -291,3 +291,18 @@ fn expensive_arguments_are_rejected() {
     }
     assert_eq!(items(call(&mut redis, &["KEYS", &"*?".repeat(1000)])).len(), 20);
 }
+
+#[test]
+fn a_ttl_does_not_grow_between_reads() {
+    let cluster = catstore_harness::Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    redis.query("SET lock held EX 1000").unwrap();
+    let mut read = |_| {
+        // This wakes the replica, which reads the clocks, but logs nothing.
+        redis.query("SETNX lock other").unwrap();
+        redis.query("PTTL lock").unwrap().text().parse::<u64>().unwrap()
+    };
+    let ttls: Vec<u64> = (0..3000).map(&mut read).collect();
+    // A node may correct its first reading of the clocks.
+    assert!(ttls.windows(2).filter(|pair| pair[0] < pair[1]).count() <= 1);
+}

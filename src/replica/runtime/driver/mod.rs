@@ -10,7 +10,7 @@ mod release;
 use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
-use crate::clock::{now_ms, wall_clock_ms};
+use crate::clock::{now_ms, read_both};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
@@ -365,9 +365,14 @@ where
 
     /// Runs one round: a tick if it is due, at most one batch, and all work that Raft has ready.
     fn step(&mut self) -> Result<()> {
-        let (now, wall_clock) = (now_ms(), wall_clock_ms());
+        let (now, wall_clock) = read_both();
         let clock = self.member.time(now, wall_clock).clock;
-        self.inbox.shared.clock_offset.store(clock as i64 - now as i64, Ordering::Release);
+        // The milliseconds of the two clocks end at different moments, so their difference alternates between two values.
+        // Reads keep the lower one. Otherwise they would see a TTL grow.
+        let (offset, published) = (clock as i64 - now as i64, &self.inbox.shared.clock_offset);
+        if offset != published.load(Ordering::Relaxed) + 1 {
+            published.store(offset, Ordering::Release);
+        }
         if Instant::now() >= self.next_tick {
             self.tick(now)?;
         }
