@@ -496,7 +496,7 @@ fn status_query_does_not_reopen_a_closed_master() {
     assert_eq!(statuses[0].as_ref().unwrap_err().code(), ErrorCode::Closed);
     assert_eq!(
         master.requests().into_iter().map(|request| request.line).collect::<Vec<_>>(),
-        ["GET /health HTTP/1.1"]
+        ["GET /master?reopen=false HTTP/1.1"]
     );
 }
 
