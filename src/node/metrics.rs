@@ -434,6 +434,8 @@ mod tests {
         for sample in text.lines().filter(|line| !line.starts_with('#')) {
             assert_eq!(sample.split(' ').count(), 2, "{sample}");
             let name = sample.split(['{', ' ']).next().unwrap();
+            let name =
+                ["_bucket", "_sum", "_count"].iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name);
             assert!(text.contains(&format!("# HELP {name} ")), "{name} has no HELP line");
         }
     }
