@@ -115,7 +115,7 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     assert_counts(&[&clone], &[(0, 0, 0), (3, 1, 0)]);
     let info = text(query_db(&clone, 0, "INFO Stats clients"));
     assert!(
-        info.contains("# Stats") && !info.contains("# Server") && !info.contains("keyspace_hits"),
+        info.contains("# Stats") && !info.contains("# Server") && !info.contains("expired_keys"),
         "{info}"
     );
 }
