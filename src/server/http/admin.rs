@@ -57,6 +57,9 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         AdminRequest::Close { index: Some(index) } => Some(format!("close worker {index}")),
         AdminRequest::Close { index: None } => Some("close a master".to_owned()),
         AdminRequest::Promote(options) => Some(format!("promote {}", json!(options))),
+        // The CLI follows the progress with dry runs.
+        AdminRequest::Rebalance(options) if options.dry_run => None,
+        AdminRequest::Drain(options) if options.dry_run => None,
         AdminRequest::Rebalance(options) => Some(format!("rebalance {}", json!(options))),
         AdminRequest::Drain(options) => Some(format!("drain {}", json!(options))),
         AdminRequest::BeginBackup { group } => Some(format!("back up group {group}")),
