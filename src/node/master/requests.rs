@@ -124,6 +124,18 @@ pub async fn register(
         if lost.is_some_and(|lost| topology.members(lost.group).any(is_silent)) {
             master.check_warmed_up()?;
         }
+        // A rejection is final, so it must not rest on reports from before the loss: they may show a membership change
+        // that has ended since. All members report again before the lost worker's last heartbeat expires.
+        let seems_stuck = |group| {
+            topology.members(group).any(|index| alive.contains(&index))
+                && !topology.has_majority(group, &health, departed)
+        };
+        if let Some(group) =
+            lost.map(|lost| lost.group).filter(|group| departed.is_some() && seems_stuck(*group))
+        {
+            let detail = format!("group {group} has just lost a member, and the others have yet to report");
+            return Err(Error::new(ErrorCode::Starting, detail).hint("retry in 5 seconds"));
+        }
         TopologyCommand::RegisterWorker { request, alive, health }
     };
     match leader.submit(command).await? {
