@@ -70,19 +70,29 @@ pub fn run(
     if usage.bytes <= tolerance.limit(live_bytes) {
         return Ok(CompactionResult::Unneeded { live_bytes });
     }
-    let mut next = Some(Vec::new());
-    while let Some(from) = next {
-        let Some(usage) = usable() else { return Ok(CompactionResult::Postponed) };
-        let Some(limit) = slice_limit(usage, live_bytes) else { return Ok(CompactionResult::NoSpace) };
-        if from.is_empty() {
-            // LevelDB may write a memtable directly to a level that the same compaction then skips.
-            state.flush()?;
+    // LevelDB merges an upper level a few tables at a time, and skips the deepest tables that lie between two such steps.
+    // The first pass empties the upper levels, so the second one skips nothing.
+    for _ in 0..2 {
+        let mut next = Some(Vec::new());
+        while let Some(from) = next {
+            let Some(usage) = usable() else { return Ok(CompactionResult::Postponed) };
+            let Some(limit) = slice_limit(usage, live_bytes) else { return Ok(CompactionResult::NoSpace) };
+            if from.is_empty() {
+                // LevelDB may write a memtable directly to a level that the same compaction then skips.
+                state.flush()?;
+            }
+            next = next_slice(state, &from, limit, cancelled)?.end;
+            if cancelled() {
+                return Ok(CompactionResult::Postponed);
+            }
+            state.compact(&from, next.as_deref().unwrap_or(keys::END));
         }
-        next = next_slice(state, &from, limit, cancelled)?.end;
-        if cancelled() {
-            return Ok(CompactionResult::Postponed);
+        if state
+            .disk_usage()
+            .is_none_or(|usage| usage.bytes <= tolerance.max(Tolerance::Low).limit(live_bytes))
+        {
+            break;
         }
-        state.compact(&from, next.as_deref().unwrap_or(keys::END));
     }
     Ok(CompactionResult::Compacted { live_bytes })
 }

@@ -431,12 +431,14 @@ impl LevelDbState {
 
     fn compact_keys(&self, from: &[u8], to: &[u8]) {
         // LevelDB rewrites the deepest level, and drops the dead keys there, only when an upper level overlaps it.
-        // Force an overlap with a tombstone at each end of the range.
+        // Force an overlap with a tombstone at each end of the range. LevelDB puts distant keys in separate tables, so
+        // the compacted range must include both.
+        let (first, last) = (long_rows::unused_key_after(from), long_rows::unused_key_after(to));
         let mut bounds = Writebatch::new();
-        [from, to].into_iter().for_each(|key| bounds.delete(RawKey(long_rows::unused_key_after(key).into())));
+        [&first, &last].into_iter().for_each(|key| bounds.delete(RawKey::of(key)));
         // An error is latched, and the next write reports it.
         let _ = self.write_keys(&bounds, false);
-        self.database.compact(&RawKey::of(from), &RawKey::of(to));
+        self.database.compact(&RawKey::of(from), &RawKey::of(&last));
     }
 
     /// Compacts away the tombstones between two adjacent keys, in the background. LevelDB might otherwise

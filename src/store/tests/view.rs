@@ -275,3 +275,23 @@ fn digest_depends_only_on_the_rows() {
     assert_eq!(distinct.len(), digests.len());
     assert!(digests.len() > 50);
 }
+
+#[test]
+fn compaction_frees_rows_that_a_view_carried_into_the_deepest_level() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_log, generations) = create(dir.path(), &rows(&[]));
+    let state = generations.live();
+    let write_all = |value: Option<&str>| {
+        (0..1000).for_each(|number| state.write(&rows(&[(&format!("k{number:04}"), value)])).unwrap());
+        state.flush().unwrap();
+        state.compact(b"", keys::END);
+    };
+    write_all(Some(&"x".repeat(60_000)));
+    let view = state.view().unwrap();
+    write_all(None);
+    let mebibytes = || state.disk_usage().unwrap().bytes >> 20;
+    assert!(mebibytes() > 50);
+    drop(view);
+    state.compact(b"", keys::END);
+    assert_eq!(mebibytes(), 0);
+}
