@@ -50,7 +50,8 @@ impl<'a, 't> Calls<'a, 't> {
             Err(failure) => return Err(self.abort(failure)),
         };
         let is_error = matches!(reply, Reply::Error(_));
-        Ok((convert::to_lua(lua, reply, self.context)?, is_error))
+        let value = self.context.convert(lua, reply.size(), || convert::to_lua(lua, reply, self.context))?;
+        Ok((value, is_error))
     }
 
     /// Charges the transaction for a part of the script's own reply.

@@ -173,7 +173,9 @@ pub(super) fn number(value: &Value) -> Option<f64> {
 
 /// Formats `number` like C's `%.{precision}g`. The precision must be at least 1.
 pub(super) fn format_number(number: f64, precision: usize) -> String {
-    if precision >= 14 && number.fract() == 0.0 && (1.0..1e14).contains(&number.abs()) {
+    // Comparing bits excludes negative zero.
+    let is_integer = (number as i64 as f64).to_bits() == number.to_bits();
+    if is_integer && (precision >= 14 && number.abs() < 1e14 || precision >= 17 && number.abs() < 1e17) {
         return (number as i64).to_string();
     }
     let scientific = format!("{number:.*e}", precision - 1);

@@ -157,14 +157,19 @@ impl Engine {
         command: &ScriptCommand,
         calls: &mut Calls<'_, '_>,
     ) -> mlua::Result<Reply> {
-        self.set_arguments(&command.key_names, &command.arguments)?;
+        let (keys, arguments) = (&command.key_names, &command.arguments);
+        let bytes = keys.iter().chain(arguments).map(|string| string.len() + 1).sum();
+        self.context.convert(&self.lua, bytes, || self.set_arguments(keys, arguments))?;
         let (succeeded, value, line): (bool, Value, Option<u32>) = self.lua.scope(|scope| {
             let execute =
                 scope.create_function_mut(|lua, arguments: MultiValue| calls.call(lua, arguments))?;
             self.runner.call((function, execute))
         })?;
         if succeeded {
-            return convert::to_reply(value, &self.context, &mut |bytes| calls.charge_reply(bytes));
+            // The only Lua values that this makes are the names of a few fields.
+            return self.context.convert(&self.lua, 0, || {
+                convert::to_reply(value, &self.context, &mut |bytes| calls.charge_reply(bytes))
+            });
         }
         let message = value.as_string().map(|message| convert::text(&message.as_bytes(), MAX_ERROR_BYTES));
         let (message, digest) = (message.unwrap_or_default(), &command.script.digest);

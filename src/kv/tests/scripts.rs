@@ -280,6 +280,7 @@ fn known_crash_inputs_are_handled_safely() {
         ("return cmsgpack.unpack(('\\145'):rep(1e6))", "~Too many nested"),
         ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "~Missing bytes"),
         ("return cmsgpack.unpack('\\219\\255\\255\\255\\255')", "~Missing bytes"),
+        ("return cmsgpack.unpack('\\129\\192\\1')", "~index is nil"),
         ("return cmsgpack.unpack(('\\1'):rep(1e6))", "~too many return values"),
         ("return struct.pack('I2147483648', 1)", "~overflow"),
         ("return struct.unpack('bc0', '\\127')", "~too short"),
@@ -389,6 +390,9 @@ fn every_large_allocation_is_stopped() {
             "string.gsub(('x'):rep(1e3), '.', ('y'):rep(1e6))",
             "local t = {} for i = 1, 1e9 do t[i] = ('x'):rep(1e5) .. i end",
             "local t = {} for i = 1, 1e9 do t[i] = redis.call('echo', ('x'):rep(1e6) .. i) end",
+            // Nothing but small conversions allocates in the second loop.
+            "local t, tables = {}, '\\220\\15\\160' .. ('\\144'):rep(4000) \
+             for i = 1, 500 do t[i] = 0 end for i = 1, 500 do t[i] = cmsgpack.unpack(tables) end",
             "loadstring(('x = 1 '):rep(1e6))",
             "redis.pcall('set', prefix .. 'k', ('x'):rep(2e7))",
             "for i = 1, 100 do redis.pcall('set', prefix .. i, ('x'):rep(1e6)) end",

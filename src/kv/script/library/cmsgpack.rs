@@ -17,7 +17,8 @@ pub(super) fn define(cmsgpack: &Module<'_>) -> mlua::Result<()> {
         lua.create_string(encoder.output)
     })?;
     cmsgpack.define("unpack", |lua, context, input: LuaString| {
-        Decoder { lua, context, input: &input.as_bytes() }.values(usize::MAX)
+        let input = &input.as_bytes();
+        context.convert(lua, input.len(), || Decoder { lua, context, input }.values(usize::MAX))
     })?;
     cmsgpack.define("unpack_one", |lua, context, (input, offset): (LuaString, Option<i64>)| {
         unpack_from(lua, context, &input.as_bytes(), 1, offset.unwrap_or(0))

@@ -21,6 +21,8 @@ pub(super) const SCRIPT_NAME: &str = "=user_script";
 const MAX_DEPTH: usize = 128;
 /// Maximum number of values that a function can return, as in Lua 5.1.
 const MAX_RESULTS: usize = 8000;
+/// The largest input that [`Context::convert`] treats as small. At worst, each byte becomes a table.
+const SMALL_INPUT_BYTES: usize = 8 << 10;
 
 /// The state of a virtual machine that is kept outside the Lua heap.
 #[derive(Default)]
@@ -57,6 +59,23 @@ impl Context {
         compiler::compile(source, self.isolates_compiler.get(), self.meter.remaining())
     }
 
+    /// Runs `conversion`, which makes Lua values from an input of `input_bytes`, and must not run Lua code.
+    ///
+    /// While there is a memory limit, `mlua` wraps every allocation in a protected call, which costs more than the
+    /// allocation. So the limit is lifted for a small input, as long as half of the script's memory is unused.
+    pub(super) fn convert<T>(
+        &self,
+        lua: &Lua,
+        input_bytes: usize,
+        conversion: impl FnOnce() -> mlua::Result<T>,
+    ) -> mlua::Result<T> {
+        if input_bytes > SMALL_INPUT_BYTES || lua.used_memory() >= self.low_memory_mark.get() {
+            return conversion();
+        }
+        let _limit = LiftedLimit { lua, bytes: lua.set_memory_limit(0)? };
+        conversion()
+    }
+
     /// Checks that an encoder may append `length` bytes to `output`.
     fn reserve(&self, output: &[u8], length: usize) -> mlua::Result<()> {
         if output.len().saturating_add(length) > self.max_string_bytes.get() {
@@ -74,6 +93,19 @@ impl Context {
         bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((bits ^ (bits >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
+    }
+}
+
+/// Restores the memory limit when it is dropped.
+struct LiftedLimit<'a> {
+    lua: &'a Lua,
+    bytes: usize,
+}
+
+impl Drop for LiftedLimit<'_> {
+    fn drop(&mut self) {
+        // This fails only if lifting the limit would have failed too.
+        let _ = self.lua.set_memory_limit(self.bytes);
     }
 }
 
