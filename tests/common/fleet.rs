@@ -158,12 +158,18 @@ impl Fleet {
         (0..self.workers.len()).filter(|index| *index != leader).collect()
     }
 
-    /// Waits until the leader reports `count` voters and no membership change is in progress.
+    /// Waits until the leader reports `count` voters, and the membership change has ended on all of them.
     pub fn wait_for_voters(&self, count: usize) {
         wait_until(&format!("the group has {count} voters"), || {
-            let status = self.worker_status(self.try_leader()?)?;
-            let length = |name: &str| status[name].as_array().map_or(0, Vec::len);
-            (length("voters") == count && length("outgoing_voters") == 0).then_some(())
+            let voters = self.worker_status(self.try_leader()?)?["voters"].as_array()?.clone();
+            let is_settled = |status: &Value| {
+                let length = |name: &str| status[name].as_array().map_or(0, Vec::len);
+                voters.contains(&status["index"])
+                    && length("voters") == count
+                    && length("outgoing_voters") == 0
+            };
+            let statuses = (0..self.workers.len()).filter_map(|index| self.worker_status(index));
+            (statuses.filter(is_settled).count() == count).then_some(())
         });
     }
 

@@ -1,7 +1,7 @@
 //! A cluster of one master and one replica group.
 
 use super::{Node, TestEnv, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// A master and a replica group. `workers[i]` is the worker with index `i`.
 pub struct Group {
@@ -80,4 +80,19 @@ pub fn stored_bytes(node: &Node) -> usize {
 /// Returns the worker's Raft role.
 pub fn role(node: &Node) -> String {
     worker_status(node)["role"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Waits until each of `nodes` has applied a configuration with these nodes as its only voters. `path` is `/worker` or
+/// `/master`. Before that, a joint configuration may still need the previous voters.
+pub fn wait_until_all_vote(path: &str, nodes: &[&Node]) {
+    wait_until("the membership change has ended on every voter", || {
+        let is_settled = |node: &&Node| {
+            let status = node.get(path).json();
+            let voters = status["voters"].as_array().cloned().unwrap_or_default();
+            voters.len() == nodes.len()
+                && voters.contains(&status["index"])
+                && status["outgoing_voters"] == json!([])
+        };
+        nodes.iter().all(is_settled).then_some(())
+    });
 }

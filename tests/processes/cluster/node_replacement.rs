@@ -1,6 +1,7 @@
 //! Replacing nodes that lost their data directory. Such a node must never vote under its old identity: its
 //! successor gets a new index, and the old directory cannot rejoin.
 
+use catstore_harness::group::wait_until_all_vote;
 use catstore_harness::{Cluster, Node, NodeSpec, TestEnv, copy_dir, free_port, wait_until};
 use serde_json::json;
 
@@ -148,14 +149,8 @@ fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
     let id = cluster_id(&masters[0]);
     assert!(masters.iter().all(|master| cluster_id(master) == id));
     let mut workers = [(); 3].map(|()| spec("worker", free_port(), &["--clone", "0"]).spawn());
-    let wait_for_voters = |node: &Node, expected| {
-        wait_until("the masters and the group have three voters", || {
-            let status = env.status(node);
-            let has_masters = status["master_voters"].as_array()?.len() == 3;
-            (has_masters && status["groups"][0]["voters"] == expected).then_some(())
-        });
-    };
-    wait_for_voters(&workers[1], json!([0, 1, 2]));
+    wait_until_all_vote("/master", &masters.each_ref());
+    wait_until_all_vote("/worker", &workers.each_ref());
     workers[1].put("A", "happy");
 
     for node in [&mut masters[0], &mut workers[0]] {
@@ -166,7 +161,8 @@ fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
     workers[0].restart();
     assert_eq!(cluster_id(&masters[0]), id);
     assert!(workers[0].ready_line.starts_with("ready worker 3 "), "{}", workers[0].ready_line);
-    wait_for_voters(&workers[0], json!([1, 2, 3]));
+    wait_until_all_vote("/master", &masters.each_ref());
+    wait_until_all_vote("/worker", &workers.each_ref());
     workers[0].assert_value("A", "happy");
     // Worker 0 is gone, but `--clone 0` still names its group.
     spec("worker", free_port(), &["--clone", "0"]).spawn().assert_value("A", "happy");

@@ -1,6 +1,6 @@
 //! `catstore server`: a cluster that forms itself, replaces lost directories, grows, and rejects bad input.
 
-use catstore_harness::group::role;
+use catstore_harness::group::{role, wait_until_all_vote};
 use catstore_harness::node_process::NodeSpec;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{
@@ -147,8 +147,7 @@ fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
     let _first_group = peers.start();
     let [survivor, mut second, mut third] =
         [(); 3].map(|()| peers.spec(free_port(), &["--group", "b"]).spawn());
-    let has_three_voters = || (survivor.get("/worker").json()["voters"].as_array()?.len() == 3).then_some(());
-    wait_until("all three vote", has_three_voters);
+    wait_until_all_vote("/worker", &[&survivor, &second, &third]);
     peers.env.run_at(&survivor, &["drain", "--group", "b", "--dry-run"]).assert_exit(0);
 
     // The masters still count the third server as alive, and so admit the second one as a replacement.
@@ -160,6 +159,7 @@ fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
     third.wait_for_log(&format!("catstore promote {index} --accept-data-loss"));
     peers.env.run_at(&survivor, &["promote", &index, "--accept-data-loss"]).assert_exit(0);
     let _replacements = ready([second, third]);
+    let has_three_voters = || (survivor.get("/worker").json()["voters"].as_array()?.len() == 3).then_some(());
     wait_until("all three vote again", has_three_voters);
 }
 
