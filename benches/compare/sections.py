@@ -10,7 +10,18 @@ from dataclasses import replace
 from . import resp
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
-from .workloads import BullMQ, JobQueue, Mix, PerWorker, RedisBenchmark, get_or_set, string_command, text_value
+from .workloads import (
+    BullMQ,
+    JobQueue,
+    Mix,
+    PerWorker,
+    Pops,
+    RedisBenchmark,
+    RisingScores,
+    get_or_set,
+    string_command,
+    text_value,
+)
 
 VALUE_SIZES = {"100 B": 100, "1 KiB": KIB, "10 KiB": 10 * KIB, "60 KiB": 60 * KIB}
 # About the size of a record in YCSB.
@@ -105,6 +116,9 @@ def collections(runner):
     for title, command in writes.items():
         cause = "small-writes" if command[0] == "EVAL" else "collection-writes"
         runner.compare(title, cause, _same(RedisBenchmark(command, keys // 10), servers["GET"]))
+    pops = Pops(("RPOP", f"queue:{number}"), keys // 200, length=800)
+    runner.compare("RPOP", "collection-writes", _same(pops, servers["GET"]), before=pops.prepare)
+    runner.compare("ZADD with rising scores", "collection-writes", _same(RisingScores(), servers["GET"]))
     runner.compare("Job queue: LPUSH, BLMOVE, LREM", "collection-writes", _same(JobQueue(), servers["SET"]))
 
 

@@ -100,6 +100,28 @@ class RedisBenchmark(Workload):
 
 
 @dataclass(frozen=True)
+class Pops(RedisBenchmark):
+    """Pops from lists that `prepare` fills to `length` elements. Fails if one of them runs empty."""
+
+    length: int = 0
+
+    def _lists(self):
+        return [self.command[1].replace("__rand_int__", f"{number:012}") for number in range(self.keys)]
+
+    def prepare(self, server):
+        for key in self._lists():
+            if missing := self.length - int(resp.call(server.port, "LLEN", key)):
+                resp.call(server.port, "LPUSH", key, *[text_value(100)] * missing)
+        server.settle(timeout=10)
+
+    def run(self, server, count):
+        outcome = super().run(server, min(count, self.keys * self.length // 2))
+        if int(resp.call(server.port, "EXISTS", *self._lists())) != self.keys:
+            raise Failure("a list ran empty")
+        return outcome
+
+
+@dataclass(frozen=True)
 class PerWorker(RedisBenchmark):
     """Runs one redis-benchmark process for each port in `key_prefixes`, with that prefix in front of the key."""
 
@@ -214,6 +236,18 @@ class Mix(Scripted):
         )
         steps = [(get % key, found) if random.random() < self.read_share else (put % key, resp.OK) for key in keys]
         return [iter(steps)] * self.connections
+
+
+class RisingScores(Scripted):
+    """Each connection adds members to a sorted set of its own, with the time as their score."""
+
+    def scripts(self, count):
+        now = time.time_ns() // 1000
+        scores = range(now, now + max(1, count // self.connections))
+        return [
+            iter([(resp.encode("ZADD", f"schedule:{client}", score, score), resp.INTEGER) for score in scores])
+            for client in range(self.connections)
+        ]
 
 
 class JobQueue(Scripted):
