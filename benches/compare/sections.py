@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import math
 import os
 import random
 import time
@@ -91,7 +92,8 @@ def collections(runner):
     fill = [("HSET", "hash", member, value) for member in members]
     fill += [("ZADD", "scores", int(member), member) for member in members]
     fill += [("RPUSH", "list", value)] * 100
-    fill += [("GEOADD", "places", int(member) % 100 / 100, int(member) // 100 / 100, member) for member in members]
+    side = math.isqrt(len(members))
+    fill += [("GEOADD", "places", int(member) % side / 100, int(member) // side / 100, member) for member in members]
     nearest = "FROMMEMBER", number, "BYRADIUS", 4, "km", "ASC", "COUNT", 10
     for server in servers["GET"]:
         resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
