@@ -138,9 +138,10 @@ def main(names):
             with SYSTEMS[name]() as system:
                 result = run_experiment(system, queue)
             print(f"{name:16}{queue:8}", *(f"{result[column]:12}" for column in columns), flush=True)
-            if os.environ.get("VERBOSE"):
+            has_failed = name == "catstore" and (result["lost"] > 0 or result["unrecorded"] > 0)
+            if has_failed or os.environ.get("VERBOSE"):
                 print(json.dumps(result["errors"], indent=2), flush=True)
-            failed |= name == "catstore" and (result["lost"] > 0 or result["unrecorded"] > 0)
+            failed |= has_failed
     return "catstore lost acknowledged jobs" if failed else 0
 
 

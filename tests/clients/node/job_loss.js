@@ -73,6 +73,7 @@ async function bullmq() {
     add: (id) => queue.add("job", {}, { jobId: id }),
     remaining: () => queue.getJobCountByTypes("waiting", "active"),
     completed: () => queue.getRanges(["completed"], 0, -1),
+    describe: async (id) => `${await queue.getJobState(id)}: ${(await queue.getJob(id))?.failedReason}`,
   };
 }
 
@@ -142,6 +143,9 @@ await Promise.all(Array.from({ length: PRODUCERS }, produce));
 while ((await retry(queue.remaining)) > 0) await sleep(200);
 
 const completed = new Set(await retry(queue.completed));
+for (const id of [...acknowledged].filter((id) => queue.describe && !completed.has(id))) {
+  recordError({ message: `unrecorded job, ${await retry(() => queue.describe(id))}` });
+}
 const count = (predicate) => [...acknowledged].filter(predicate).length;
 const result = {
   acknowledged: acknowledged.size,
