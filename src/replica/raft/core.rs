@@ -209,9 +209,13 @@ impl<L: RaftLog> Core<L> {
         if term >= self.node.raft.term {
             self.last_contact.insert(from, now);
         }
+        let last_entry = (message.log_term, message.index);
         // raft-rs rejects only stale or misdirected messages. The sender recovers after a timeout.
         if let Err(error) = self.node.step(message) {
             log::debug!("Raft rejected a message: {error}");
+        }
+        if kind == MessageType::MsgRequestPreVote && term == self.node.raft.term + 1 {
+            self.meet_rival(from, last_entry);
         }
         let from_leader =
             matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
@@ -219,6 +223,24 @@ impl<L: RaftLog> Core<L> {
             self.promise = self.promise.max(now + PROMISE_MS);
         }
         self.reset_election_timeout();
+    }
+
+    /// Avoids a second election timeout, which Redis commands would not outlast, if this member is collecting pre-votes
+    /// while `rival` does. `last_entry` is the term and index at which the rival's log ends. No vote is affected.
+    fn meet_rival(&mut self, rival: u64, last_entry: (u64, u64)) {
+        let raft = &mut self.node.raft;
+        if raft.state != StateRole::PreCandidate || !raft.promotable() {
+            return;
+        }
+        let own_entry = (raft.raft_log.last_term(), raft.raft_log.last_index());
+        if own_entry > last_entry {
+            // The rival may have ignored this member because of its promise, which has now ended. Ask again. If that
+            // fails, the election timer still runs.
+            let _ = self.node.campaign();
+        } else if own_entry == last_entry && rival < raft.id {
+            // Each has granted the other's request, so they would split the vote.
+            raft.become_follower(raft.term, INVALID_ID);
+        }
     }
 
     /// Returns the error for a log that has lost entries. A heartbeat's commit index never exceeds what the

@@ -78,7 +78,11 @@ impl Group {
 
     /// Returns a group that has reached its desired membership.
     fn converged(size: u64) -> Group {
-        let mut group = Group::new(size);
+        Group::converged_with(size, |config| config)
+    }
+
+    fn converged_with(size: u64, configure: impl Fn(MemberConfig) -> MemberConfig) -> Group {
+        let mut group = Group::configured(size, configure);
         let voters = (size - 1 + size % 2) as usize;
         group.ticks_until(|group| {
             let configuration = group.members[&1].core().membership();
@@ -519,7 +523,7 @@ fn golden_election_and_recovery() {
             group.put(1, 2)
         });
     text += &group.record(
-        "The followers campaign, and retry after a split vote. The winner commits an empty entry.",
+        "The followers campaign at once, and the higher ID gives way. The winner commits an empty entry.",
         |group| {
             group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
         },
@@ -540,4 +544,24 @@ fn golden_election_and_recovery() {
         },
     );
     golden("recovery", &text);
+}
+
+#[test]
+fn failover_takes_one_election_timeout() {
+    let is_slow = |&(seed, is_behind): &(u64, bool)| {
+        let mut group = Group::converged_with(3, |config| MemberConfig { seed, ..config });
+        group.put(1, 1);
+        if is_behind {
+            // Only member 2 can win, but it may ask for a vote before member 3 has given up on the leader.
+            group.isolated.insert(3);
+            group.put(1, 2);
+            group.members.get_mut(&2).unwrap().tick(group.now);
+        }
+        group.isolated = BTreeSet::from([1]);
+        let failed_at = group.now;
+        group.ticks_until(|group| group.is_leader(2) || group.is_leader(3));
+        group.now - failed_at > 1500
+    };
+    let cases = (0..40).flat_map(|seed| [(seed, false), (seed, true)]);
+    assert_eq!(cases.filter(is_slow).collect::<Vec<_>>(), []);
 }
