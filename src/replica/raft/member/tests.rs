@@ -40,12 +40,7 @@ struct Group {
 }
 
 impl Group {
-    /// Bootstraps member 1 as the only voter, and starts the others empty.
-    fn new(size: u64) -> Group {
-        Group::configured(size, |config| config)
-    }
-
-    /// Like [`Group::new`], but lets `configure` change the settings of each member.
+    /// Bootstraps member 1 as the only voter, and starts the others empty. `configure` can change their settings.
     fn configured(size: u64, configure: impl Fn(MemberConfig) -> MemberConfig) -> Group {
         let mut group = Group {
             now: 10_000,
