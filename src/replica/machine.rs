@@ -244,6 +244,9 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Classifies a request for queueing.
     fn classify(request: &Self::Request) -> RequestClass;
 
+    /// Notes in a response that attempts with less [`Effort`] had taken `time_us` before they were abandoned.
+    fn add_abandoned_time(_response: &mut Self::Response, _time_us: u64) {}
+
     /// Starts evaluating a batch. `view` reflects every entry in the leader's log. Evaluation may change only
     /// leader-local hints in `self`.
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Self::Batch<'a>;

@@ -133,6 +133,10 @@ impl StateMachine for Keyspace {
         }
     }
 
+    fn add_abandoned_time(response: &mut Response, time_us: u64) {
+        response.cost.add_time(time_us);
+    }
+
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
         // Other leaders may have deleted keys in the meantime.
         if std::mem::replace(&mut self.hints.term, context.term) != context.term {

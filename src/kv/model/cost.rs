@@ -38,10 +38,15 @@ pub struct Cost {
 impl Cost {
     pub const EXPENSIVE_US: u32 = 1000;
 
+    /// Adds evaluation time, without attributing it to a transaction.
+    pub fn add_time(&mut self, time_us: u64) {
+        self.evaluation_us = self.evaluation_us.saturating_add(time_us.try_into().unwrap_or(u32::MAX));
+    }
+
     /// Adds the evaluation time of one transaction.
     pub fn add_evaluation(&mut self, time_us: u64, fingerprint: impl FnOnce() -> u32) {
+        self.add_time(time_us);
         let time_us = time_us.try_into().unwrap_or(u32::MAX);
-        self.evaluation_us = self.evaluation_us.saturating_add(time_us);
         if time_us >= Cost::EXPENSIVE_US.max(self.slowest.0) {
             self.slowest = (time_us, fingerprint());
         }

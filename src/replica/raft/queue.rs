@@ -75,6 +75,28 @@ pub struct Queued<R> {
     pub class: RequestClass,
     pub arrival: u64,
     pub deadline: u64,
+    /// The microseconds that were spent on attempts with too little [`Effort`].
+    pub abandoned_us: u64,
+}
+
+impl<R> Queued<R> {
+    /// Evaluates the request like [`Evaluator::evaluate_or_park`], and tells its response about the earlier attempts.
+    pub fn evaluate<M: StateMachine<Request = R>>(
+        &self,
+        batch: &mut impl Evaluator<M>,
+        effort: Effort,
+        callers: &mut Callers<'_, M::Response>,
+    ) -> bool {
+        let earlier = callers.responses.len();
+        let is_evaluated = batch.evaluate_or_park(self.ticket, &self.request, effort, callers);
+        if self.abandoned_us > 0
+            && let Some((_, response)) =
+                callers.responses[earlier..].iter_mut().find(|(ticket, _)| Some(*ticket) == self.ticket)
+        {
+            M::add_abandoned_time(response, self.abandoned_us);
+        }
+        is_evaluated
+    }
 }
 
 /// Decides which requests are no longer worth evaluating.
@@ -339,15 +361,14 @@ impl<M: StateMachine> FairQueue<M> {
         for lane in order {
             let effort = if lane == LIGHT { Effort::Light } else { Effort::Heavy };
             let attempts_before = attempts;
-            while !is_closed && let Some(queued) = self.lanes[lane].pop(is_empty) {
+            while !is_closed && let Some(mut queued) = self.lanes[lane].pop(is_empty) {
                 if cutoff.excludes(&queued) {
                     reject(rejected, queued.ticket, deadline_exceeded());
                     continue;
                 }
                 attempts += 1;
                 is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
-                let is_evaluated =
-                    batch.evaluate_or_park(queued.ticket, &queued.request, effort, &mut callers);
+                let is_evaluated = queued.evaluate(batch, effort, &mut callers);
                 let started_us = std::mem::replace(&mut finished_us, elapsed_us());
                 let (id, duration_us) = (flow_id(&queued.class), finished_us.saturating_sub(started_us));
                 self.lanes[lane].charge(id, duration_us);
@@ -358,10 +379,11 @@ impl<M: StateMachine> FairQueue<M> {
                         duration_us / 1000,
                     );
                 }
-                match is_evaluated {
-                    true => is_empty = false,
-                    false if effort == Effort::Light => self.push_to(HEAVY, queued, rejected),
-                    false => self.push_to(LONG, queued, rejected),
+                if is_evaluated {
+                    is_empty = false;
+                } else {
+                    queued.abandoned_us += duration_us;
+                    self.push_to(if effort == Effort::Light { HEAVY } else { LONG }, queued, rejected);
                 }
                 is_closed |= batch.is_full();
             }
@@ -421,7 +443,14 @@ mod tests {
     fn push(queue: &mut Queue, ticket: Ticket, request: Request, class: RequestClass) -> bool {
         let mut rejected = Vec::new();
         queue.push(
-            Queued { ticket: Some(ticket), request: request.into(), class, arrival: 0, deadline: 1000 },
+            Queued {
+                ticket: Some(ticket),
+                request: request.into(),
+                class,
+                arrival: 0,
+                deadline: 1000,
+                abandoned_us: 0,
+            },
             &mut rejected,
         );
         rejected.is_empty()

@@ -56,6 +56,8 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     let log = cluster.run(&["slowlog", "--json"]).assert_exit(0).json();
     let [script, get] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
     assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
+    // The attempt on the replica thread, which ends after 100 ms, is the script's own work too.
+    assert!(script["phases"]["evaluation_us"].as_u64() >= Some(1_100_000), "{log}");
     assert!(get["client"]["protocol"] == "http" && get["cause"] == "limit", "{log}");
 
     let long = "x".repeat(5000);

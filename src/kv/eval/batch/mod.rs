@@ -354,13 +354,9 @@ impl<'a> Batch<'a> {
             if (LOGGED_EVALUATION_US..u64::MAX).contains(&now_us) && self.is_long {
                 log_long_transaction(transaction, now_us, result.is_ok());
             }
+            response.cost.add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
             match response.add(result, applied) {
-                Ok(()) => {
-                    response.cost.work += budget.take_work();
-                    response
-                        .cost
-                        .add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
-                }
+                Ok(()) => response.cost.work += budget.take_work(),
                 Err(Failure::Storage(error)) => {
                     response.stop = Some(Stop::Retry(error.clone()));
                     (self.storage_failure, self.sealed) = (Some(error), true);

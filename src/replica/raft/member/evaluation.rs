@@ -41,7 +41,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         class: RequestClass,
         deadline: u64,
     ) {
-        let queued = Queued { ticket: Some(ticket), request, class, arrival: now, deadline };
+        let queued = Queued { ticket: Some(ticket), request, class, arrival: now, deadline, abandoned_us: 0 };
         self.queue.push(queued, &mut self.outputs.responses);
     }
 
@@ -158,8 +158,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             && let Some(request) = self.machine.due(clock)
         {
             let class = RequestClass { internal: true, ..M::classify(&request) };
-            let queued =
-                Queued { ticket: None, request: Arc::new(request), class, arrival: now, deadline: u64::MAX };
+            let (request, deadline) = (Arc::new(request), u64::MAX);
+            let queued = Queued { ticket: None, request, class, arrival: now, deadline, abandoned_us: 0 };
             self.queue.push(queued, &mut self.outputs.responses);
         }
     }

@@ -91,7 +91,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     pub(super) fn start_long(&mut self, now: u64, time: GroupTime, queued: Queued<M::Request>) -> Result<()> {
-        let (Queued { ticket, request, class, .. }, snapshot) = (queued, self.snapshot()?);
+        let (ticket, class, snapshot) = (queued.ticket, queued.class, self.snapshot()?);
         let (term, space, max_effect_bytes) = (self.core.term(), self.space, self.max_effect_bytes());
         let (mut fork, cancellation) = (self.machine.fork(), Cancellation::default());
         let cancelled = Arc::clone(&cancellation.0);
@@ -101,7 +101,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             let context = BatchContext { term, time, space, max_effect_bytes, elapsed_us, cancelled };
             let mut callers = Callers { now, is_cancelled: &|_| false, responses: Vec::new() };
             let mut batch = fork.begin_batch(&*snapshot.view, context);
-            batch.evaluate_or_park(ticket, &request, Effort::Long, &mut callers);
+            queued.evaluate(&mut batch, Effort::Long, &mut callers);
             let (proposal, responses) = (batch.finish(), callers.responses);
             Evaluated { fork, proposal, responses }
         });
