@@ -55,6 +55,7 @@ pub(super) fn status_of(error: &str) -> u16 {
         " exceed",
         "finish within",
         "too expensive",
+        "too big",
         "too complex",
         "too large",
         "too many",

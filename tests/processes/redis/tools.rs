@@ -72,6 +72,13 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
         let replies = redis.pipeline(&commands.split(';').collect::<Vec<_>>());
         assert_eq!(redis.query("SLOWLOG LEN").unwrap(), Value::Integer(1), "{replies:?}");
     }
+
+    redis.query("SLOWLOG RESET").unwrap();
+    let mut endless = Redis::connect(cluster.worker.port).unwrap();
+    endless.query("PING").and_then(|_| endless.send("x".repeat(70_000).as_bytes())).unwrap();
+    wait_until("the endless line is logged", || {
+        (redis.query("SLOWLOG LEN").unwrap() == Value::Integer(1)).then_some(())
+    });
 }
 
 #[test]
