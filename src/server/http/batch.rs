@@ -3,7 +3,7 @@
 
 use super::call::Call;
 use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
-use super::{body, respond};
+use super::{body, observed, respond};
 use crate::access::printable;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::error::{Error, ErrorCode, Result};
@@ -38,6 +38,7 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         parse(body, database, max_value).map(|batch| (batch.is_check.len(), batch))
     })
     .await?;
+    observed::note_body(call.request, &transaction);
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {
@@ -74,6 +75,7 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if transaction.commands.is_empty() {
         return Ok(HttpResponse::NoContent().finish());
     }
+    observed::note_body(call.request, &transaction);
     // Probes are safe to repeat, and their replies could be too large to remember.
     let id = id.filter(|_| !transaction.is_read_only());
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {

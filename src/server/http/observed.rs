@@ -5,9 +5,20 @@ use crate::access::Caller;
 use crate::activity::{Audience, Commands, Summary, shorten};
 use crate::api::{Cause, Sender};
 use crate::error::{Error, ErrorCode};
+use crate::kv::{Key, Transaction};
 use crate::percent;
-use actix_web::HttpRequest;
+use actix_web::{HttpMessage as _, HttpRequest};
 use std::net::SocketAddr;
+
+/// The first key in the body of a request, in the request's extensions.
+struct BodyKey(Key);
+
+/// Makes `request` known by the first key of `transaction`, which was parsed from its body.
+pub fn note_body(request: &HttpRequest, transaction: &Transaction) {
+    if let Some(key) = transaction.keys().next() {
+        request.extensions_mut().insert(BodyKey(key.clone()));
+    }
+}
 
 /// A request for keys.
 pub struct Observed<'a> {
@@ -33,8 +44,12 @@ impl Commands for Observed<'_> {
         let arguments = [request.method().as_str().as_bytes(), endpoint.template.as_bytes()]
             .into_iter()
             .chain(subject.as_deref());
+        let audience = match request.extensions().get() {
+            Some(BodyKey(key)) => Audience::new(caller, Some(&key[..]), false),
+            None => Audience::new(caller, name.map(|name| database.stored(name)).as_deref(), true),
+        };
         Summary {
-            audience: Audience::new(caller, name.map(|name| database.stored(name)).as_deref(), true),
+            audience,
             client: Sender { address: address.to_string(), name: String::new(), protocol: "http".into() },
             command: format!("http {}", endpoint.label),
             database: database.0,

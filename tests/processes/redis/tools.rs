@@ -82,6 +82,21 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
 }
 
 #[test]
+fn the_slow_log_has_the_keys_of_request_bodies() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    redis.pipeline(&["CONFIG SET slowlog-log-slower-than 0"]);
+    let batch = br#"{"ops":[{"op":"put","key":"session","value":"x"}]}"#;
+    let mut session = catstore_harness::Session::new(cluster.worker.port);
+    session.request("POST", "/batch?db=1", &[], Some(batch)).assert_status(200);
+    cluster.run(&["backup", "keys.tar"]).assert_exit(0);
+    cluster.run(&["restore", "keys.tar", "--db", "1"]).assert_exit(0);
+    let log = cluster.worker.get("/slowlog").json();
+    let has_key = |entry: &&serde_json::Value| entry["key"] == "session" && entry["db"] == 1;
+    assert_eq!(log["requests"].as_array().unwrap().iter().filter(has_key).count(), 2, "{log}");
+}
+
+#[test]
 fn an_aborted_transaction_kills_nobody() {
     let cluster = Cluster::start();
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
