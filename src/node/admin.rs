@@ -78,6 +78,7 @@ impl AdminRequest {
 
 impl Node {
     /// Executes an administrative request on the node at `target`, or on this node if `target` is `None`.
+    /// `who` describes the client for the audit trail.
     ///
     /// A backup request waits at most `client_timeout` for a leader, so that the client receives a descriptive
     /// error instead of timing out.
@@ -93,6 +94,7 @@ impl Node {
     pub async fn admin(
         self: &Arc<Self>,
         caller: &Caller,
+        who: String,
         target: Option<&str>,
         request: AdminRequest,
         client_timeout: Duration,
@@ -102,16 +104,17 @@ impl Node {
         if !matches!(request, AdminRequest::Cluster | AdminRequest::Health) {
             caller.check_database(None)?;
         }
-        let (role, deadline) = (caller.role, Instant::now() + DEFAULT_TIMEOUT);
+        let administrator = (caller.role == Role::Admin).then_some(who);
+        let deadline = Instant::now() + DEFAULT_TIMEOUT;
         match (target.filter(|target| *target != self.address()), request) {
             (_, AdminRequest::BeginBackup { group }) => {
                 begin_backup_on_leader(self, group, Instant::now() + client_timeout).await
             }
             (Some(target), request) => {
-                relay(&self.half(AdminRequest::Cluster.recipient(self)), target, role, request, deadline)
-                    .await
+                let half = self.half(AdminRequest::Cluster.recipient(self));
+                relay(&half, target, administrator, request, deadline).await
             }
-            (None, request) => execute(self, role, request, deadline).await,
+            (None, request) => execute(self, administrator, request, deadline).await,
         }
     }
 
@@ -129,8 +132,7 @@ impl Node {
         }
         let (view, request) = (self.view(), AdminRequest::SetNotifications(flags.0));
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
-        let attempts =
-            view.masters.iter().map(|master| relay(self, master, Role::Admin, request.clone(), deadline));
+        let attempts = view.masters.iter().map(|master| relay(self, master, None, request.clone(), deadline));
         let mut replies = attempts.collect::<FuturesUnordered<_>>().filter_map(|reply| ready(reply.ok()));
         let version = match replies.next().await {
             Some(AdminResponse::Json(version)) => serde_json::from_str(&version).unwrap_or_default(),
@@ -152,13 +154,13 @@ pub async fn serve_relayed(
     relayed: RelayedAdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
-    execute(node, relayed.role, relayed.request, deadline).await
+    execute(node, relayed.administrator, relayed.request, deadline).await
 }
 
 async fn relay(
     node: &Node,
     target: &str,
-    role: Role,
+    administrator: Option<String>,
     request: AdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
@@ -171,7 +173,7 @@ async fn relay(
         return Err(Error::new(ErrorCode::NotFound, detail));
     }
     let is_change = request.required_role() == Role::Admin;
-    let request = Json(RelayedAdminRequest { role, request });
+    let request = Json(RelayedAdminRequest { administrator, request });
     node.peers.client().call::<Admin>(target, &request, deadline).await.map_err(|error| match error {
         CallError::NoReply(cause) if is_change => {
             let detail = format!("{target} did not reply; the request may have been executed");
@@ -183,16 +185,14 @@ async fn relay(
 
 async fn execute(
     node: &Arc<Node>,
-    role: Role,
+    administrator: Option<String>,
     request: AdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
     let node = &*node.half(request.recipient(node));
     match request {
-        AdminRequest::WorkerStatus { index } => worker_status(node, role, index).await,
-        AdminRequest::MasterStatus { reopen } => {
-            master_status(node, if reopen { role } else { Role::Read }).await
-        }
+        AdminRequest::WorkerStatus { index } => worker_status(node, administrator, index).await,
+        AdminRequest::MasterStatus { reopen } => master_status(node, administrator.filter(|_| reopen)).await,
         AdminRequest::Close { index } => close(node, index).await,
         AdminRequest::Cluster => {
             node.check_routes()?;
@@ -262,10 +262,14 @@ struct WorkerDocument<'a> {
     heartbeat: serde_json::Value,
 }
 
-async fn worker_status(node: &Arc<Node>, role: Role, index: Option<u32>) -> Result<AdminResponse> {
+async fn worker_status(
+    node: &Arc<Node>,
+    administrator: Option<String>,
+    index: Option<u32>,
+) -> Result<AdminResponse> {
     let worker = expect_worker(node, index)?;
     worker.assignment().ok_or_else(starting_error)?;
-    reopen(node, role).await?;
+    reopen(node, administrator).await?;
     pretty_json(&WorkerDocument {
         report: worker.report(node),
         error: health::check(node).err().map(|error| error.to_string()),
@@ -274,24 +278,22 @@ async fn worker_status(node: &Arc<Node>, role: Role, index: Option<u32>) -> Resu
     })
 }
 
-async fn master_status(node: &Arc<Node>, role: Role) -> Result<AdminResponse> {
+async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Result<AdminResponse> {
     let master = node.master()?;
     master.check_started()?;
-    reopen(node, role).await?;
+    reopen(node, administrator).await?;
     pretty_json(&master.status(node))
 }
 
 /// Reopens a closed store if the caller is an administrator. A store that is starting or has failed is not an
 /// error, so that the node can still describe itself.
-async fn reopen(node: &Arc<Node>, role: Role) -> Result<()> {
-    if role < Role::Admin {
-        return Ok(());
-    }
+async fn reopen(node: &Arc<Node>, administrator: Option<String>) -> Result<()> {
+    let Some(who) = administrator else { return Ok(()) };
     let node = Arc::clone(node);
     blocking(move || {
         match node.store().open() {
             Ok(true) => {
-                crate::audit::record("an admin", "this node was reopened");
+                crate::audit::record(who, format_args!("reopened this {}", node.kind().as_str()));
                 match &node.state.role {
                     NodeRole::Worker(worker) => worker.heartbeat.wake(),
                     NodeRole::Master(master) => {
@@ -344,7 +346,7 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
             .hint("refresh your routes from /cluster"));
     }
     let request =
-        Json(RelayedAdminRequest { role: Role::Admin, request: AdminRequest::BeginBackup { group } });
+        Json(RelayedAdminRequest { administrator: None, request: AdminRequest::BeginBackup { group } });
     let is_final = |error: &Error| {
         matches!(error.code(), ErrorCode::Overloaded | ErrorCode::Migrating)
             || error.code().retry_advice() == RetryAdvice::Never

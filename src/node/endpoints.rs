@@ -1,7 +1,7 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
 use super::NodeInfo;
-use crate::access::{Caller, Role};
+use crate::access::Caller;
 use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest};
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -150,8 +150,8 @@ pub enum Standing {
 
 #[derive(Serialize, Deserialize)]
 pub struct RelayedAdminRequest {
-    /// The role of the original caller.
-    pub role: Role,
+    /// How the audit trail names the original caller, if that is an administrator. Only then is a closed store reopened.
+    pub administrator: Option<String>,
     pub request: AdminRequest,
 }
 

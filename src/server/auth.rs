@@ -47,13 +47,8 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
     })
 }
 
-/// Runs `action`, after writing an audit line that names the token, the address and `what`. A failure gets a second line.
-pub async fn audited<T>(
-    node: &Node,
-    connection: &OpenConnection,
-    what: impl Display,
-    action: impl Future<Output = Result<T>>,
-) -> Result<T> {
+/// Describes the client of `connection` for the audit trail, by its token and its address.
+pub fn describe_client(node: &Node, connection: &OpenConnection) -> String {
     let token = connection.with_token(|token| match node.authenticate(token) {
         _ if node.tokens.is_none() => "a client".to_owned(),
         caller => {
@@ -62,7 +57,17 @@ pub async fn audited<T>(
             format!("{} token {fingerprint}", caller.map_or("revoked", |caller| caller.role.as_str()))
         }
     });
-    let who = format!("{token} from {}", connection.address);
+    format!("{token} from {}", connection.address)
+}
+
+/// Runs `action`, after writing an audit line that names the client and `what`. A failure gets a second line.
+pub async fn audited<T>(
+    node: &Node,
+    connection: &OpenConnection,
+    what: impl Display,
+    action: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let who = describe_client(node, connection);
     audit::record(&who, &what);
     action.await.inspect_err(|error| audit::record(&who, format_args!("{what} failed: {}", error.detail())))
 }

@@ -8,6 +8,7 @@ use super::{respond, ui};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
 use crate::server::admission::OpenConnection;
+use crate::server::auth::describe_client;
 use actix_web::HttpResponse;
 use actix_web::http::header::{ACCEPT, HeaderName};
 use serde::de::DeserializeOwned;
@@ -88,7 +89,8 @@ pub fn target<'a>(call: &Call<'a>) -> Option<&'a str> {
 }
 
 async fn send(call: &Call<'_>, request: AdminRequest) -> Result<HttpResponse> {
-    Ok(match call.node.admin(call.caller, target(call), request, call.timeout()?).await? {
+    let who = describe_client(call.node, call.connection());
+    Ok(match call.node.admin(call.caller, who, target(call), request, call.timeout()?).await? {
         AdminResponse::Json(json) | AdminResponse::PrettyJson(json) => respond::json_bytes(json.into_bytes()),
         AdminResponse::Text(line) => respond::text(line),
         AdminResponse::Metrics(text) => HttpResponse::Ok().content_type(metrics::CONTENT_TYPE).body(text),

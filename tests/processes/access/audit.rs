@@ -14,6 +14,8 @@ fn the_log_says_who_did_what_and_from_where() {
         "clear --all --yes",
         "restore keys.tar",
         "rebalance",
+        "close 0",
+        "open 0",
     ] {
         let args: Vec<&str> = line.split(' ').chain(["--token-file", "tokens"]).collect();
         cluster.env.run_at(&cluster.master, &args).assert_exit(0);
@@ -26,6 +28,8 @@ fn the_log_says_who_did_what_and_from_where() {
         ("admin token", "clear group 0"),
         ("admin token", "restore from a backup of cluster"),
         ("admin token", "rebalance"),
+        ("admin token", "close worker 0"),
+        ("admin token", "reopened this worker"),
         ("a node", "worker 0 registered"),
     ] {
         let matches = |line: &str| ["audit", who, what].iter().all(|part| line.contains(part));
