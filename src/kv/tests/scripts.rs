@@ -3,7 +3,8 @@
 use super::*;
 use crate::kv::txn::ScriptHandler;
 use crate::server::resp::execute_script_call;
-use std::time::{Duration, Instant};
+use rustix::time::{ClockId, clock_gettime};
+use std::time::Duration;
 
 fn group_with(real_time: bool, time_us: u64) -> Group {
     let (defaults, scripts) = (
@@ -308,16 +309,22 @@ fn known_crash_inputs_are_handled_safely() {
     assert!(Script::new(&vec![b' '; 4 << 20]).is_err());
 }
 
+/// The CPU time of this thread, which does not grow while other tests have the CPU.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap()
+}
+
 /// Asserts that each attack is aborted promptly with `limit` in its error, even though the script catches errors.
 fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
     for (prefix, attack) in (0..).zip(attacks) {
         let source = format!(
             "--!optimize 2\nlocal prefix = '{prefix}' redis.call('set', prefix .. 'k', 1) xpcall(function() {attack} end, type)"
         );
-        let started = Instant::now();
+        let started = cpu_time();
         let result = eval_as(&mut group, Caller::new(Role::Write, format!("{prefix}").into()), &source);
+        let used = cpu_time() - started;
         assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
-        assert!(started.elapsed() < Duration::from_secs(3), "{attack:.200} took {:?}", started.elapsed());
+        assert!(used < Duration::from_secs(3), "{attack:.200} took {used:?} of CPU time");
         assert_eq!(group.value(&format!("{prefix}k")), None, "{attack:.200}");
     }
 }
