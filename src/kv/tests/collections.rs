@@ -72,6 +72,29 @@ fn large_collection_is_deleted_in_the_background() {
 }
 
 #[test]
+fn background_deletion_takes_smaller_steps_on_a_slow_leader() {
+    for fill in [add("a", 5000), fill_list("a", 20_000)] {
+        let rows_deleted_with = |us_per_reading: u64| {
+            let mut group = Group::with_config(Config { step_rows: 64, ..Config::default() });
+            group.run(fill.clone());
+            group.run(delete("a"));
+            let (before, snapshot, elapsed) = (group.rows().len(), group.snapshot(), std::cell::Cell::new(0));
+            let elapsed_us = &|| elapsed.replace(elapsed.get() + us_per_reading);
+            let time = GroupTime { clock: group.clock, wall_offset: 0 };
+            let context = BatchContext { elapsed_us, ..BatchContext::at(1, time) };
+            let mut batch = group.machine.begin_batch(&*snapshot.view, context);
+            batch.evaluate(&Request::internal(InternalCommand::Cleanup), Effort::Heavy).unwrap();
+            let payload = batch.finish().unwrap().payload;
+            group.apply(payload.into());
+            assert!(group.machine.due(group.clock).is_some());
+            before - group.rows().len()
+        };
+        let (slow, fast) = (rows_deleted_with(20_000), rows_deleted_with(0));
+        assert!(0 < slow && 2 * slow < fast, "{slow} rows on a slow leader, {fast} on a fast one");
+    }
+}
+
+#[test]
 fn members_move_away_from_their_tombstones() {
     let mut group = Group::with_config(Config { max_packed_bytes: 0, ..Config::default() });
     let tables = |group: &Group| {

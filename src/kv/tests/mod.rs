@@ -648,7 +648,7 @@ proptest! {
         group.generations.live().write(&crate::store::state::WriteBatch { changes }).unwrap();
         let snapshot = group.snapshot();
         let (environment, applied) = (environment(&snapshot), &snapshot.published);
-        let (caller, budget, state) = (Caller::admin(), Budget::internal(), GroupState::of(applied));
+        let (caller, budget, state) = (Caller::admin(), Budget::internal(&|| 0), GroupState::of(applied));
         let mut overlay = Overlay::default();
         let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
         for (number, put) in written {

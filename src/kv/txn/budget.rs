@@ -71,8 +71,8 @@ impl<'a> Budget<'a> {
         Budget { reduced: true, ..Budget::full(limits, elapsed_us) }
     }
 
-    pub fn internal() -> Budget<'a> {
-        Budget::full(INTERNAL, &|| 0)
+    pub fn internal(elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
+        Budget::full(INTERNAL, elapsed_us)
     }
 
     pub fn is_reduced(&self) -> bool {
@@ -85,8 +85,12 @@ impl<'a> Budget<'a> {
 
     /// Returns the number of microseconds left until the time limit.
     pub fn remaining_us(&self) -> u64 {
-        let spent = (self.elapsed_us)().saturating_sub(self.started_us);
-        self.limits.time_us.saturating_sub(spent).min(self.max_remaining_us.get())
+        self.limits.time_us.saturating_sub(self.spent_us()).min(self.max_remaining_us.get())
+    }
+
+    /// Returns the number of microseconds since the budget was created.
+    pub fn spent_us(&self) -> u64 {
+        (self.elapsed_us)().saturating_sub(self.started_us)
     }
 
     /// Records how much time was left when a script finished. This makes all scripts in a transaction share one
@@ -262,7 +266,7 @@ impl<'a> Budget<'a> {
     }
 
     pub fn check_time(&self) -> Result<(), Failure> {
-        if (self.elapsed_us)().saturating_sub(self.started_us) <= self.limits.time_us {
+        if self.spent_us() <= self.limits.time_us {
             return Ok(());
         }
         // A strict limit can be reached because of the load, so a retry may succeed. A long transaction must not be

@@ -17,6 +17,8 @@ use crate::store::keys::{self, RowRange};
 /// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
 /// implausibly long downtime.
 const MAX_UNLOGGED_MS: u64 = 3600 * 1000;
+/// One step deletes garbage in up to this many slices of [`step_rows`](super::config::Config::step_rows) rows.
+const MAX_SLICES: u32 = 4;
 
 /// Executes [`crate::kv::types::internal::InternalCommand::Cleanup`].
 pub fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
@@ -116,10 +118,13 @@ fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
 }
 
 /// Deletes a bounded number of unreferenced rows. Returns whether it stopped at the limit.
+///
+/// No further slice begins after half of a batch's time. Writes wait for the step, and every replica has to apply and
+/// compact what it deletes, so a busy machine must get less to do.
 fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let applied = txn.environment.applied;
-    let mut allowance =
-        u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX).saturating_mul(ROWS_PER_LOOKUP);
+    let slice = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
+    let (mut allowance, mut slices) = (slice, 1);
     for row in next_rows(txn, keys::GARBAGE_ROWS)? {
         let Some((slot, id)) = keys::decode_garbage(&row).filter(|(slot, _)| txn.serves(*slot)) else {
             continue;
@@ -135,11 +140,17 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
         {
             continue;
         }
-        let bytes_before = garbage.bytes;
-        let is_done = garbage.delete_some(txn, (slot, id), &mut allowance)?;
+        let (bytes_before, mut is_done) = (garbage.bytes, false);
+        while !is_done && allowance > 0 {
+            is_done = garbage.delete_some(txn, (slot, id), &mut allowance)?;
+            allowance = allowance.saturating_sub(ROWS_PER_LOOKUP);
+            if allowance == 0 && slices < MAX_SLICES && txn.budget.spent_us() < txn.config().batch_time_us / 2
+            {
+                (allowance, slices) = (slice, slices + 1);
+            }
+        }
         txn.counters_mut().remove_unreferenced(is_done.into(), bytes_before - garbage.bytes);
         if is_done { txn.delete_row(&row) } else { txn.put(&row, &garbage.encode()?) }?;
-        allowance = allowance.saturating_sub(ROWS_PER_LOOKUP);
         if allowance == 0 {
             return Ok(true);
         }

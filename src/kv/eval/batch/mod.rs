@@ -333,7 +333,7 @@ impl<'a> Batch<'a> {
             }
             self.memory = memory;
             let budget = match &light {
-                _ if execute::is_internal(transaction) => &Budget::internal(),
+                _ if execute::is_internal(transaction) => &Budget::internal(self.elapsed_us),
                 Some(light) => light,
                 None => &self.budget_for(request, effort),
             };
