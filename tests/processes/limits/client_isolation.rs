@@ -45,7 +45,7 @@ fn metric(node: &Node, name: &str) -> f64 {
 
 #[test]
 fn queued_pipelined_requests_use_little_memory() {
-    const CLIENTS: u64 = 100;
+    const CLIENTS: u64 = 20;
     // Return freed memory to the system, as the allocator of a release build does.
     let cluster = TenantCluster::start_with(1, |_, spec| spec.env("MALLOC_MMAP_THRESHOLD_", "131072"));
     let worker = &cluster.workers[0];
@@ -53,7 +53,7 @@ fn queued_pipelined_requests_use_little_memory() {
     let download = get_request(worker, READER, "/kv/big", &[]);
     let large_head = get_request(worker, READER, "/kv/a", &[("X", &"a".repeat(120_000))]);
     let mut streams = Vec::new();
-    let mut growth_with = |pipelined: &[u8]| {
+    let mut measure = |pipelined: &[u8]| {
         let before = anon_rss_bytes(worker.pid());
         for _ in 0..CLIENTS {
             let mut stream = connect(worker.port).unwrap();
@@ -63,6 +63,12 @@ fn queued_pipelined_requests_use_little_memory() {
             streams.push(stream);
         }
         anon_rss_bytes(worker.pid()).saturating_sub(before) / CLIENTS
+    };
+    // Take the median, because a copy of the large value may be allocated or freed during any one measurement.
+    let mut growth_with = |pipelined: &[u8]| {
+        let mut growths = [(); 5].map(|()| measure(pipelined));
+        growths.sort_unstable();
+        growths[2]
     };
     // Exhaust the reply memory budget before measuring.
     growth_with(b"");
