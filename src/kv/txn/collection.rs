@@ -71,7 +71,8 @@ pub struct Collection<'k, S> {
 impl<'k, S: HeaderState> Collection<'k, S> {
     /// Opens a key. Returns `None` if it does not exist, and fails if it has another type.
     pub(crate) fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Option<Self>, Failure> {
-        Ok(Some(Self::open_or_new(txn, key)?).filter(Self::exists))
+        let entry = txn.lookup(key)?;
+        if entry.exists() { Self::from_entry(txn, entry).map(Some) } else { Ok(None) }
     }
 
     /// Like [`Collection::open`], but returns an empty collection for an absent key. Nothing is written yet.
