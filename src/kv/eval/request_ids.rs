@@ -22,7 +22,6 @@ use std::cmp::Ordering;
 pub struct NewRequest {
     session: SessionId,
     number: u64,
-    fingerprint: u32,
     version_before: u64,
     opens_session: bool,
 }
@@ -60,8 +59,8 @@ impl NewRequest {
         } else {
             Remembered::TooLarge
         };
-        let session =
-            Session { number: self.number, time: now(txn), tenant, fingerprint: self.fingerprint, reply };
+        let fingerprint = fingerprint(transaction)?;
+        let session = Session { number: self.number, time: now(txn), tenant, fingerprint, reply };
         session.save(txn, &self.session)
     }
 }
@@ -77,9 +76,9 @@ pub enum Lookup {
 pub fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Lookup, Failure> {
     let slot = transaction.keys().next().map_or(SLOT_COUNT, |key| key.slot());
     let (session, number) = parse_id(txn.caller().tenant(), id, slot);
-    let (last, fingerprint) = (Session::load(txn, &session)?, fingerprint(transaction)?);
+    let last = Session::load(txn, &session)?;
     let (version_before, opens_session) = (txn.counters().version, last.is_none());
-    let new = Lookup::New(NewRequest { session, number, fingerprint, version_before, opens_session });
+    let new = Lookup::New(NewRequest { session, number, version_before, opens_session });
     let Some(last) = last else { return Ok(new) };
     let (code, detail, hint) = match (number.cmp(&last.number), last.reply) {
         (Ordering::Greater, _) => return Ok(new),
@@ -88,7 +87,7 @@ pub fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Loo
             "a later request of the same session has completed, so the outcome of this one is no longer known",
             "send one request at a time per session; read the key to check whether the write was applied",
         ),
-        _ if last.fingerprint != fingerprint => (
+        _ if last.fingerprint != fingerprint(transaction)? => (
             ErrorCode::Conflict,
             "the request ID was used for a different request in the last ten minutes",
             "use a unique ID for each request, and reuse it only for retries",
