@@ -43,9 +43,8 @@ fn load_item(txn: &Txn<'_>, stream: &mut Stream<'_>, item: Item) -> Result<(), F
             group.assign(txn, stream, id, previous.as_ref(), &delivery)
         }
         Item::StreamState { last_id, entries_added, max_deleted_id } => {
-            let last_id = parse_id(&last_id)?;
-            // Redis can report a greatest deleted ID above the last ID, which `XSETID` would reject.
-            let max_deleted = parse_id(&max_deleted_id)?.min(last_id);
+            // The greatest deleted ID can exceed the last ID, because `XSETID` can lower the latter.
+            let (last_id, max_deleted) = (parse_id(&last_id)?, parse_id(&max_deleted_id)?);
             entries::set_counters(txn, stream, last_id, Some(entries_added.min(MAX_COUNTER)), max_deleted)
         }
         Item::Entry { .. } | Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => {
