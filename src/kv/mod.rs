@@ -46,7 +46,7 @@ pub use eval::{
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 pub use model::number::{
-    self, format_decimal, format_double, parse_double, parse_double_leniently, parse_integer,
+    self, format_decimal, format_double, parse_double, parse_integer, parse_score_bound,
 };
 pub use model::{
     ChunkedValue, CommandError, Cost, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount,

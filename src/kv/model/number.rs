@@ -20,14 +20,33 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
 
 /// Parses a score or a weight. Rejects whitespace, NaN, and numbers that overflow or round to zero.
 pub fn parse_double(text: &[u8]) -> Option<f64> {
-    let double = parse_double_leniently(text).filter(|_| text.first().is_some_and(u8::is_ascii_graphic))?;
+    parse_double_in_range(text).filter(|_| text.first().is_some_and(u8::is_ascii_graphic))
+}
+
+/// Parses the bound of a score range, without its `(`.
+pub fn parse_score_bound(text: &[u8]) -> Option<f64> {
+    parse_double_leniently(until_nul(text))
+}
+
+/// Parses a value that `SORT` compares.
+pub fn parse_sort_weight(text: &[u8]) -> Option<f64> {
+    parse_double_in_range(until_nul(text))
+}
+
+/// Returns the part of `text` that Redis sees where it treats a value as a C string.
+fn until_nul(text: &[u8]) -> &[u8] {
+    &text[..memchr::memchr(0, text).unwrap_or(text.len())]
+}
+
+fn parse_double_in_range(text: &[u8]) -> Option<f64> {
+    let double = parse_double_leniently(text)?;
     let mut mantissa = text.iter().take_while(|byte| !matches!(byte, b'e' | b'E' | b'p' | b'P'));
     let is_out_of_range =
         (double == 0.0 || double.is_infinite()) && mantissa.any(|byte| matches!(byte, b'1'..=b'9'));
     (!is_out_of_range).then_some(double)
 }
 
-/// Parses the bound of a score range as `strtod` does: leading whitespace is skipped, an empty string parses as
+/// Parses a number as `strtod` does: leading whitespace is skipped, an empty string parses as
 /// zero, and a number that is out of range is rounded.
 pub fn parse_double_leniently(text: &[u8]) -> Option<f64> {
     if text.is_empty() {

@@ -7,7 +7,7 @@ use super::sorted_set::SortedSet;
 use crate::api::Item;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::model::number::parse_double_leniently;
+use crate::kv::model::number::parse_sort_weight;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;
 use crate::store::record::ValueType;
@@ -170,7 +170,7 @@ impl Sort {
                 Weighted { number: 0.0, bytes: Some(value.to_vec().into()), element }
             }
             Some(value) => {
-                Weighted { number: parse_double_leniently(&value).ok_or(NOT_A_NUMBER)?, bytes: None, element }
+                Weighted { number: parse_sort_weight(&value).ok_or(NOT_A_NUMBER)?, bytes: None, element }
             }
             None => Weighted { number: 0.0, bytes: None, element },
         })

@@ -7,7 +7,7 @@ use crate::kv::types::sorted_set::{
     AddOptions, Aggregate, Combination, Extreme, Interval, LexBound, Operation, Output, RangeQuery,
     ScoreBound,
 };
-use crate::kv::{CommandError, SortedSetCommand, parse_double, parse_double_leniently};
+use crate::kv::{CommandError, SortedSetCommand, parse_double, parse_score_bound};
 use crate::server::resp::errors::SYNTAX;
 
 const READ: &str = "readonly fast";
@@ -160,7 +160,7 @@ fn interval(args: &Args<'_>, by: By, min: usize, max: usize) -> Result<Interval,
 
 fn score_bound(text: &[u8]) -> Result<ScoreBound, CommandError> {
     let exclusive = text.strip_prefix(b"(");
-    let score = parse_double_leniently(exclusive.unwrap_or(text))
+    let score = parse_score_bound(exclusive.unwrap_or(text))
         .ok_or(CommandError::new("ERR min or max is not a float"))?;
     Ok(ScoreBound { score, exclusive: exclusive.is_some() })
 }
