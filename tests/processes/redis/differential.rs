@@ -574,9 +574,13 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
 }
 
 fn agree(command: &[String], ours: &Frame, theirs: &Frame) -> bool {
+    const LCS_TOO_LARGE: &str =
+        "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
     match (&command[0][..], ours.integer(), theirs.integer()) {
         ("TTL" | "EXPIRETIME", Some(ours @ 0..), Some(theirs @ 0..)) => ours.abs_diff(theirs) <= 60,
         ("PTTL" | "PEXPIRETIME", Some(ours @ 0..), Some(theirs @ 0..)) => ours.abs_diff(theirs) <= 60_000,
+        // catstore needs a bit for each cell of the table, and Redis four bytes, so Redis gives up sooner.
+        ("LCS", ..) if theirs.is(LCS_TOO_LARGE) => !matches!(ours, Frame::Scalar('-', _)),
         _ => ours == theirs || normalize(command, ours) == normalize(command, theirs),
     }
 }
@@ -728,6 +732,26 @@ fn random_commands_get_the_same_replies_as_from_redis_in_resp2() {
 #[test]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
     compare_random_commands("3");
+}
+
+/// Cases that random commands reach only once in many runs.
+#[test]
+fn rare_cases_get_the_same_replies_as_from_redis() {
+    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let mut client = servers.connect(servers.cluster.worker.port, "2");
+    let differences = [
+        "RPUSH l 3\0x \0 -1 ; SORT l",
+        "RPUSH ids 1 2 ; SETRANGE k2 9000 x ; SET k1 5 ; SORT ids BY k*",
+        "ZADD z 0 a 2 b ; ZCOUNT z (\0 2\0x ; ZADD z 1\0 c",
+        "XGROUP CREATE x g 0 MKSTREAM ; XSETID x 3 MAXDELETEDID 2 ; XSETID x 1 ; EVAL $copy 2 x y ; XINFO STREAM y",
+        "RPUSH huge 1e999 ; SORT huge",
+    ]
+    .map(|template| {
+        let pipeline = generate(&mut rng, &[template]);
+        let [ours, theirs] = client.send(&pipeline);
+        first_difference(&pipeline, &ours, &theirs)
+    });
+    assert!(differences.iter().all(Option::is_none), "{differences:#?}");
 }
 
 #[test]
