@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-/// The average number of requests after which a client moves to another node.
-const REQUESTS_PER_CONNECTION: u64 = 200;
+/// How long a client stays at one node. It must be short even for a client with few requests: large values raise a
+/// node's memory use, so the parts of a run are comparable only if every node receives some in each part.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(4);
 
 /// A completed request.
 #[derive(Clone, Copy)]
@@ -32,7 +33,8 @@ pub struct Load {
 pub struct Client<'a> {
     pub rng: Rng,
     load: &'a Load,
-    connection: Option<Redis>,
+    /// The open connection and the time at which it was opened.
+    connection: Option<(Redis, Instant)>,
     next_step: Instant,
 }
 
@@ -70,17 +72,18 @@ impl<'a> Client<'a> {
     pub fn call_untimed(&mut self, command: &[impl AsRef<[u8]>]) -> Option<Value> {
         let (start, request) = (Instant::now(), encode_command(command));
         loop {
-            let kept = self.connection.take().filter(|_| self.rng.below(REQUESTS_PER_CONNECTION) > 0);
+            let kept = self.connection.take().filter(|(_, opened)| opened.elapsed() < CONNECTION_LIFETIME);
             let port = self.load.ports[self.rng.below(self.load.ports.len() as u64) as usize];
-            let rejection = match kept.map_or_else(|| Redis::connect(port), Ok) {
+            let connect = || Redis::connect(port).map(|redis| (redis, Instant::now()));
+            let rejection = match kept.map_or_else(connect, Ok) {
                 Err(error) => error.to_string(),
-                Ok(mut redis) => {
+                Ok((mut redis, opened)) => {
                     redis.0.get_ref().set_read_timeout(Some(REPLY_TIMEOUT)).expect("set the timeout");
                     match redis.send(&request).and_then(|()| redis.read()).ok()? {
                         Value::Error(error) if error.starts_with("ERR outcome unknown") => return None,
                         Value::Error(error) => error,
                         reply => {
-                            self.connection = Some(redis);
+                            self.connection = Some((redis, opened));
                             return Some(reply);
                         }
                     }
