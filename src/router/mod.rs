@@ -12,50 +12,46 @@
 //! Only the node that received a request retries it. A member that is not the leader replies with the leader's
 //! index, and relays the request only if the sender cannot reach the leader itself.
 //!
-//! Large values are not part of a transaction. They are written with [`Router::upload`] and read with
-//! [`Router::open_chunks`], one chunk at a time. The rest of a large reply is read with [`Router::next_piece`].
+//! | Directory | Responsibility |
+//! |---|---|
+//! | `dispatcher` | Decides where a transaction goes, and whether to retry it |
+//! | `pipeline` | Performs the dispatcher's attempts, here or on another node |
+//! | `local` | Executes an attempt on this node's replica |
+//! | `scripts` | Caches and compiles scripts, and runs those that only read |
+//! | `streaming` | Moves values and replies that are too large to hold in memory |
+//! | `keyspace` | Lists, counts and deletes the keys of all groups |
+//! | `watch` | Follows the changes of all groups |
+//! | `pubsub`, `tracking` | Push messages and invalidations to Redis clients. The `notifier` feeds them from a watch |
 
-mod blocking;
-mod chunks;
-mod compile;
-mod cursors;
-mod delete_prefix;
 mod dispatcher;
 mod endpoints;
 mod errors;
-mod follower;
 mod keyspace;
-mod leases;
 mod local;
-mod merge;
 mod metering;
-mod pieces;
+mod notifier;
 mod pipeline;
-mod prefetch;
 mod pubsub;
-mod remote;
-mod request_ids;
-mod routes;
-pub mod script_cache;
-mod script_threads;
+mod scripts;
 mod serve;
+mod streaming;
 mod tracking;
-mod upload;
 mod watch;
 
-pub use chunks::ChunkStream;
-pub use delete_prefix::PrefixDeletion;
+pub use dispatcher::routes::{LocalMember, PeerHints, Routes};
 pub use dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
 pub use errors::{NO_QUORUM_HINT, no_leader, no_routes};
+pub use keyspace::delete_prefix::PrefixDeletion;
 pub use metering::metered;
 pub use pipeline::Pipeline;
+pub use pipeline::request_ids::MAX_RETRIED_PIPELINE_LEN;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
-pub use request_ids::MAX_RETRIED_PIPELINE_LEN;
-pub use routes::{LocalMember, PeerHints, Routes};
+pub use scripts::cache as script_cache;
+pub use streaming::chunks::ChunkStream;
+pub use streaming::upload::Put;
 pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
-pub use upload::Put;
 pub use watch::{WatchOptions, Watcher};
 
 use crate::access::Caller;
@@ -163,13 +159,13 @@ pub struct Router {
     limits: TransactionLimits,
     started: Instant,
     hints: PeerHints,
-    script_threads: script_threads::ScriptThreads,
-    leases: Mutex<leases::Leases>,
-    cursors: Mutex<cursors::Cursors>,
-    sessions: request_ids::Sessions,
+    script_threads: scripts::threads::ScriptThreads,
+    leases: Mutex<streaming::leases::Leases>,
+    cursors: Mutex<keyspace::cursors::Cursors>,
+    sessions: pipeline::request_ids::Sessions,
     pubsub: pubsub::PubSub,
     watches: watch::Watches,
-    follower: Arc<follower::Follower>,
+    follower: Arc<notifier::Follower>,
     tracking: Arc<tracking::Tracking>,
     forwards: AtomicU64,
     disk_waits: AtomicU64,
@@ -196,10 +192,10 @@ impl Router {
             max_value,
             limits,
             slow_operations: AtomicU64::new(0),
-            script_threads: script_threads::ScriptThreads::default(),
+            script_threads: scripts::threads::ScriptThreads::default(),
             leases: Mutex::default(),
             cursors: Mutex::default(),
-            sessions: request_ids::Sessions::new(process_id),
+            sessions: pipeline::request_ids::Sessions::new(process_id),
             pubsub: pubsub::PubSub::new(process_id),
             watches: watch::Watches::new(),
             follower: Arc::default(),

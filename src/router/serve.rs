@@ -1,12 +1,12 @@
 //! Serves the requests of other nodes' routers.
 
+use super::dispatcher::routes::address_of;
 use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
 use super::endpoints::{
     Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReadPiece, ReleasePins,
 };
 use super::errors::moved;
 use super::local::charge_response;
-use super::routes::address_of;
 use super::{Router, leadership};
 use crate::access::Role;
 use crate::error::{Error, ErrorCode, Result};

@@ -3,11 +3,11 @@
 //! A lane tries each member at most once per *cycle*, and backs off between cycles. It is discarded when its
 //! group makes progress.
 
+use super::routes::{Routes, address_of};
 use super::{Destination, REPLY_MARGIN};
 use crate::error::{Error, ErrorCode};
 use crate::replica::Leader;
 use crate::router::errors::{NO_QUORUM_HINT, moved, no_leader};
-use crate::router::routes::{Routes, address_of};
 use smallvec::SmallVec;
 use std::time::Duration;
 

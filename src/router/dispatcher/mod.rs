@@ -21,16 +21,17 @@
 
 mod gather;
 mod lane;
+pub(super) mod routes;
 mod wait;
 
 use self::gather::GatherState;
 use self::lane::{Choice, Lane};
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
-use super::routes::{Routes, address_of};
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Atomicity, Outcome, Request, Response, Stop, Transaction};
+use routes::{Routes, address_of};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

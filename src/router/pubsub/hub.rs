@@ -7,7 +7,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{Message, NOTIFICATION_CHANNELS, check_channel};
 use crate::limits::{Reservation, pools};
-use crate::router::follower::{Interest, Purpose};
+use crate::router::notifier::{Interest, Purpose};
 use crate::router::{INVALIDATION_CHANNEL, Router};
 use crate::system::scale_to_memory;
 use parking_lot::{Mutex, RwLock};

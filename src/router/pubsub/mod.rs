@@ -17,7 +17,8 @@ pub use hub::{Subscriber, Topic};
 pub use mailbox::{Delivery, Mailbox};
 
 use self::hub::{Hub, TopicQuery};
-use super::{Router, script_cache};
+use super::Router;
+use super::scripts::cache as script_cache;
 use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
 use crate::codec::Blob;

@@ -1,6 +1,6 @@
 //! Remembers which clients may have cached which keys, and tells them when those change.
 //!
-//! Changes arrive from the [follower](super::follower), some time after their commit, so a change can arrive after a
+//! Changes arrive from the [follower](super::notifier), some time after their commit, so a change can arrive after a
 //! read that has already seen it. Versions tell the two cases apart. A key is registered in three steps:
 //!
 //! 1. [`Tracker::expect`] registers it. From now on, the latest version that arrives is remembered.
@@ -14,7 +14,7 @@ mod tests;
 pub use inbox::{Inbox, Invalidation};
 
 use super::Router;
-use super::follower::{Interest, Purpose};
+use super::notifier::{Interest, Purpose};
 use crate::access::Caller;
 use crate::api::slots::split_database;
 use crate::codec::Blob;

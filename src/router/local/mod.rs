@@ -1,12 +1,14 @@
 //! Executes requests on this node's own replica.
 //!
 //! Reads run on a snapshot: on the calling thread if they are small, and otherwise on the blocking pool. Read-only
-//! scripts have [dedicated threads](super::script_threads). Everything else is submitted to the replica, which
+//! scripts have [dedicated threads](super::scripts::threads). Everything else is submitted to the replica, which
 //! evaluates it and commits its effects.
 
-use super::compile::needs_compiler;
+pub(super) mod prefetch;
+
 use super::dispatcher::result_size;
-use super::pieces::pin_snapshot;
+use super::scripts::compile::needs_compiler;
+use super::streaming::pieces::pin_snapshot;
 use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};

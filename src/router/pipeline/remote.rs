@@ -1,11 +1,11 @@
 //! Sends a request to another node without retrying.
 
-use super::Router;
-use super::dispatcher::AttemptResult;
-use super::endpoints::{Execute, ExecuteBlocking, ExecuteLarge, ExecuteRequest, ExecuteResponse};
 use crate::error::ErrorCode;
 use crate::kv::Transaction;
 use crate::limits::MAX_INLINE_ARGUMENTS;
+use crate::router::Router;
+use crate::router::dispatcher::AttemptResult;
+use crate::router::endpoints::{Execute, ExecuteBlocking, ExecuteLarge, ExecuteRequest, ExecuteResponse};
 use crate::rpc::CallError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,7 +15,7 @@ const MAX_SHARED_BYTES: usize = 4 << 20;
 
 impl Router {
     /// Executes `request` on the member at `address`.
-    pub(super) async fn execute_remotely(
+    pub(in crate::router) async fn execute_remotely(
         &self,
         address: &str,
         request: &ExecuteRequest,

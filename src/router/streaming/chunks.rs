@@ -4,14 +4,14 @@
 //! A download that cannot reserve memory is not rejected: it keeps only the piece that it is sending, and reads the
 //! chunk again for the next piece.
 
-use super::Router;
-use super::endpoints::{ReadChunk, ReadChunkRequest};
 use crate::access::{Caller, Tenant, printable};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::chunks::read_chunk;
 use crate::kv::{ChunkedValue, Pin};
 use crate::limits::{Reservation, blocking, pools};
+use crate::router::Router;
+use crate::router::endpoints::{ReadChunk, ReadChunkRequest};
 use crate::rpc::CallError;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -131,7 +131,7 @@ impl Router {
         }
     }
 
-    pub(super) async fn serve_chunk(&self, request: ReadChunkRequest) -> Result<Buffer> {
+    pub(in crate::router) async fn serve_chunk(&self, request: ReadChunkRequest) -> Result<Buffer> {
         let ReadChunkRequest { lease, tenant, mut value, number, range } = request;
         if range.is_empty() || range.end > CHUNK_SIZE {
             return Err(Error::new(ErrorCode::BadRequest, "the range is outside the chunk"));

@@ -3,8 +3,11 @@
 //! Groups reply at different times, and slots may migrate in between. Every reply therefore lists the slots that it
 //! covers, and the groups are queried again until every slot is covered exactly once.
 
+pub(super) mod cursors;
+pub(super) mod delete_prefix;
+mod merge;
+
 use super::dispatcher::REPLY_MARGIN;
-use super::merge::{Coverage, merge_pages};
 use super::{Options, Router};
 use crate::access::Caller;
 use crate::api::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
@@ -16,6 +19,7 @@ use crate::kv::{
 };
 use crate::limits::{Reservation, pools};
 use futures_util::{StreamExt as _, stream};
+use merge::{Coverage, merge_pages};
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};

@@ -4,9 +4,9 @@
 //! router therefore retries the writes that they depend on: blocking pops, scripts and `MULTI`. Other writes get no
 //! ID, because remembering a reply costs about as much as a small write.
 
-use super::Router;
 use crate::kv::Transaction;
 use crate::replica::Leader;
+use crate::router::Router;
 use parking_lot::Mutex;
 
 /// Pipelines longer than this get no request IDs, because each transaction would need its own session.
@@ -17,7 +17,7 @@ const MAX_BUSY_SESSIONS: u64 = 4096;
 
 /// A pool of numbered sessions. A session serves one transaction at a time and is then reused, so short-lived
 /// connections do not fill the groups' session tables.
-pub(super) struct Sessions {
+pub(in crate::router) struct Sessions {
     /// Unique to this process.
     prefix: u64,
     pool: Mutex<SessionPool>,
@@ -38,7 +38,7 @@ pub(super) struct RequestId<'a> {
 }
 
 impl Sessions {
-    pub(super) fn new(prefix: u64) -> Sessions {
+    pub(in crate::router) fn new(prefix: u64) -> Sessions {
         Sessions { prefix, pool: Mutex::default() }
     }
 

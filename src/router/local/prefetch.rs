@@ -4,10 +4,10 @@
 //! uncached key per disk round trip, and would delay all other requests meanwhile. Instead, a request starts the
 //! reads for all of its keys and yields, so that the reads of all connections are in flight together.
 
-use super::Router;
 use crate::kv::{Command, Keyspace, MAX_KEY_LEN, Request, StringCommand};
 use crate::limits::{blocking, pools};
 use crate::replica::Replica;
+use crate::router::Router;
 use crate::store::prefetch::Prefetch;
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -31,14 +31,19 @@ thread_local! {
 
 impl Router {
     /// Counts a request, and returns whether to call [`Router::prefetch`] for it.
-    pub(super) fn should_prefetch(&self) -> bool {
+    pub(in crate::router) fn should_prefetch(&self) -> bool {
         let requests = REQUESTS_SINCE_MISS.replace(REQUESTS_SINCE_MISS.get() + 1);
         (requests < REQUESTS_AFTER_MISS || requests.is_multiple_of(SAMPLE_INTERVAL))
             && Prefetch::is_supported()
     }
 
     /// Loads the keys of `request` into memory. Does not yield if they are there already.
-    pub(super) async fn prefetch(&self, replica: &Replica<Keyspace>, request: &Request, timeout: Duration) {
+    pub(in crate::router) async fn prefetch(
+        &self,
+        replica: &Replica<Keyspace>,
+        request: &Request,
+        timeout: Duration,
+    ) {
         // Snapshots pin storage, so none is held while yielding or waiting for a permit.
         let snapshot = || replica.stale_snapshot().ok().map(|(snapshot, _)| snapshot);
         let mut prefetch = Prefetch::new(keys_of(request));

@@ -4,10 +4,10 @@
 //! cluster view and on hints from earlier replies. Both may be stale, which costs an extra round trip but
 //! never affects correctness.
 
-use super::WorkerIdentity;
 use crate::api::{ClusterView, GroupView, MemberView};
 use crate::kv::Published;
 use crate::replica::Leader;
+use crate::router::WorkerIdentity;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -71,17 +71,17 @@ impl Hints {
 }
 
 impl PeerHints {
-    pub(super) fn record_silence(&self, index: u32, now: Duration) {
+    pub(in crate::router) fn record_silence(&self, index: u32, now: Duration) {
         self.0.write().silent.insert(index, now);
     }
 
-    pub(super) fn record_reply(&self, index: u32) {
+    pub(in crate::router) fn record_reply(&self, index: u32) {
         if self.0.read().silent.contains_key(&index) {
             self.0.write().silent.remove(&index);
         }
     }
 
-    pub(super) fn record_leader(&self, group: &GroupView, leader: u32) {
+    pub(in crate::router) fn record_leader(&self, group: &GroupView, leader: u32) {
         if self.0.read().leader(group) != Some(leader) {
             self.0.write().leaders.insert(group.group, LeaderHint { leader, overrides: group.leader });
         }
@@ -89,7 +89,7 @@ impl PeerHints {
 }
 
 /// A member to send a request to.
-pub(super) struct Candidate<'a> {
+pub(in crate::router) struct Candidate<'a> {
     pub member: &'a MemberView,
     pub is_silent: bool,
     /// Whether this node cannot reach the presumed leader, in which case the member should relay the request.
@@ -98,7 +98,7 @@ pub(super) struct Candidate<'a> {
 
 impl<'a> Routes<'a> {
     /// Returns the group that most likely owns `slot`. The local replica is more recent than the view.
-    pub(super) fn owner(&self, slot: u16) -> Option<u32> {
+    pub(in crate::router) fn owner(&self, slot: u16) -> Option<u32> {
         let exists = |group: &u32| self.view.group(*group).is_some_and(|group| !group.members.is_empty());
         let own_group = self.local.map(|local| local.identity.group);
         let new_owner = match self.local.and_then(|local| local.published) {
@@ -110,7 +110,7 @@ impl<'a> Routes<'a> {
     }
 
     /// Returns the groups that own slots. On a worker, there is at least one.
-    pub(super) fn groups_with_slots(&self) -> BTreeSet<u32> {
+    pub(in crate::router) fn groups_with_slots(&self) -> BTreeSet<u32> {
         let mut groups: BTreeSet<u32> = self.view.slots.ranges().iter().map(|range| range.group).collect();
         if let Some(local) = self.local
             && (groups.is_empty() || local.published.is_some_and(|own| !own.slots.ranges().is_empty()))
@@ -121,13 +121,18 @@ impl<'a> Routes<'a> {
     }
 
     /// Returns the local replica if it belongs to `group`.
-    pub(super) fn member_of(&self, group: u32) -> Option<LocalMember<'a>> {
+    pub(in crate::router) fn member_of(&self, group: u32) -> Option<LocalMember<'a>> {
         self.local.filter(|local| local.identity.group == group)
     }
 
     /// Returns the best member of `group` other than this node and those in `excluded`. In order of
     /// preference: the presumed leader, voters, learners, and members that recently failed to reply.
-    pub(super) fn next_member(&self, group: u32, excluded: &[u32], now: Duration) -> Option<Candidate<'a>> {
+    pub(in crate::router) fn next_member(
+        &self,
+        group: u32,
+        excluded: &[u32],
+        now: Duration,
+    ) -> Option<Candidate<'a>> {
         let (group, own) = (self.view.group(group)?, self.local.map(|local| local.identity.index));
         let hints = self.hints.0.read();
         let leader = hints.leader(group);
@@ -153,7 +158,7 @@ impl<'a> Routes<'a> {
 
 /// Returns the address of a member. A drained member is included, because it may remain the leader until it is
 /// removed.
-pub(super) fn address_of(view: &ClusterView, group: u32, index: u32) -> Option<&str> {
+pub(in crate::router) fn address_of(view: &ClusterView, group: u32, index: u32) -> Option<&str> {
     let group = view.group(group)?;
     let member = group.members.iter().chain(&group.drained).find(|member| member.index == index)?;
     Some(&member.address)

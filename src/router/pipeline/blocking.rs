@@ -1,12 +1,12 @@
 //! Drives the [`Dispatcher`] of a blocking command.
 
-use super::dispatcher::{Action, DispatchOptions, Dispatcher};
-use super::errors::unexpected_reply;
 use super::request_ids::RequestId;
-use super::{Options, Router};
 use crate::access::Caller;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{Command, Outcome, Reply, Transaction};
+use crate::router::dispatcher::{Action, DispatchOptions, Dispatcher};
+use crate::router::errors::unexpected_reply;
+use crate::router::{Options, Router};
 use futures_util::FutureExt as _;
 use std::pin::pin;
 

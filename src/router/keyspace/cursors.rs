@@ -12,12 +12,12 @@
 //! If neither frees enough memory, the new scan is rejected. A client that abandons scans thus evicts its own
 //! cursors, not those of other clients.
 
-use super::Router;
-use super::endpoints::{CursorRequest, LookUpCursor};
 use crate::access::{Caller, Tenant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::pools;
+use crate::router::Router;
+use crate::router::endpoints::{CursorRequest, LookUpCursor};
 use crate::rpc::CallError;
 use crate::system::random_u64;
 use std::collections::{BTreeSet, HashMap};
@@ -44,7 +44,7 @@ const USED: Connection = 0;
 
 /// The cursors that this node issued.
 #[derive(Debug, Default)]
-pub(super) struct Cursors {
+pub(in crate::router) struct Cursors {
     tables: HashMap<Tenant, CursorTable>,
     /// When expired cursors are next freed. Like all times in this module, it is measured from node startup.
     next_expiry: Duration,
@@ -220,7 +220,7 @@ impl Router {
     }
 
     /// Returns the key of a cursor that this node issued, for a scan that continues on another node.
-    pub(super) fn look_up_cursor(&self, request: &CursorRequest) -> Result<Blob> {
+    pub(in crate::router) fn look_up_cursor(&self, request: &CursorRequest) -> Result<Blob> {
         let after = self.cursors.lock().resume(request.tenant, request.cursor, self.now());
         after.map(Blob::from).ok_or_else(unknown_cursor)
     }

@@ -4,7 +4,6 @@
 //! write, so it follows leader changes and migrations, and a final command assembles the chunks into the value. An
 //! upload needs a few MiB of memory, and the body is read no faster than it is stored.
 
-use super::{Options, Router};
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::backoff::Backoff;
@@ -14,6 +13,7 @@ use crate::kv::{
     check_value_size,
 };
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
+use crate::router::{Options, Router};
 use crate::store::record::CHUNK_SIZE;
 use crate::system::random_u64;
 use bytes::Bytes;

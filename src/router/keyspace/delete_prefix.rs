@@ -3,13 +3,13 @@
 //! The keys are listed in byte order and deleted in batches, each of which is an ordinary transaction. The deletion
 //! therefore follows migrations, produces watch events and lets other writes through, but it is not atomic.
 
-use super::{Options, Router};
 use crate::access::Caller;
 use crate::api::{DeletedKeys, JsonBytes};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};
 use crate::limits::pools;
+use crate::router::{Options, Router};
 use std::time::{Duration, Instant};
 
 /// The number of keys that are listed per request, unless the caller sets a limit.

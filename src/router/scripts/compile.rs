@@ -1,12 +1,12 @@
 //! Compiles the scripts of a request before it is executed, so that neither the replica's thread nor a script thread
 //! waits for the compiler.
 
-use super::Router;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{CommandError, Keyspace, Request, Script, Transaction};
 use crate::limits::{blocking, pools};
 use crate::replica::Replica;
+use crate::router::Router;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const PIPELINE_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns whether `request` has a script that [`Router::compile_scripts`] would compile.
-pub(super) fn needs_compiler(request: &Request) -> bool {
+pub(in crate::router) fn needs_compiler(request: &Request) -> bool {
     let mut scripts = request.transactions.iter().flat_map(Transaction::scripts);
     scripts.any(|script| !script.is_compiled(request.caller.tenant()))
 }
@@ -55,7 +55,7 @@ impl Router {
 
     /// Compiles the scripts of at least the first transaction, and returns the number of transactions that are ready.
     /// A script that fails to compile is ready too: its error is reported when it is executed.
-    pub(super) async fn compile_scripts(
+    pub(in crate::router) async fn compile_scripts(
         &self,
         replica: &Replica<Keyspace>,
         Request { caller, transactions, .. }: &Request,

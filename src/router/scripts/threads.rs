@@ -15,13 +15,13 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// A fixed number of threads, which start on first use and end when the pool is dropped.
 #[derive(Default)]
-pub(super) struct ScriptThreads {
+pub(in crate::router) struct ScriptThreads {
     jobs: OnceLock<mpsc::Sender<Job>>,
 }
 
 impl ScriptThreads {
     /// Runs `work`, which must own a reservation from [`pools::SCRIPT_THREADS`]. It keeps running if the future is dropped.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(in crate::router) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {

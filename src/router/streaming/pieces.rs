@@ -1,13 +1,13 @@
 //! Reads the rest of a [streamed reply](StreamedReply), from this node's replica or from the node that returned it.
 
-use super::Router;
-use super::endpoints::{ReadPiece, ReadPieceRequest};
 use crate::access::Tenant;
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Key, Keyspace, Pin, PinLease, Reply, Response, Selection, Snapshot, StreamedReply};
 use crate::limits::{GaugeGuard, Reservation, blocking, pools};
 use crate::replica::{HeldSnapshot, Replica};
+use crate::router::Router;
+use crate::router::endpoints::{ReadPiece, ReadPieceRequest};
 use crate::rpc::CallError;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ struct Source {
 /// # Errors
 ///
 /// Fails if the replica has stopped.
-pub(super) fn pin_snapshot(
+pub(in crate::router) fn pin_snapshot(
     replica: &Replica<Keyspace>,
     snapshot: &Arc<Snapshot>,
     (tenant, share): (Tenant, Option<Reservation>),
@@ -66,7 +66,10 @@ impl Router {
         Ok(piece)
     }
 
-    pub(super) async fn serve_piece(&self, request: ReadPieceRequest) -> Result<(Reply, Selection)> {
+    pub(in crate::router) async fn serve_piece(
+        &self,
+        request: ReadPieceRequest,
+    ) -> Result<(Reply, Selection)> {
         let ReadPieceRequest { lease, tenant, key, selection } = request;
         let pins = self.leases.lock().renew(lease, self.now());
         let is_source =

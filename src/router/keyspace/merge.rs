@@ -16,7 +16,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    pub(super) fn add(&mut self, slots: &SlotSet, migrated_to: Option<u32>) -> Result<()> {
+    pub(in crate::router) fn add(&mut self, slots: &SlotSet, migrated_to: Option<u32>) -> Result<()> {
         if slots.validate().is_err() {
             return Err(Error::new(ErrorCode::Unreachable, "a group reported invalid slots"));
         }

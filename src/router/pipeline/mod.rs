@@ -3,6 +3,11 @@
 //! If this node leads the group that owns the keys, the transactions go straight to its replica. Routing is the
 //! exception: a [`Dispatcher`] is built only for what remains after that, and this module performs its attempts.
 
+mod blocking;
+mod remote;
+pub(super) mod request_ids;
+
+use super::dispatcher::routes::address_of;
 use super::dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
     REPLY_MARGIN, result_size,
@@ -10,8 +15,6 @@ use super::dispatcher::{
 use super::endpoints::ExecuteRequest;
 use super::errors::{moved, unexpected_reply};
 use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
-use super::request_ids::RequestId;
-use super::routes::address_of;
 use super::{Options, Router, metering};
 use crate::access::{Caller, Role};
 use crate::api::ClusterView;
@@ -19,6 +22,7 @@ use crate::error::{ErrorCode, Result};
 use crate::kv::{Outcome, Request, Response, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use futures_util::future::join_all;
+use request_ids::RequestId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

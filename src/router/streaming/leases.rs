@@ -4,9 +4,9 @@
 //! of a response under a *lease*. The forwarding node releases the lease when it drops the last of those pins. If
 //! it never does, the lease expires. Chunks can still be read afterwards, unless their value has been replaced.
 
-use super::Router;
-use super::endpoints::ReleasePins;
 use crate::kv::{Pin, PinLease, Response};
+use crate::router::Router;
+use crate::router::endpoints::ReleasePins;
 use crate::rpc;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const MAX_LEASED_VALUES: usize = 100_000;
 
 /// The leases that this node has granted.
 #[derive(Default)]
-pub(super) struct Leases {
+pub(in crate::router) struct Leases {
     /// IDs increase, so the first lease is the oldest.
     by_id: BTreeMap<u64, Granted>,
     next_id: u64,
@@ -56,13 +56,13 @@ impl Leases {
         Arc::clone(&lease.values)
     }
 
-    pub(super) fn release(&mut self, id: u64) {
+    pub(in crate::router) fn release(&mut self, id: u64) {
         if let Some(lease) = self.by_id.remove(&id) {
             self.values -= lease.values.len();
         }
     }
 
-    pub(super) fn expire(&mut self, now: Duration) {
+    pub(in crate::router) fn expire(&mut self, now: Duration) {
         self.by_id.retain(|_, lease| now < lease.expires);
         self.values = self.by_id.values().map(|lease| lease.values.len()).sum();
     }
@@ -83,14 +83,14 @@ impl Drop for HeldLease {
 impl Router {
     /// Keeps the pins of a response after it has been sent. Returns `None` if there are
     /// none.
-    pub(super) fn grant_lease(&self, response: &mut Response) -> Option<u64> {
+    pub(in crate::router) fn grant_lease(&self, response: &mut Response) -> Option<u64> {
         let mut values = Vec::new();
         response.for_each_pin(|pin, _| values.push(pin.clone()));
         (!values.is_empty()).then(|| self.leases.lock().grant(values, self.now()))
     }
 
     /// Ties the pins of a response from `address` to the lease `id`.
-    pub(super) fn adopt_lease(&self, address: &str, id: u64, response: &mut Response) {
+    pub(in crate::router) fn adopt_lease(&self, address: &str, id: u64, response: &mut Response) {
         let lease = PinLease { address: address.to_owned(), id };
         let held = Arc::new(HeldLease { client: self.client.clone(), lease: lease.clone() });
         response.for_each_pin(|pin, _| *pin = Pin { guard: Some(held.clone()), lease: Some(lease.clone()) });
