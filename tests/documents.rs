@@ -77,7 +77,7 @@ fn make_targets_exist() {
 
 #[test]
 fn operations_guide_lists_every_metric() {
-    let (source, guide) = (read("src/node/metrics.rs"), read("docs/operations/monitor.md"));
+    let (source, guide) = (read("src/node/monitoring/metrics.rs"), read("docs/operations/monitor.md"));
     let (source, _tests) = source.split_once("#[cfg(test)]").unwrap();
     // The encoder appends `_total` to the names of counters.
     let documented = names_after(&guide, "| `catstore_");

@@ -49,7 +49,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("leveldb_sys", &["store/leveldb"]),
     ("quick_cache", &["store/leveldb", "kv/script/compiler"]),
     ("tikv_jemallocator", &["main"]),
-    ("raft", &["store", "replica", "node/bootstrap"]),
+    ("raft", &["store", "replica", "node/storage/bootstrap"]),
     ("protobuf", &["store", "replica"]),
     ("actix_web", &["server/http", "server/listener"]),
     ("actix_http", &["server/http", "server/listener"]),
@@ -67,7 +67,7 @@ const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
 
 /// Modules that must be deterministic. Their callers provide time, I/O and randomness.
 const DETERMINISTIC: &[&str] =
-    &["cluster", "kv", "node/topology", "replica/machine", "replica/raft", "router/dispatcher"];
+    &["cluster", "kv", "node/storage/topology", "replica/machine", "replica/raft", "router/dispatcher"];
 
 /// Exceptions to [`DETERMINISTIC`]: tools that read from a running replica, and the code that enforces script time
 /// limits, which reads the clock only if it is configured to.

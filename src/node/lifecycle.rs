@@ -7,11 +7,12 @@
 //! Shutdown takes at most five seconds: transfer leadership, stop accepting connections, finish the accepted
 //! requests, and close the store.
 
-use super::address::host_of;
-use super::metrics::resident_bytes;
-use super::options::NodeOptions;
+use super::config::NodeOptions;
+use super::config::address::host_of;
+use super::monitoring::health;
+use super::monitoring::metrics::resident_bytes;
 use super::server::Server;
-use super::{Event, Node, health, spawn_thread};
+use super::{Event, Node, spawn_thread};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;

@@ -7,46 +7,38 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `lifecycle` | Startup, supervision and graceful shutdown |
-//! | `master`, `worker` | The two roles and their background threads |
+//! | `config` | Options, addresses, tokens and certificates |
+//! | `storage` | The data directory, and a replica that can be closed and reopened |
+//! | `peers` | The node-to-node protocol and its client, and registration with the masters |
+//! | `worker`, `master` | The two roles and their background threads |
+//! | `monitoring` | Health, metrics and reports |
 //! | `server` | Both roles in one process |
-//! | `store` | A replica that can be closed and reopened |
-//! | [`bootstrap`], `registration` | Initializing a data directory and joining the cluster |
-//! | `endpoints`, `peers`, `service` | The node-to-node protocol, its client and its server |
-//! | `admin`, `health`, [`metrics`], `reports` | Operations on the node and the cluster |
-//! | [`topology`] | The masters' state machine |
+//! | `service` | Serves the requests of other nodes and of operators |
+//! | `lifecycle` | Startup, supervision and graceful shutdown |
 
-pub mod address;
-mod admin;
-pub mod bootstrap;
-mod endpoints;
-mod failed_logins;
-mod health;
+mod config;
 mod lifecycle;
 mod master;
-pub mod metrics;
-mod options;
+mod monitoring;
 mod peers;
-mod registration;
-mod reports;
 mod server;
 mod service;
-mod store;
-mod tls;
-pub mod tokens;
-pub mod topology;
+mod storage;
 mod worker;
 
-pub use endpoints::{AdminRequest, AdminResponse, ReportKind};
-pub use failed_logins::FailedLogins;
-pub use lifecycle::{Exit, Listen, Listener, wait_until};
-pub use master::recovery::recover_topology;
-pub use metrics::Metrics;
-pub use options::{
+pub use config::tls::NodeTls;
+pub use config::tokens::{TokenFile, Tokens};
+pub use config::{
     ConfirmRecovery, MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, shell_quote,
 };
-pub use tls::NodeTls;
-pub use tokens::{TokenFile, Tokens};
+pub use config::{address, tokens};
+pub use lifecycle::{Exit, Listen, Listener, wait_until};
+pub use master::recovery::recover_topology;
+pub use monitoring::failed_logins::FailedLogins;
+pub use monitoring::metrics;
+pub use monitoring::metrics::Metrics;
+pub use peers::endpoints::{AdminRequest, AdminResponse, ReportKind};
+pub use storage::{bootstrap, topology};
 
 use crate::access::Caller;
 use crate::activity::Activity;
@@ -59,10 +51,10 @@ use crate::replica::{self, Replica, ReplicaStats};
 use crate::router::{self, Router, WorkerIdentity};
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
-use endpoints::Standing;
 use master::Master;
 use parking_lot::{Mutex, RwLock};
 use peers::Peers;
+use peers::endpoints::Standing;
 use serde::{Deserialize, Serialize};
 use server::Server;
 use std::borrow::Cow;
@@ -73,7 +65,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
-use store::{Lifecycle, Store};
+use storage::{Lifecycle, Store};
 use tokio::sync::watch;
 use worker::Worker;
 
@@ -448,7 +440,7 @@ impl Node {
     /// Succeeds if the node at `address` is healthy. Fails with [`ErrorCode::Unreachable`] if it does not respond within
     /// `timeout`. Blocks.
     pub fn probe(&self, address: &str, timeout: Duration) -> Result<()> {
-        self.peers.call::<endpoints::Ready>(address, &(), timeout)
+        self.peers.call::<peers::endpoints::Ready>(address, &(), timeout)
     }
 
     /// Returns the address of the member with this index in the node's own Raft group.
@@ -542,7 +534,7 @@ impl Node {
     ///
     /// Returns the cause, such as [`ErrorCode::Closed`], [`ErrorCode::NoQuorum`] or a storage failure.
     pub fn check_health(&self) -> Result<()> {
-        health::check(self)
+        monitoring::health::check(self)
     }
 
     /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.

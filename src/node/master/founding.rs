@@ -8,8 +8,9 @@
 use crate::api::ClusterView;
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::endpoints::{Identification, Standing};
-use crate::node::{Node, address};
+use crate::node::Node;
+use crate::node::config::address;
+use crate::node::peers::endpoints::{Identification, Standing};
 use crate::parallel::parallel_map;
 use crate::store::identity::NodeKind;
 use std::error::Error as _;

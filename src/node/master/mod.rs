@@ -11,10 +11,11 @@ pub mod recovery;
 pub mod requests;
 pub mod start;
 
-use super::options::shell_quote;
-use super::store::{Lifecycle, Store, has_current_state};
-use super::topology::TopologyMachine;
-use super::{Node, SOFTWARE_VERSION, address};
+use super::config::address;
+use super::config::shell_quote;
+use super::storage::topology::TopologyMachine;
+use super::storage::{Lifecycle, Store, has_current_state};
+use super::{Node, SOFTWARE_VERSION};
 use crate::api::{
     ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus,
 };

@@ -16,10 +16,11 @@ use crate::cluster::topology::{
 };
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
-use crate::node::registration::is_served_elsewhere;
-use crate::node::store::Handle;
-use crate::node::topology::TopologyMachine;
-use crate::node::{Node, address};
+use crate::node::Node;
+use crate::node::config::address;
+use crate::node::peers::registration::is_served_elsewhere;
+use crate::node::storage::Handle;
+use crate::node::storage::topology::TopologyMachine;
 use crate::replica::Leader;
 use crate::store::identity::NodeKind;
 use std::collections::BTreeMap;

@@ -5,10 +5,10 @@ use crate::cluster::founding::{Answer, Decision, DirectoryState, decide, members
 use crate::cluster::messages::RegisterRequest;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
-use crate::node::address::{self, host_of};
-use crate::node::bootstrap::{bootstrap_master, join_master};
-use crate::node::endpoints::Standing;
-use crate::node::registration::{Waiter, is_rejection, register, register_request, union};
+use crate::node::config::address::{self, host_of};
+use crate::node::peers::endpoints::Standing;
+use crate::node::peers::registration::{Waiter, is_rejection, register, register_request, union};
+use crate::node::storage::bootstrap::{bootstrap_master, join_master};
 use crate::parallel::parallel_map;
 use crate::stderr;
 use crate::store::data_dir::DataDir;

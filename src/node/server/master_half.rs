@@ -6,10 +6,11 @@
 use super::Server;
 use super::discovery::create_or_join;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::endpoints::Standing;
 use crate::node::master::start::serve;
-use crate::node::registration::is_rejection;
-use crate::node::{Event, Node, health};
+use crate::node::monitoring::health;
+use crate::node::peers::endpoints::Standing;
+use crate::node::peers::registration::is_rejection;
+use crate::node::{Event, Node};
 use crate::parallel::parallel_map;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;

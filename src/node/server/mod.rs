@@ -11,7 +11,7 @@ mod master_half;
 pub mod start;
 
 use super::Node;
-use super::options::ServerOptions;
+use super::config::ServerOptions;
 use crate::cluster::founding::{Announcement, DirectoryState};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::random_u64;

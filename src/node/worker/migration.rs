@@ -8,7 +8,7 @@ use crate::api::{ClusterView, MigrationPhase, MigrationProgress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration::{CHUNK_BYTES, Inputs, Migrator, MigratorAction, Step, read_chunk};
 use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};
-use crate::node::endpoints::{Migrate, MigrateRequest};
+use crate::node::peers::endpoints::{Migrate, MigrateRequest};
 use crate::node::{Node, not_leader_error, spawn_thread, starting_error};
 use crate::replica::{Leader, Replica, Snapshot};
 use parking_lot::Mutex;

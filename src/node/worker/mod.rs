@@ -9,10 +9,10 @@ pub mod migration;
 pub mod start;
 pub mod verify;
 
-use super::address::is_loopback;
-use super::bootstrap::promote_worker;
-use super::options::WorkerOptions;
-use super::store::{Lifecycle, Store, has_current_state};
+use super::config::WorkerOptions;
+use super::config::address::is_loopback;
+use super::storage::bootstrap::promote_worker;
+use super::storage::{Lifecycle, Store, has_current_state};
 use super::{Node, NodeStats, SOFTWARE_VERSION};
 use crate::api::{ClusterView, MigrationPhase, WorkerReport};
 use crate::cluster::membership::{desired_membership, raft_id};

@@ -10,11 +10,13 @@ use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
-use crate::node::address::check_same_scope;
-use crate::node::bootstrap::{bootstrap_worker, promote_worker, read_topology, save_topology};
-use crate::node::endpoints::Standing;
-use crate::node::options::WorkerOptions;
-use crate::node::registration::{check_not_a_copy, is_rejection, register, register_new, register_request};
+use crate::node::config::WorkerOptions;
+use crate::node::config::address::check_same_scope;
+use crate::node::peers::endpoints::Standing;
+use crate::node::peers::registration::{
+    check_not_a_copy, is_rejection, register, register_new, register_request,
+};
+use crate::node::storage::bootstrap::{bootstrap_worker, promote_worker, read_topology, save_topology};
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
 use crate::system::random_u64;

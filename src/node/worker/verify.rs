@@ -10,7 +10,7 @@ use crate::cluster::membership::raft_id;
 use crate::cluster::reports::outvoted_by;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, InternalCommand, Keyspace};
-use crate::node::endpoints::{self, DigestRequest, DigestResponse};
+use crate::node::peers::endpoints::{self, DigestRequest, DigestResponse};
 use crate::node::{Node, spawn_thread};
 use crate::replica::{Digest, Leader, Replica};
 use crate::stderr;

@@ -1,12 +1,5 @@
 //! Operations on a node or on the cluster, as opposed to data requests.
 
-use super::bootstrap::read_topology;
-use super::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
-use super::master::requests;
-use super::worker::{Worker, verify};
-use super::{
-    Node, NodeInfo, NodeRole, SOFTWARE_VERSION, health, lifecycle, metrics, not_leader_error, starting_error,
-};
 use crate::access::{Caller, Role};
 use crate::api::{BackupView, ClusterView, WorkerReport};
 use crate::backoff::Backoff;
@@ -15,6 +8,12 @@ use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::NotifyFlags;
 use crate::kv::dump::export;
 use crate::limits::blocking;
+use crate::node::master::requests;
+use crate::node::monitoring::{health, metrics};
+use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
+use crate::node::storage::bootstrap::read_topology;
+use crate::node::worker::{Worker, verify};
+use crate::node::{Node, NodeInfo, NodeRole, SOFTWARE_VERSION, lifecycle, not_leader_error, starting_error};
 use crate::replica::Leader;
 use crate::router::{DEFAULT_TIMEOUT, no_leader};
 use crate::rpc::{CallError, Json};

@@ -1,7 +1,5 @@
 //! Reports on the activity of the whole cluster. Any node collects them, without a master or a leader.
 
-use super::Node;
-use super::endpoints::{Report, ReportKind};
 use crate::access::Caller;
 use crate::activity::clients::ClientReport;
 use crate::activity::{slow_log, top};
@@ -9,6 +7,8 @@ use crate::api::{SlowLog, SlowRequest};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{blocking, pools};
+use crate::node::Node;
+use crate::node::peers::endpoints::{Report, ReportKind};
 use crate::router::DEFAULT_TIMEOUT;
 use crate::rpc::CallError;
 use futures_util::{StreamExt as _, stream};
@@ -76,7 +76,10 @@ impl Node {
 }
 
 /// Returns this node's part of a report.
-pub(super) async fn own_part(node: &Arc<Node>, (viewer, kind): (Caller, ReportKind)) -> Result<Blob> {
+pub(in crate::node) async fn own_part(
+    node: &Arc<Node>,
+    (viewer, kind): (Caller, ReportKind),
+) -> Result<Blob> {
     let node = Arc::clone(node);
     blocking(move || {
         let (activity, address) = (&node.activity, node.address());

@@ -176,7 +176,7 @@ fn syntax_error(detail: impl Into<String>) -> Error {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(in crate::node) mod tests {
     use super::*;
 
     pub fn token_file(text: &str) -> TokenFile {

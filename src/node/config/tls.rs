@@ -37,12 +37,12 @@ impl NodeTls {
     }
 
     /// Checks that other nodes would still accept the certificate for `host` after `days` days.
-    pub(super) fn check(&self, host: &str, days: u64) -> Result<()> {
+    pub(in crate::node) fn check(&self, host: &str, days: u64) -> Result<()> {
         self.verify(&self.certificate.get().0, host, Duration::from_secs(days * 86_400))
     }
 
     /// Returns when the certificate expires, in seconds since the Unix epoch.
-    pub(super) fn expiry(&self) -> Option<u64> {
+    pub(in crate::node) fn expiry(&self) -> Option<u64> {
         // rustls has no accessor for this, but its verifier reports it before it looks at anything else.
         let (never, name) = (UnixTime::since_unix_epoch(Duration::MAX), "localhost".try_into().ok()?);
         match self.authorities.verify_server_cert(&self.certificate.get().0[0], &[], &name, &[], never) {
@@ -54,7 +54,7 @@ impl NodeTls {
     }
 
     /// Returns the first DNS name in the certificate, unless it is a wildcard.
-    pub(super) fn first_name(&self) -> Option<String> {
+    pub(in crate::node) fn first_name(&self) -> Option<String> {
         let certificate = self.certificate.get();
         let parsed = webpki::EndEntityCert::try_from(&certificate.0[0]).ok()?;
         let name = parsed.valid_dns_names().next()?;
@@ -64,7 +64,7 @@ impl NodeTls {
     /// Reloads the certificate and the CA bundle. A new certificate is ignored if other nodes would reject it for
     /// `host`, or if it is about to expire and the current one is not. A new CA bundle is used only if the node's
     /// certificate can be verified against it.
-    pub(super) fn reload(&self, host: &str) {
+    pub(in crate::node) fn reload(&self, host: &str) {
         self.reload_certificate(host);
         self.authorities.reload_checked(|new| {
             // When all files are replaced together, the new certificate is rejected until its CA has been loaded.

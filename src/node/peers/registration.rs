@@ -1,10 +1,11 @@
 //! Registration with the master leader, and detection of copied data directories. All functions block.
 
 use super::endpoints::Identification;
-use super::{Node, NodeInfo, address};
 use crate::api::Location;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::config::address;
+use crate::node::{Node, NodeInfo};
 use crate::parallel::parallel_map;
 use crate::stderr;
 use crate::store::identity::{Identity, NodeKind};

@@ -3,13 +3,13 @@
 //! The request path only updates the plain counters in [`Metrics`] and the node's [`Statistics`]. Each scrape copies
 //! them, together with the replica's statistics, into a `Scrape`, which `prometheus-client` encodes.
 
-use super::{Node, NodeStats};
 use crate::activity::Statistics;
 use crate::api::Cause;
 use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::Latencies;
 use crate::limits::pools;
+use crate::node::{Node, NodeStats};
 use crate::store::disk::sync_latencies;
 use crate::store::identity::NodeKind;
 use prometheus_client::collector::Collector;
@@ -54,7 +54,7 @@ pub struct Metrics {
 }
 
 /// Returns the current metrics of `node`.
-pub(super) fn encode(node: &Arc<Node>) -> Result<String> {
+pub(in crate::node) fn encode(node: &Arc<Node>) -> Result<String> {
     Scrape::take(node).into_text()
 }
 

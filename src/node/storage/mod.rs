@@ -3,6 +3,9 @@
 //! Requests clone the current handle and hold no lock while they wait. A closed store keeps the lock on its
 //! data directory, so that no other node can start on it.
 
+pub mod bootstrap;
+pub mod topology;
+
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Replica, ReplicaOptions, ReplicaStats, StateMachine};
 use crate::store::data_dir::DataDir;

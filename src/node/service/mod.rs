@@ -1,15 +1,18 @@
 //! Serves the requests of other nodes.
 
-use super::endpoints::{
+mod admin;
+
+use super::master::requests;
+use super::monitoring::health;
+use super::monitoring::reports::own_part;
+use super::peers::endpoints::{
     Admin, Announce, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
     RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
     SnapshotChunkRequest, Standing,
 };
-use super::master::requests;
-use super::reports::own_part;
-use super::store::has_current_state;
+use super::storage::has_current_state;
 use super::worker::{migration, verify};
-use super::{Node, admin, health, server};
+use super::{Node, server};
 use crate::access::Role;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};

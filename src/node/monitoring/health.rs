@@ -10,9 +10,9 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use super::worker::awaits_slots;
-use super::{Node, spawn_thread};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::worker::awaits_slots;
+use crate::node::{Node, spawn_thread};
 use crate::replica::Leader;
 use crate::router::NO_QUORUM_HINT;
 use std::sync::Arc;

@@ -1,15 +1,19 @@
 //! Startup options of masters, workers and servers.
 
-use super::address::{self, is_loopback};
-use super::tls::NodeTls;
-use super::tokens::TokenFile;
+pub mod address;
+pub(super) mod tls;
+pub mod tokens;
+
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
+use address::is_loopback;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tls::NodeTls;
+use tokens::TokenFile;
 
 /// The options that masters and workers have in common.
 #[derive(Debug, Clone)]
@@ -226,11 +230,7 @@ mod tests {
     }
 
     fn options(host: &str, token: Option<&str>, insecure: bool) -> NodeOptions {
-        NodeOptions {
-            tokens: token.map(crate::node::tokens::tests::token_file),
-            insecure,
-            ..node(host, None)
-        }
+        NodeOptions { tokens: token.map(tokens::tests::token_file), insecure, ..node(host, None) }
     }
 
     #[test]

@@ -1,10 +1,9 @@
 //! Calls to other nodes, and the addresses of the other members of this node's Raft group.
 
-use super::endpoints::{
-    self, Announce, Identification, Identify, RaftAppend, RaftControl, RaftEnvelope, Recovery, Register,
-    RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
-};
-use super::options::NodeOptions;
+pub(super) mod endpoints;
+pub(super) mod registration;
+
+use super::config::NodeOptions;
 use crate::cluster::founding::Announcement;
 use crate::cluster::membership::index_of;
 use crate::cluster::messages::{
@@ -16,6 +15,10 @@ use crate::replica::PeerTransport;
 use crate::rpc::{self, Endpoint, Json, Observer};
 use crate::store::identity::NodeKind;
 use bytes::Bytes;
+use endpoints::{
+    Announce, Identification, Identify, RaftAppend, RaftControl, RaftEnvelope, Recovery, Register,
+    RegisterMaster, Row, SnapshotChunk, SnapshotChunkRequest,
+};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};

@@ -32,7 +32,7 @@ pub fn host_of(authority: &str) -> &str {
 }
 
 /// Fails if one of the two addresses is a loopback address and the other is not.
-pub(super) fn check_same_scope(worker: &str, master: &str) -> Result<()> {
+pub(in crate::node) fn check_same_scope(worker: &str, master: &str) -> Result<()> {
     let Some(master_is_local) = resolves_to_loopback(master) else { return Ok(()) };
     let worker_is_local = is_loopback(split(worker).0);
     if worker_is_local == master_is_local {
@@ -45,7 +45,7 @@ pub(super) fn check_same_scope(worker: &str, master: &str) -> Result<()> {
 }
 
 /// Returns whether `address` has an IP address. Blocks.
-pub(super) fn resolves(address: &str) -> bool {
+pub(in crate::node) fn resolves(address: &str) -> bool {
     resolves_to_loopback(address).is_some()
 }
 

@@ -1,6 +1,5 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
-use super::NodeInfo;
 use crate::access::Caller;
 use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest};
 use crate::cluster::founding::Announcement;
@@ -10,6 +9,7 @@ use crate::cluster::messages::{
 use crate::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
+use crate::node::NodeInfo;
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
 use crate::store::identity::NodeKind;
@@ -155,7 +155,7 @@ pub struct RelayedAdminRequest {
     pub request: AdminRequest,
 }
 
-/// An operation on a node or on the cluster. See [`Node::admin`](super::Node::admin).
+/// An operation on a node or on the cluster. See [`Node::admin`](crate::node::Node::admin).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// Describes a worker. For an administrator, this also reopens a closed store.
@@ -223,7 +223,7 @@ pub enum AdminResponse {
     PrettyJson(String),
     /// One line of text.
     Text(String),
-    /// Metrics with the content type [`CONTENT_TYPE`](super::metrics::CONTENT_TYPE).
+    /// Metrics with the content type [`CONTENT_TYPE`](crate::node::monitoring::metrics::CONTENT_TYPE).
     Metrics(String),
     /// Binary data.
     Bytes(Blob),
