@@ -1,7 +1,7 @@
 //! Follows the change feed on behalf of this node's Redis clients: it publishes keyspace notifications to the
 //! subscribers here, and invalidates client-side caches.
 //!
-//! The follower is one task, which exists only while a client holds an [`Interest`]. It flushes all caches whenever it
+//! The notifier is one task, which exists only while a client holds an [`Interest`]. It flushes all caches whenever it
 //! may have missed a change, and keeps doing so for as long as it may be missing some.
 
 use super::{Router, Watcher};
@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// How often an idle follower checks whether it is needed, and whether it is in contact with the groups.
+/// How often an idle notifier checks whether it is needed, and whether it is in contact with the groups.
 const TICK: Duration = Duration::from_millis(250);
 /// How long the groups may take to report the ends of their logs. Clients retry after about two seconds.
 const CUT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a client waits for the follower.
+/// How long a client waits for the notifier.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(1700);
 /// Caches are flushed once a group has been silent for this long, which is more than an election takes.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
@@ -25,9 +25,9 @@ const MAX_SILENCE: Duration = Duration::from_secs(4);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the follower shares with the clients.
+/// What the notifier shares with the clients.
 #[derive(Default)]
-pub(super) struct Follower {
+pub(super) struct Notifier {
     state: Mutex<State>,
     wake: Notify,
 }
@@ -37,7 +37,7 @@ struct State {
     /// The number of interests, by [`Purpose`].
     interests: [usize; 2],
     is_running: bool,
-    /// Each is dropped once the follower has delivered the changes that preceded it.
+    /// Each is dropped once the notifier has delivered the changes that preceded it.
     barriers: Vec<oneshot::Sender<()>>,
 }
 
@@ -49,8 +49,8 @@ pub(super) enum Purpose {
     Tracking,
 }
 
-/// Keeps the follower running.
-pub(super) struct Interest(Arc<Follower>, Purpose);
+/// Keeps the notifier running.
+pub(super) struct Interest(Arc<Notifier>, Purpose);
 
 impl Drop for Interest {
     fn drop(&mut self) {
@@ -58,7 +58,7 @@ impl Drop for Interest {
     }
 }
 
-impl Follower {
+impl Notifier {
     fn take_barriers(&self) -> Vec<oneshot::Sender<()>> {
         std::mem::take(&mut self.state.lock().barriers)
     }
@@ -74,29 +74,29 @@ impl Follower {
 }
 
 impl Router {
-    /// Starts the follower on this thread if necessary.
+    /// Starts the notifier on this thread if necessary.
     pub(super) fn register_interest(self: &Arc<Self>, purpose: Purpose) -> Interest {
-        let mut state = self.follower.state.lock();
+        let mut state = self.notifier.state.lock();
         state.interests[purpose as usize] += 1;
         if !std::mem::replace(&mut state.is_running, true) {
-            tokio::task::spawn_local(Arc::clone(self).run_follower());
+            tokio::task::spawn_local(Arc::clone(self).run_notifier());
         }
-        Interest(Arc::clone(&self.follower), purpose)
+        Interest(Arc::clone(&self.notifier), purpose)
     }
 
-    /// Waits until the follower has delivered all earlier changes, and so will deliver exactly the later ones. Gives up
+    /// Waits until the notifier has delivered all earlier changes, and so will deliver exactly the later ones. Gives up
     /// if a group is unavailable.
-    pub(super) async fn await_follower(&self) {
+    pub(super) async fn await_notifier(&self) {
         let (sender, passed) = oneshot::channel();
         {
-            let mut state = self.follower.state.lock();
+            let mut state = self.notifier.state.lock();
             if !state.is_running {
                 return;
             }
             state.barriers.retain(|barrier| !barrier.is_closed());
             state.barriers.push(sender);
         }
-        self.follower.wake.notify_one();
+        self.notifier.wake.notify_one();
         let _ = tokio::time::timeout(CLIENT_TIMEOUT, passed).await;
     }
 
@@ -105,16 +105,16 @@ impl Router {
     }
 
     fn needs_feed(&self) -> bool {
-        let [notifications, tracking] = self.follower.state.lock().interests;
+        let [notifications, tracking] = self.notifier.state.lock().interests;
         tracking > 0 || notifications > 0 && self.notify_flags().has_channels()
     }
 
-    async fn run_follower(self: Arc<Self>) {
-        while !self.follower.retire() && !self.host.is_stopping() {
-            let barriers = self.follower.take_barriers();
+    async fn run_notifier(self: Arc<Self>) {
+        while !self.notifier.retire() && !self.host.is_stopping() {
+            let barriers = self.notifier.take_barriers();
             if !self.needs_feed() {
                 drop(barriers);
-                let _ = tokio::time::timeout(TICK, self.follower.wake.notified()).await;
+                let _ = tokio::time::timeout(TICK, self.notifier.wake.notified()).await;
                 continue;
             }
             let started = self.watch_everything(CUT_TIMEOUT).await;
@@ -137,7 +137,7 @@ impl Router {
         while self.needs_feed() && syncing.as_ref().is_none_or(|(_, deadline)| Instant::now() < *deadline) {
             let mut events = Vec::new();
             if syncing.is_none() {
-                let barriers = self.follower.take_barriers();
+                let barriers = self.notifier.take_barriers();
                 // Trying would only hold up the other groups if one is out of reach.
                 if (must_sync || !barriers.is_empty())
                     && watcher.silence() < MAX_SILENCE
@@ -151,14 +151,14 @@ impl Router {
                 tokio::select! {
                     biased;
                     next = watcher.next() => events = next?,
-                    _ = tokio::time::timeout(TICK, self.follower.wake.notified()) => {}
+                    _ = tokio::time::timeout(TICK, self.notifier.wake.notified()) => {}
                 }
             }
             self.deliver_events(&events).await?;
             must_sync |= events.iter().any(|event| event.kind == EventKind::Cleared);
             if events.iter().any(|event| event.kind == EventKind::Synced) {
                 syncing = None;
-                self.follower.wake.notify_one();
+                self.notifier.wake.notify_one();
             }
             if watcher.silence() >= MAX_SILENCE && flushed_at.elapsed() >= FLUSH_INTERVAL {
                 self.tracking.flush();

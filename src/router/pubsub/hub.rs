@@ -305,7 +305,7 @@ impl Subscriber {
     pub async fn prepare(&mut self, router: &Arc<Router>, topic: Topic, name: &[u8]) {
         if self.interest.is_none() && topic.covers_notifications(name) {
             self.interest = Some(router.register_interest(Purpose::Notifications));
-            router.await_follower().await;
+            router.await_notifier().await;
         }
     }
 

@@ -300,7 +300,7 @@ impl Router {
             self.host.request_route_refresh();
             tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
         }
-        let _ = tokio::time::timeout_at(deadline.into(), self.await_follower()).await;
+        let _ = tokio::time::timeout_at(deadline.into(), self.await_notifier()).await;
     }
 
     /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.

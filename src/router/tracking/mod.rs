@@ -1,6 +1,6 @@
 //! Remembers which clients may have cached which keys, and tells them when those change.
 //!
-//! Changes arrive from the [follower](super::notifier), some time after their commit, so a change can arrive after a
+//! Changes arrive from the [notifier](super::notifier), some time after their commit, so a change can arrive after a
 //! read that has already seen it. Versions tell the two cases apart. A key is registered in three steps:
 //!
 //! 1. [`Tracker::expect`] registers it. From now on, the latest version that arrives is remembered.
@@ -239,7 +239,7 @@ impl Tracker {
     }
 
     /// Records the current version of a key, or that it could not be read. If the client `has_written` the key, a newer
-    /// version invalidates it without waiting for the follower.
+    /// version invalidates it without waiting for the notifier.
     pub fn confirm(&self, key: &Key, version: Option<u64>, has_written: bool) {
         let table = &mut *self.tracking.0.lock();
         let Some(registration) = table.keys.get_mut(&key[..]).and_then(|readers| readers.get_mut(&self.id))
@@ -267,7 +267,7 @@ impl Drop for Tracker {
 impl Router {
     /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
     pub async fn await_invalidations(&self) {
-        self.await_follower().await;
+        self.await_notifier().await;
     }
 
     /// Creates a tracker, which does nothing until it is [configured](Tracker::configure). It must be called within a
