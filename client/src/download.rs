@@ -15,7 +15,7 @@ use std::sync::mpsc::{channel, sync_channel};
 use std::thread;
 use ureq::http::Method;
 
-/// Size of the buffers passed to the writer. Data arrives from the network in small pieces, but file systems
+/// Size of the buffers passed to the writer. Data arrives from the network in small slices, but file systems
 /// handle large writes more efficiently.
 const BUFFER_SIZE: usize = 512 << 10;
 /// Maximum number of filled buffers waiting for the writer.

@@ -17,7 +17,9 @@
 //! # Terms
 //!
 //! - **Record**: the header row of a key, which holds its metadata and a value of up to 1 MiB.
-//! - **Chunk**: a row that holds a piece of a larger value.
+//! - **Chunk**: a row that holds part of a larger value.
+//! - **Piece**: as much of a streamed reply as is read at a time.
+//! - **Fragment**: as much of a value as a backup or an import carries at a time.
 //! - **Page**: a row that holds a node of the tree of a list, sorted set or stream.
 //! - **Batch**: the transactions that are evaluated into one log entry.
 //! - **Group clock**: the time in milliseconds that TTLs are measured in. It is stored in each entry.

@@ -153,7 +153,7 @@ impl ReadAhead {
         ServingGuard(Arc::clone(self))
     }
 
-    /// Allows the next piece of a body of unknown length to be read.
+    /// Allows the next slice of a body of unknown length to be read.
     pub fn allow_more_body(&self) {
         self.allow(BODY_STEP);
     }

@@ -11,8 +11,8 @@ use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::Piece;
-use crate::kv::dump::export::{Export, ExportPosition, ExportedPiece};
+use crate::kv::dump::Fragment;
+use crate::kv::dump::export::{Export, ExportPosition, ExportedFragment};
 use crate::kv::types::items::Element;
 use crate::store::record::CHUNK_SIZE;
 use crate::{codec, text};
@@ -41,11 +41,11 @@ pub trait Format {
     fn checkpoint(&self) -> Self::Checkpoint;
     /// Continues from `checkpoint`. The output has been cut back to the same point.
     fn roll_back(&mut self, checkpoint: Self::Checkpoint);
-    /// Writes the next piece of a value. `expires_at_ms` is on this machine's clock.
+    /// Writes the next fragment of a value. `expires_at_ms` is on this machine's clock.
     fn write(
         &mut self,
         out: &mut dyn Write,
-        piece: ExportedPiece,
+        fragment: ExportedFragment,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()>;
     /// Completes the file.
@@ -287,21 +287,22 @@ impl Backup<'_> {
             let mut next = Some(ExportPosition::start([&database_prefix(database), self.prefix].concat()));
             while let Some(position) = next {
                 let export = self.fetch(snapshot, &position)?;
-                for piece in export.pieces {
-                    let is_live = piece.expires.is_none_or(|at| at > snapshot.clock);
+                for fragment in export.fragments {
+                    let is_live = fragment.expires.is_none_or(|at| at > snapshot.clock);
                     let is_selected =
-                        self.database.is_none_or(|only| only == split_database(&piece.info.key).0);
-                    if is_live && is_selected && slots.contains(slot(&piece.info.key)) {
-                        let size = piece.piece.size() as u64;
+                        self.database.is_none_or(|only| only == split_database(&fragment.info.key).0);
+                    if is_live && is_selected && slots.contains(slot(&fragment.info.key)) {
+                        let size = fragment.fragment.size() as u64;
                         bar.inc(size);
-                        check.add(&piece)?;
+                        check.add(&fragment)?;
                         to.totals = Totals {
-                            keys: to.totals.keys + u64::from(piece.is_last),
+                            keys: to.totals.keys + u64::from(fragment.is_last),
                             bytes: to.totals.bytes + size,
                         };
-                        let expires_at_ms = piece.expires.map(|at| now.saturating_add(at - snapshot.clock));
+                        let expires_at_ms =
+                            fragment.expires.map(|at| now.saturating_add(at - snapshot.clock));
                         to.format
-                            .write(&mut to.out, piece, expires_at_ms)
+                            .write(&mut to.out, fragment, expires_at_ms)
                             .map_err(|error| self.write_error(error))?;
                     }
                 }
@@ -328,7 +329,7 @@ fn is_transient(error: &Error) -> bool {
     error.is_transient() || error.code() == ErrorCode::NotFound
 }
 
-/// Checks that the pieces of a value add up to it.
+/// Checks that the fragments of a value add up to it.
 #[derive(Default)]
 struct ValueCheck {
     /// The number of bytes or elements so far.
@@ -337,21 +338,23 @@ struct ValueCheck {
 }
 
 impl ValueCheck {
-    fn add(&mut self, piece: &ExportedPiece) -> Result<()> {
-        match &piece.piece {
-            Piece::Bytes(bytes) => {
+    fn add(&mut self, fragment: &ExportedFragment) -> Result<()> {
+        match &fragment.fragment {
+            Fragment::Bytes(bytes) => {
                 self.length += bytes.len() as u64;
                 self.crc.update(bytes);
             }
-            Piece::Items(items) => {
+            Fragment::Items(items) => {
                 self.length += items.iter().filter(|Element(item)| item.is_element()).count() as u64
             }
         }
-        if piece.is_last {
+        if fragment.is_last {
             let ValueCheck { length, crc } = std::mem::take(self);
-            if length != piece.length || piece.checksum.is_some_and(|checksum| checksum != crc.finalize()) {
+            if length != fragment.length
+                || fragment.checksum.is_some_and(|checksum| checksum != crc.finalize())
+            {
                 let detail =
-                    format!("the value of {} is incomplete or corrupt", text::escape(&piece.info.key));
+                    format!("the value of {} is incomplete or corrupt", text::escape(&fragment.info.key));
                 return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
             }
         }
@@ -387,11 +390,11 @@ impl Format for Archive {
     fn write(
         &mut self,
         out: &mut dyn Write,
-        piece: ExportedPiece,
+        fragment: ExportedFragment,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()> {
-        let (mut archive, is_last) = (ArchiveWriter { writer: out, index: self.index }, piece.is_last);
-        self.value.write(piece, expires_at_ms, &mut archive)?;
+        let (mut archive, is_last) = (ArchiveWriter { writer: out, index: self.index }, fragment.is_last);
+        self.value.write(fragment, expires_at_ms, &mut archive)?;
         self.index = archive.index;
         if is_last {
             self.value = ValueWriter::default();
@@ -404,10 +407,10 @@ impl Format for Archive {
     }
 }
 
-/// Writes the pieces of one value to an archive.
+/// Writes the fragments of one value to an archive.
 #[derive(Default)]
 struct ValueWriter {
-    pieces: u64,
+    fragments: u64,
     /// A string whose checksum is not known in advance. The archive needs the checksum before the value.
     held: Option<(SpooledTempFile, crc32fast::Hasher)>,
 }
@@ -415,11 +418,11 @@ struct ValueWriter {
 impl ValueWriter {
     fn write(
         &mut self,
-        exported: ExportedPiece,
+        exported: ExportedFragment,
         expires_at_ms: Option<u64>,
         archive: &mut ArchiveWriter<impl Write>,
     ) -> io::Result<()> {
-        let ExportedPiece { info, version, modified, length, checksum, piece, is_last, .. } = exported;
+        let ExportedFragment { info, version, modified, length, checksum, fragment, is_last, .. } = exported;
         let entry = ArchiveEntry {
             key: info.key,
             content_type: info.content_type,
@@ -429,20 +432,20 @@ impl ValueWriter {
             part: None,
             is_block_string: info.is_block_string,
         };
-        self.pieces += 1;
-        let bytes = match piece {
-            Piece::Bytes(bytes) => bytes,
-            Piece::Items(items) => {
+        self.fragments += 1;
+        let bytes = match fragment {
+            Fragment::Bytes(bytes) => bytes,
+            Fragment::Items(items) => {
                 let items = items.into_iter().map(|Element(item)| item).collect();
                 let page = CollectionPage { key_type: info.key_type, version, length, items, cursor: None };
                 let json = serde_json::to_vec(&page)?;
-                let (size, part) = (json.len() as u64, Some(PartNumber { number: self.pieces, is_last }));
+                let (size, part) = (json.len() as u64, Some(PartNumber { number: self.fragments, is_last }));
                 archive.begin_entry(&ArchiveEntry { size, part, ..entry }, crc32fast::hash(&json))?;
                 return archive.write_all(&json).and_then(|()| archive.end_entry(size));
             }
         };
         if let Some(checksum) = checksum {
-            if self.pieces == 1 {
+            if self.fragments == 1 {
                 archive.begin_entry(&entry, checksum)?;
             }
             archive.write_all(&bytes)?;

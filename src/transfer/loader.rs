@@ -16,7 +16,7 @@ use crate::clock::wall_clock_ms;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
-use crate::kv::dump::{KeyInfo, Piece};
+use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::types::items::{Element, MAX_ENTRY_FIELDS};
 use crate::kv::{Expiry, glob};
 use crate::store::record::CHUNK_SIZE;
@@ -68,7 +68,7 @@ pub struct Incoming {
     weight: usize,
     /// The staging key, once it has been created.
     staging: Option<Vec<u8>>,
-    /// Once this is set, further pieces are ignored.
+    /// Once this is set, further fragments are ignored.
     omission: Option<Omission>,
     rejects_repeats: bool,
 }
@@ -162,11 +162,11 @@ impl<'a> Loader<'a> {
         })
     }
 
-    /// Adds the next piece to a value.
-    pub fn write(&mut self, value: &mut Incoming, piece: Piece) -> Result<()> {
-        let items = match piece {
-            Piece::Bytes(bytes) => return value.string.write_all(&bytes).map_err(spool_error),
-            Piece::Items(items) => items,
+    /// Adds the next fragment to a value.
+    pub fn write(&mut self, value: &mut Incoming, fragment: Fragment) -> Result<()> {
+        let items = match fragment {
+            Fragment::Bytes(bytes) => return value.string.write_all(&bytes).map_err(spool_error),
+            Fragment::Items(items) => items,
         };
         for Element(item) in items {
             if value.weight >= LOAD_WEIGHT {
@@ -188,7 +188,7 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    /// Replaces the key of `value` with the pieces that were added.
+    /// Replaces the key of `value` with the fragments that were added.
     pub fn finish(&mut self, mut value: Incoming, expires_at_ms: Option<u64>) -> Result<()> {
         if value.info.key_type == KeyType::String && value.omission.is_none() {
             self.write_string(&mut value)?;

@@ -1,6 +1,6 @@
 //! Moves data into and out of a cluster. This code runs in the CLI.
 //!
-//! Keys travel as one logical stream, a [`crate::kv::dump::KeyInfo`] followed by [`crate::kv::dump::Piece`]s, between
+//! Keys travel as one logical stream, a [`crate::kv::dump::KeyInfo`] followed by [`crate::kv::dump::Fragment`]s, between
 //! these sources and sinks:
 //!
 //! | Command | Source | Sink |

@@ -5,8 +5,8 @@ use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use crate::api::slots::{DATABASE_COUNT, split_database};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::export::ExportedPiece;
-use crate::kv::dump::{KeyInfo, Piece};
+use crate::kv::dump::export::ExportedFragment;
+use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::rdb::{self, DecodeError, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
 use crate::kv::types::items::Element;
 use crate::text;
@@ -127,7 +127,7 @@ fn copy_value(
     };
     let (mut value, mut omitted) = (None, Vec::new());
     let read = file.read_value::<Error>(header, spool, &mut |part| {
-        let piece = match (part, &key) {
+        let fragment = match (part, &key) {
             (_, Err(_)) => None,
             (Part::Begin(key_type), Ok(key)) => {
                 // Redis can modify any string in place.
@@ -139,8 +139,8 @@ fn copy_value(
                 }));
                 None
             }
-            (Part::Bytes(bytes), _) => Some(Piece::Bytes(bytes.into())),
-            (Part::Item(item), _) => Some(Piece::Items(vec![Element(item)])),
+            (Part::Bytes(bytes), _) => Some(Fragment::Bytes(bytes.into())),
+            (Part::Item(item), _) => Some(Fragment::Items(vec![Element(item)])),
             (Part::Unsupported(reason), _) => {
                 key = Err(reason);
                 None
@@ -150,8 +150,8 @@ fn copy_value(
                 None
             }
         };
-        match (&mut loader, &mut value, piece) {
-            (Some(loader), Some(value), Some(piece)) => loader.write(value, piece),
+        match (&mut loader, &mut value, fragment) {
+            (Some(loader), Some(value), Some(fragment)) => loader.write(value, fragment),
             _ => Ok(()),
         }
     });
@@ -200,10 +200,10 @@ impl Format for RdbFile {
     fn write(
         &mut self,
         out: &mut dyn Write,
-        piece: ExportedPiece,
+        fragment: ExportedFragment,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()> {
-        let ExportedPiece { info, length, piece, is_last, .. } = piece;
+        let ExportedFragment { info, length, fragment, is_last, .. } = fragment;
         let writer = match &mut self.writer {
             Some(writer) => writer,
             absent => absent.insert(FileWriter::new(out)?),
@@ -213,9 +213,9 @@ impl Format for RdbFile {
             self.encoder.begin(&mut writer.through(out), info.key_type, length)?;
         }
         let (out, now) = (&mut writer.through(out), wall_clock_ms());
-        match piece {
-            Piece::Bytes(bytes) => out.write_all(&bytes),
-            Piece::Items(items) => {
+        match fragment {
+            Fragment::Bytes(bytes) => out.write_all(&bytes),
+            Fragment::Items(items) => {
                 items.into_iter().try_for_each(|Element(item)| self.encoder.push(out, item, now))
             }
         }

@@ -7,7 +7,7 @@ use crate::api::{CollectionPage, KeyType};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, Result};
-use crate::kv::dump::{KeyInfo, Piece};
+use crate::kv::dump::{Fragment, KeyInfo};
 use crate::store::record::CHUNK_SIZE;
 use crate::text;
 use std::io::{self, Read};
@@ -77,7 +77,7 @@ pub fn verify(archive: ArchiveReader<'_>, options: &RestoreOptions<'_>) -> Resul
             restored.selected += 1;
             restored.expired += u64::from(is_expired(entry));
         }
-        read_pieces(entry, value, |_, _| Ok(()))
+        read_fragments(entry, value, |_, _| Ok(()))
     })?;
     Ok(Restored { index, ..restored })
 }
@@ -110,12 +110,12 @@ pub fn restore(
             incoming.take().into_iter().for_each(|value| loader.abandon(value));
             return skip(entry, value);
         }
-        read_pieces(entry, value, |key_type, piece| {
+        read_fragments(entry, value, |key_type, fragment| {
             // If the clock steps back, the later parts of a key that had expired must not replace it.
             if incoming.is_none() && entry.part.is_none_or(|part| part.number == 1) {
                 incoming = Some(Incoming::new(key_info(entry, key_type, options.into)));
             }
-            incoming.as_mut().map_or(Ok(()), |value| loader.write(value, piece))
+            incoming.as_mut().map_or(Ok(()), |value| loader.write(value, fragment))
         })?;
         if let Some(value) = incoming.take_if(|_| entry.completes_key()) {
             loader.finish(value, entry.expires_at_ms)?;
@@ -165,12 +165,12 @@ fn key_info(entry: &ArchiveEntry, key_type: KeyType, into: &[u8]) -> KeyInfo {
     }
 }
 
-/// Passes the value of an entry to `visit` in at least one piece, and verifies it. The pieces of a string come before
+/// Passes the value of an entry to `visit` in at least one fragment, and verifies it. The fragments of a string come before
 /// its verification.
-fn read_pieces(
+fn read_fragments(
     entry: &ArchiveEntry,
     value: &mut EntryReader<'_>,
-    mut visit: impl FnMut(KeyType, Piece) -> Result<()>,
+    mut visit: impl FnMut(KeyType, Fragment) -> Result<()>,
 ) -> Result<()> {
     if entry.part.is_some() {
         let mut json = Vec::new();
@@ -180,12 +180,12 @@ fn read_pieces(
         let page = page.filter(|page| page.key_type != KeyType::String).ok_or_else(|| {
             archive::corrupt_archive(&format!("part of {} is malformed", text::escape(&entry.key)))
         })?;
-        return visit(page.key_type, Piece::items(page.items));
+        return visit(page.key_type, Fragment::items(page.items));
     }
     loop {
         let mut bytes = Vec::with_capacity(entry.size.min(CHUNK_SIZE as u64) as usize);
         let count = value.take(CHUNK_SIZE as u64).read_to_end(&mut bytes).map_err(read_error)?;
-        visit(KeyType::String, Piece::Bytes(bytes.into()))?;
+        visit(KeyType::String, Fragment::Bytes(bytes.into()))?;
         if count < CHUNK_SIZE {
             return value.verify(entry);
         }

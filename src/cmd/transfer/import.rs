@@ -10,7 +10,7 @@ use crate::clock::wall_clock_ms;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::{KeyInfo, Piece};
+use crate::kv::dump::{Fragment, KeyInfo};
 use crate::text;
 use crate::transfer::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use crate::transfer::rdb;
@@ -249,8 +249,8 @@ impl Import<'_> {
             quota.charge(count).map_err(|reason| Error::new(ErrorCode::Io, reason))?;
             names.retain(|name| self.check_name(name));
             for names in names.chunks(2 * SCAN_KEYS) {
-                for name in source.read_many(names, |name, key_type, piece, expiry| {
-                    self.store(name, key_type, piece, expiry)
+                for name in source.read_many(names, |name, key_type, fragment, expiry| {
+                    self.store(name, key_type, fragment, expiry)
                 })? {
                     self.copy_large(source, &name)?;
                 }
@@ -305,9 +305,9 @@ impl Import<'_> {
         (Incoming::new(info), Digest::new(key_type))
     }
 
-    fn add(&mut self, (value, digest): &mut (Incoming, Digest), piece: Piece) -> Result<()> {
-        digest.extend(&piece);
-        self.loader.as_mut().map_or(Ok(()), |loader| loader.write(value, piece))
+    fn add(&mut self, (value, digest): &mut (Incoming, Digest), fragment: Fragment) -> Result<()> {
+        digest.extend(&fragment);
+        self.loader.as_mut().map_or(Ok(()), |loader| loader.write(value, fragment))
     }
 
     fn finish(
@@ -322,10 +322,16 @@ impl Import<'_> {
         self.loader.as_mut().map_or(Ok(()), |loader| loader.finish(value, expires_at_ms))
     }
 
-    /// Copies a key whose whole value is `piece`.
-    fn store(&mut self, name: &[u8], key_type: KeyType, piece: Piece, expiry: Option<Expiry>) -> Result<()> {
+    /// Copies a key whose whole value is `fragment`.
+    fn store(
+        &mut self,
+        name: &[u8],
+        key_type: KeyType,
+        fragment: Fragment,
+        expiry: Option<Expiry>,
+    ) -> Result<()> {
         let mut copy = self.begin(name, key_type);
-        self.add(&mut copy, piece)?;
+        self.add(&mut copy, fragment)?;
         self.finish(name, copy, expiry)
     }
 
@@ -352,13 +358,13 @@ impl Import<'_> {
         let key_type = source.key_type(name)?;
         if key_type == KeyType::String {
             let (value, expiry) = (source.read_string(name)?, source.expiry(name)?);
-            return Ok(self.store(name, key_type, Piece::Bytes(value.into()), expiry)?);
+            return Ok(self.store(name, key_type, Fragment::Bytes(value.into()), expiry)?);
         }
         let (mut copy, mut count) = (self.begin(name, key_type), 0);
         let read = source.read_collection(name, key_type, &mut |items| {
             count += items.len();
             self.bar.set_message(format!("{}: {count} elements", text::escape(&name[..name.len().min(24)])));
-            self.add(&mut copy, Piece::items(items))
+            self.add(&mut copy, Fragment::items(items))
         });
         self.bar.set_message("");
         // A key without elements did not exist when they were read.

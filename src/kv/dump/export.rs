@@ -4,7 +4,7 @@
 //! within a group. The only cost of a slow or abandoned backup is the disk space of values that are replaced in the
 //! meantime.
 
-use super::{KeyInfo, Piece};
+use super::{Fragment, KeyInfo};
 use crate::access::printable;
 use crate::api::BackupView;
 use crate::api::slots::slot;
@@ -25,8 +25,8 @@ use std::ops::ControlFlow;
 /// A call to [`read`] stops after examining this many keys or collecting this many bytes.
 const BATCH_KEYS: usize = 1024;
 const BATCH_BYTES: usize = 256 << 10;
-/// The maximum number of items in a piece.
-const PIECE_ITEMS: usize = 10_000;
+/// The maximum number of items in a fragment.
+const FRAGMENT_ITEMS: usize = 10_000;
 
 /// The keys that an export has yet to return.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -38,8 +38,8 @@ pub struct ExportPosition {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct WithinValue {
-    /// The number of pieces that have been returned.
-    pieces: u32,
+    /// The number of fragments that have been returned.
+    fragments: u32,
     /// The cursor of a collection.
     cursor: Option<String>,
 }
@@ -51,9 +51,9 @@ impl ExportPosition {
     }
 }
 
-/// A piece, and the key that it belongs to.
+/// A fragment, and the key that it belongs to.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct ExportedPiece {
+pub struct ExportedFragment {
     pub info: KeyInfo,
     pub version: u64,
     /// The time of the last write, in milliseconds since the Unix epoch.
@@ -64,15 +64,15 @@ pub struct ExportedPiece {
     pub length: u64,
     /// The CRC-32 of the whole value, unless it is a block string or a collection.
     pub checksum: Option<u32>,
-    pub piece: Piece,
-    /// Whether this piece completes the value.
+    pub fragment: Fragment,
+    /// Whether this fragment completes the value.
     pub is_last: bool,
 }
 
 /// The result of a call to [`read`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Export {
-    pub pieces: Vec<ExportedPiece>,
+    pub fragments: Vec<ExportedFragment>,
     /// The position to pass to the next call, or `None` if the export is complete.
     pub next: Option<ExportPosition>,
 }
@@ -96,7 +96,7 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
     Ok(BackupView { node: String::new(), id, slots, clock: replica.clock(), bytes })
 }
 
-/// Returns the next pieces of backup `id`. Takes an encoded [`ExportPosition`] and returns an encoded [`Export`].
+/// Returns the next fragments of backup `id`. Takes an encoded [`ExportPosition`] and returns an encoded [`Export`].
 /// This is a blocking call.
 ///
 /// # Errors
@@ -133,10 +133,10 @@ fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
                     return Ok(ControlFlow::Break(()));
                 }
                 if !is_done {
-                    let (piece, is_last) = read_piece(snapshot, key, (row, stored), &meta, &mut within)
+                    let (fragment, is_last) = read_fragment(snapshot, key, (row, stored), &meta, &mut within)
                         .map_err(|error| error.context(&format!("cannot back up {}", printable(key))))?;
-                    bytes += key.len() + piece.size();
-                    export.pieces.push(describe(key, &meta, piece, is_last));
+                    bytes += key.len() + fragment.size();
+                    export.fragments.push(describe(key, &meta, fragment, is_last));
                     is_done = is_last;
                 }
                 if is_done {
@@ -149,20 +149,20 @@ fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
     Ok(export)
 }
 
-/// Returns the piece at `within`, which is advanced, and whether it is the last one.
-fn read_piece(
+/// Returns the fragment at `within`, which is advanced, and whether it is the last one.
+fn read_fragment(
     snapshot: &Snapshot,
     key: &[u8],
     record: (&[u8], &[u8]),
     meta: &Meta,
     within: &mut WithinValue,
-) -> Result<(Piece, bool)> {
-    let number = within.pieces;
-    within.pieces = number.saturating_add(1);
+) -> Result<(Fragment, bool)> {
+    let number = within.fragments;
+    within.fragments = number.saturating_add(1);
     let value_of = |(row, stored)| {
         let resolved = resolve_row(&*snapshot.view, &*snapshot.state, row, stored)?;
         Record::decode_unverified(resolved.into_owned())
-            .map(|record| Piece::Bytes(record.into_value().into()))
+            .map(|record| Fragment::Bytes(record.into_value().into()))
     };
     let missing = || Error::new(ErrorCode::BadRequest, "the position is not within the value");
     let stored_key = || Key::from_stored(key.to_vec().into());
@@ -171,17 +171,17 @@ fn read_piece(
         (ValueType::String, Some(layout)) => {
             let row = keys::chunk(slot(key), layout.upload, number);
             let stored = snapshot.view.get(&row)?.ok_or_else(missing)?;
-            let end = u64::from(within.pieces) * u64::from(layout.chunk_size);
+            let end = u64::from(within.fragments) * u64::from(layout.chunk_size);
             Ok((value_of((&row, &stored))?, end >= meta.size))
         }
         (ValueType::BlockString, _) => {
-            let [start, end] =
-                [number, within.pieces].map(|pieces| meta.size.min(u64::from(pieces) * CHUNK_SIZE as u64));
+            let [start, end] = [number, within.fragments]
+                .map(|fragments| meta.size.min(u64::from(fragments) * CHUNK_SIZE as u64));
             let key = stored_key()?;
             let bytes = inspect(snapshot, |txn| {
                 txn.lookup(&key).and_then(|entry| txn.read_range(&entry, start..end))
             })?;
-            Ok((Piece::Bytes(bytes), end == meta.size))
+            Ok((Fragment::Bytes(bytes), end == meta.size))
         }
         (
             ValueType::Hash | ValueType::List | ValueType::Set | ValueType::SortedSet | ValueType::Stream,
@@ -190,31 +190,31 @@ fn read_piece(
             let query = PageQuery {
                 key: stored_key()?,
                 cursor: within.cursor.take(),
-                limit: PIECE_ITEMS,
+                limit: FRAGMENT_ITEMS,
                 with_state: true,
             };
             let page = inspect(snapshot, |txn| query.read(txn))?.ok_or_else(missing)?;
             within.cursor = page.cursor;
-            Ok((Piece::items(page.items), within.cursor.is_none()))
+            Ok((Fragment::items(page.items), within.cursor.is_none()))
         }
     }
 }
 
-fn describe(key: &[u8], meta: &Meta, piece: Piece, is_last: bool) -> ExportedPiece {
+fn describe(key: &[u8], meta: &Meta, fragment: Fragment, is_last: bool) -> ExportedFragment {
     let info = KeyInfo {
         key: key.to_vec(),
         key_type: key_type(meta.value_type),
         content_type: meta.content_type.clone(),
         is_block_string: meta.value_type == ValueType::BlockString,
     };
-    ExportedPiece {
+    ExportedFragment {
         info,
         version: meta.version,
         modified: meta.modified,
         expires: meta.expires,
         length: meta.collection.map_or(meta.size, |collection| collection.length),
         checksum: meta.collection.is_none().then_some(meta.checksum),
-        piece,
+        fragment,
         is_last,
     }
 }

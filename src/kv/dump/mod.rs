@@ -1,6 +1,6 @@
 //! The logical form of keys, in which data enters and leaves a cluster. It does not depend on how rows are stored.
 //!
-//! A value of any type and size is a sequence of [`Piece`]s of bounded size. [`export`] reads pieces from a snapshot,
+//! A value of any type and size is a sequence of [`Fragment`]s of bounded size. [`export`] reads fragments from a snapshot,
 //! and [`load`] turns them into transactions.
 
 pub mod export;
@@ -25,23 +25,23 @@ pub struct KeyInfo {
 
 /// A part of a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Piece {
+pub enum Fragment {
     /// The next bytes of a string.
     Bytes(Blob),
     /// The next items of a collection.
     Items(Vec<Element>),
 }
 
-impl Piece {
-    pub fn items(items: Vec<Item>) -> Piece {
-        Piece::Items(items.into_iter().map(Element).collect())
+impl Fragment {
+    pub fn items(items: Vec<Item>) -> Fragment {
+        Fragment::Items(items.into_iter().map(Element).collect())
     }
 
     /// Returns the approximate size in bytes.
     pub fn size(&self) -> usize {
         match self {
-            Piece::Bytes(bytes) => bytes.len(),
-            Piece::Items(items) => items.iter().map(|Element(item)| item.size()).sum(),
+            Fragment::Bytes(bytes) => bytes.len(),
+            Fragment::Items(items) => items.iter().map(|Element(item)| item.size()).sum(),
         }
     }
 }

@@ -171,27 +171,27 @@ impl<'k> Reader<'k> {
     ) -> Result<(), Failure> {
         let numbers = block_numbers(bytes.start..bytes.end.min(self.len()));
         let bytes = numbers.start * BLOCK_SIZE..self.len().min(numbers.end * BLOCK_SIZE);
-        let mut visit_piece = |offset: u64, piece: &[u8]| {
+        let mut visit_slice = |offset: u64, slice: &[u8]| {
             let offsets = (offset..).step_by(BLOCK_SIZE as usize);
             offsets
-                .zip(piece.chunks(BLOCK_SIZE as usize))
+                .zip(slice.chunks(BLOCK_SIZE as usize))
                 .try_for_each(|(offset, block)| visit(offset, block))
         };
         match self {
             Reader::Whole(value) => {
-                let _ = visit_piece(bytes.start, &value[bytes.start as usize..bytes.end as usize]);
+                let _ = visit_slice(bytes.start, &value[bytes.start as usize..bytes.end as usize]);
             }
             Reader::Chunked(entry) => {
                 let mut start = bytes.start;
                 while start < bytes.end {
                     let end = bytes.end.min((start + 1).next_multiple_of(CHUNK_SIZE as u64));
-                    if visit_piece(start, &txn.read_range(entry, start..end)?).is_break() {
+                    if visit_slice(start, &txn.read_range(entry, start..end)?).is_break() {
                         break;
                     }
                     start = end;
                 }
             }
-            Reader::Blocks(blocks) => scan_blocks(txn, blocks, numbers, visit_piece)?,
+            Reader::Blocks(blocks) => scan_blocks(txn, blocks, numbers, visit_slice)?,
         }
         Ok(())
     }

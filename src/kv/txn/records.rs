@@ -270,7 +270,7 @@ impl Txn<'_> {
         Ok(entry.exists() && entry.size() == expected.len() as u64 && *self.read_value(entry)? == *expected)
     }
 
-    /// Like [`Txn::value_reply`], but omits the metadata if the value is stored in one piece.
+    /// Like [`Txn::value_reply`], but omits the metadata if the value is stored in one row.
     #[inline]
     pub fn bytes_reply(&mut self, entry: KeyEntry<'_>) -> Result<Reply, Failure> {
         match entry.stored {

@@ -235,12 +235,12 @@ fn count(txn: &mut Txn<'_>, key: &Key, range: &Result<BitRange, CommandError>) -
         return Ok(ones);
     }
     let mut ones = 0;
-    scan_bits(txn, &reader, &bits, |offset, piece| {
-        let masked = |index: usize| piece[index] & mask(offset + index as u64, &bits);
-        ones += match piece.len() {
+    scan_bits(txn, &reader, &bits, |offset, slice| {
+        let masked = |index: usize| slice[index] & mask(offset + index as u64, &bits);
+        ones += match slice.len() {
             0 => 0,
             1 => count_ones(&[masked(0)]),
-            length => count_ones(&[masked(0), masked(length - 1)]) + count_ones(&piece[1..length - 1]),
+            length => count_ones(&[masked(0), masked(length - 1)]) + count_ones(&slice[1..length - 1]),
         };
         ControlFlow::Continue(())
     })?;
@@ -259,15 +259,15 @@ fn position(
     let other = if bit { 0 } else { 0xff };
     // `next` is the first bit that has not been examined. Bits that the scan skips are zeros.
     let (mut found, mut next) = (None, bits.start);
-    scan_bits(txn, &reader, &bits, |offset, piece| {
+    scan_bits(txn, &reader, &bits, |offset, slice| {
         if !bit && offset * 8 > next {
             return ControlFlow::Break(());
         }
-        found = (offset..).zip(piece).filter(|(_, byte)| **byte != other).find_map(|(offset, byte)| {
+        found = (offset..).zip(slice).filter(|(_, byte)| **byte != other).find_map(|(offset, byte)| {
             let matches = (byte ^ other) & mask(offset, &bits);
             (matches != 0).then(|| offset * 8 + u64::from(matches.leading_zeros()))
         });
-        next = next.max((offset + piece.len() as u64) * 8);
+        next = next.max((offset + slice.len() as u64) * 8);
         if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
     // If the range has no end, the string is treated as if it were padded with zeros.

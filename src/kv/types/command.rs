@@ -251,7 +251,7 @@ impl From<Set> for Command {
     }
 }
 
-/// How the replies to the pieces of a scattered command are combined.
+/// How the replies to the parts of a scattered command are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gather {
     /// Concatenates arrays.

@@ -201,7 +201,7 @@ pub enum AdminRequest {
         /// The group ID.
         group: u32,
     },
-    /// Reads the next pieces of a backup that this node holds.
+    /// Reads the next fragments of a backup that this node holds.
     ReadBackup {
         id: u64,
         /// An encoded [`crate::kv::dump::export::ExportPosition`].

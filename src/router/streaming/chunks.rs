@@ -1,8 +1,8 @@
 //! Streams chunked values, from this node's replica or from the node that returned them.
 //!
 //! Clients may read as slowly as they like, so the chunks that downloads hold are charged to a memory budget.
-//! A download that cannot reserve memory is not rejected: it keeps only the piece that it is sending, and reads the
-//! chunk again for the next piece.
+//! A download that cannot reserve memory is not rejected: it keeps only the slice that it is sending, and reads the
+//! chunk again for the next slice.
 
 use crate::access::{Caller, Tenant, printable};
 use crate::backoff::Backoff;
@@ -21,10 +21,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The size of the pieces that a stream returns. A connection holds a copy of one or two.
-const PIECE_BYTES: usize = 32 << 10;
-/// The size of the pieces while memory is plentiful. A piece of this size still fits in the CPU cache.
-const IDLE_PIECE_BYTES: usize = 128 << 10;
+/// The size of the slices that a stream returns. A connection holds a copy of one or two.
+const SLICE_BYTES: usize = 32 << 10;
+/// The size of the slices while memory is plentiful. A slice of this size still fits in the CPU cache.
+const IDLE_SLICE_BYTES: usize = 128 << 10;
 /// How long a read waits for a corrupt chunk to be fetched from another member.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -62,7 +62,7 @@ impl ChunkStream {
             }
             self.refill().await.map_err(|error| self.describe(&error))?;
         }
-        let size = if pools::REPLIES.is_idle() { IDLE_PIECE_BYTES } else { PIECE_BYTES };
+        let size = if pools::REPLIES.is_idle() { IDLE_SLICE_BYTES } else { SLICE_BYTES };
         Ok(self.buffer.as_mut().map(|(bytes, _)| bytes.split_to(size.min(bytes.len()))))
     }
 
@@ -153,7 +153,7 @@ impl Router {
         let mut reservation = pools::REPLIES.empty(tenant);
         let is_buffered = reservation.grow(range.len()).is_ok();
         if !is_buffered {
-            range.end = range.end.min(range.start + PIECE_BYTES);
+            range.end = range.end.min(range.start + SLICE_BYTES);
         }
         let length = range.len();
         let bytes = if let Some(lease) = &value.pin.lease {

@@ -51,18 +51,18 @@ impl<'a> BodyReader<'a> {
         BodyReader { node, payload, read_ahead: None, length, started: Instant::now(), received: 0 }
     }
 
-    /// Converts the reader into a stream of the body's pieces.
+    /// Converts the reader into a stream of the body's slices.
     pub fn into_stream(self) -> impl Stream<Item = Result<Bytes>> + 'a {
-        stream::try_unfold(self, async |mut reader| Ok(reader.next().await?.map(|piece| (piece, reader))))
+        stream::try_unfold(self, async |mut reader| Ok(reader.next().await?.map(|slice| (slice, reader))))
     }
 
-    /// Returns the next piece, or `None` at the end.
+    /// Returns the next slice, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>> {
-        let piece = match self.payload.next().now_or_never() {
-            Some(piece) => piece,
+        let slice = match self.payload.next().now_or_never() {
+            Some(slice) => slice,
             None => Box::pin(self.wait()).await?,
         };
-        match piece {
+        match slice {
             Some(Ok(bytes)) => {
                 self.received += bytes.len() as u64;
                 self.node.metrics.request_body_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
@@ -92,7 +92,7 @@ impl<'a> BodyReader<'a> {
             sleep(SHUTDOWN_GRACE).await;
         };
         tokio::select! {
-            piece = self.payload.next() => Ok(piece),
+            slice = self.payload.next() => Ok(slice),
             () = sleep(STALL_TIMEOUT) => Err(timed_out()),
             () = shutdown => {
                 Err(Error::new(ErrorCode::Closed, "this node is stopping; the request body was not read"))
@@ -118,10 +118,10 @@ pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, Reserva
     let (mut reader, mut reservation) = (BodyReader::take(call), pools::REQUESTS.empty(call.caller.tenant()));
     check_length(reader.length.unwrap_or(0))?;
     let mut bytes = Vec::new();
-    while let Some(piece) = reader.next().await? {
+    while let Some(slice) = reader.next().await? {
         check_length(reader.received)?;
-        reservation.grow(piece.len())?;
-        bytes.extend_from_slice(&piece);
+        reservation.grow(slice.len())?;
+        bytes.extend_from_slice(&slice);
     }
     Ok((bytes, reservation))
 }

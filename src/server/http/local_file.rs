@@ -37,11 +37,11 @@ impl LocalFile {
     pub fn into_payload(self) -> Payload {
         let payload = stream::try_unfold(self.file.take(self.length), |mut rest| async {
             let read = blocking(move || {
-                let mut piece = Vec::new();
-                Ok(rest.by_ref().take(READ_SIZE).read_to_end(&mut piece).map(|_| (Bytes::from(piece), rest)))
+                let mut slice = Vec::new();
+                Ok(rest.by_ref().take(READ_SIZE).read_to_end(&mut slice).map(|_| (Bytes::from(slice), rest)))
             });
-            let (piece, rest) = read.await.map_err(io::Error::other)??;
-            Ok((!piece.is_empty()).then_some((piece, rest)))
+            let (slice, rest) = read.await.map_err(io::Error::other)??;
+            Ok((!slice.is_empty()).then_some((slice, rest)))
         });
         Payload::Stream { payload: Box::pin(payload) }
     }

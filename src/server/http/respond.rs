@@ -34,8 +34,8 @@ pub const TYPE: HeaderName = HeaderName::from_static("catstore-type");
 const LENGTH: HeaderName = HeaderName::from_static("catstore-length");
 /// `Catstore-Size`: the approximate size of a collection in bytes.
 const SIZE: HeaderName = HeaderName::from_static("catstore-size");
-/// Larger bodies are passed to actix in pieces of this size. Each connection buffers copies of up to two pieces.
-const PIECE_BYTES: usize = 32 << 10;
+/// Larger bodies are passed to actix in slices of this size. Each connection buffers copies of up to two slices.
+const SLICE_BYTES: usize = 32 << 10;
 
 /// Adds the headers that every response carries. They prevent a browser from treating a stored value as a
 /// same-origin page.
@@ -205,7 +205,7 @@ fn last_modified(meta: &Meta) -> String {
 }
 
 /// Charges a large in-memory body to the caller's share of `budget` until it has been sent, and streams it in
-/// pieces because actix copies what it is given.
+/// slices because actix copies what it is given.
 ///
 /// If the body does not fit, the response becomes a 503, which means that nothing was written. Set
 /// `may_have_written` to exceed the budget instead.
@@ -225,11 +225,11 @@ pub fn charge(response: HttpResponse, mut reservation: Reservation, may_have_wri
     } else if let Err(error) = reservation.grow(length) {
         return error::respond(&error);
     }
-    let pieces = std::iter::from_fn(move || {
-        let (_held, length) = (&reservation, PIECE_BYTES.min(bytes.len()));
+    let slices = std::iter::from_fn(move || {
+        let (_held, length) = (&reservation, SLICE_BYTES.min(bytes.len()));
         (length > 0).then(|| Ok::<_, Infallible>(bytes.split_to(length)))
     });
-    head.set_body(BoxBody::new(SizedStream::new(length as u64, stream::iter(pieces))))
+    head.set_body(BoxBody::new(SizedStream::new(length as u64, stream::iter(slices))))
 }
 
 /// Keeps `guard` until the body of `response` has been produced. Drops it immediately unless the body is a stream.

@@ -141,14 +141,14 @@ fn inline_body(value: Bytes, range: Range<u64>) -> BoxBody {
     BoxBody::new(Bytes::copy_from_slice(&value[range]))
 }
 
-/// Streams a chunked value. The first piece is read before the head is sent, so that a failure can still be
+/// Streams a chunked value. The first slice is read before the head is sent, so that a failure can still be
 /// reported as an error. A later failure closes the connection.
 async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Range<u64>) -> Result<BoxBody> {
     let length = range.end - range.start;
     let mut chunks = call.node.router.open_chunks(call.caller, value, range, key);
     let first = stream::iter(chunks.next().await?.map(Ok));
     let rest = stream::try_unfold(chunks, async |mut chunks| match chunks.next().await {
-        Ok(piece) => Ok(piece.map(|piece| (piece, chunks))),
+        Ok(slice) => Ok(slice.map(|slice| (slice, chunks))),
         Err(error) => {
             log::error!("aborting a reply: {error}");
             Err(io::Error::other(error.to_string()))

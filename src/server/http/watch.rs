@@ -1,7 +1,7 @@
 //! `GET /watch`: changes as server-sent events (WHATWG HTML, section 9.2).
 //!
 //! The response body pulls a batch of events from the router only when the previous one has been written. A client
-//! that stops reading therefore holds one batch, which the router accounts for, and one encoded piece of it.
+//! that stops reading therefore holds one batch, which the router accounts for, and one encoded slice of it.
 //!
 //! A stream ends after a `reset`, when the node stops, when the client closes its side, and when the token loses
 //! its permissions. Any other failure simply ends it too: the client resumes from its last event, and that request
@@ -35,8 +35,8 @@ use std::task::Poll;
 /// The media type of the stream.
 pub const EVENT_STREAM: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// Events are encoded and passed to actix in pieces of about this size.
-const PIECE_BYTES: usize = 32 << 10;
+/// Events are encoded and passed to actix in slices of about this size.
+const SLICE_BYTES: usize = 32 << 10;
 /// A stream may hold this much encoded data without charging it to a memory budget, because the memory set aside
 /// for each connection slot already covers it.
 const UNCHARGED_BYTES: usize = 128 << 10;
@@ -65,16 +65,16 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         reservation: None,
         is_last_batch: false,
     });
-    let pieces = stream::unfold(sender, async |mut sender| {
-        let piece = sender.next_piece().await.inspect_err(|error| log::debug!("ending a watch: {error}"));
-        Some((Ok::<_, Infallible>(piece.ok()??), sender))
+    let slices = stream::unfold(sender, async |mut sender| {
+        let slice = sender.next_slice().await.inspect_err(|error| log::debug!("ending a watch: {error}"));
+        Some((Ok::<_, Infallible>(slice.ok()??), sender))
     });
     let interrupted = interrupted(Arc::clone(call.node), Arc::clone(connection), Arc::clone(read_ahead));
 
     let mut response = HttpResponse::Ok();
     // nginx would otherwise hold events back until its buffer is full.
     response.content_type(EVENT_STREAM).insert_header(("x-accel-buffering", "no")).force_close();
-    let mut response = response.streaming(pieces.take_until(interrupted));
+    let mut response = response.streaming(slices.take_until(interrupted));
     response.head_mut().no_chunking(call.request.version() < Version::HTTP_11);
     Ok(response)
 }
@@ -111,7 +111,7 @@ async fn interrupted(node: Arc<Node>, connection: Arc<OpenConnection>, read_ahea
     }
 }
 
-/// Turns the events of a watcher into pieces of a response body.
+/// Turns the events of a watcher into slices of a response body.
 struct Sender {
     node: Arc<Node>,
     connection: Arc<OpenConnection>,
@@ -129,19 +129,19 @@ struct Sender {
 }
 
 impl Sender {
-    /// Returns the next piece, or `None` at the end of the stream.
-    async fn next_piece(&mut self) -> Result<Option<Bytes>> {
+    /// Returns the next slice, or `None` at the end of the stream.
+    async fn next_slice(&mut self) -> Result<Option<Bytes>> {
         if self.encoded.is_empty() {
             self.reservation = None;
             if !self.events.is_empty() {
-                // Let the other connections of this thread run between the pieces of a large batch.
+                // Let the other connections of this thread run between the slices of a large batch.
                 tokio::task::yield_now().await;
             } else if self.is_last_batch {
                 return Ok(None);
             } else {
                 self.fetch_batch().await?;
             }
-            self.encoded = self.encode_piece().await?;
+            self.encoded = self.encode_slice().await?;
         }
         // A token's prefix and databases can change while the token remains valid.
         let current = self.connection.with_token(|token| self.node.authenticate(token));
@@ -149,8 +149,8 @@ impl Sender {
             return Ok(None);
         }
         Ok(Some(match self.encoded.len() {
-            0..=PIECE_BYTES => std::mem::take(&mut self.encoded),
-            _ => self.encoded.split_to(PIECE_BYTES),
+            0..=SLICE_BYTES => std::mem::take(&mut self.encoded),
+            _ => self.encoded.split_to(SLICE_BYTES),
         }))
     }
 
@@ -165,29 +165,29 @@ impl Sender {
         Ok(())
     }
 
-    /// Encodes the next piece, which holds either one large event or as many small events as fit.
-    async fn encode_piece(&mut self) -> Result<Bytes> {
-        let (mut piece, mut total, mut changes) = (Vec::new(), 0, 0);
+    /// Encodes the next slice, which holds either one large event or as many small events as fit.
+    async fn encode_slice(&mut self) -> Result<Bytes> {
+        let (mut slice, mut total, mut changes) = (Vec::new(), 0, 0);
         let (key, database) = (self.watcher.cursor_key(), self.database);
         while let Some(event) = self.events.pop_front() {
             total += weight(&event);
             changes += u64::from(matches!(event.kind, EventKind::Change(_)));
-            if weight(&event) > PIECE_BYTES {
-                piece = blocking(move || Ok(encode(&event, &key, database, piece))).await?;
+            if weight(&event) > SLICE_BYTES {
+                slice = blocking(move || Ok(encode(&event, &key, database, slice))).await?;
             } else {
-                piece = encode(&event, &key, database, piece);
+                slice = encode(&event, &key, database, slice);
             }
-            if total.max(piece.len()) >= PIECE_BYTES {
+            if total.max(slice.len()) >= SLICE_BYTES {
                 break;
             }
         }
         // Escaping can expand a value to six times the size that the router has accounted for.
-        if piece.len() > UNCHARGED_BYTES {
-            piece.shrink_to_fit();
-            self.reservation = Some(pools::REPLIES.reserve(self.caller.tenant(), piece.len())?);
+        if slice.len() > UNCHARGED_BYTES {
+            slice.shrink_to_fit();
+            self.reservation = Some(pools::REPLIES.reserve(self.caller.tenant(), slice.len())?);
         }
         self.node.metrics.watch_events.fetch_add(changes, Relaxed);
-        Ok(piece.into())
+        Ok(slice.into())
     }
 }
 
@@ -197,22 +197,22 @@ fn weight(event: &Event) -> usize {
     EVENT_OVERHEAD + change.key.len() + change.value.as_ref().map_or(0, |value| value.len())
 }
 
-/// Appends an event to `piece`. JSON escapes line breaks, so a key or value cannot forge an event.
-fn encode(event: &Event, key: &CursorKey, database: Namespace, mut piece: Vec<u8>) -> Vec<u8> {
+/// Appends an event to `slice`. JSON escapes line breaks, so a key or value cannot forge an event.
+fn encode(event: &Event, key: &CursorKey, database: Namespace, mut slice: Vec<u8>) -> Vec<u8> {
     // Writing to a vector cannot fail, and the API's types always serialize.
-    let _ = write!(piece, "event: {}\nid: {}\ndata: ", event.kind.name(), event.cursor.encode(key));
+    let _ = write!(slice, "event: {}\nid: {}\ndata: ", event.kind.name(), event.cursor.encode(key));
     let _ = match &event.kind {
-        EventKind::Change(change) => serde_json::to_writer(&mut piece, &changed_key(change, database)),
+        EventKind::Change(change) => serde_json::to_writer(&mut slice, &changed_key(change, database)),
         EventKind::Reset(reason) => {
-            serde_json::to_writer(&mut piece, &WatchReset { reason: reason.as_str().to_owned() })
+            serde_json::to_writer(&mut slice, &WatchReset { reason: reason.as_str().to_owned() })
         }
         // An `EventSource` ignores events without data.
         EventKind::Synced | EventKind::Progress | EventKind::Notification(_) | EventKind::Cleared => {
-            serde_json::to_writer(&mut piece, &serde_json::Map::new())
+            serde_json::to_writer(&mut slice, &serde_json::Map::new())
         }
     };
-    piece.extend_from_slice(b"\n\n");
-    piece
+    slice.extend_from_slice(b"\n\n");
+    slice
 }
 
 fn changed_key(change: &KeyChange, database: Namespace) -> ChangedKey {

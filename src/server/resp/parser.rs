@@ -255,11 +255,11 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Parses `bytes` in pieces of the given size. Returns the requests and the error that follows them.
-    fn parse(bytes: &[u8], piece: usize) -> (Vec<Vec<Vec<u8>>>, Option<String>) {
+    /// Parses `bytes` in slices of the given size. Returns the requests and the error that follows them.
+    fn parse(bytes: &[u8], slice: usize) -> (Vec<Vec<Vec<u8>>>, Option<String>) {
         let (mut parser, mut requests) = (Parser::default(), Vec::new());
-        for piece in bytes.chunks(piece) {
-            parser.buffer.extend_from_slice(piece);
+        for slice in bytes.chunks(slice) {
+            parser.buffer.extend_from_slice(slice);
             loop {
                 let mut arguments = Arguments::new();
                 match parser.next(false, &mut arguments) {
@@ -293,13 +293,13 @@ mod tests {
             ("*1\r\n$1\r\nPING\r\n", &[], Some("bulk string is longer than its declared length")),
         ];
         for (bytes, requests, error) in table {
-            for piece in [1, 3, bytes.len()] {
-                let (got, message) = parse(bytes.as_bytes(), piece);
+            for slice in [1, 3, bytes.len()] {
+                let (got, message) = parse(bytes.as_bytes(), slice);
                 let expected: Vec<Vec<Vec<u8>>> = requests
                     .iter()
                     .map(|arguments| arguments.iter().map(|argument| argument.as_bytes().to_vec()).collect())
                     .collect();
-                assert_eq!((got, message.as_deref()), (expected, error), "{bytes:?} in {piece}-byte pieces");
+                assert_eq!((got, message.as_deref()), (expected, error), "{bytes:?} in {slice}-byte slices");
             }
         }
         let endless = vec![b'a'; MAX_LINE_BYTES + 1];
@@ -332,17 +332,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoded_requests_round_trip(arguments in proptest::collection::vec(any::<Vec<u8>>(), 1..8), piece in 1usize..9) {
+        fn encoded_requests_round_trip(arguments in proptest::collection::vec(any::<Vec<u8>>(), 1..8), slice in 1usize..9) {
             let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
             for argument in &arguments {
                 bytes.extend(format!("${}\r\n", argument.len()).bytes().chain(argument.iter().copied()).chain(*b"\r\n"));
             }
-            prop_assert_eq!(parse(&bytes, piece), (vec![arguments], None));
+            prop_assert_eq!(parse(&bytes, slice), (vec![arguments], None));
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(bytes: Vec<u8>, piece in 1usize..9) {
-            parse(&bytes, piece);
+        fn arbitrary_bytes_never_panic(bytes: Vec<u8>, slice in 1usize..9) {
+            parse(&bytes, slice);
         }
     }
 }

@@ -220,8 +220,8 @@ impl Transport {
     }
 
     async fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for piece in bytes.chunks(OUTPUT_HIGH_WATER) {
-            self.output.extend_from_slice(piece);
+        for slice in bytes.chunks(OUTPUT_HIGH_WATER) {
+            self.output.extend_from_slice(slice);
             self.wait_for_client().await?;
         }
         Ok(())
@@ -232,8 +232,8 @@ impl Transport {
     async fn write_chunked(&mut self, caller: &Caller, value: ChunkedValue) -> io::Result<()> {
         let size = value.size;
         let mut chunks = self.node.router.open_chunks(caller, value, 0..size, b"the key");
-        let mut piece = match chunks.next().await {
-            Ok(piece) => piece,
+        let mut slice = match chunks.next().await {
+            Ok(slice) => slice,
             Err(error) => {
                 // The command may have been a write, such as `GETDEL`, so the error must not be one that clients
                 // retry.
@@ -242,9 +242,9 @@ impl Transport {
             }
         };
         write_number(&mut self.output, b'$', size as i64);
-        while let Some(bytes) = piece {
+        while let Some(bytes) = slice {
             self.write_bytes(&bytes).await?;
-            piece = chunks.next().await.map_err(io::Error::other)?;
+            slice = chunks.next().await.map_err(io::Error::other)?;
         }
         self.output.extend_from_slice(b"\r\n");
         Ok(())

@@ -3,14 +3,14 @@
 //! LevelDB keeps keys in memory: one for each block of an open table, and two for each table. A row contains a client's
 //! key or member, so with rows as keys, memory use would grow with the data.
 //!
-//! A row that is shorter than [`ROOT_WIDTH`] is its own key. Longer rows form a radix tree whose alphabet is *pieces* of
-//! a fixed width. Each [`Level`] of the tree consumes one piece, and stores under it:
+//! A row that is shorter than [`ROOT_WIDTH`] is its own key. Longer rows form a radix tree whose alphabet is *strides* of
+//! a fixed width. Each [`Level`] of the tree consumes one stride, and stores under it:
 //!
-//! - the row's value, if the row ends before the piece is full;
-//! - otherwise a [`Node`], whose *label* holds the bytes that follow the piece. A leaf is the only row that starts with
-//!   the piece. A branch stands for several rows, which share its label and continue on a level of their own.
+//! - the row's value, if the row ends before the stride is full;
+//! - otherwise a [`Node`], whose *label* holds the bytes that follow the stride. A leaf is the only row that starts with
+//!   the stride. A branch stands for several rows, which share its label and continue on a level of their own.
 //!
-//! The keys of all lower levels start with the root's piece, so a range of rows is also a range of keys.
+//! The keys of all lower levels start with the root's stride, so a range of rows is also a range of keys.
 //!
 //! The tree can be thousands of levels deep, so passing through a level must be cheap. A large node of a lower level is
 //! therefore *spilled*: its key is empty, and its contents are under another key, apart from those of all levels.
@@ -22,11 +22,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// The width of a row's first piece, in bytes. Most rows are shorter, and do not pay for the tree.
+/// The width of a row's first stride, in bytes. Most rows are shorter, and do not pay for the tree.
 const ROOT_WIDTH: usize = 256;
-/// The width of every other piece.
+/// The width of every other stride.
 const WIDTH: usize = 128;
-/// In the keys of a lower level, this byte separates the root's piece from the level's ID.
+/// In the keys of a lower level, this byte separates the root's stride from the level's ID.
 const SEPARATOR: u8 = 1;
 /// Takes the place of [`SEPARATOR`] in the key that holds a spilled node.
 const SPILL_SEPARATOR: u8 = 2;
@@ -56,7 +56,7 @@ struct Node<'a> {
 enum Kind<'a> {
     /// The value of the row that ends with the label.
     Leaf(#[serde(with = "serde_bytes")] &'a [u8]),
-    /// The label is a whole number of pieces. The branch is removed with the last key of its level.
+    /// The label is a whole number of strides. The branch is removed with the last key of its level.
     Branch { level: LevelId, keys: u64 },
 }
 
@@ -73,7 +73,7 @@ impl<'a> Node<'a> {
     }
 }
 
-/// The rows that share their first `depth` bytes. Their keys consist of `prefix` and the next piece.
+/// The rows that share their first `depth` bytes. Their keys consist of `prefix` and the next stride.
 struct Level {
     prefix: Vec<u8>,
     depth: usize,
@@ -89,10 +89,10 @@ impl Level {
         Level { prefix, depth: self.depth + self.width + label.len(), width: WIDTH }
     }
 
-    /// Returns the key for a row that continues with `rest` and, if that key holds a node, the bytes after the piece.
+    /// Returns the key for a row that continues with `rest` and, if that key holds a node, the bytes after the stride.
     fn key<'a>(&self, rest: &'a [u8]) -> (Vec<u8>, Option<&'a [u8]>) {
-        let piece = &rest[..rest.len().min(self.width)];
-        ([&self.prefix, piece].concat(), rest.get(self.width..))
+        let stride = &rest[..rest.len().min(self.width)];
+        ([&self.prefix, stride].concat(), rest.get(self.width..))
     }
 
     /// Returns the keys that may lead to rows with `from <= row < to`, given the bytes that this level's rows share.
@@ -177,14 +177,14 @@ pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visit
                 flow = visit(key, stored);
                 return Ok(flow);
             }
-            let piece = &key[level.prefix.len()..];
+            let stride = &key[level.prefix.len()..];
             let spilled = read_spilled(keys, key, stored)?;
-            let Node { label, kind } = match piece.len() == level.width {
+            let Node { label, kind } = match stride.len() == level.width {
                 true => Node::decode(spilled.as_deref().unwrap_or(stored))?,
                 false => Node { label: &[], kind: Kind::Leaf(stored) },
             };
             row.truncate(level.depth);
-            row.extend_from_slice(piece);
+            row.extend_from_slice(stride);
             row.extend_from_slice(label);
             match kind {
                 Kind::Leaf(value) if (from..to).contains(&&row[..]) => {
@@ -304,7 +304,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Moves `node`, which is in the way of `row`, below a new branch that holds the pieces that they share.
+    /// Moves `node`, which is in the way of `row`, below a new branch that holds the strides that they share.
     fn split(&mut self, level: &Level, row: &[u8], node: Node<'_>) -> Result<()> {
         let start = level.depth + level.width;
         let common = row[start..].iter().zip(node.label).take_while(|(left, right)| left == right).count();
@@ -361,10 +361,10 @@ mod tests {
         apply(keys, batch.changes.into_iter().filter(|(row, _)| is_short(row)).chain(long));
     }
 
-    /// Rows that share long prefixes, and end or diverge next to the boundaries of pieces.
+    /// Rows that share long prefixes, and end or diverge next to the boundaries of strides.
     fn row() -> impl Strategy<Value = Vec<u8>> {
         let position =
-            || (0..6usize, 0..3usize).prop_map(|(pieces, offset)| (pieces + 1) * WIDTH + offset - 1);
+            || (0..6usize, 0..3usize).prop_map(|(strides, offset)| (strides + 1) * WIDTH + offset - 1);
         let edits = prop::collection::vec((position(), prop::sample::select(&[1, 2, 0xff][..])), 0..2);
         (position(), edits, 0..2usize).prop_map(|(length, edits, padding)| {
             let mut row = vec![0; length + padding * MAX_UNSPILLED_BYTES];
@@ -375,9 +375,9 @@ mod tests {
 
     #[test]
     fn descending_a_chain_of_shared_prefixes_does_not_read_the_rows_beside_it() {
-        let row = |pieces| [vec![0; ROOT_WIDTH + pieces * WIDTH], vec![1; 10_000]].concat();
+        let row = |strides| [vec![0; ROOT_WIDTH + strides * WIDTH], vec![1; 10_000]].concat();
         let mut keys = Map::new();
-        write(&mut keys, (0..100).map(|pieces| (row(pieces), Some(Vec::new()))).collect());
+        write(&mut keys, (0..100).map(|strides| (row(strides), Some(Vec::new()))).collect());
         let on_levels = keys.iter().filter(|(key, _)| is_inner(key)).map(|(_, node)| node.len());
         assert!(on_levels.sum::<usize>() < 10_000);
         assert_eq!(get(&keys, &row(99)).unwrap(), Some(Vec::new()));

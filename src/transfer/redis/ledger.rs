@@ -4,7 +4,7 @@
 //! count of writes in `INFO` reveals that too, but it covers every database and key, and many servers hide it.
 
 use crate::api::{Item, KeyType};
-use crate::kv::dump::Piece;
+use crate::kv::dump::Fragment;
 use crate::kv::types::items::Element;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -71,10 +71,10 @@ impl Digest {
     }
 
     /// Adds a whole string, or items of a collection.
-    pub fn extend(&mut self, piece: &Piece) {
-        let items = match piece {
-            Piece::Bytes(value) => return self.add(value),
-            Piece::Items(items) => items,
+    pub fn extend(&mut self, fragment: &Fragment) {
+        let items = match fragment {
+            Fragment::Bytes(value) => return self.add(value),
+            Fragment::Items(items) => items,
         };
         for Element(item) in items {
             match item {

@@ -5,7 +5,7 @@ use super::ledger::{Expiry, WriteCount};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::Piece;
+use crate::kv::dump::Fragment;
 use crate::text;
 use crate::tls::CaBundle;
 use percent_encoding::percent_decode_str;
@@ -138,7 +138,7 @@ struct WholeRead {
 
 /// The result of a [`WholeRead`].
 enum Start {
-    Whole(Piece),
+    Whole(Fragment),
     /// The key has this many bytes or elements, and about this size.
     Partial {
         length: usize,
@@ -236,7 +236,7 @@ impl Source {
     pub fn read_many(
         &mut self,
         names: &[Vec<u8>],
-        mut visit: impl FnMut(&[u8], KeyType, Piece, Option<Expiry>) -> Result<()>,
+        mut visit: impl FnMut(&[u8], KeyType, Fragment, Option<Expiry>) -> Result<()>,
     ) -> Result<Vec<Vec<u8>>> {
         let mut types = Pipeline::default();
         names.iter().for_each(|name| types.push(cmd("TYPE").arg(name)));
@@ -269,7 +269,7 @@ impl Source {
     fn read_whole(
         &mut self,
         reads: Vec<WholeRead>,
-        visit: &mut impl FnMut(&[u8], KeyType, Piece, Option<Expiry>) -> Result<()>,
+        visit: &mut impl FnMut(&[u8], KeyType, Fragment, Option<Expiry>) -> Result<()>,
         remaining: &mut Vec<Vec<u8>>,
     ) -> Result<Vec<WholeRead>> {
         let (mut pipeline, mut longer, sent) = (Pipeline::default(), Vec::new(), wall_clock_ms());
@@ -290,7 +290,7 @@ impl Source {
             let (reply, length, ttl) = (self.receive()?, self.receive()?, self.receive()?);
             let start = decode_start(reply, key_type, limit, decode(length).unwrap_or(usize::MAX));
             match (start, decode_expiry(ttl, sent)) {
-                (Ok(Start::Whole(Piece::Items(fields))), Ok(expiry))
+                (Ok(Start::Whole(Fragment::Items(fields))), Ok(expiry))
                     if self.may_have_field_ttls(key_type) =>
                 {
                     let items = || fields.iter().map(|element| &element.0);
@@ -302,7 +302,7 @@ impl Source {
                         hashes.push((name, fields, expiry));
                     }
                 }
-                (Ok(Start::Whole(piece)), Ok(expiry)) => visit(&name, key_type, piece, expiry)?,
+                (Ok(Start::Whole(fragment)), Ok(expiry)) => visit(&name, key_type, fragment, expiry)?,
                 (Ok(Start::Partial { length, bytes }), Ok(_)) if bytes <= MAX_WHOLE_BYTES => {
                     // A scan may stop as soon as it has as many elements as were asked for.
                     longer.push(WholeRead {
@@ -318,7 +318,7 @@ impl Source {
         self.send(&ttl_checks)?;
         for (name, fields, expiry) in hashes {
             match check_field_ttls(self.receive()?) {
-                Ok(()) => visit(&name, KeyType::Hash, Piece::Items(fields), expiry)?,
+                Ok(()) => visit(&name, KeyType::Hash, Fragment::Items(fields), expiry)?,
                 Err(_) => remaining.push(name),
             }
         }
@@ -582,7 +582,7 @@ fn decode_start(reply: Value, key_type: KeyType, limit: usize, length: usize) ->
         KeyType::String => {
             let value: Vec<u8> = decode(reply)?;
             return Ok(match value.len() < limit {
-                true => Start::Whole(Piece::Bytes(value.into())),
+                true => Start::Whole(Fragment::Bytes(value.into())),
                 false => Start::Partial { length, bytes: length },
             });
         }
@@ -597,7 +597,7 @@ fn decode_start(reply: Value, key_type: KeyType, limit: usize, length: usize) ->
         items.iter().map(Item::size).sum::<usize>().checked_div(items.len()).ok_or(ReadError::Changed)?;
     let length = items.len().saturating_add(missing);
     Ok(match missing {
-        0 => Start::Whole(Piece::items(items)),
+        0 => Start::Whole(Fragment::items(items)),
         _ => Start::Partial { length, bytes: length.saturating_mul(size + ELEMENT_OVERHEAD) },
     })
 }
