@@ -1,11 +1,11 @@
-//! Admission control: which connections a node keeps when connection slots or memory run short.
+//! Admission control: which connections a node keeps when connection permits or memory run short.
 //!
 //! A new connection is *pending*. Its first authenticated request *admits* it (without a token file, every
-//! request is authenticated). An admitted connection owns a slot and is never closed to make room.
+//! request is authenticated). An admitted connection owns a permit and is never closed to make room.
 //!
-//! Clients can use only some of the slots. The rest are reserved for RPC connections from other nodes and for
+//! Clients can use only some of the permits. The rest are reserved for RPC connections from other nodes and for
 //! pending connections, so the node can always read one more request and authenticate its sender. Health checks
-//! are answered without a slot.
+//! are answered without a permit.
 //!
 //! Pending connections are closed when they miss the authentication deadline, and evicted when there are too
 //! many or they buffer too much. Eviction picks the oldest connection from the address with the most pending
@@ -40,19 +40,19 @@ const EVICTION_GRACE: Duration = Duration::from_millis(100);
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two warnings about the limits.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// A node is unhealthy once no client slot has been free for this long.
-const MAX_TIME_WITHOUT_FREE_SLOT: Duration = Duration::from_secs(5);
+/// A node is unhealthy once no client permit has been free for this long.
+const MAX_TIME_WITHOUT_FREE_PERMIT: Duration = Duration::from_secs(5);
 
-/// The kinds of slots, which are counted separately.
+/// The kinds of permits, which are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SlotKind {
+enum PermitKind {
     Clients,
     Peers,
 }
 
 /// The connections of one node.
 pub struct Admission {
-    client_slots: usize,
+    client_permits: usize,
     /// How long a connection may stay pending; `None` if the node requires no token.
     auth_timeout: Option<Duration>,
     next_id: AtomicU64,
@@ -68,17 +68,17 @@ struct ConnectionTable {
     /// Pending connections by source, oldest first. No set is empty.
     pending: HashMap<IpAddr, BTreeSet<(Instant, u64)>>,
     pending_bytes: usize,
-    /// Indexed by [`SlotKind`].
+    /// Indexed by [`PermitKind`].
     admitted: [usize; 2],
     admitted_by_tenant: HashMap<Tenant, usize>,
-    /// When the last client slot was taken, if none has been freed since.
+    /// When the last client permit was taken, if none has been freed since.
     full_since: Option<Instant>,
     warned: Option<Instant>,
 }
 
 enum ConnectionPhase {
     Pending { since: Instant, bytes: usize },
-    Admitted { pool: SlotKind, tenant: Tenant },
+    Admitted { pool: PermitKind, tenant: Tenant },
 }
 
 /// One accepted connection, shared by the task that serves it and the tasks that may close it.
@@ -92,7 +92,7 @@ pub struct OpenConnection {
     admitted: AtomicBool,
     /// The token that the connection last authenticated with.
     token: Mutex<Vec<u8>>,
-    requests_without_slot: AtomicU32,
+    requests_without_permit: AtomicU32,
     /// Whether the connection speaks HTTP, which is the only protocol with an idle timeout.
     is_http: AtomicBool,
     /// Whether an HTTP request is in flight.
@@ -107,9 +107,9 @@ pub struct OpenConnection {
 
 impl Admission {
     /// Creates an empty table. `auth_timeout` is `None` if the node requires no token.
-    pub fn new(client_slots: usize, auth_timeout: Option<Duration>) -> Admission {
+    pub fn new(client_permits: usize, auth_timeout: Option<Duration>) -> Admission {
         Admission {
-            client_slots,
+            client_permits,
             auth_timeout,
             next_id: AtomicU64::default(),
             table: Mutex::default(),
@@ -119,19 +119,19 @@ impl Admission {
 
     /// Returns the limit on open connections. Pending connections are evicted when it is exceeded.
     pub fn capacity(&self) -> usize {
-        self.client_slots * 12 / 10 + self.peer_slots()
+        self.client_permits * 12 / 10 + self.peer_permits()
     }
 
-    fn peer_slots(&self) -> usize {
-        self.client_slots * 6 / 10
+    fn peer_permits(&self) -> usize {
+        self.client_permits * 6 / 10
     }
 
-    fn free_slots(&self, table: &ConnectionTable, pool: SlotKind) -> usize {
-        let slots = match pool {
-            SlotKind::Clients => self.client_slots,
-            SlotKind::Peers => self.peer_slots(),
+    fn free_permits(&self, table: &ConnectionTable, pool: PermitKind) -> usize {
+        let permits = match pool {
+            PermitKind::Clients => self.client_permits,
+            PermitKind::Peers => self.peer_permits(),
         };
-        slots.saturating_sub(table.admitted[pool as usize])
+        permits.saturating_sub(table.admitted[pool as usize])
     }
 
     /// Registers a new connection as pending. The caller must call [`OpenConnection::release`] when it ends.
@@ -143,7 +143,7 @@ impl Admission {
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),
             token: Mutex::default(),
-            requests_without_slot: AtomicU32::new(0),
+            requests_without_permit: AtomicU32::new(0),
             is_http: AtomicBool::new(false),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
@@ -171,19 +171,18 @@ impl Admission {
         }
     }
 
-    /// Frees the client slots of connections whose token is no longer valid. Like any pending connection, they are
+    /// Frees the client permits of connections whose token is no longer valid. Like any pending connection, they are
     /// closed unless they authenticate in time.
     pub fn demote_revoked(&self, is_valid: impl Fn(&[u8]) -> bool) {
         let table = self.table.lock();
-        let clients = table
-            .entries
-            .values()
-            .filter(|(_, state)| matches!(state, ConnectionPhase::Admitted { pool: SlotKind::Clients, .. }));
+        let clients = table.entries.values().filter(|(_, state)| {
+            matches!(state, ConnectionPhase::Admitted { pool: PermitKind::Clients, .. })
+        });
         let clients: Vec<_> = clients.map(|(connection, _)| Arc::clone(connection)).collect();
         drop(table);
         for connection in clients {
             // Hold the lock until after the demotion, so that a connection that is switching to a valid token keeps
-            // its slot.
+            // its permit.
             let token = connection.token.lock();
             if !is_valid(&token) {
                 connection.demote();
@@ -238,7 +237,7 @@ impl ConnectionTable {
         self.entries.insert(connection.id, (connection, ConnectionPhase::Pending { since, bytes: 0 }));
     }
 
-    fn insert_admitted(&mut self, connection: Arc<OpenConnection>, pool: SlotKind, tenant: Tenant) {
+    fn insert_admitted(&mut self, connection: Arc<OpenConnection>, pool: PermitKind, tenant: Tenant) {
         self.admitted[pool as usize] += 1;
         *self.admitted_by_tenant.entry(tenant).or_default() += 1;
         connection.admitted.store(true, Relaxed);
@@ -258,7 +257,7 @@ impl ConnectionTable {
             }
             ConnectionPhase::Admitted { pool, tenant } => {
                 self.admitted[pool as usize] -= 1;
-                self.full_since.take_if(|_| pool == SlotKind::Clients);
+                self.full_since.take_if(|_| pool == PermitKind::Clients);
                 self.admitted_by_tenant.entry(tenant).and_modify(|count| *count -= 1);
                 connection.admitted.store(false, Relaxed);
             }
@@ -281,7 +280,7 @@ impl ConnectionTable {
 }
 
 impl OpenConnection {
-    /// Returns `true` if the connection owns a slot.
+    /// Returns `true` if the connection owns a permit.
     pub fn is_admitted(&self) -> bool {
         self.admitted.load(Relaxed)
     }
@@ -296,44 +295,44 @@ impl OpenConnection {
         inspect(&self.token.lock())
     }
 
-    /// Takes a client slot, unless the connection already has one.
+    /// Takes a client permit, unless the connection already has one.
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Overloaded`] if no slot is left, or the token holds too many.
+    /// [`ErrorCode::Overloaded`] if no permit is left, or the token holds too many.
     pub fn admit_client(&self, tenant: Tenant) -> Result<()> {
-        if self.is_admitted() { Ok(()) } else { self.admit(SlotKind::Clients, tenant) }
+        if self.is_admitted() { Ok(()) } else { self.admit(PermitKind::Clients, tenant) }
     }
 
-    /// Takes a slot for an authenticated RPC connection: a reserved slot if possible, otherwise a client slot.
+    /// Takes a permit for an authenticated RPC connection: a reserved permit if possible, otherwise a client permit.
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Overloaded`] if no slot of either kind is left.
+    /// [`ErrorCode::Overloaded`] if no permit of either kind is left.
     pub fn admit_peer(&self) -> Result<()> {
-        self.admit(SlotKind::Peers, Tenant::ADMIN)
+        self.admit(PermitKind::Peers, Tenant::ADMIN)
     }
 
-    fn admit(&self, preferred: SlotKind, tenant: Tenant) -> Result<()> {
+    fn admit(&self, preferred: PermitKind, tenant: Tenant) -> Result<()> {
         let mut table = self.admission.table.lock();
         let pool =
-            if self.admission.free_slots(&table, preferred) > 0 { preferred } else { SlotKind::Clients };
-        let free = self.admission.free_slots(&table, pool);
+            if self.admission.free_permits(&table, preferred) > 0 { preferred } else { PermitKind::Clients };
+        let free = self.admission.free_permits(&table, pool);
         let held = table.admitted_by_tenant.get(&tenant).copied().unwrap_or(0);
         if is_within_share(tenant, held, 1, free)
             && let Some(connection) = table.remove(self.id)
         {
             table.insert_admitted(connection, pool, tenant);
-            if pool == SlotKind::Clients && free == 1 {
+            if pool == PermitKind::Clients && free == 1 {
                 table.full_since = Some(Instant::now());
             }
             return Ok(());
         }
-        let slots = self.admission.client_slots;
+        let permits = self.admission.client_permits;
         let detail = match free {
-            0 => format!("max number of clients reached: all {slots} connection slots are in use"),
+            0 => format!("max number of clients reached: all {permits} connections are in use"),
             _ => {
-                format!("max number of clients reached: this token holds {held} of {slots} connection slots")
+                format!("max number of clients reached: this token holds {held} of {permits} connections")
             }
         };
         table.warn(&detail);
@@ -345,13 +344,13 @@ impl OpenConnection {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Overloaded`] if no client slot has been free for [`MAX_TIME_WITHOUT_FREE_SLOT`].
-    pub fn check_client_slots(&self) -> Result<()> {
+    /// [`ErrorCode::Overloaded`] if no client permit has been free for [`MAX_TIME_WITHOUT_FREE_PERMIT`].
+    pub fn check_client_permits(&self) -> Result<()> {
         let full_since = self.admission.table.lock().full_since;
-        if full_since.is_none_or(|since| since.elapsed() < MAX_TIME_WITHOUT_FREE_SLOT) {
+        if full_since.is_none_or(|since| since.elapsed() < MAX_TIME_WITHOUT_FREE_PERMIT) {
             return Ok(());
         }
-        let detail = format!("all {} client connection slots are in use", self.admission.client_slots);
+        let detail = format!("all {} client connections are in use", self.admission.client_permits);
         Err(Error::new(ErrorCode::Overloaded, detail).hint("use another node, or close idle connections"))
     }
 
@@ -381,12 +380,12 @@ impl OpenConnection {
         }
     }
 
-    /// Counts an HTTP request that arrived while the connection had no slot. Returns the total so far.
-    pub fn count_request_without_slot(&self) -> u32 {
-        self.requests_without_slot.fetch_add(1, Relaxed) + 1
+    /// Counts an HTTP request that arrived while the connection had no permit. Returns the total so far.
+    pub fn count_request_without_permit(&self) -> u32 {
+        self.requests_without_permit.fetch_add(1, Relaxed) + 1
     }
 
-    /// Unregisters the connection, releasing its slot or the memory charged to it.
+    /// Unregisters the connection, releasing its permit or the memory charged to it.
     pub fn release(&self) {
         self.admission.table.lock().remove(self.id);
     }
@@ -396,8 +395,8 @@ impl OpenConnection {
     }
 
     /// Returns the number of clients that the node admits.
-    pub fn client_slots(&self) -> usize {
-        self.admission.client_slots
+    pub fn client_permits(&self) -> usize {
+        self.admission.client_permits
     }
 
     /// Records that the client speaks HTTP.
@@ -472,16 +471,16 @@ mod tests {
     }
 
     #[test]
-    fn clients_cannot_use_up_the_peer_slots() {
+    fn clients_cannot_use_up_the_peer_permits() {
         let admission = Arc::new(Admission::new(10, None));
         let connect = || admission.register(([127, 0, 0, 1], 1).into());
         let clients: Vec<_> = (0..10).map(|_| connect()).collect();
         clients.iter().for_each(|client| client.admit_client(Tenant::ADMIN).unwrap());
         assert_eq!(connect().admit_client(Tenant::ADMIN).unwrap_err().code(), ErrorCode::Overloaded);
 
-        (0..admission.peer_slots()).for_each(|_| connect().admit_peer().unwrap());
+        (0..admission.peer_permits()).for_each(|_| connect().admit_peer().unwrap());
         assert!(connect().admit_peer().is_err());
         clients[0].release();
-        connect().admit_peer().expect("a peer may take a free client slot");
+        connect().admit_peer().expect("a peer may take a free client permit");
     }
 }

@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 
 /// Authenticates `connection` with `token`, and logs a failed login for `protocol` if the token is invalid. Does
-/// not acquire a connection slot.
+/// not acquire a connection permit.
 pub fn login(
     node: &Node,
     connection: &OpenConnection,

@@ -40,9 +40,9 @@ pub const SCRIPT_HANDLER: crate::kv::ScriptHandler = super::resp::execute_script
 
 /// Length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: i32 = 4096;
-const MAX_CLIENT_SLOTS: usize = 50_000;
-/// Memory per client slot. A connection can hold about half of this in buffers that no budget covers.
-const MEMORY_PER_SLOT: usize = 512 << 10;
+const MAX_CLIENT_PERMITS: usize = 50_000;
+/// Memory per client permit. A connection can hold about half of this in buffers that no budget covers.
+const MEMORY_PER_PERMIT: usize = 512 << 10;
 /// The number of connections that may be accepted beyond capacity. Each one causes an eviction.
 const ACCEPT_HEADROOM: usize = 8;
 /// Estimated size of the TLS and protocol buffers of a connection that has started to send.
@@ -95,11 +95,11 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     // preempted, which delays all of its connections.
     let default_threads = || thread::available_parallelism().map_or(1, |cpus| cpus.get() - 1);
     let threads = options.threads.unwrap_or_else(default_threads).max(1);
-    let slots = client_slots(getrlimit(Resource::Nofile).current, system::memory_limit());
-    let admission = Arc::new(Admission::new(slots, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
+    let permits = client_permits(getrlimit(Resource::Nofile).current, system::memory_limit());
+    let admission = Arc::new(Admission::new(permits, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
     let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command));
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
-    let sentinel_admission = Arc::new(Admission::new(slots / 10, None));
+    let sentinel_admission = Arc::new(Admission::new(permits / 10, None));
     let capacity =
         admission.capacity() + options.sentinel.as_ref().map_or(0, |_| sentinel_admission.capacity());
 
@@ -158,12 +158,12 @@ fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
     last_error.filter(|_| sockets.is_empty()).map_or(Ok(sockets), Err)
 }
 
-/// Computes the number of client slots from the limits on open files and memory. Client slots may use a third of
-/// the file descriptors, and reserved slots another 27%. The rest are left for the store and for outgoing
+/// Computes the number of client permits from the limits on open files and memory. Client permits may use a third of
+/// the file descriptors, and reserved permits another 27%. The rest are left for the store and for outgoing
 /// connections.
-fn client_slots(open_files: Option<u64>, memory: usize) -> usize {
+fn client_permits(open_files: Option<u64>, memory: usize) -> usize {
     let by_files = open_files.and_then(|files| usize::try_from(files / 3).ok()).unwrap_or(usize::MAX);
-    by_files.min(memory / MEMORY_PER_SLOT).min(MAX_CLIENT_SLOTS)
+    by_files.min(memory / MEMORY_PER_PERMIT).min(MAX_CLIENT_PERMITS)
 }
 
 struct Listener {
@@ -439,10 +439,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn client_slots_leave_files_and_memory_for_the_store() {
-        let slots = [Some(1024), Some(65_536), Some(1 << 20), None].map(|files| client_slots(files, 1 << 40));
-        assert_eq!(slots, [341, 21_845, MAX_CLIENT_SLOTS, MAX_CLIENT_SLOTS]);
-        assert_eq!(client_slots(None, 256 << 20), 512);
+    fn client_permits_leave_files_and_memory_for_the_store() {
+        let permits =
+            [Some(1024), Some(65_536), Some(1 << 20), None].map(|files| client_permits(files, 1 << 40));
+        assert_eq!(permits, [341, 21_845, MAX_CLIENT_PERMITS, MAX_CLIENT_PERMITS]);
+        assert_eq!(client_permits(None, 256 << 20), 512);
     }
 
     #[test]

@@ -110,9 +110,9 @@ impl<M: StateMachine> Store<M> {
 
     /// Opens the store for the first time. Blocks.
     pub fn start(&self, dir: DataDir) -> Result<()> {
-        let mut slot = self.dir.lock();
-        *slot = Some(dir);
-        self.open_locked(&mut slot).map(drop)
+        let mut locked = self.dir.lock();
+        *locked = Some(dir);
+        self.open_locked(&mut locked).map(drop)
     }
 
     /// Closes the store, applies `change` to its data directory, and opens it again. Blocks.

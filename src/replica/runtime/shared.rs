@@ -62,10 +62,10 @@ pub struct ReplicaStats {
     pub unrecoverable: u64,
 }
 
-type SnapshotSlot<M> = Mutex<Option<Arc<Snapshot<M>>>>;
+type SnapshotCell<M> = Mutex<Option<Arc<Snapshot<M>>>>;
 
 /// A snapshot that may be kept for long, because it is released when the replica stops.
-pub struct HeldSnapshot<M: StateMachine>(Arc<SnapshotSlot<M>>);
+pub struct HeldSnapshot<M: StateMachine>(Arc<SnapshotCell<M>>);
 
 impl<M: StateMachine> HeldSnapshot<M> {
     /// Returns `None` once the replica has stopped.
@@ -99,7 +99,7 @@ pub struct Shared<M: StateMachine> {
     pub applied_clock: AtomicU64,
     /// The Raft snapshots and backups that this member holds, by id.
     pub offers: Mutex<HashMap<u64, Offer>>,
-    held: Mutex<Vec<Weak<SnapshotSlot<M>>>>,
+    held: Mutex<Vec<Weak<SnapshotCell<M>>>>,
     /// See [`super::handle::Replica::min_deadline`]. It is on the clock of [`now_ms`].
     pub min_deadline: AtomicU64,
     /// The current or most recent incoming snapshot transfer.
@@ -224,16 +224,16 @@ impl<M: StateMachine> Shared<M> {
         let offers = std::mem::take(&mut *self.offers.lock());
         drop(offers);
         let held = std::mem::take(&mut *self.held.lock());
-        held.iter().filter_map(Weak::upgrade).for_each(|slot| drop(slot.lock().take()));
+        held.iter().filter_map(Weak::upgrade).for_each(|cell| drop(cell.lock().take()));
     }
 
     pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {
-        let (slot, mut held) = (Arc::new(Mutex::new(Some(Arc::clone(snapshot)))), self.held.lock());
+        let (cell, mut held) = (Arc::new(Mutex::new(Some(Arc::clone(snapshot)))), self.held.lock());
         // Checked under the lock, because a snapshot that was added after closing would never be released.
         self.check_open()?;
-        held.retain(|slot| slot.strong_count() > 0);
-        held.push(Arc::downgrade(&slot));
-        Ok(HeldSnapshot(slot))
+        held.retain(|cell| cell.strong_count() > 0);
+        held.push(Arc::downgrade(&cell));
+        Ok(HeldSnapshot(cell))
     }
 
     /// Stops serving because of an error in `state`, unless that generation has been replaced. Returns whether

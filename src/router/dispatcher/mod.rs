@@ -189,7 +189,7 @@ impl Part {
 
 /// The result of one transaction, until it is delivered.
 #[derive(Debug)]
-enum ResultSlot {
+enum ResultState {
     Pending,
     Gathering(Box<GatherState>),
     Ready { result: Result<Outcome>, bytes: usize },
@@ -226,7 +226,7 @@ pub struct Dispatcher {
     /// In pipeline order. Finished parts are removed from the front between rounds.
     parts: VecDeque<Part>,
     /// One entry for each transaction from position `delivered` on.
-    results: VecDeque<ResultSlot>,
+    results: VecDeque<ResultState>,
     delivered: usize,
     buffered_bytes: usize,
     round: SmallVec<[InFlight; 1]>,
@@ -252,7 +252,7 @@ impl Dispatcher {
         Dispatcher {
             caller,
             options,
-            results: parts.iter().map(|_| ResultSlot::Pending).collect(),
+            results: parts.iter().map(|_| ResultState::Pending).collect(),
             parts,
             delivered: 0,
             buffered_bytes: 0,
@@ -278,7 +278,7 @@ impl Dispatcher {
             while self.parts.front().is_some_and(|part| part.is_finished) {
                 self.parts.pop_front();
             }
-            if matches!(self.results.front(), Some(ResultSlot::Ready { .. })) {
+            if matches!(self.results.front(), Some(ResultState::Ready { .. })) {
                 return Action::Deliver(self.take_ready());
             }
             if self.parts.is_empty() {
@@ -364,12 +364,12 @@ impl Dispatcher {
     }
 
     fn take_ready(&mut self) -> Vec<Result<Outcome>> {
-        let is_ready = |slot: &&ResultSlot| matches!(slot, ResultSlot::Ready { .. });
+        let is_ready = |state: &&ResultState| matches!(state, ResultState::Ready { .. });
         let count = self.results.iter().take(self.options.limits.transactions).take_while(is_ready).count();
         let (mut ready, mut total) = (Vec::with_capacity(count), 0);
         while ready.len() < count
             && (ready.is_empty() || total < self.options.limits.reply_bytes)
-            && let Some(ResultSlot::Ready { result, bytes }) = self.results.pop_front()
+            && let Some(ResultState::Ready { result, bytes }) = self.results.pop_front()
         {
             total += bytes;
             ready.push(result);
@@ -509,10 +509,11 @@ impl Dispatcher {
         }
         let Some(part) = self.parts.remove(index) else { return };
         let Part { position, transaction, mut reply_indices, maybe_applied, spans_groups, .. } = part;
-        let slot_index = position - self.delivered;
+        let result_index = position - self.delivered;
         let mut commands = transaction.commands.into_vec();
-        let mut gather_state = match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
-            ResultSlot::Gathering(gather_state) => gather_state,
+        let mut gather_state = match std::mem::replace(&mut self.results[result_index], ResultState::Pending)
+        {
+            ResultState::Gathering(gather_state) => gather_state,
             _ => {
                 let gather_state = GatherState::scatter(&mut commands, self.options.gathered_bytes);
                 reply_indices = (0..commands.len()).collect();
@@ -538,17 +539,17 @@ impl Dispatcher {
             share.reply_indices.push(reply_index);
         }
         gather_state.split_share(shares.len());
-        self.store_gather_state(slot_index, gather_state);
+        self.store_gather_state(result_index, gather_state);
         for (offset, share) in shares.into_values().enumerate() {
             self.parts.insert(index + offset, share);
         }
     }
 
-    fn store_gather_state(&mut self, slot_index: usize, gather_state: Box<GatherState>) {
-        self.results[slot_index] = if gather_state.is_complete() {
-            ResultSlot::Ready { bytes: gather_state.bytes(), result: gather_state.into_result() }
+    fn store_gather_state(&mut self, result_index: usize, gather_state: Box<GatherState>) {
+        self.results[result_index] = if gather_state.is_complete() {
+            ResultState::Ready { bytes: gather_state.bytes(), result: gather_state.into_result() }
         } else {
-            ResultSlot::Gathering(gather_state)
+            ResultState::Gathering(gather_state)
         };
     }
 
@@ -614,18 +615,18 @@ impl Dispatcher {
         part.is_finished = true;
         self.deadline = None;
         let result = result.map_err(|error| if part.maybe_applied { retry_failed(error) } else { error });
-        let slot_index = part.position - self.delivered;
-        match std::mem::replace(&mut self.results[slot_index], ResultSlot::Pending) {
-            ResultSlot::Gathering(mut gather_state) => {
+        let result_index = part.position - self.delivered;
+        match std::mem::replace(&mut self.results[result_index], ResultState::Pending) {
+            ResultState::Gathering(mut gather_state) => {
                 self.buffered_bytes -= gather_state.bytes();
                 gather_state.finish_share(&part.reply_indices, part.transaction.is_read_only(), result);
                 self.buffered_bytes += gather_state.bytes();
-                self.store_gather_state(slot_index, gather_state);
+                self.store_gather_state(result_index, gather_state);
             }
             _ => {
                 let bytes = result_size(&result);
                 self.buffered_bytes += bytes;
-                self.results[slot_index] = ResultSlot::Ready { result, bytes };
+                self.results[result_index] = ResultState::Ready { result, bytes };
             }
         }
     }

@@ -113,7 +113,7 @@ pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
 pub async fn health(call: Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
     let response = send(&call, AdminRequest::Health).await?;
     if target(&call).is_none() {
-        connection.check_client_slots()?;
+        connection.check_client_permits()?;
     }
     Ok(response)
 }
@@ -126,6 +126,6 @@ pub fn live() -> HttpResponse {
 
 /// Handles `GET /readyz`. Like [`health`], but omits the reason for a failure because the caller may have no token.
 pub fn ready(call: &Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
-    let checked = call.node.check_health().and_then(|()| connection.check_client_slots());
+    let checked = call.node.check_health().and_then(|()| connection.check_client_permits());
     checked.map(|()| live()).map_err(|_| Error::new(ErrorCode::NotReady, "not ready"))
 }

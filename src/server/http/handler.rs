@@ -34,10 +34,10 @@ const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
 
 /// After a request that takes longer than this, the task yields to the other connections on its thread.
 const YIELD_AFTER: Duration = Duration::from_micros(100);
-/// Maximum number of requests on a connection that has no client slot. Such a connection is closed after its first
+/// Maximum number of requests on a connection that has no client permit. Such a connection is closed after its first
 /// response, but the client may already have pipelined more requests.
-const MAX_REQUESTS_WITHOUT_SLOT: u32 = 16;
-/// Paths that monitoring and `catstore status` need. They are answered even if all client slots are taken.
+const MAX_REQUESTS_WITHOUT_PERMIT: u32 = 16;
+/// Paths that monitoring and `catstore status` need. They are answered even if all client permits are taken.
 const MONITORING_PATHS: [&str; 8] =
     ["/top", "/slowlog", "/clients", "/health", "/metrics", "/cluster", "/master", "/worker"];
 /// Maximum length of a conditional or range header.
@@ -79,7 +79,9 @@ impl Handler {
         let _in_flight = GaugeGuard::new(&node.metrics.http_in_flight);
         let connection: &Arc<OpenConnection> = request.conn_data().expect("set by on_connect");
         let read_ahead: &Arc<ReadAhead> = request.conn_data().expect("set by on_connect");
-        if !connection.is_admitted() && connection.count_request_without_slot() > MAX_REQUESTS_WITHOUT_SLOT {
+        if !connection.is_admitted()
+            && connection.count_request_without_permit() > MAX_REQUESTS_WITHOUT_PERMIT
+        {
             connection.abort();
             // The connection's task drops this future.
             return std::future::pending().await;
@@ -129,9 +131,9 @@ impl Handler {
             response.headers_mut().insert(CLUSTER, cluster);
             response.headers_mut().insert(EPOCH, node.view().epoch.into());
         }
-        let has_slot = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
+        let has_permit = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
         // After an upgrade offer, actix parses no further requests on the connection.
-        if !has_slot || node.is_stopping() || request.head().upgrade() {
+        if !has_permit || node.is_stopping() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
         {

@@ -38,7 +38,7 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Events are encoded and passed to actix in slices of about this size.
 const SLICE_BYTES: usize = 32 << 10;
 /// A stream may hold this much encoded data without charging it to a memory budget, because the memory set aside
-/// for each connection slot already covers it.
+/// for each connection permit already covers it.
 const UNCHARGED_BYTES: usize = 128 << 10;
 /// Approximate size of an encoded event, excluding its key and value.
 const EVENT_OVERHEAD: usize = 256;

@@ -1,4 +1,4 @@
-//! Per-client resource limits: one client cannot exhaust a node's memory or connection slots.
+//! Per-client resource limits: one client cannot exhaust a node's memory or connection permits.
 
 use catstore_harness::http_client::{connect, encode_request};
 use catstore_harness::redis_client::{Redis, Value, encode_command};
@@ -86,8 +86,8 @@ fn queued_pipelined_requests_use_little_memory() {
     });
 }
 
-/// Starts a worker with a limit of 240 open files, which gives it 80 client slots and 48 peer slots.
-fn start_with_few_slots() -> TenantCluster {
+/// Starts a worker with a limit of 240 open files, which gives it 80 client permits and 48 peer permits.
+fn start_with_few_permits() -> TenantCluster {
     TenantCluster::start_with(1, |_, mut spec: NodeSpec| {
         let program = std::mem::replace(&mut spec.program, "prlimit".into());
         spec.args.splice(..0, ["--nofile=240".to_owned(), program]);
@@ -95,16 +95,16 @@ fn start_with_few_slots() -> TenantCluster {
     })
 }
 
-fn take_all_slots(node: &Node, token: Token) -> Vec<Redis> {
+fn take_all_permits(node: &Node, token: Token) -> Vec<Redis> {
     std::iter::from_fn(|| log_in(node, token)).collect()
 }
 
 #[test]
-fn forwarded_requests_leave_slots_for_other_clients() {
-    let cluster = start_with_few_slots();
+fn forwarded_requests_leave_permits_for_other_clients() {
+    let cluster = start_with_few_permits();
     let (worker, master) = (&cluster.workers[0], &cluster.master);
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
-    let direct = take_all_slots(worker, READER);
+    let direct = take_all_permits(worker, READER);
     let download = |_| {
         let mut stream = connect(master.port).unwrap();
         stream.write_all(&get_request(master, READER, "/kv/big", &[])).unwrap();
@@ -136,12 +136,12 @@ fn forwarded_request_is_counted_only_by_the_first_node() {
 }
 
 #[test]
-fn node_without_a_free_client_slot_is_not_ready() {
-    let cluster = start_with_few_slots();
+fn node_without_a_free_client_permit_is_not_ready() {
+    let cluster = start_with_few_permits();
     let worker = &cluster.workers[0];
     let mut held = Vec::new();
     wait_until("the worker is not ready", || {
-        held.extend(take_all_slots(worker, ADMIN));
+        held.extend(take_all_permits(worker, ADMIN));
         (worker.get("/readyz").status == 503).then_some(())
     });
     ADMIN.get(worker, "/health").assert_problem(503, "overloaded");
@@ -179,14 +179,14 @@ fn idle_transactions_leave_memory_for_requests() {
 }
 
 #[test]
-fn revoked_token_loses_its_slots_and_connections() {
-    let cluster = start_with_few_slots();
+fn revoked_token_loses_its_permits_and_connections() {
+    let cluster = start_with_few_permits();
     let worker = &cluster.workers[0];
     let mut valid = log_in(worker, BYSTANDER).unwrap();
-    let revoked = take_all_slots(worker, READER);
+    let revoked = take_all_permits(worker, READER);
     let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
     std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
-    wait_until("the slots are free", || (take_all_slots(worker, ADMIN).len() > 60).then_some(()));
+    wait_until("the permits are free", || (take_all_permits(worker, ADMIN).len() > 60).then_some(()));
     for mut redis in revoked {
         redis.0.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         std::io::copy(&mut redis.0, &mut std::io::sink()).expect("the node closes the connection");

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 const TOKENS: &str = "admin admin-token-----\nread greedy-token----\nwrite modest-token----\n";
 const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
 /// One third of the open-file limit that `start` sets.
-const CLIENT_SLOTS: usize = 80;
+const CLIENT_PERMITS: usize = 80;
 
 /// Starts a master and a worker. The worker is limited to 240 open files.
 fn start(args: &[&str]) -> Cluster {
@@ -40,7 +40,7 @@ fn log_in(node: &Node, token: &str) -> Result<Redis, String> {
 }
 
 /// Opens connections until the node rejects one.
-fn take_all_slots(node: &Node, token: &str) -> Vec<Redis> {
+fn take_all_permits(node: &Node, token: &str) -> Vec<Redis> {
     let mut held = Vec::new();
     loop {
         match log_in(node, token) {
@@ -50,7 +50,7 @@ fn take_all_slots(node: &Node, token: &str) -> Vec<Redis> {
                 return held;
             }
         }
-        assert!(held.len() <= CLIENT_SLOTS);
+        assert!(held.len() <= CLIENT_PERMITS);
     }
 }
 
@@ -92,7 +92,7 @@ fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
 
 #[test]
 fn attackers_that_reconnect_do_not_lock_out_clients() {
-    const ATTACKERS: usize = 2 * CLIENT_SLOTS;
+    const ATTACKERS: usize = 2 * CLIENT_PERMITS;
     let Cluster { worker, .. } = &start(&WITH_TOKENS);
     let mut idle = log_in(worker, "modest-token").unwrap();
     let (done, evictions) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -128,29 +128,29 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
 #[test]
 fn silent_connections_do_not_lock_out_anyone_without_tokens() {
     let Cluster { worker, master, env } = &start(&[]);
-    let _silent: Vec<_> = (0..4 * CLIENT_SLOTS).map(|_| connect(worker.port).unwrap()).collect();
+    let _silent: Vec<_> = (0..4 * CLIENT_PERMITS).map(|_| connect(worker.port).unwrap()).collect();
     worker.get("/readyz").assert_status(200);
     worker.put("a", "happy");
     env.worker_with(master, &["--clone", "0"]).assert_value("a", "happy");
 }
 
 #[test]
-fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
+fn peers_and_health_checks_are_admitted_when_clients_hold_every_permit() {
     for args in [&WITH_TOKENS[..], &[]] {
         let Cluster { worker, master, env } = &start(args);
         let mut held = Vec::new();
         if !args.is_empty() {
-            held = take_all_slots(worker, "greedy-token");
-            // A single non-admin token cannot take all the slots.
+            held = take_all_permits(worker, "greedy-token");
+            // A single non-admin token cannot take all the permits.
             held.push(log_in(worker, "modest-token").unwrap());
         }
-        held.extend(take_all_slots(worker, "admin-token"));
-        assert!(held.len() > CLIENT_SLOTS - 10, "{} clients", held.len());
+        held.extend(take_all_permits(worker, "admin-token"));
+        assert!(held.len() > CLIENT_PERMITS - 10, "{} clients", held.len());
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
             request_as(worker, "admin-token", "GET", path, b"").assert_status(200);
         }
         // Forwarded requests, snapshot transfers and Raft messages all need new connections to the worker, whose
-        // client slots are all in use.
+        // client permits are all in use.
         request_as(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
         let clone = env.worker_with(master, &[args, &["--clone", "0"]].concat());
         assert_eq!(request_as(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");
@@ -159,7 +159,7 @@ fn peers_and_health_checks_are_admitted_when_clients_hold_every_slot() {
             assert_eq!(redis.query("GET a").unwrap(), Value::Bulk("happy".into()));
         }
         drop(held);
-        wait_until("the slots are free again", || log_in(worker, "admin-token").ok());
+        wait_until("the permits are free again", || log_in(worker, "admin-token").ok());
     }
 }
 

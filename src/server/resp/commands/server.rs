@@ -207,7 +207,7 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
     let mut variable = vec![
         (NOTIFICATIONS_SETTING, notifications),
-        ("maxclients", session.connection.client_slots().to_string()),
+        ("maxclients", session.connection.client_permits().to_string()),
     ];
     variable.extend(SlowLogSetting::all(&session.node.activity.slow_log));
     let fixed: Vec<(&str, &str)> = settings(SETTINGS).chain(settings(ENCODING_SETTINGS)).collect();
@@ -291,7 +291,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
         "Clients" => format!(
             "connected_clients:{} maxclients:{} blocked_clients:{}",
             load(&node.metrics.redis_connections),
-            session.connection.client_slots(),
+            session.connection.client_permits(),
             blocked::count() as u64 + load(&pause::WAITING)
         ),
         "Memory" => {

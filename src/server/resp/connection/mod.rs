@@ -5,7 +5,7 @@ mod pipeline;
 mod pubsub;
 mod tracking;
 
-use self::pipeline::{Pipeline, Slot};
+use self::pipeline::{PendingReply, Pipeline};
 use self::pubsub::{SubscriptionChange, next_delivery};
 use self::tracking::{ActiveTracking, next_invalidation};
 use super::clients::{ListedClient, id_of_connection};
@@ -47,7 +47,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
 /// Maximum size of a read before authentication. This limits how much reply data pipelined requests can generate.
 const ANONYMOUS_READ_BYTES: u64 = 1024;
-const NO_SLOT: &str = "ERR max number of clients reached";
+const NO_PERMIT: &str = "ERR max number of clients reached";
 const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data in flight";
 const ABANDONED: CommandError =
     CommandError::new("ERR outcome unknown: the client has closed the connection");
@@ -124,7 +124,7 @@ enum Request {
     Local(&'static Spec),
     Blocking(Command),
     Upload(Command),
-    NextPipeline(Box<(Transaction, Slot)>),
+    NextPipeline(Box<(Transaction, PendingReply)>),
     /// It names a script that another node may have.
     UnknownScript,
 }
@@ -244,7 +244,7 @@ impl Client {
         self.transport.parser.is_large || self.transaction.is_large()
     }
 
-    /// Updates the connection's admission slot to match its authentication state, and charges its buffers to the
+    /// Updates the connection's permit to match its authentication state, and charges its buffers to the
     /// memory budgets. Returns `false` if it has to wait for memory.
     fn check_limits(&mut self) -> bool {
         let Client { session, transport, .. } = self;
@@ -258,7 +258,7 @@ impl Client {
         if let Some(caller) = &session.caller {
             transport.traffic = 0;
             if session.connection.admit_client(caller.tenant()).is_err() {
-                self.fail(NO_SLOT);
+                self.fail(NO_PERMIT);
                 return true;
             }
         } else {
@@ -386,13 +386,13 @@ impl Client {
     ) -> Option<Request> {
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &Args::new(arguments, session));
-        let (transaction, slot) = match spec.handler {
+        let (transaction, pending) = match spec.handler {
             _ if self.transaction.queues(spec) => {
                 if lacks_script(&self.session) {
                     return Some(Request::UnknownScript);
                 }
                 let queued = self.transaction.enqueue(&self.session, spec, arguments);
-                self.pipeline.push(Slot::Ready(queued.unwrap_or_else(Reply::Error)));
+                self.pipeline.push(PendingReply::Ready(queued.unwrap_or_else(Reply::Error)));
                 return None;
             }
             Handler::Data(parse) => match parse(&Args::new(arguments, &self.session)) {
@@ -400,7 +400,7 @@ impl Client {
                 Err(error) => return Some(Request::Invalid(error)),
                 Ok(Command::Publish(message)) => {
                     self.transport.pending_request_bytes += size;
-                    self.pipeline.push(Slot::Publish(message));
+                    self.pipeline.push(PendingReply::Publish(message));
                     return None;
                 }
                 Ok(command) if command.block_timeout_ms().is_some() => {
@@ -414,11 +414,11 @@ impl Client {
                     if self.tracking.is_some() {
                         self.track_reads([(spec, &command)]);
                     }
-                    (Transaction::single(command), Slot::Command)
+                    (Transaction::single(command), PendingReply::Command)
                 }
             },
             Handler::Control(Control::Multi) => {
-                self.pipeline.push(Slot::Ready(self.transaction.open().unwrap_or_else(Reply::Error)));
+                self.pipeline.push(PendingReply::Ready(self.transaction.open().unwrap_or_else(Reply::Error)));
                 return None;
             }
             Handler::Control(control) => {
@@ -430,18 +430,18 @@ impl Client {
                     return Some(Request::Local(spec));
                 };
                 self.transport.pending_request_bytes += block.bytes;
-                (block.transaction, Slot::Exec(Box::new(block.replies)))
+                (block.transaction, PendingReply::Exec(Box::new(block.replies)))
             }
             _ => return Some(Request::Local(spec)),
         };
         let size = size + transaction.script_bytes();
         if !self.pipeline.accepts(&transaction, &self.session.node.router) {
-            return Some(Request::NextPipeline(Box::new((transaction, slot))));
+            return Some(Request::NextPipeline(Box::new((transaction, pending))));
         }
         self.transport.pending_request_bytes += size;
         match self.tracking {
-            Some(_) => self.push_tracked(transaction, slot),
-            None => self.pipeline.push_transaction(transaction, slot),
+            Some(_) => self.push_tracked(transaction, pending),
+            None => self.pipeline.push_transaction(transaction, pending),
         }
         None
     }

@@ -24,7 +24,7 @@ const MAX_REQUESTS: usize = 1024;
 const IDLE_CAPACITY: usize = 32;
 
 /// Where the reply to a request comes from.
-pub(super) enum Slot {
+pub(super) enum PendingReply {
     /// The next transaction, which has a single command.
     Command,
     /// The next transaction, which is a `MULTI` block.
@@ -38,7 +38,7 @@ pub(super) enum Slot {
 
 #[derive(Default)]
 pub(super) struct Pipeline {
-    slots: VecDeque<Slot>,
+    pending_replies: VecDeque<PendingReply>,
     transactions: Vec<Transaction>,
     has_messages: bool,
     has_exec: bool,
@@ -48,13 +48,13 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.pending_replies.is_empty()
     }
 
     /// Adds a request that has no transaction of its own.
-    pub(super) fn push(&mut self, slot: Slot) {
-        self.has_messages |= matches!(slot, Slot::Publish(_));
-        self.slots.push_back(slot);
+    pub(super) fn push(&mut self, pending: PendingReply) {
+        self.has_messages |= matches!(pending, PendingReply::Publish(_));
+        self.pending_replies.push_back(pending);
     }
 
     /// Returns whether `transaction` may join. Its own messages are sent when it commits, and must not overtake the
@@ -74,31 +74,31 @@ impl Pipeline {
     }
 
     #[inline(always)]
-    pub(super) fn push_transaction(&mut self, transaction: Transaction, slot: Slot) {
-        self.has_exec |= matches!(slot, Slot::Exec(_));
+    pub(super) fn push_transaction(&mut self, transaction: Transaction, pending: PendingReply) {
+        self.has_exec |= matches!(pending, PendingReply::Exec(_));
         if self.transactions.is_empty() {
             self.transactions.reserve_exact(self.expected_len.max(1));
         }
         self.transactions.push(transaction);
-        self.slots.push_back(slot);
+        self.pending_replies.push_back(pending);
     }
 
     /// `bytes` is the size of the requests. `MULTI` blocks stay few enough for the router to retry them.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
         bytes >= MAX_BYTES
-            || self.slots.len() >= MAX_REQUESTS
+            || self.pending_replies.len() >= MAX_REQUESTS
             || self.has_exec && self.transactions.len() >= MAX_RETRIED_PIPELINE_LEN
     }
 
     /// Returns the number of leading requests that can be answered with this many `results`.
     fn answerable(&self, mut results: usize) -> usize {
-        let is_answered = |slot: &&Slot| match slot {
-            Slot::Command | Slot::Exec(_) | Slot::Versions(_) => {
+        let is_answered = |pending: &&PendingReply| match pending {
+            PendingReply::Command | PendingReply::Exec(_) | PendingReply::Versions(_) => {
                 results.checked_sub(1).inspect(|left| results = *left).is_some()
             }
-            Slot::Publish(_) | Slot::Ready(_) => true,
+            PendingReply::Publish(_) | PendingReply::Ready(_) => true,
         };
-        self.slots.iter().take_while(is_answered).count()
+        self.pending_replies.iter().take_while(is_answered).count()
     }
 }
 
@@ -116,14 +116,18 @@ impl Client {
         (pipeline.has_exec, pipeline.expected_len) = (false, transactions.len().min(IDLE_CAPACITY));
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
             journal.record_failure(session, Duration::ZERO, &CommandError::new(NO_MEMORY));
-            for slot in pipeline.slots.drain(..) {
-                match slot {
-                    Slot::Versions(check) => {
+            for pending in pipeline.pending_replies.drain(..) {
+                match pending {
+                    PendingReply::Versions(check) => {
                         tracking.iter().for_each(|tracking| tracking.confirm(&check, None))
                     }
                     _ if !send_replies => {}
-                    Slot::Ready(reply) => Box::pin(transport.write_reply(reply, session.resp3, None)).await?,
-                    Slot::Command | Slot::Exec(_) | Slot::Publish(_) => transport.write_error(NO_MEMORY),
+                    PendingReply::Ready(reply) => {
+                        Box::pin(transport.write_reply(reply, session.resp3, None)).await?
+                    }
+                    PendingReply::Command | PendingReply::Exec(_) | PendingReply::Publish(_) => {
+                        transport.write_error(NO_MEMORY)
+                    }
                 }
             }
             transport.pending_request_bytes = 0;
@@ -147,31 +151,33 @@ impl Client {
             let mut receivers = Vec::new();
             if has_messages {
                 transport.charge_output();
-                let message = |slot: &Slot| {
-                    if let Slot::Publish(message) = slot { Some(message.clone()) } else { None }
+                let message = |pending: &PendingReply| {
+                    if let PendingReply::Publish(message) = pending { Some(message.clone()) } else { None }
                 };
-                let messages = pipeline.slots.iter().take(count).filter_map(message).collect();
+                let messages = pipeline.pending_replies.iter().take(count).filter_map(message).collect();
                 receivers = Box::pin(router.publish(caller, messages)).await;
             }
             let (mut results, mut receivers, elapsed) =
                 (results.into_iter(), receivers.into_iter(), started.elapsed());
             let (mut answered, mut failures) = (0, Vec::new());
-            for slot in pipeline.slots.drain(..count) {
-                let is_exec = matches!(slot, Slot::Exec(_));
-                let reply = match slot {
-                    Slot::Command => results.next().map(|result| or_error(result.map(Outcome::into_reply))),
-                    Slot::Exec(replies) => {
+            for pending in pipeline.pending_replies.drain(..count) {
+                let is_exec = matches!(pending, PendingReply::Exec(_));
+                let reply = match pending {
+                    PendingReply::Command => {
+                        results.next().map(|result| or_error(result.map(Outcome::into_reply)))
+                    }
+                    PendingReply::Exec(replies) => {
                         results.next().map(|result| replies.finish(result).unwrap_or_else(Reply::Error))
                     }
-                    Slot::Versions(check) => {
+                    PendingReply::Versions(check) => {
                         let outcome = results.next().and_then(Result::ok);
                         tracking.as_deref().inspect(|tracking| tracking.confirm(&check, outcome));
                         continue;
                     }
-                    Slot::Publish(_) => receivers
+                    PendingReply::Publish(_) => receivers
                         .next()
                         .map(|count| or_error(count.map(|count| Reply::Integer(count as i64)))),
-                    Slot::Ready(reply) => Some(reply),
+                    PendingReply::Ready(reply) => Some(reply),
                 };
                 let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
                 if let Some(error) = error_of(&reply, is_exec) {
@@ -199,7 +205,7 @@ impl Client {
             tokio::task::yield_now().await;
             session.check_token_unchanged()?;
         }
-        pipeline.slots.shrink_to(IDLE_CAPACITY);
+        pipeline.pending_replies.shrink_to(IDLE_CAPACITY);
         transport.pending_request_bytes = 0;
         if !transport.parser.buffer.is_empty() {
             tokio::task::yield_now().await;

@@ -4,7 +4,7 @@
 //! client with a value that is no longer tracked.
 
 use super::Client;
-use super::pipeline::Slot;
+use super::pipeline::PendingReply;
 use crate::api::slots::split_database;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Expected, Key, KeyCommand, Outcome, Reply, Transaction};
@@ -121,7 +121,7 @@ impl Client {
     }
 
     /// Adds a transaction to the pipeline. If it writes cached keys, they are invalidated together with its reply.
-    pub(super) fn push_tracked(&mut self, mut transaction: Transaction, slot: Slot) {
+    pub(super) fn push_tracked(&mut self, mut transaction: Transaction, pending: PendingReply) {
         let mut keys = Vec::new();
         match self.tracking.as_deref() {
             Some(active) if active.settings.no_loop => transaction.origin = Some(self.client_id()),
@@ -132,14 +132,14 @@ impl Client {
             }
             None => {}
         }
-        self.pipeline.push_transaction(transaction, slot);
+        self.pipeline.push_transaction(transaction, pending);
         self.check_versions(VersionCheck { keys, follows_write: true });
     }
 
     fn check_versions(&mut self, check: VersionCheck) {
         if !check.keys.is_empty() {
             let transaction = Transaction::single(KeyCommand::Versions(check.keys.clone()));
-            self.pipeline.push_transaction(transaction, Slot::Versions(Box::new(check)));
+            self.pipeline.push_transaction(transaction, PendingReply::Versions(Box::new(check)));
         }
     }
 
