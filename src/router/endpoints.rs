@@ -61,14 +61,17 @@ impl Endpoint for ExecuteLarge {
     type Response = ExecuteResponse;
 }
 
-/// Reads the next piece of a streamed reply from an earlier [`ExecuteResponse`], and renews its lease. Also returns
-/// what remains of the selection.
-pub(super) struct ReadPiece;
-
+/// A read under the lease of an earlier [`ExecuteResponse`], which it renews.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ReadPieceRequest {
+pub(super) struct Leased<R> {
     pub lease: u64,
     pub tenant: Tenant,
+    pub read: R,
+}
+
+/// Reads the next piece of a streamed reply. Also returns what remains of the selection.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ReadPiece {
     pub key: Key,
     pub selection: Selection,
 }
@@ -76,17 +79,13 @@ pub(super) struct ReadPieceRequest {
 impl Endpoint for ReadPiece {
     const METHOD: Method = Method::ReadPiece;
     const CHANNEL: Channel = Channel::Bulk;
-    type Request = ReadPieceRequest;
+    type Request = Leased<ReadPiece>;
     type Response = (Reply, Selection);
 }
 
-/// Reads part of one chunk of a value from an earlier [`ExecuteResponse`], and renews its lease.
-pub(super) struct ReadChunk;
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ReadChunkRequest {
-    pub lease: u64,
-    pub tenant: Tenant,
+/// Reads part of one chunk of a value.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ReadChunk {
     pub value: ChunkedValue,
     pub number: u32,
     /// The byte range to read within the chunk.
@@ -96,7 +95,7 @@ pub(super) struct ReadChunkRequest {
 impl Endpoint for ReadChunk {
     const METHOD: Method = Method::ReadChunk;
     const CHANNEL: Channel = Channel::Bulk;
-    type Request = ReadChunkRequest;
+    type Request = Leased<ReadChunk>;
     type Response = Blob;
 }
 

@@ -49,7 +49,7 @@ pub use pipeline::Pipeline;
 pub use pipeline::request_ids::MAX_RETRIED_PIPELINE_LEN;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use scripts::cache as script_cache;
-pub use streaming::chunks::ChunkStream;
+pub use streaming::download::Download;
 pub use streaming::upload::Put;
 pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
 pub use watch::{WatchOptions, Watcher};
@@ -152,6 +152,8 @@ pub struct Stats {
 
 /// Routes requests to groups. One router is shared by all threads of a node; its futures stay on one thread.
 pub struct Router {
+    /// Reads the rest of the replies that are streamed.
+    pub reader: Arc<streaming::Reader>,
     host: Arc<dyn Host>,
     client: rpc::Client,
     /// Maximum size of a value in bytes. The leader applies its own limit as well.
@@ -160,7 +162,6 @@ pub struct Router {
     started: Instant,
     hints: PeerHints,
     script_threads: scripts::threads::ScriptThreads,
-    leases: Mutex<streaming::leases::Leases>,
     cursors: Mutex<keyspace::cursors::Cursors>,
     sessions: pipeline::request_ids::Sessions,
     pubsub: pubsub::PubSub,
@@ -185,6 +186,7 @@ impl Router {
         // The standard library seeds its hasher from the operating system.
         let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
+            reader: Arc::new(streaming::Reader::new(Arc::clone(&host), client.clone())),
             host,
             client,
             started: Instant::now(),
@@ -193,7 +195,6 @@ impl Router {
             limits,
             slow_operations: AtomicU64::new(0),
             script_threads: scripts::threads::ScriptThreads::default(),
-            leases: Mutex::default(),
             cursors: Mutex::default(),
             sessions: pipeline::request_ids::Sessions::new(process_id),
             pubsub: pubsub::PubSub::new(process_id),
@@ -208,7 +209,7 @@ impl Router {
 
     /// Releases the pins that other nodes no longer use. Call it about once a second.
     pub fn tick(&self) {
-        self.leases.lock().expire(self.now());
+        self.reader.leases.expire(Instant::now());
     }
 
     /// Returns the current counters and gauges.
@@ -241,7 +242,8 @@ impl Router {
     /// an expensive one.
     pub fn min_deadline(&self) -> Option<Instant> {
         let replica = self.host.replica()?.ok()?;
-        if self.slow_operations.load(Ordering::Relaxed) > 0 && !replica.is_stalled() {
+        let is_busy = self.slow_operations.load(Ordering::Relaxed) > 0 || pools::PIECE_READS.held() > 0;
+        if is_busy && !replica.is_stalled() {
             return Some(Instant::now() + Duration::from_millis(BUSY_GRACE_MS));
         }
         replica.min_deadline()

@@ -28,19 +28,10 @@ impl Router {
         let deadline = request.deadline.checked_sub(REPLY_MARGIN).unwrap_or(request.deadline);
         match request.method {
             Method::Execute => self.serve_execute(request, deadline).await,
-            Method::ReadChunk => {
-                let (bytes, reservation) = Box::pin(self.serve_chunk(request.decode::<ReadChunk>()?)).await?;
-                Ok(rpc::RpcReply::new::<ReadChunk>(&bytes.into()).holding(reservation))
-            }
-            Method::ReadPiece => {
-                let request = request.decode::<ReadPiece>()?;
-                let mut memory = pools::REPLIES.empty(request.tenant);
-                let piece = Box::pin(self.serve_piece(request)).await?;
-                memory.set_unchecked(piece.0.size());
-                Ok(rpc::RpcReply::new::<ReadPiece>(&piece).holding(memory))
-            }
+            Method::ReadChunk => Box::pin(self.reader.serve_chunk(request.decode::<ReadChunk>()?)).await,
+            Method::ReadPiece => Box::pin(self.reader.serve_piece(request.decode::<ReadPiece>()?)).await,
             Method::ReleasePins => {
-                self.leases.lock().release(request.decode::<ReleasePins>()?);
+                self.reader.leases.release(request.decode::<ReleasePins>()?);
                 Ok(rpc::RpcReply::new::<ReleasePins>(&()))
             }
             Method::Cursor => Ok(rpc::RpcReply::new::<LookUpCursor>(
@@ -93,7 +84,7 @@ impl Router {
         };
         charge_response(tenant, &mut response, is_read_only)?;
         let reservation = response.memory.take();
-        let lease = self.grant_lease(&mut response);
+        let lease = self.reader.leases.grant(&mut response);
         let reply = rpc::RpcReply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
         Ok(match reservation {
             Some(reservation) => reply.holding(reservation),

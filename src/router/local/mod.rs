@@ -8,7 +8,7 @@ pub(super) mod prefetch;
 
 use super::dispatcher::result_size;
 use super::scripts::compile::needs_compiler;
-use super::streaming::pieces::pin_snapshot;
+use super::streaming::pin_snapshot;
 use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};

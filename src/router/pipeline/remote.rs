@@ -35,7 +35,7 @@ impl Router {
         match result {
             Ok(ExecuteResponse::Executed { mut response, leader, lease }) => {
                 if let Some(lease) = lease {
-                    self.adopt_lease(address, lease, &mut response);
+                    self.reader.leases.adopt(address, lease, &mut response);
                 }
                 AttemptResult::Executed { response, leader }
             }

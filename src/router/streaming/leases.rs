@@ -5,21 +5,26 @@
 //! it never does, the lease expires. Chunks can still be read afterwards, unless their value has been replaced.
 
 use crate::kv::{Pin, PinLease, Response};
-use crate::router::Router;
 use crate::router::endpoints::ReleasePins;
 use crate::rpc;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a lease lasts without a read.
 const LEASE_TTL: Duration = Duration::from_secs(120);
 /// Maximum number of pinned values. When it is exceeded, the oldest leases are released early.
 const MAX_LEASED_VALUES: usize = 100_000;
 
-/// The leases that this node has granted.
-#[derive(Default)]
+/// The leases that this node grants and holds.
 pub(in crate::router) struct Leases {
+    client: rpc::Client,
+    granted: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
     /// IDs increase, so the first lease is the oldest.
     by_id: BTreeMap<u64, Granted>,
     next_id: u64,
@@ -29,15 +34,15 @@ pub(in crate::router) struct Leases {
 struct Granted {
     /// Keeps the values pinned. If the request was relayed, this keeps the lease on the leader alive instead.
     values: Arc<[Pin]>,
-    expires: Duration,
+    expires: Instant,
 }
 
-impl Leases {
-    fn grant(&mut self, values: Vec<Pin>, now: Duration) -> u64 {
+impl Table {
+    fn insert(&mut self, values: Vec<Pin>) -> u64 {
         while self.values + values.len() > MAX_LEASED_VALUES
             && let Some(oldest) = self.by_id.keys().next().copied()
         {
-            self.release(oldest);
+            self.remove(oldest);
         }
         if self.next_id == 0 {
             // Avoids reusing the lease IDs of an earlier process, whose holders may still release them.
@@ -45,26 +50,15 @@ impl Leases {
         }
         self.next_id += 1;
         self.values += values.len();
-        self.by_id.insert(self.next_id, Granted { values: values.into(), expires: now + LEASE_TTL });
+        self.by_id
+            .insert(self.next_id, Granted { values: values.into(), expires: Instant::now() + LEASE_TTL });
         self.next_id
     }
 
-    /// Extends a lease, and returns its pins. There are none if it has expired.
-    pub(super) fn renew(&mut self, id: u64, now: Duration) -> Arc<[Pin]> {
-        let Some(lease) = self.by_id.get_mut(&id) else { return Arc::default() };
-        lease.expires = now + LEASE_TTL;
-        Arc::clone(&lease.values)
-    }
-
-    pub(in crate::router) fn release(&mut self, id: u64) {
+    fn remove(&mut self, id: u64) {
         if let Some(lease) = self.by_id.remove(&id) {
             self.values -= lease.values.len();
         }
-    }
-
-    pub(in crate::router) fn expire(&mut self, now: Duration) {
-        self.by_id.retain(|_, lease| now < lease.expires);
-        self.values = self.by_id.values().map(|lease| lease.values.len()).sum();
     }
 }
 
@@ -80,17 +74,40 @@ impl Drop for HeldLease {
     }
 }
 
-impl Router {
+impl Leases {
+    pub(super) fn new(client: rpc::Client) -> Leases {
+        Leases { client, granted: Mutex::default() }
+    }
+
+    /// Extends a lease, and returns its pins. There are none if it has expired.
+    pub(super) fn renew(&self, id: u64) -> Arc<[Pin]> {
+        let mut granted = self.granted.lock();
+        let Some(lease) = granted.by_id.get_mut(&id) else { return Arc::default() };
+        lease.expires = Instant::now() + LEASE_TTL;
+        Arc::clone(&lease.values)
+    }
+
+    pub fn release(&self, id: u64) {
+        self.granted.lock().remove(id);
+    }
+
+    /// Releases the leases that have not been renewed in time.
+    pub fn expire(&self, now: Instant) {
+        let mut granted = self.granted.lock();
+        granted.by_id.retain(|_, lease| now < lease.expires);
+        granted.values = granted.by_id.values().map(|lease| lease.values.len()).sum();
+    }
+
     /// Keeps the pins of a response after it has been sent. Returns `None` if there are
     /// none.
-    pub(in crate::router) fn grant_lease(&self, response: &mut Response) -> Option<u64> {
+    pub fn grant(&self, response: &mut Response) -> Option<u64> {
         let mut values = Vec::new();
         response.for_each_pin(|pin, _| values.push(pin.clone()));
-        (!values.is_empty()).then(|| self.leases.lock().grant(values, self.now()))
+        (!values.is_empty()).then(|| self.granted.lock().insert(values))
     }
 
     /// Ties the pins of a response from `address` to the lease `id`.
-    pub(in crate::router) fn adopt_lease(&self, address: &str, id: u64, response: &mut Response) {
+    pub fn adopt(&self, address: &str, id: u64, response: &mut Response) {
         let lease = PinLease { address: address.to_owned(), id };
         let held = Arc::new(HeldLease { client: self.client.clone(), lease: lease.clone() });
         response.for_each_pin(|pin, _| *pin = Pin { guard: Some(held.clone()), lease: Some(lease.clone()) });

@@ -21,7 +21,7 @@ use crate::kv::{
     StringCommand, Transaction, Ttl, UploadCommand, UploadId, ValueData,
 };
 use crate::limits::{blocking, pools};
-use crate::router::Put;
+use crate::router::{Download, Put};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use actix_web::body::{BoxBody, SizedStream};
@@ -145,7 +145,7 @@ fn inline_body(value: Bytes, range: Range<u64>) -> BoxBody {
 /// reported as an error. A later failure closes the connection.
 async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Range<u64>) -> Result<BoxBody> {
     let length = range.end - range.start;
-    let mut chunks = call.node.router.open_chunks(call.caller, value, range, key);
+    let mut chunks = Download::new(&call.node.router.reader, call.caller, value, range, key);
     let first = stream::iter(chunks.next().await?.map(Ok));
     let rest = stream::try_unfold(chunks, async |mut chunks| match chunks.next().await {
         Ok(slice) => Ok(slice.map(|slice| (slice, chunks))),
@@ -164,7 +164,7 @@ fn streamed_body(call: &Call<'_>, reply: StreamedReply) -> BoxBody {
     let pieces = stream::try_unfold(state, move |(router, mut reply, mut memory)| async move {
         let piece = match std::mem::replace(&mut reply.head, Reply::Nil) {
             Reply::Nil if reply.rest.count() == 0 => return Ok(None),
-            Reply::Nil => router.next_piece(tenant, &mut reply).await,
+            Reply::Nil => router.reader.next_piece(tenant, &mut reply).await,
             head => Ok(head),
         };
         match piece.inspect_err(|error| log::warn!("cannot complete a reply: {error}")) {

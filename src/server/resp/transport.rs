@@ -11,6 +11,7 @@ use crate::access::{Caller, Role, Tenant};
 use crate::kv::{ChunkedValue, Reply, StreamedReply};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
+use crate::router::Download;
 use crate::server::socket::Socket;
 use bytes::{BufMut as _, BytesMut};
 use futures_util::FutureExt as _;
@@ -231,7 +232,7 @@ impl Transport {
     /// is closed in that case.
     async fn write_chunked(&mut self, caller: &Caller, value: ChunkedValue) -> io::Result<()> {
         let size = value.size;
-        let mut chunks = self.node.router.open_chunks(caller, value, 0..size, b"the key");
+        let mut chunks = Download::new(&self.node.router.reader, caller, value, 0..size, b"the key");
         let mut slice = match chunks.next().await {
             Ok(slice) => slice,
             Err(error) => {
@@ -265,7 +266,7 @@ impl Transport {
                 if reply.rest.count() == 0 {
                     return Ok(None);
                 }
-                let next = node.router.next_piece(tenant, &mut reply).await;
+                let next = node.router.reader.next_piece(tenant, &mut reply).await;
                 next.map(Some)
                     .inspect_err(|error| log::warn!("cannot complete a reply: {error}"))
                     .map_err(io::Error::other)
