@@ -49,6 +49,7 @@ pub use pipeline::Pipeline;
 pub use pipeline::request_ids::MAX_RETRIED_PIPELINE_LEN;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use scripts::cache as script_cache;
+pub use scripts::compile::compile_script;
 pub use streaming::download::Download;
 pub use streaming::upload::Put;
 pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};

@@ -7,7 +7,7 @@
 pub(super) mod prefetch;
 
 use super::dispatcher::result_size;
-use super::scripts::compile::needs_compiler;
+use super::scripts::compile::{compile_scripts, needs_compiler};
 use super::streaming::pin_snapshot;
 use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
@@ -63,7 +63,7 @@ impl Router {
         // The reason to stop after the last transaction of `request`.
         let mut final_stop = None;
         if needs_compiler(&request) {
-            let ready = Box::pin(self.compile_scripts(replica, &request, deadline)).await?;
+            let ready = Box::pin(compile_scripts(replica, &request, deadline)).await?;
             if ready < request.transactions.len() {
                 final_stop = Some(Stop::Yield);
                 Arc::make_mut(&mut request).transactions.truncate(ready);

@@ -10,7 +10,7 @@ use crate::kv::{
     Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptScope,
     Txn,
 };
-use crate::router::script_cache;
+use crate::router::{compile_script, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use bytes::Bytes;
@@ -98,8 +98,8 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
         ("LOAD", 3) => {
             let script = Script::new(args.get(2))?;
             if script_cache::get(args.tenant, script.digest().as_bytes()).is_none() {
-                let (router, deadline) = (&session.node.router, Instant::now() + LOAD_TIMEOUT);
-                let compiled = router.compile_script(session.caller()?, &script, deadline).await;
+                let deadline = Instant::now() + LOAD_TIMEOUT;
+                let compiled = compile_script(session.caller()?, &script, deadline).await;
                 if let Some(syntax_error) = compiled.map_err(|error| from_error(&error))? {
                     return Err(syntax_error);
                 }
