@@ -62,8 +62,8 @@ pub use tree::Sizes as TreeSizes;
 pub use txn::chunks::{self, UploadId};
 pub use txn::hashed::{self, ScanOptions};
 pub use txn::{
-    Config, Limits, Published, ScriptConfig, ScriptHandler, ScriptScope, Txn, collection, head, sessions,
-    verify,
+    Config, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler, ScriptScope, Txn, collection, head,
+    sessions, verify,
 };
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};

@@ -307,7 +307,7 @@ impl Node {
             history: replica::HistoryLimits::NONE,
         };
         let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
-        Ok(Node::new(&options.node, role, peers, None, Arc::default()))
+        Ok(Node::new(&options.node, role, peers, None, Arc::default(), Arc::default()))
     }
 
     fn new_worker(
@@ -333,18 +333,15 @@ impl Node {
             isolates_compiler: true,
         };
         let long = kv::Limits::long(options.node.transactions);
-        let notify_flags = Arc::<AtomicU16>::default();
-        let shared_flags = Arc::clone(&notify_flags);
+        let shared = kv::Config { max_value, long, scripts, ..kv::Config::default() };
+        let notify_flags = Arc::clone(&shared.notify_flags);
+        let cursors = Arc::clone(&shared.scan_cursors);
         let config = move |dir: &DataDir| kv::Config {
-            notify_flags: Arc::clone(&shared_flags),
-            max_value,
-            long,
-            scripts,
             promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
-            ..kv::Config::default()
+            ..shared.clone()
         };
         let role = NodeRole::Worker(Box::new(Worker::new(options, Store::new("worker", replica, config))?));
-        Ok(Node::new(&options.node, role, peers, server, notify_flags))
+        Ok(Node::new(&options.node, role, peers, server, notify_flags, cursors))
     }
 
     fn new(
@@ -353,6 +350,7 @@ impl Node {
         peers: Arc<Peers>,
         server: Option<Server>,
         notify_flags: Arc<AtomicU16>,
+        cursors: Arc<kv::ScanCursors>,
     ) -> Arc<Node> {
         let (events, pending_events) = channel();
         let (stopping, receiver) = watch::channel(false);
@@ -373,7 +371,13 @@ impl Node {
         });
         let max_value = state.as_worker().map_or(u64::MAX, |worker| worker.max_value);
         Arc::new(Node {
-            router: Router::new(state.clone(), peers.client().clone(), max_value, options.transactions),
+            router: Router::new(
+                state.clone(),
+                peers.client().clone(),
+                max_value,
+                options.transactions,
+                cursors,
+            ),
             metrics: Metrics::default(),
             activity: Activity::default(),
             tokens: options.tokens.clone(),

@@ -59,11 +59,10 @@ use crate::access::Caller;
 use crate::api::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
-use crate::kv::{Keyspace, RequestLimits, TransactionLimits};
+use crate::kv::{Keyspace, RequestLimits, ScanCursors, TransactionLimits};
 use crate::limits::pools;
 use crate::replica::{BUSY_GRACE_MS, Leader, Replica};
 use crate::rpc;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -163,7 +162,7 @@ pub struct Router {
     started: Instant,
     hints: PeerHints,
     script_threads: scripts::threads::ScriptThreads,
-    cursors: Mutex<keyspace::cursors::Cursors>,
+    cursors: Arc<ScanCursors>,
     sessions: pipeline::request_ids::Sessions,
     pubsub: pubsub::PubSub,
     watches: watch::Watches,
@@ -183,6 +182,7 @@ impl Router {
         client: rpc::Client,
         max_value: u64,
         limits: TransactionLimits,
+        cursors: Arc<ScanCursors>,
     ) -> Arc<Router> {
         // The standard library seeds its hasher from the operating system.
         let process_id = RandomState::new().hash_one(std::process::id());
@@ -196,7 +196,7 @@ impl Router {
             limits,
             slow_operations: AtomicU64::new(0),
             script_threads: scripts::threads::ScriptThreads::default(),
-            cursors: Mutex::default(),
+            cursors,
             sessions: pipeline::request_ids::Sessions::new(process_id),
             pubsub: pubsub::PubSub::new(process_id),
             watches: watch::Watches::new(),

@@ -99,7 +99,7 @@ pub struct Config {
     pub scripts: ScriptConfig,
     /// The [`NotifyFlags`](crate::kv::model::NotifyFlags) of the cluster, which can change at any time.
     pub notify_flags: Arc<AtomicU16>,
-    /// The positions of the scans that scripts have begun on this replica.
+    /// The `SCAN` cursors of this node, which scripts share with its clients.
     pub scan_cursors: Arc<ScanCursors>,
 }
 

@@ -25,6 +25,7 @@ pub use deletions::DeletionHistory;
 pub use overlay::Overlay;
 pub use published::{Published, head};
 pub use records::{KeyEntry, is_expired, store_plain};
+pub use scan_cursors::ScanCursors;
 
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::Migrations;

@@ -3,7 +3,7 @@
 use super::command::Command;
 use super::export::key_type;
 use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
-use crate::api::slots::{SLOT_COUNT, database_slot, split_database};
+use crate::api::slots::{SLOT_COUNT, database_slot, split_database, stored_key};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
@@ -144,9 +144,9 @@ fn keys(txn: &mut Txn<'_>, database: u8, pattern: Blob) -> Result<Reply, Failure
 fn scan(txn: &mut Txn<'_>, database: u8, scan: &KeyScan) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "SCAN")?;
     let (tenant, cursors) = (txn.caller().tenant(), Arc::clone(&txn.config().scan_cursors));
-    let after = cursors.resolve(tenant, scan.cursor).filter(|key| split_database(key).0 == database);
+    let after = cursors.get(tenant, scan.cursor).map(|name| stored_key(database, &name).into());
     let (found, after) = list(txn, database, scan, after)?;
-    let cursor = after.map_or(0, |after| cursors.issue(tenant, &after));
+    let cursor = after.map_or(0, |after| cursors.issue_to_script(tenant, split_database(&after).1));
     Ok(Reply::Array(vec![Reply::Bytes(cursor.to_string().into()), Reply::Array(found)]))
 }
 

@@ -3,7 +3,7 @@
 //! Groups reply at different times, and slots may migrate in between. Every reply therefore lists the slots that it
 //! covers, and the groups are queried again until every slot is covered exactly once.
 
-pub(super) mod cursors;
+mod cursors;
 pub(super) mod delete_prefix;
 mod merge;
 
