@@ -9,6 +9,8 @@ use std::thread::Builder;
 
 /// The memory limit at which budgets reach their full size. Below this limit, they are scaled down proportionally.
 const FULL_BUDGET_MEMORY: u64 = 2 << 30;
+/// The number of CPUs above which a node runs more tasks at a time.
+const BASE_CPUS: usize = 4;
 /// The memory limit to assume if it cannot be determined.
 const FALLBACK_MEMORY_LIMIT: u64 = 512 << 20;
 /// The row cache defaults to the memory limit divided by this. The rest is left for the page cache and for
@@ -44,6 +46,25 @@ pub fn memory_limit() -> usize {
 /// Scales a memory budget of `full` bytes down proportionally if less than 2 GiB of memory is available.
 pub fn scale_to_memory(full: usize) -> usize {
     scale_budget(full, *MEMORY_LIMIT)
+}
+
+/// Scales a number of concurrent tasks. `base` suits a node with up to four CPUs and 2 GiB of memory. The result grows
+/// with the CPUs as far as the memory grows with them, and shrinks with less memory.
+pub fn scale_to_machine(base: usize) -> usize {
+    scale_tasks(base, cpu_count(), *MEMORY_LIMIT)
+}
+
+fn scale_tasks(base: usize, cpus: usize, memory: u64) -> usize {
+    let by_cpus = base * cpus.max(BASE_CPUS) / BASE_CPUS;
+    let by_memory = memory.saturating_mul(base as u64) / FULL_BUDGET_MEMORY;
+    by_memory.min(by_cpus as u64) as usize
+}
+
+/// Returns the number of CPUs that this process may use, given its affinity and any cgroup quota.
+pub fn cpu_count() -> usize {
+    static CPUS: LazyLock<usize> =
+        LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    *CPUS
 }
 
 fn scale_budget(full: usize, memory: u64) -> usize {
@@ -156,6 +177,12 @@ mod tests {
     fn budgets_scale_with_available_memory() {
         let budgets = [128 << 20, GIB, 2 * GIB, 1 << 50].map(|memory| scale_budget(256 << 20, memory));
         assert_eq!(budgets, [16 << 20, 128 << 20, 256 << 20, 256 << 20]);
+    }
+
+    #[test]
+    fn tasks_scale_with_the_scarcer_of_cpus_and_memory() {
+        let machines = [(64, GIB), (1, 64 * GIB), (4, 2 * GIB), (64, 8 * GIB), (64, 256 * GIB)];
+        assert_eq!(machines.map(|(cpus, memory)| scale_tasks(4, cpus, memory)), [2, 4, 4, 16, 64]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::system::scale_to_memory;
+use crate::system::{scale_to_machine, scale_to_memory};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -28,6 +28,8 @@ pub enum Capacity {
     Bytes(usize),
     /// This many items, scaled in the same way.
     Items(usize),
+    /// This many tasks at a time for every four CPUs; see [`scale_to_machine`].
+    Tasks(usize),
     /// This many items on every node.
     Fixed(usize),
 }
@@ -70,6 +72,7 @@ impl Pool {
     pub fn limit(&self) -> usize {
         match self.capacity {
             Capacity::Bytes(full) | Capacity::Items(full) => scale_to_memory(full).max(1),
+            Capacity::Tasks(base) => scale_to_machine(base).max(1),
             Capacity::Fixed(limit) => limit,
         }
     }
@@ -173,8 +176,12 @@ impl Pool {
             (Capacity::Bytes(_), false) => {
                 format!("this token has used up its share of the memory for {holders}")
             }
-            (Capacity::Items(_) | Capacity::Fixed(_), true) => format!("this node has too many {holders}"),
-            (Capacity::Items(_) | Capacity::Fixed(_), false) => format!("this token has too many {holders}"),
+            (Capacity::Items(_) | Capacity::Tasks(_) | Capacity::Fixed(_), true) => {
+                format!("this node has too many {holders}")
+            }
+            (Capacity::Items(_) | Capacity::Tasks(_) | Capacity::Fixed(_), false) => {
+                format!("this token has too many {holders}")
+            }
         };
         Error::new(ErrorCode::Overloaded, detail).hint("retry in a moment, with fewer or smaller ones")
     }

@@ -1,6 +1,6 @@
 //! The resources that tenants share on a node. The table in the documentation is generated from this list.
 
-use super::pool::Capacity::{Bytes, Fixed, Items};
+use super::pool::Capacity::{Bytes, Fixed, Items, Tasks};
 use super::pool::Pool;
 
 /// A buffer of up to this many bytes is part of its connection's fixed allowance, and is charged to no pool.
@@ -39,23 +39,23 @@ pools! {
     WATCHERS: Items(20_000), "watchers";
     FORWARDS: Fixed(2048), "requests waiting for another node";
     /// Each needs several MiB.
-    LISTINGS: Items(4), "listings in progress";
+    LISTINGS: Tasks(4), "listings in progress";
     /// Kept apart from [`LISTINGS`], so that two nodes that are both serving a listing cannot deadlock.
-    PAGE_READS: Items(4), "pages being listed";
-    LARGE_READS: Items(4), "large reads in progress";
+    PAGE_READS: Tasks(4), "pages being listed";
+    LARGE_READS: Tasks(4), "large reads in progress";
     /// Each keeps a snapshot, and with it the write buffers of that moment.
-    STREAMED_REPLIES: Items(64), "replies being streamed";
+    STREAMED_REPLIES: Tasks(64), "replies being streamed";
     /// Kept apart from [`LARGE_READS`], so that a reply that has begun is not held up by new ones.
-    PIECE_READS: Items(4), "pieces of replies being read";
+    PIECE_READS: Tasks(4), "pieces of replies being read";
     UNBUFFERED_READS: Fixed(8), "chunk reads without reply memory";
-    PREFETCHES: Items(16), "requests waiting for the disk";
-    BATCH_PARSERS: Items(4), "batches being parsed";
+    PREFETCHES: Tasks(16), "requests waiting for the disk";
+    BATCH_PARSERS: Tasks(4), "batches being parsed";
     /// Each has a thread of its own.
-    SCRIPT_THREADS: Items(2), "read-only scripts in progress";
+    SCRIPT_THREADS: Tasks(2), "read-only scripts in progress";
     /// Each needs a process.
-    COMPILERS: Items(4), "scripts being compiled";
-    LOG_READS: Items(4), "log reads for watchers";
-    CURSOR_CHECKS: Items(16), "checks of watch cursors";
+    COMPILERS: Tasks(4), "scripts being compiled";
+    LOG_READS: Tasks(4), "log reads for watchers";
+    CURSOR_CHECKS: Tasks(16), "checks of watch cursors";
     /// Each one adds work to every command.
     MONITORS: Fixed(32), "clients in MONITOR mode";
     REPORTS: Items(4), "reports on the activity of the cluster";
@@ -73,6 +73,7 @@ mod tests {
             let limit = match pool.capacity {
                 Bytes(bytes) => format!("{} MiB†", bytes >> 20),
                 Items(items) => format!("{items}†"),
+                Tasks(tasks) => format!("{tasks}‡"),
                 Fixed(items) => items.to_string(),
             };
             let (first, rest) = pool.holders.split_at(1);

@@ -93,7 +93,7 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let address = sockets.first().map(TcpListener::local_addr).transpose().map_err(failed)?;
     // One CPU is left for the replica thread and LevelDB. A network thread that competes with them is often
     // preempted, which delays all of its connections.
-    let default_threads = || thread::available_parallelism().map_or(1, |cpus| cpus.get() - 1);
+    let default_threads = || system::cpu_count() - 1;
     let threads = options.threads.unwrap_or_else(default_threads).max(1);
     let permits = client_permits(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission = Arc::new(Admission::new(permits, node.tokens.is_some().then_some(AUTH_TIMEOUT)));

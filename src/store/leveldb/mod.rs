@@ -126,7 +126,7 @@ type RowCache = quick_cache::sync::Cache<RowKey, Bytes, RowWeighter, RandomState
 
 /// Creates a row cache of `size` bytes.
 fn new_row_cache(size: usize) -> Result<RowCache> {
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = crate::system::cpu_count();
     let options = OptionsBuilder::new()
         .estimated_items_capacity(size / TYPICAL_ROW_SIZE)
         .weight_capacity(size as u64)
