@@ -82,6 +82,12 @@ impl Pool {
         self.held.load(Relaxed)
     }
 
+    /// Returns the number of requests that are waiting in [`Pool::acquire`].
+    pub fn waiting(&self) -> usize {
+        let ledger = self.ledger.lock();
+        ledger.waiting.iter().flat_map(|(_, queue)| queue).filter(|(_, waiter)| !waiter.is_closed()).count()
+    }
+
     /// Returns whether so little is held that the resource can be spent on optimizations such as prefetching.
     pub fn is_idle(&self) -> bool {
         self.held() < self.limit() / 8
@@ -263,6 +269,7 @@ mod tests {
         let mut waiters = [7, 7, 7, 8].map(|tenant| Some(Box::pin(POOL.acquire(Tenant(tenant), 1))));
         assert!(waiters.iter_mut().flatten().all(|waiter| waiter.now_or_never().is_none()));
         waiters[1] = None;
+        assert_eq!(POOL.waiting(), 3);
         for next in [0, 3, 2] {
             drop(held);
             held = waiters[next].take().unwrap().now_or_never();

@@ -10,8 +10,10 @@ macro_rules! pools {
     ($($(#[$reason:meta])* $name:ident: $capacity:expr, $holders:literal;)*) => {
         $($(#[$reason])* pub static $name: Pool = Pool::new($holders, $capacity);)*
 
-        #[cfg(test)]
-        static ALL: &[&Pool] = &[$(&$name),*];
+        /// Returns every pool with its name, in lowercase.
+        pub fn all() -> Vec<(String, &'static Pool)> {
+            vec![$((stringify!($name).to_lowercase(), &$name)),*]
+        }
     };
 }
 
@@ -68,8 +70,8 @@ mod tests {
     /// Run with `UPDATE_GOLDEN=1` to rewrite the table.
     #[test]
     fn documentation_lists_every_pool() {
-        const HEADER: &str = "| Shared resource | Limit per node |\n|---|---|\n";
-        let row = |pool: &&Pool| {
+        const HEADER: &str = "| Shared resource | Limit per node | Pool |\n|---|---|---|\n";
+        let row = |(name, pool): &(String, &Pool)| {
             let limit = match pool.capacity {
                 Bytes(bytes) => format!("{} MiB†", bytes >> 20),
                 Items(items) => format!("{items}†"),
@@ -77,13 +79,13 @@ mod tests {
                 Fixed(items) => items.to_string(),
             };
             let (first, rest) = pool.holders.split_at(1);
-            format!("| {}{rest} | {limit} |\n", first.to_uppercase())
+            format!("| {}{rest} | {limit} | `{name}` |\n", first.to_uppercase())
         };
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations/limits.md");
         let page = std::fs::read_to_string(path).unwrap();
         let (before, table) = page.split_once(HEADER).unwrap();
         let after = table.split_once("\n\n").unwrap().1;
-        let expected = format!("{before}{HEADER}{}\n{after}", ALL.iter().map(row).collect::<String>());
+        let expected = format!("{before}{HEADER}{}\n{after}", all().iter().map(row).collect::<String>());
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             return std::fs::write(path, expected).unwrap();
         }

@@ -142,8 +142,6 @@ pub struct Stats {
     pub forwards: u64,
     /// Requests so far that had to wait while their keys were prefetched from the disk.
     pub disk_waits: u64,
-    /// Requests that are waiting for another node or for a leader.
-    pub pending_forwards: usize,
     /// Requests that are waiting for the local replica to commit them.
     pub submitting: u64,
     /// Open watches.
@@ -218,7 +216,6 @@ impl Router {
         Stats {
             forwards: self.forwards.load(Ordering::Relaxed),
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
-            pending_forwards: pools::FORWARDS.held(),
             submitting: self.submitting.load(Ordering::Relaxed),
             watchers: self.watches.count(),
         }

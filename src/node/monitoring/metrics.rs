@@ -8,7 +8,7 @@ use crate::api::Cause;
 use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::Latencies;
-use crate::limits::pools;
+use crate::limits::{Pool, pools};
 use crate::node::{Node, NodeStats};
 use crate::store::disk::sync_latencies;
 use crate::store::identity::NodeKind;
@@ -75,11 +75,9 @@ struct Scrape {
     requests_in_flight: u64,
     open_connections: u64,
     forwarded_requests: u64,
-    forwarded_requests_in_flight: u64,
     disk_waits: u64,
     rows_read: u64,
     request_body_bytes: u64,
-    body_bytes_held: u64,
     watchers: u64,
     watch_events: u64,
     watch_resets: u64,
@@ -118,11 +116,9 @@ impl Scrape {
             requests_in_flight: node.metrics.http_in_flight.load(Relaxed),
             open_connections: node.metrics.connections.load(Relaxed),
             forwarded_requests: router.forwards,
-            forwarded_requests_in_flight: router.pending_forwards as u64,
             disk_waits: router.disk_waits,
             rows_read: snapshot.map_or(0, |snapshot| snapshot.published.rows_read.load(Relaxed)),
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
-            body_bytes_held: (pools::REQUESTS.held() + pools::UPLOADS.held()) as u64,
             watchers: router.watchers as u64,
             watch_events: node.metrics.watch_events.load(Relaxed),
             watch_resets: node.metrics.watch_resets.load(Relaxed),
@@ -233,6 +229,7 @@ impl Collector for Scrape {
         self.encode_routes(encoder)?;
         self.encode_commands(encoder)?;
         self.encode_health(encoder)?;
+        encode_pools(encoder)?;
         let counters = [
             ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
             ("catstore_disk_waits", "Requests whose keys were prefetched from the disk.", self.disk_waits),
@@ -252,12 +249,6 @@ impl Collector for Scrape {
         let gauges = [
             ("catstore_requests_in_flight", "HTTP requests in progress.", self.requests_in_flight),
             ("catstore_open_connections", "Open HTTP and Redis connections.", self.open_connections),
-            (
-                "catstore_forwarded_requests_in_flight",
-                "Requests waiting for another node or for a leader.",
-                self.forwarded_requests_in_flight,
-            ),
-            ("catstore_body_bytes_held", "Memory reserved for requests and replies.", self.body_bytes_held),
             ("catstore_watchers", "Open watches.", self.watchers),
         ];
         counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
@@ -271,6 +262,19 @@ impl Collector for Scrape {
         }
         self.replica.as_ref().map_or(Ok(()), |replica| encode_replica(encoder, replica))
     }
+}
+
+fn encode_pools(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let pools = pools::all();
+    let mut family = |name: &str, help: &str, measure: fn(&Pool) -> usize| {
+        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        pools.iter().try_for_each(|(name, pool)| {
+            metric.encode_family(&[("pool", name.as_str())])?.encode_gauge(&measure(pool))
+        })
+    };
+    family("catstore_pool_used", "Bytes or items of a shared resource that are in use.", Pool::held)?;
+    family("catstore_pool_limit", "Bytes or items of a shared resource that this node has.", Pool::limit)?;
+    family("catstore_pool_waiting_requests", "Requests waiting for a shared resource.", Pool::waiting)
 }
 
 fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt::Result {
@@ -427,6 +431,7 @@ mod tests {
             &[
                 "catstore_replication_lag_seconds 0.25",
                 "catstore_raft_log_fsyncs_total 7",
+                r#"catstore_pool_limit{pool="monitors"} 32"#,
                 r#"catstore_raft_role{role="leader"} 1"#,
                 r#"catstore_raft_members{kind="voter"} 2"#,
             ],

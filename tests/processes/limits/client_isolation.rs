@@ -82,7 +82,7 @@ fn queued_pipelined_requests_use_little_memory() {
     let mut redis = log_in(worker, READER).unwrap();
     redis.send(&[&b"*100000\r\n"[..], &b"$0\r\n\r\n".repeat(10_000)].concat()).unwrap();
     wait_until("the parser's memory counts against the budget", || {
-        (metric(worker, "catstore_body_bytes_held") > 200e3).then_some(())
+        (metric(worker, r#"catstore_pool_used{pool="requests"}"#) > 200e3).then_some(())
     });
 }
 

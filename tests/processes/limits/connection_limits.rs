@@ -176,7 +176,7 @@ fn unread_replies_of_one_token_leave_memory_for_others() {
         // Replies have started to arrive, or the connection was closed.
         let _ = redis.0.get_ref().peek(&mut [0]);
         greedy.push(redis);
-        let held = counter(&metrics(), "catstore_body_bytes_held");
+        let held = counter(&metrics(), r#"catstore_pool_used{pool="requests"}"#);
         assert!(held < f64::from(180 << 20), "one token holds {held} bytes");
     }
     request_as(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
