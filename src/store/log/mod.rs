@@ -115,6 +115,10 @@ pub trait RaftLog: Send {
 
     /// Persists `write` and syncs it. A write that changes only the commit index is deferred until the next
     /// write.
+    ///
+    /// # Panics
+    ///
+    /// Before anything is written, if `write` would lower a term, change a vote, or replace a committed entry.
     fn write(&mut self, write: LogWrite) -> Result<()>;
 
     /// Discards the entries up to and including `index`, which must be applied and flushed. Their data stays

@@ -573,6 +573,27 @@ impl SegmentLog {
         Ok(())
     }
 
+    /// Asserts that a write takes back nothing that this replica has promised (figures 2 and 3 of the Raft paper).
+    fn assert_keeps_promises(&self, entries: &[Entry], hard_state: Option<&HardState>) {
+        let old = &self.hard_state;
+        if let Some(new) = hard_state {
+            assert!(new.term >= old.term, "the term goes back from {} to {}", old.term, new.term);
+            assert!(
+                new.term > old.term || old.vote == 0 || new.vote == old.vote,
+                "a second vote in term {}",
+                new.term
+            );
+        }
+        let Some(first) = entries.first() else { return };
+        assert!(first.index > old.commit, "entry {} is overwritten after its commit", first.index);
+        let previous_term = self.location(first.index - 1).map_or(self.truncated.1, |location| location.term);
+        assert!(
+            previous_term <= first.term && entries.is_sorted_by_key(|entry| entry.term),
+            "terms decrease after entry {}",
+            first.index - 1
+        );
+    }
+
     fn location(&self, index: u64) -> Option<&EntryLocation> {
         self.locations.get(index.checked_sub(self.truncated.0 + 1)? as usize)
     }
@@ -679,6 +700,7 @@ impl RaftLog for SegmentLog {
     fn write(&mut self, write: LogWrite) -> Result<()> {
         let LogWrite { entries, hard_state, membership, generation } = write;
         self.validate(&entries)?;
+        self.assert_keeps_promises(&entries, hard_state.as_ref());
         let votes = |state: &HardState| (state.term, state.vote);
         if entries.is_empty()
             && membership.is_none()
@@ -697,6 +719,10 @@ impl RaftLog for SegmentLog {
             self.locations.truncate((first.index - self.truncated.0 - 1) as usize);
         }
         self.append(&entries)?;
+        assert!(
+            entries.last().is_none_or(|last| last.index == self.last_index()),
+            "the log ends elsewhere than its last write"
+        );
         self.recent.append(entries);
         Ok(())
     }
@@ -719,6 +745,7 @@ impl RaftLog for SegmentLog {
 
     fn reset(&mut self, index: u64, term: u64, membership: (ConfState, u64), generation: u32) -> Result<()> {
         self.check_latch()?;
+        assert!(index >= self.hard_state.commit, "the snapshot at entry {index} lacks committed entries");
         self.generation = generation;
         self.truncated = (index, term);
         self.hard_state.commit = self.hard_state.commit.max(index);

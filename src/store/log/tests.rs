@@ -141,7 +141,7 @@ fn compaction_keeps_the_term_of_the_last_discarded_entry() {
 #[test]
 fn reset_discards_all_entries() {
     let membership = (ConfState { voters: vec![1, 5], ..ConfState::default() }, 4);
-    for (index, commit) in [(5, 9), (50, 50)] {
+    for (index, commit) in [(9, 9), (50, 50)] {
         let hard_state = HardState { term: 7, vote: 3, commit: 9, ..HardState::default() };
         on_both_disks(&[
             &|log: &mut dyn RaftLog| {
@@ -166,6 +166,23 @@ fn reset_discards_all_entries() {
             },
             &|log: &mut dyn RaftLog| assert_eq!(all_entries(log), entries(index + 1..index + 4, 7)),
         ]);
+    }
+}
+
+#[test]
+fn write_that_breaks_a_promise_panics_before_it_is_stored() {
+    let state = |term, vote| Some(HardState { term, vote, commit: 3, ..HardState::default() });
+    for (new_entries, hard_state) in
+        [(vec![], state(1, 1)), (vec![], state(2, 5)), (entries(3..4, 2), None), (entries(6..7, 1), None)]
+    {
+        let disk = SimDisk::new(1, ConfState::default(), &WriteBatch::default());
+        let mut log = disk.open().0;
+        log.write(LogWrite { entries: entries(1..6, 2), hard_state: state(2, 1), ..LogWrite::default() })
+            .unwrap();
+        let write = move || log.write(LogWrite { entries: new_entries, hard_state, ..LogWrite::default() });
+        assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(write)).is_err());
+        let log = disk.open().0;
+        assert_eq!((all_entries(&log), Some(log.hard_state())), (entries(1..6, 2), state(2, 1)));
     }
 }
 
@@ -357,7 +374,7 @@ fn step(log: &mut SegmentLog, model: &mut Model, rng: &mut SeededRng) -> Result<
             log.write(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() })
         }
         choice => {
-            let from = if choice < 5 { random_index + 1 } else { last + 1 };
+            let from = if choice < 5 { random_index.max(log.hard_state().commit) + 1 } else { last + 1 };
             let count = 1 + rng.up_to(4) as u64;
             let data = vec![rng.next_u64() as u8; rng.up_to(900)];
             let new: Vec<Entry> = (from..from + count).map(|index| entry(index, model.term, &data)).collect();
