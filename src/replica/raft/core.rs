@@ -303,7 +303,7 @@ impl<L: RaftLog> Core<L> {
             )
         })?;
         let index = self.node.raft.raft_log.last_index();
-        debug_assert_eq!(index, previous + 1);
+        assert_eq!(index, previous + 1, "a proposal does not follow the last entry");
         Ok((index, self.node.raft.term))
     }
 
@@ -370,6 +370,12 @@ impl<L: RaftLog> Core<L> {
 
     /// Notifies Raft that the state machine has applied up to the entry at (`index`, `term`).
     pub fn applied(&mut self, now: u64, index: u64, term: u64) {
+        assert!(index <= self.commit(), "entry {index} was applied before its commit");
+        assert!(
+            index >= self.applied.0 && term >= self.applied.1,
+            "entry {index} of term {term} was applied after {:?}",
+            self.applied
+        );
         let first = self.applied.1 < term;
         self.applied = (index, term);
         self.node.mut_store().applied = index;

@@ -99,6 +99,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Applies an entry that Raft has reported as committed, or leaves it in the log if earlier ones are still waiting.
     pub(super) fn commit(&mut self, now: u64, entry: &Entry) -> Result<()> {
+        assert_eq!(entry.index, self.progress.committed + 1, "entries are committed out of order");
         let is_next = self.has_applied_committed();
         self.progress.committed = entry.index;
         if is_next { self.consume(now, entry) } else { Ok(()) }
@@ -129,6 +130,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn consume(&mut self, now: u64, entry: &Entry) -> Result<()> {
+        assert_eq!(entry.index, self.progress.consumed + 1, "entries are applied out of order");
         self.progress.consumed = entry.index;
         let previous =
             self.progress.waiting.take().filter(|(term, _)| *term == entry.term).map(|(_, part)| part);
@@ -226,6 +228,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn finish_entry(&mut self, now: u64, at: Position, needs_compaction: bool) {
+        assert_eq!(self.machine.position(), at, "the state machine is not at the applied entry");
         self.outputs.needs_compaction |= needs_compaction;
         self.outputs.entries += 1;
         self.resolve_in_flight(now, at);

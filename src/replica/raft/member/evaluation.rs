@@ -191,6 +191,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.space.admit(0, false)?;
         }
         let (index, term) = self.core.propose(Vec::new(), payload)?;
+        assert_eq!(
+            index,
+            self.machine.position().index + 1,
+            "an entry does not follow the state that it was computed from"
+        );
+        assert!(self.in_flight.is_none(), "entry {index} is proposed while another one is in flight");
         self.space.charge(size as u64);
         Ok(Position { index, term })
     }

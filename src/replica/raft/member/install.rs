@@ -81,6 +81,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub(super) fn install(&mut self, now: u64, snapshot: &Snapshot) -> Result<Position> {
         let meta = snapshot.get_metadata();
         let at = Position { index: meta.index, term: meta.term };
+        assert!(!self.is_applying(), "a snapshot replaces the state while a task writes to it");
         let built = self.incoming.take().filter(|incoming| incoming.name.index == at.index);
         let Some(mut built) = built.and_then(|incoming| incoming.built) else {
             return Err(Error::new(

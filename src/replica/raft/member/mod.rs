@@ -364,6 +364,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn flushed(&mut self, now: u64, index: u64) -> Result<()> {
+        assert!(index <= self.machine.position().index, "entry {index} was flushed before it was applied");
         self.flushing = false;
         // Retain one flush interval, and whatever active peers need.
         let alone = self.core.is_only_member();
@@ -420,6 +421,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn relocate(&mut self, relocations: &[Relocation]) -> Result<()> {
+        assert!(!self.is_applying(), "values are relocated while a task writes rows");
         self.snapshot = None;
         relocation_batch(&*self.state, relocations)
             .and_then(|rows| self.state.write(&rows))
