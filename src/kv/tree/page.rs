@@ -276,6 +276,7 @@ impl Page {
             (self.offset(range.start), self.offset(range.end), &self.0[self.cells_start()..]);
         let (count, added) = (self.len() - range.len() + cells.len(), cells.iter().map(|cell| cell.len()));
         let size = HEADER_BYTES + 2 * count + data.len() - (end - start) + added.sum::<usize>();
+        assert!(size <= usize::from(u16::MAX), "a page of {size} bytes overflows its offsets");
         let mut page = Vec::with_capacity(size);
         page.push(self.level());
         page.extend_from_slice(&(count as u16).to_le_bytes());
