@@ -324,6 +324,7 @@ pub struct Topology {
 impl Topology {
     /// Applies a command. A rejected command leaves the topology unchanged.
     pub fn apply(&mut self, command: &TopologyCommand) -> TopologyReply {
+        let before = cfg!(debug_assertions).then(|| self.clone());
         let reply = match command {
             TopologyCommand::RegisterWorker { request, alive, health } => {
                 self.register_worker(request, alive, health)
@@ -345,8 +346,45 @@ impl Topology {
                 Ok(TopologyReply::Done)
             }
         };
-        debug_assert_eq!(self.validate(), Ok(()));
+        // Not in a release build: the command would be sent again, and stop one master after another.
+        if let Some(before) = before {
+            assert_eq!(self.validate(), Ok(()));
+            assert!(reply.is_ok() || *self == before, "a rejected command has changed the topology");
+            self.assert_follows(&before);
+        }
         reply.unwrap_or_else(|rejection| rejection)
+    }
+
+    /// Asserts the invariants that relate a topology to the one before it.
+    fn assert_follows(&self, before: &Topology) {
+        assert!(
+            self.cluster == before.cluster && self.secret == before.secret,
+            "the cluster has changed its identity"
+        );
+        assert!(self.version() >= before.version(), "the version goes back");
+        assert!(
+            self.version() > before.version() || self.view() == before.view(),
+            "the routes change within an epoch"
+        );
+        assert!(
+            before.slots.ranges().is_empty() || !self.slots.ranges().is_empty(),
+            "the slots have lost their owners"
+        );
+        for (nodes, old_nodes) in
+            [(&self.workers, &before.workers), (&self.master_nodes, &before.master_nodes)]
+        {
+            for (index, old) in old_nodes {
+                let node = nodes.get(index).filter(|node| node.uuid == old.uuid);
+                assert!(node.is_some(), "node {index} is forgotten, or its index is reused");
+                let is_removed = node.is_some_and(|node| node.removal_reason.is_some());
+                assert!(is_removed || old.removal_reason.is_none(), "node {index} returns after its removal");
+            }
+        }
+        for (id, old) in &before.groups {
+            let group = self.group(*id);
+            assert!(group.incarnation >= old.incarnation, "the incarnation of group {id} goes back");
+            assert!(group.dissolved || !old.dissolved, "group {id} returns after it was dissolved");
+        }
     }
 
     /// Checks the structural invariants of the topology.
