@@ -3,7 +3,7 @@
 //!
 //! Each server is a single replica with durable writes, and each watcher has its own HTTP connection. etcd is
 //! used through its JSON gateway, which has more overhead than gRPC. catstore's idle watchers are
-//! split between the worker and the master, so that the run stays within a limit of 20,000 open files per process.
+//! split between two servers, so that the run stays within a limit of 20,000 open files per process.
 //!
 //! `CATSTORE_BENCH_ROUNDS` (default 3), `CATSTORE_BENCH_SECONDS` (5), `CATSTORE_BENCH_KEYS` (100000) and
 //! `CATSTORE_BENCH_WATCHERS` (10000) set the size of a run. The report is printed and written to
@@ -52,8 +52,8 @@ fn main() -> Result<()> {
     let servers = [
         Server {
             is_etcd: false,
-            port: catstore.worker.port,
-            nodes: [&catstore.worker, &catstore.master].map(|node| (node.port, node.pid())).into(),
+            port: catstore.server.port,
+            nodes: [&catstore.server, &catstore.gateway].map(|node| (node.port, node.pid())).into(),
             put_script: Script::catstore(dir.path(), keys)?,
         },
         Server {

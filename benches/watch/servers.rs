@@ -21,26 +21,26 @@ fn batches(keys: usize) -> impl Iterator<Item = impl Iterator<Item = String>> {
     (0..keys).step_by(BATCH).map(move |first| (first..keys.min(first + BATCH)).map(key))
 }
 
-/// A master and one worker.
+/// A server with all keys, and one that only forwards.
 pub struct Catstore {
     // Fields drop in order: the processes must exit before the environment's directory is removed.
-    pub worker: Node,
-    pub master: Node,
+    pub server: Node,
+    pub gateway: Node,
     _env: TestEnv,
 }
 
 impl Catstore {
     pub fn start(dir: &Path, keys: usize) -> Catstore {
         let env = TestEnv::new();
-        let master = env.node_spec("master", free_port(), &[]).data(&dir.join("master")).spawn();
-        let args = ["--master", &master.port.to_string()];
-        let worker = env.node_spec("worker", free_port(), &args).data(&dir.join("worker")).spawn();
-        let (mut session, value) = (Session::new(worker.port), "v".repeat(VALUE_SIZE));
+        let server =
+            env.node_spec("server", free_port(), &["--no-rebalance"]).data(&dir.join("server")).spawn();
+        let gateway = env.join_new_group(&server, &[]);
+        let (mut session, value) = (Session::new(server.port), "v".repeat(VALUE_SIZE));
         for batch in batches(keys) {
             let puts: Vec<_> = batch.map(|key| json!({"op": "put", "key": key, "value": value})).collect();
             session.batch(&puts).assert_status(200);
         }
-        Catstore { worker, master, _env: env }
+        Catstore { server, gateway, _env: env }
     }
 }
 

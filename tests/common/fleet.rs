@@ -1,73 +1,65 @@
-//! A cluster of masters and one replica group whose nodes can be killed, paused and partitioned.
+//! A cluster whose nodes can be killed, paused and partitioned.
 
 use super::http_client::{Reply, Session};
 use super::net::Net;
-use super::{Node, TestEnv, wait_until};
+use super::test_env::found_cluster;
+use super::{Node, NodeSpec, TestEnv, wait_until};
 use serde_json::Value;
 use std::time::Duration;
 
 /// A node that does not reply to a status request within this time is treated as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The initial configuration of a [`Fleet`].
-#[derive(Debug, Clone, Copy)]
-pub struct FleetConfig {
-    /// Number of masters.
-    pub masters: usize,
-    /// Number of workers.
-    pub workers: usize,
-    /// Whether to route node-to-node traffic through [`Net`], so that links can be cut.
-    pub proxied: bool,
-    /// Extra command-line arguments for each worker.
-    pub worker_args: &'static [&'static str],
+/// How the nodes of a [`Fleet`] reach each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Links {
+    Direct,
+    /// Through [`Net`], so that links can be cut.
+    Proxied,
 }
 
-/// The masters and the workers of group 0. `workers[i]` is the worker with index `i`.
+/// One replica group. `members[i]` is the server or worker with index `i`.
 pub struct Fleet {
     // Field order matters: the processes must be dropped before their directories.
-    pub workers: Vec<Node>,
+    pub members: Vec<Node>,
+    /// Empty if the members are servers.
     pub masters: Vec<Node>,
     pub net: Option<Net>,
     pub env: TestEnv,
-    worker_args: &'static [&'static str],
 }
 
 impl Fleet {
-    /// Starts a fleet and waits until the group has all its voters.
-    pub fn new(masters: usize, workers: usize) -> Fleet {
-        Fleet::start(FleetConfig { masters, workers, proxied: false, worker_args: &[] })
+    /// Starts `size` servers, passing `args` to each, and waits until the group has all its voters.
+    pub fn start(size: usize, links: Links, args: &[&str]) -> Fleet {
+        let mut fleet = Fleet::empty(links);
+        fleet.members = found_cluster((0..size).map(|_| fleet.spec("server", args)).collect());
+        fleet.wait_for_voters(voter_count(size));
+        fleet
     }
 
-    /// Like [`Fleet::new`], but with links that can be cut.
-    pub fn with_proxies(masters: usize, workers: usize) -> Fleet {
-        Fleet::start(FleetConfig { masters, workers, proxied: true, worker_args: &[] })
-    }
-
-    /// Starts the nodes in `config` and waits until the group has all its voters.
-    pub fn start(config: FleetConfig) -> Fleet {
-        let net = config.proxied.then(Net::new);
-        let mut fleet = Fleet {
-            workers: Vec::new(),
-            masters: Vec::new(),
-            net,
-            env: TestEnv::new(),
-            worker_args: config.worker_args,
-        };
-        for _ in 0..config.masters {
+    /// Like [`Fleet::start`], with separate masters and workers.
+    pub fn split(masters: usize, workers: usize, links: Links) -> Fleet {
+        let mut fleet = Fleet::empty(links);
+        for _ in 0..masters {
             fleet.add_master();
         }
-        for _ in 0..config.workers {
+        for _ in 0..workers {
             fleet.add_worker();
         }
-        fleet.wait_for_voters(voter_count(config.workers));
+        fleet.wait_for_voters(voter_count(workers));
         fleet
+    }
+
+    fn empty(links: Links) -> Fleet {
+        let net = (links == Links::Proxied).then(Net::new);
+        Fleet { members: Vec::new(), masters: Vec::new(), net, env: TestEnv::new() }
     }
 
     /// Starts another master.
     pub fn add_master(&mut self) -> &mut Node {
-        let first = self.masters.first().map(|master| self.address(master.port));
+        let first = self.masters.first().map(|master| master.spec.advertised());
         let args: Vec<&str> = first.iter().flat_map(|first| ["--join", first]).collect();
-        let node = self.spawn_node("master", &args);
+        let node = self.spec("master", &args).spawn();
         self.masters.push(node);
         self.masters.last_mut().expect("a master was just added")
     }
@@ -79,52 +71,43 @@ impl Fleet {
 
     /// Starts another worker as a clone of worker `source`. `source` is ignored for the first worker.
     pub fn add_clone_of(&mut self, source: usize) -> &mut Node {
-        let index = self.workers.len();
+        let index = self.members.len();
         let node = self.spawn_worker(source);
         assert!(node.ready_line.starts_with(&format!("ready worker {index} ")), "{}", node.ready_line);
-        self.workers.push(node);
-        self.workers.last_mut().expect("a worker was just added")
+        self.members.push(node);
+        self.members.last_mut().expect("a worker was just added")
     }
 
     fn spawn_worker(&self, source: usize) -> Node {
         let (source, masters) = (source.to_string(), self.master_list());
         let mut args = vec!["--master", masters.as_str()];
-        if !self.workers.is_empty() {
+        if !self.members.is_empty() {
             args.extend(["--clone", &source]);
         }
-        args.extend(self.worker_args);
-        self.spawn_node("worker", &args)
+        self.spec("worker", &args).spawn()
     }
 
     /// Returns the addresses of all masters, in the format of `--master`.
     pub fn master_list(&self) -> String {
-        self.masters.iter().map(|master| self.address(master.port)).collect::<Vec<_>>().join(",")
+        self.masters.iter().map(|master| master.spec.advertised()).collect::<Vec<_>>().join(",")
     }
 
-    fn spawn_node(&self, role: &str, args: &[&str]) -> Node {
-        let Some(net) = &self.net else { return self.env.start(role, args) };
-        let port = super::free_port();
-        let address = net.add_proxy(port);
-        let args: Vec<&str> = args.iter().copied().chain(["--advertise", &address]).collect();
-        self.env.node_spec(role, port, &args).spawn()
-    }
-
-    /// Returns the advertised address of the node that listens on `port`.
-    fn address(&self, port: u16) -> String {
-        let nodes = self.masters.iter().chain(&self.workers);
-        let args = nodes.filter(|node| node.port == port).flat_map(|node| &node.spec.args);
-        let advertised = args.skip_while(|arg| *arg != "--advertise").nth(1).cloned();
-        advertised.unwrap_or_else(|| format!("127.0.0.1:{port}"))
+    fn spec(&self, role: &str, args: &[&str]) -> NodeSpec {
+        let mut spec = self.env.node_spec(role, super::free_port(), args);
+        if let Some(net) = &self.net {
+            spec.args.extend(["--advertise".to_owned(), net.add_proxy(spec.port)]);
+        }
+        spec
     }
 
     /// Returns the ports of all nodes, masters first.
     pub fn ports(&self) -> Vec<u16> {
-        self.masters.iter().chain(&self.workers).map(|node| node.port).collect()
+        self.masters.iter().chain(&self.members).map(|node| node.port).collect()
     }
 
-    /// Returns the ports of the workers.
-    pub fn worker_ports(&self) -> Vec<u16> {
-        self.workers.iter().map(|node| node.port).collect()
+    /// Returns the ports of the members.
+    pub fn member_ports(&self) -> Vec<u16> {
+        self.members.iter().map(|node| node.port).collect()
     }
 
     /// Restores all links.
@@ -134,7 +117,7 @@ impl Fleet {
 
     /// Returns the reply of worker `index` to `GET /worker`, or `None` if the request fails.
     pub fn worker_status(&self, index: usize) -> Option<Value> {
-        let reply = try_get(self.workers[index].port, "/worker")?;
+        let reply = try_get(self.members[index].port, "/worker")?;
         (reply.status == 200).then(|| reply.json())
     }
 
@@ -146,7 +129,7 @@ impl Fleet {
     /// Returns the leader's index, if all reachable workers currently agree on one.
     pub fn try_leader(&self) -> Option<usize> {
         let statuses: Vec<Value> =
-            (0..self.workers.len()).filter_map(|index| self.worker_status(index)).collect();
+            (0..self.members.len()).filter_map(|index| self.worker_status(index)).collect();
         let is_leader = |status: &&Value| status["role"] == "leader";
         let leader = statuses.iter().filter(is_leader).max_by_key(|status| status["term"].as_u64())?;
         let agreed = statuses.iter().all(|status| status["leader"] == leader["index"]);
@@ -155,7 +138,7 @@ impl Fleet {
 
     /// Returns the indexes of all workers except `leader`, in ascending order.
     pub fn followers(&self, leader: usize) -> Vec<usize> {
-        (0..self.workers.len()).filter(|index| *index != leader).collect()
+        (0..self.members.len()).filter(|index| *index != leader).collect()
     }
 
     /// Waits until the leader reports `count` voters, and the membership change has ended on all of them.
@@ -168,7 +151,7 @@ impl Fleet {
                     && length("voters") == count
                     && length("outgoing_voters") == 0
             };
-            let statuses = (0..self.workers.len()).filter_map(|index| self.worker_status(index));
+            let statuses = (0..self.members.len()).filter_map(|index| self.worker_status(index));
             (statuses.filter(is_settled).count() == count).then_some(())
         });
     }
@@ -177,7 +160,7 @@ impl Fleet {
     pub fn wait_for_catch_up(&self) {
         let applied = |status: &Value| status["applied"].as_u64().expect("the index is a number");
         let target = applied(&self.worker_status(self.leader()).expect("get the leader's status"));
-        for index in 0..self.workers.len() {
+        for index in 0..self.members.len() {
             wait_until(&format!("worker {index} has applied entry {target}"), || {
                 (applied(&self.worker_status(index)?) >= target).then_some(())
             });
@@ -197,7 +180,7 @@ impl Fleet {
 
     /// Returns all nodes, masters first.
     pub fn nodes(&mut self) -> impl Iterator<Item = &mut Node> {
-        self.masters.iter_mut().chain(&mut self.workers)
+        self.masters.iter_mut().chain(&mut self.members)
     }
 
     /// Asserts that no node has exited.

@@ -1,29 +1,44 @@
-//! A cluster of one master and one replica group.
+//! A cluster of servers in one replica group.
 
-use super::{Node, TestEnv, wait_until};
+use super::{CmdOutput, Node, TestEnv, wait_until};
 use serde_json::{Value, json};
+use std::sync::OnceLock;
 
-/// A master and a replica group. `workers[i]` is the worker with index `i`.
+/// A replica group. `servers[i]` is the server with index `i`.
 pub struct Group {
     // Field order matters: the processes must be dropped before their directories.
-    pub workers: Vec<Node>,
-    pub master: Node,
+    gateway: OnceLock<Node>,
+    pub servers: Vec<Node>,
     pub env: TestEnv,
 }
 
 impl Group {
-    /// Starts a group of `size` members, passing `args` to each worker, and waits until it is stable.
+    /// Starts a group of `size` servers, passing `args` to each, and waits until it is stable.
     pub fn start(size: usize, args: &[&str]) -> Group {
         let env = TestEnv::new();
-        let master = env.master();
-        let mut group = Group { workers: Vec::new(), master, env };
-        for index in 0..size {
-            let mut worker_args = if index == 0 { Vec::new() } else { vec!["--clone", "0"] };
-            worker_args.extend_from_slice(args);
-            group.workers.push(group.env.worker_with(&group.master, &worker_args));
-        }
+        Group::of(env.servers(size, &[&["--no-rebalance"], args].concat()), env)
+    }
+
+    /// Wraps servers that were started in `env`, and waits until they are stable.
+    pub fn of(servers: Vec<Node>, env: TestEnv) -> Group {
+        let group = Group { gateway: OnceLock::new(), servers, env };
         group.wait_stable();
         group
+    }
+
+    /// Returns a server outside the group, which forwards every request. The first call starts it.
+    pub fn gateway(&self) -> &Node {
+        self.gateway.get_or_init(|| self.env.join_new_group(&self.servers[0], &[]))
+    }
+
+    /// Returns the addresses of the servers, in the format of `--master`.
+    pub fn addresses(&self) -> String {
+        self.servers.iter().map(Node::address).collect::<Vec<_>>().join(",")
+    }
+
+    /// Runs a client subcommand against the servers.
+    pub fn run(&self, args: &[&str]) -> CmdOutput {
+        self.env.run(&[args, &["--master", &self.addresses()]].concat())
     }
 
     /// Waits until all members are in the `open` state, agree on the leader and the voters, and have the
@@ -36,16 +51,16 @@ impl Group {
     /// entries that existed at the time of the call.
     pub fn wait_stable_under_load(&self) -> usize {
         let last_index =
-            self.workers.iter().map(|node| worker_status(node)["last_index"].as_u64()).max().flatten();
+            self.servers.iter().map(|node| worker_status(node)["last_index"].as_u64()).max().flatten();
         self.wait(|statuses| statuses.iter().all(|status| status["applied"].as_u64() >= last_index))
     }
 
     fn wait(&self, condition: impl Fn(&[Value]) -> bool) -> usize {
-        let size = self.workers.len();
+        let size = self.servers.len();
         let voters = if size.is_multiple_of(2) { size - 1 } else { size };
         let count = |status: &Value, field: &str| status[field].as_array().map(Vec::len);
         wait_until("the members agree on the leader and the voters", || {
-            let statuses: Vec<Value> = self.workers.iter().map(worker_status).collect();
+            let statuses: Vec<Value> = self.servers.iter().map(worker_status).collect();
             let leader = statuses[0]["leader"].as_u64()?;
             let agreed = statuses.iter().all(|status| {
                 (&status["leader"], &status["state"]) == (&leader.into(), &"open".into())
@@ -59,9 +74,9 @@ impl Group {
 
     /// Returns all nodes, each with a name for assertion messages.
     pub fn nodes(&self) -> Vec<(String, &Node)> {
-        let workers = self.workers.iter().enumerate();
-        let workers = workers.map(|(index, node)| (format!("worker {index} ({})", role(node)), node));
-        workers.chain([("the master".to_owned(), &self.master)]).collect()
+        let servers = self.servers.iter().enumerate();
+        let servers = servers.map(|(index, node)| (format!("server {index} ({})", role(node)), node));
+        servers.chain([("the gateway".to_owned(), self.gateway())]).collect()
     }
 }
 

@@ -2,13 +2,16 @@
 //! directories.
 //!
 //! A [`TestEnv`] isolates a test from the user's home directory and from other tests. A [`Node`] is one
-//! process: it is killed on drop, and fails the test if it logged a panic. [`Cluster`], a master with one
-//! worker, is the starting point of most tests. Use [`wait_until`] rather than sleeping for a fixed time.
+//! process: it is killed on drop, and fails the test if it logged a panic. Most tests start from a [`Cluster`] of one
+//! server, or a [`Group`] of three. A [`SplitCluster`] is for the behavior of separate masters and workers.
+//!
+//! Use [`wait_until`] rather than sleeping for a fixed time.
 
 // Helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
 
 pub mod cgroup;
+pub mod cluster;
 pub mod collections;
 pub mod fake_clock;
 pub mod fleet;
@@ -30,7 +33,8 @@ pub mod watcher;
 pub mod workload;
 pub mod writers;
 
-pub use fleet::Fleet;
+pub use cluster::{Cluster, SplitCluster};
+pub use fleet::{Fleet, Links};
 pub use group::Group;
 pub use http_client::{Reply, Session, percent_encode};
 pub use node_process::{Node, NodeSpec};
@@ -65,35 +69,6 @@ pub fn wait_up_to<T>(limit: Duration, description: &str, mut probe: impl FnMut()
 /// Blocks the current thread. To wait for a condition, use [`wait_until`] instead.
 pub fn sleep_ms(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));
-}
-
-/// A master and one worker.
-pub struct Cluster {
-    // Field order matters: the processes must be dropped before their directories.
-    pub worker: Node,
-    pub master: Node,
-    pub env: TestEnv,
-}
-
-impl Cluster {
-    /// Starts a master and a worker that owns every slot. Automatic rebalancing is disabled, so groups added
-    /// later get no slots.
-    pub fn start() -> Cluster {
-        Cluster::start_with(&[])
-    }
-
-    /// Like [`Cluster::start`], passing `args` to the worker.
-    pub fn start_with(args: &[&str]) -> Cluster {
-        let env = TestEnv::new();
-        let master = env.start("master", &["--no-rebalance"]);
-        let worker = env.worker_with(&master, args);
-        Cluster { worker, master, env }
-    }
-
-    /// Runs a client subcommand against the master.
-    pub fn run(&self, args: &[&str]) -> CmdOutput {
-        self.env.run_at(&self.master, args)
-    }
 }
 
 /// Writes 100 values of `size` bytes under each of `tags` hash tags, in one batch per tag.
@@ -152,6 +127,7 @@ impl Rng {
 
 /// Returns all regular files under `dir`, sorted by path.
 pub fn list_files(dir: &Path) -> Vec<PathBuf> {
+    assert!(dir.is_dir(), "{} is not a directory", dir.display());
     let mut files = Vec::new();
     let mut pending = vec![dir.to_path_buf()];
     while let Some(dir) = pending.pop() {

@@ -2,26 +2,28 @@
 
 use super::{Cluster, Node};
 
-/// A master, a worker that owns all slots, its clone, and a worker in a second group that owns no slots.
+/// A server that owns all slots, a worker that is its clone, a server in a group without slots, and a master.
 pub struct MixedCluster {
     pub clone: Node,
     pub slotless: Node,
+    pub master: Node,
     pub cluster: Cluster,
 }
 
 impl MixedCluster {
-    /// Starts the four nodes, passing `args` to each worker.
+    /// Starts the four nodes, passing `args` to those that store keys.
     pub fn start(args: &[&str]) -> MixedCluster {
         let cluster = Cluster::start_with(args);
-        let clone = cluster.env.worker_with(&cluster.master, &[&["--clone", "0"], args].concat());
-        let slotless = cluster.env.worker_with(&cluster.master, args);
-        MixedCluster { clone, slotless, cluster }
+        let clone = cluster.env.worker_with(&cluster.server, &[&["--clone", "0"], args].concat());
+        let slotless = cluster.env.join_new_group(&cluster.server, args);
+        let master = cluster.env.start("master", &["--join", &cluster.server.address()]);
+        MixedCluster { clone, slotless, master, cluster }
     }
 
     /// Returns all nodes, each with a name for assertion messages.
     pub fn nodes(&self) -> [(&'static str, &Node); 4] {
-        let MixedCluster { clone, slotless, cluster } = self;
-        [("owner", &cluster.worker), ("clone", clone), ("slotless", slotless), ("master", &cluster.master)]
+        let MixedCluster { clone, slotless, master, cluster } = self;
+        [("owner", &cluster.server), ("clone", clone), ("slotless", slotless), ("master", master)]
     }
 }
 

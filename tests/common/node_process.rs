@@ -62,6 +62,20 @@ impl NodeSpec {
         self
     }
 
+    /// Returns the address at which other nodes reach this one.
+    pub fn advertised(&self) -> String {
+        self.option("--advertise").unwrap_or_else(|| format!("127.0.0.1:{}", self.port))
+    }
+
+    /// Returns the `--peers` with which a server joins this one.
+    pub fn peers(&self) -> String {
+        self.option("--peers").unwrap_or_else(|| self.advertised())
+    }
+
+    pub(crate) fn option(&self, name: &str) -> Option<String> {
+        self.args.iter().skip_while(|arg| *arg != name).nth(1).cloned()
+    }
+
     /// Builds the command without running it.
     pub fn command(&self) -> Command {
         let mut command = Command::new(if self.cgroup_procs.is_some() { "/bin/sh" } else { &self.program });
@@ -164,6 +178,20 @@ impl Node {
         if let Err(CmdOutput { code, stderr, .. }) = self.try_wait_ready() {
             panic!("{:?} exited with code {code} during startup:\n{stderr}", self.spec.args)
         }
+    }
+
+    /// Returns the index of a server or worker that is ready.
+    pub fn index(&self) -> usize {
+        self.ready_line
+            .split(' ')
+            .nth(2)
+            .and_then(|index| index.parse().ok())
+            .expect("the ready line has an index")
+    }
+
+    /// Returns the directory that holds the keys of a server.
+    pub fn worker_dir(&self) -> PathBuf {
+        self.data.join("worker")
     }
 
     /// Returns the process ID.

@@ -3,50 +3,34 @@
 use super::{Node, TestEnv, sleep_ms};
 use serde_json::Value;
 
-/// Three masters and up to two groups of three workers: group 0 (workers 0 to 2) and group 3 (workers 3 to
-/// 5).
+/// Up to two groups of three servers: group 0 (servers 0 to 2) and group 3 (servers 3 to 5).
 pub struct ShardedCluster {
-    pub masters: Vec<Node>,
-    pub workers: Vec<Node>,
+    pub servers: Vec<Node>,
     pub env: TestEnv,
 }
 
 impl ShardedCluster {
-    /// Starts the masters and the first group, which owns every slot. `args` is passed to the first master.
+    /// Starts the first group, which owns every slot. `args` is passed to its servers.
     pub fn start(args: &[&str]) -> ShardedCluster {
         let env = TestEnv::new();
-        let mut masters = vec![env.start("master", args)];
-        let first = masters[0].port.to_string();
-        for _ in 0..2 {
-            masters.push(env.start("master", &["--join", &first]));
-        }
-        let mut cluster = ShardedCluster { masters, workers: Vec::new(), env };
-        cluster.add_group();
-        cluster
+        ShardedCluster { servers: env.servers(3, args), env }
     }
 
-    /// Returns the addresses of all masters.
+    /// Returns the addresses of all servers, in the format of `--master`.
     pub fn master_list(&self) -> String {
-        let addresses: Vec<String> =
-            self.masters.iter().map(|master| format!("127.0.0.1:{}", master.port)).collect();
-        addresses.join(",")
+        self.servers.iter().map(Node::address).collect::<Vec<_>>().join(",")
     }
 
-    /// Starts a worker that creates a new group, and two clones of it.
+    /// Starts the second group.
     pub fn add_group(&mut self) {
-        let (masters, source) = (self.master_list(), self.workers.len().to_string());
-        for member in 0..3 {
-            let mut args = vec!["--master", masters.as_str()];
-            if member > 0 {
-                args.extend(["--clone", &source]);
-            }
-            self.workers.push(self.env.start("worker", &args));
+        for _ in 0..3 {
+            self.servers.push(self.env.join(&self.servers[0], &["--group", "second"]));
         }
     }
 
-    /// Returns the ports of all nodes, masters first.
+    /// Returns the ports of all servers.
     pub fn ports(&self) -> Vec<u16> {
-        self.masters.iter().chain(&self.workers).map(|node| node.port).collect()
+        self.servers.iter().map(|node| node.port).collect()
     }
 
     /// Returns the output of `catstore status --json`, or `None` if the command fails.
@@ -63,12 +47,12 @@ impl ShardedCluster {
         leader.map(|leader| leader as usize)
     }
 
-    /// Returns the index of the master that is currently the leader.
+    /// Returns the index of the server that leads the masters.
     pub fn master_leader(&self) -> Option<usize> {
         let status = self.status()?;
         let is_leader = |master: &&Value| master["leader"] == true;
-        let index = status["masters"].as_array()?.iter().find(is_leader)?["index"].as_u64()?;
-        Some(index as usize)
+        let leader = status["masters"].as_array()?.iter().find(is_leader)?;
+        self.servers.iter().position(|server| leader["address"] == server.address())
     }
 
     /// Returns the slot counts of both groups, and the number of active migrations.
@@ -85,11 +69,11 @@ impl ShardedCluster {
     /// the first group, the second group and the masters. Returns false if there is no such leader.
     pub fn restart_leader(&mut self, turn: usize, downtime_ms: u64) -> bool {
         let victim = match turn % 3 {
-            0 => self.leader_of(0).map(|index| &mut self.workers[index]),
-            1 => self.leader_of(3).map(|index| &mut self.workers[index]),
-            _ => self.master_leader().map(|index| &mut self.masters[index]),
+            0 => self.leader_of(0),
+            1 => self.leader_of(3),
+            _ => self.master_leader(),
         };
-        let Some(victim) = victim else { return false };
+        let Some(victim) = victim.map(|index| &mut self.servers[index]) else { return false };
         victim.kill();
         sleep_ms(downtime_ms);
         victim.restart();
@@ -98,7 +82,7 @@ impl ShardedCluster {
 
     /// Asserts that no node has exited.
     pub fn assert_running(&mut self) {
-        for node in self.masters.iter_mut().chain(&mut self.workers) {
+        for node in &mut self.servers {
             assert_eq!(node.exit_code(), None, "{:?} exited unexpectedly:\n{}", node.spec.args, node.log());
         }
     }

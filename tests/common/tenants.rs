@@ -1,8 +1,10 @@
 //! A cluster with tokens for several tenants.
 
 use super::redis_client::{self, Redis};
+use super::test_env::found_cluster;
 use super::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
 use serde_json::Value;
+use std::sync::OnceLock;
 
 /// An access token accepted by a [`TenantCluster`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,24 +68,24 @@ impl Token {
     }
 }
 
-/// A master and one group, with every node configured to accept the tokens above.
+/// One group of servers, which accept the tokens above.
 pub struct TenantCluster {
     // Field order matters: the processes must be dropped before their directories.
-    pub workers: Vec<Node>,
-    pub master: Node,
+    pub servers: Vec<Node>,
+    gateway: OnceLock<Node>,
     pub env: TestEnv,
 }
 
 impl TenantCluster {
-    /// Starts a master and a group of `size` voters. `size` must be odd.
+    /// Starts a group of `size` voters. `size` must be odd.
     pub fn start(size: usize) -> TenantCluster {
-        TenantCluster::start_with(size, |_, spec| spec)
+        TenantCluster::start_with(size, |spec| spec)
     }
 
-    /// Returns the Raft term of each worker.
+    /// Returns the Raft term of each server.
     pub fn terms(&self) -> Vec<u64> {
         let term = |worker| worker_status(worker)["term"].as_u64().expect("the status has a term");
-        self.workers.iter().map(term).collect()
+        self.servers.iter().map(term).collect()
     }
 
     /// Asserts that there has been no election since [`TenantCluster::terms`] returned `before`, unless the disk
@@ -91,29 +93,29 @@ impl TenantCluster {
     #[track_caller]
     pub fn assert_no_election(&self, before: &[u64]) {
         let terms = self.terms();
-        let disk_stalled = self.workers.iter().any(|worker| worker.log().contains("slow fsync"));
+        let disk_stalled = self.servers.iter().any(|worker| worker.log().contains("slow fsync"));
         assert!(
             terms == before || disk_stalled,
             "an election changed the terms from {before:?} to {terms:?}"
         );
     }
 
-    /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each worker.
-    pub fn start_with(size: usize, adjust: impl Fn(usize, NodeSpec) -> NodeSpec) -> TenantCluster {
+    /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each server.
+    pub fn start_with(size: usize, mut adjust: impl FnMut(NodeSpec) -> NodeSpec) -> TenantCluster {
         let env = TestEnv::new();
         let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
         let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
         let text = format!("{}write {} db=1\n", lines.concat(), DATABASE_WRITER.secret);
         std::fs::write(env.path("cwd/tokens"), text).expect("write the token file");
-        let master = env.start("master", &["--token-file", "tokens"]);
-        let port = master.port.to_string();
-        let start = |index| {
-            let args = ["--token-file", "tokens", "--master", &port, "--clone", "0"];
-            adjust(index, env.node_spec("worker", free_port(), &args)).spawn()
+        let spec =
+            |_| adjust(env.node_spec("server", free_port(), &["--token-file", "tokens", "--no-rebalance"]));
+        let cluster = TenantCluster {
+            gateway: OnceLock::new(),
+            servers: found_cluster((0..size).map(spec).collect()),
+            env,
         };
-        let cluster = TenantCluster { workers: (0..size).map(start).collect(), master, env };
-        wait_until("all workers are voters and agree on the leader", || {
-            let statuses: Vec<Value> = cluster.workers.iter().map(worker_status).collect();
+        wait_until("all servers are voters and agree on the leader", || {
+            let statuses: Vec<Value> = cluster.servers.iter().map(worker_status).collect();
             let count = |status: &Value, field: &str| status[field].as_array().map(Vec::len);
             let is_settled = |status: &Value| {
                 status["leader"].is_u64()
@@ -122,15 +124,17 @@ impl TenantCluster {
             };
             statuses.iter().all(is_settled).then_some(())
         });
-        wait_until("the master routes requests", || {
-            (ADMIN.get(&cluster.master, "/kv/absent").status == 404).then_some(())
-        });
         cluster
     }
 
-    /// Returns all nodes, with the master last.
+    /// Returns a server outside the group, which forwards every request. The first call starts it.
+    pub fn gateway(&self) -> &Node {
+        self.gateway.get_or_init(|| self.env.join_new_group(&self.servers[0], &[]))
+    }
+
+    /// Returns all nodes, with the gateway last.
     pub fn nodes(&self) -> Vec<&Node> {
-        self.workers.iter().chain([&self.master]).collect()
+        self.servers.iter().chain([self.gateway()]).collect()
     }
 }
 

@@ -183,6 +183,32 @@ impl TestEnv {
         }
     }
 
+    /// Starts a server that is a cluster of its own.
+    pub fn server(&self, args: &[&str]) -> Node {
+        self.start("server", args)
+    }
+
+    /// Starts a cluster of `count` servers in one group, and returns them in the order of their indexes. The first one
+    /// leads.
+    pub fn servers(&self, count: usize, args: &[&str]) -> Vec<Node> {
+        found_cluster((0..count).map(|_| self.node_spec("server", free_port(), args)).collect())
+    }
+
+    /// Adds a server to the cluster of `member`, with the same token file unless `args` names one.
+    pub fn join(&self, member: &Node, args: &[&str]) -> Node {
+        let peers = member.spec.peers();
+        let tokens = member.spec.option("--token-file").filter(|_| !args.contains(&"--token-file"));
+        let mut args = [&["--peers", &peers], args].concat();
+        args.extend(tokens.iter().flat_map(|file| ["--token-file", file]));
+        self.start("server", &args)
+    }
+
+    /// Adds a server in a group of its own. Without rebalancing, it gets no slots, and so forwards every request.
+    pub fn join_new_group(&self, member: &Node, args: &[&str]) -> Node {
+        let group = format!("group-{}", NEXT_NODE_ID.fetch_add(1, Ordering::Relaxed));
+        self.join(member, &[&["--group", &group], args].concat())
+    }
+
     /// Starts a master.
     pub fn master(&self) -> Node {
         self.start("master", &[])
@@ -214,6 +240,18 @@ impl TestEnv {
         }
         panic!("five consecutive ports were already in use");
     }
+}
+
+/// Like [`TestEnv::servers`], for servers that have no `--peers` yet.
+pub fn found_cluster(mut specs: Vec<NodeSpec>) -> Vec<Node> {
+    // Two servers cannot found a cluster, so the second one joins the first.
+    let founders = if specs.len() < 3 { &specs[..1] } else { &specs };
+    let peers = founders.iter().map(NodeSpec::advertised).collect::<Vec<_>>().join(",");
+    specs.iter_mut().for_each(|spec| spec.args.extend(["--peers".to_owned(), peers.clone()]));
+    let mut servers: Vec<Node> = specs.iter().map(NodeSpec::launch).collect();
+    servers.iter_mut().for_each(Node::wait_ready);
+    servers.sort_by_key(Node::index);
+    servers
 }
 
 /// Runs a command to completion with `input` on standard input. Panics after [`WAIT_TIMEOUT`].

@@ -22,7 +22,7 @@ enum Fault {
     Cut(Vec<(u16, u16)>),
 }
 
-/// Tracks the active faults. Nodes are indexed with masters first, then workers.
+/// Tracks the active faults.
 pub struct FaultInjector {
     rng: Rng,
     active: Vec<(Instant, Fault)>,
@@ -59,22 +59,16 @@ impl FaultInjector {
     }
 
     fn inject(&mut self, fleet: &mut Fleet) {
-        let masters = fleet.masters.len();
-        let leader = fleet.try_leader().map(|leader| masters + leader);
-        // Prefer workers to masters, and the leader to other workers.
-        let node = match self.rng.below(10) {
-            0..3 => self.rng.below(masters as u64) as usize,
-            3..6 => leader.unwrap_or(masters),
-            _ => masters + self.rng.below(fleet.workers.len() as u64) as usize,
+        let leader = fleet.try_leader();
+        // Prefer the leader to the other servers.
+        let node = match leader {
+            Some(leader) if self.rng.below(10) < 3 => leader,
+            _ => self.rng.below(fleet.members.len() as u64) as usize,
         };
         if !self.is_healthy(node) {
             return;
         }
-        let role = match node {
-            node if node < masters => "master",
-            node if Some(node) == leader => "leader",
-            _ => "worker",
-        };
+        let role = if Some(node) == leader { "leader" } else { "follower" };
         match self.rng.below(20) {
             0..6 => {
                 self.count(format!("{role} killed"));
@@ -82,7 +76,7 @@ impl FaultInjector {
             }
             6..11 => {
                 self.count(format!("{role} stopped"));
-                node_of(fleet, node).signal(Signal::STOP);
+                fleet.members[node].signal(Signal::STOP);
                 self.schedule_heal(10_000, Fault::Stopped(node));
             }
             11..19 => self.cut(fleet, node),
@@ -98,7 +92,7 @@ impl FaultInjector {
     }
 
     fn kill(&mut self, fleet: &mut Fleet, node: usize, max_ms: u64) {
-        node_of(fleet, node).kill();
+        fleet.members[node].kill();
         self.schedule_heal(max_ms, Fault::Killed(node));
     }
 
@@ -138,10 +132,10 @@ impl FaultInjector {
         for (_, fault) in due {
             match fault {
                 Fault::Killed(node) => {
-                    let spec = node_of(fleet, node).spec.clone();
+                    let spec = fleet.members[node].spec.clone();
                     self.starting.push((node, std::thread::spawn(move || spec.try_spawn())));
                 }
-                Fault::Stopped(node) => node_of(fleet, node).signal(Signal::CONT),
+                Fault::Stopped(node) => fleet.members[node].signal(Signal::CONT),
                 Fault::Cut(links) => {
                     let net = fleet.net.as_ref().expect("fleet has proxies");
                     for (from, to) in links {
@@ -163,13 +157,13 @@ impl FaultInjector {
             let restarted = started.unwrap_or_else(|output| {
                 panic!("node {node} failed to restart: exit code {}\n{}", output.code, output.stderr)
             });
-            *node_of(fleet, node) = restarted;
+            fleet.members[node] = restarted;
         }
     }
 
     fn assert_no_exits(&self, fleet: &mut Fleet) {
         for number in (0..fleet.ports().len()).filter(|number| self.is_healthy(*number)) {
-            let node = node_of(fleet, number);
+            let node = &mut fleet.members[number];
             assert_eq!(node.exit_code(), None, "{:?} exited unexpectedly:\n{}", node.spec.args, node.log());
         }
     }
@@ -189,12 +183,5 @@ impl FaultInjector {
 
     fn count(&mut self, kind: impl Into<String>) {
         *self.counts.entry(kind.into()).or_default() += 1;
-    }
-}
-
-fn node_of(fleet: &mut Fleet, node: usize) -> &mut Node {
-    match node.checked_sub(fleet.masters.len()) {
-        Some(worker) => &mut fleet.workers[worker],
-        None => &mut fleet.masters[node],
     }
 }

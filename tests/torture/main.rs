@@ -1,7 +1,7 @@
 //! Long-running tests on real processes. Each has a make target, and runs the binary at the absolute path in
 //! `CATSTORE_BIN` if that is set. This file holds the fault-injection test, `make torture`.
 //!
-//! HTTP and Redis clients use three masters and a group of three workers for `TORTURE_MINUTES`, while nodes are
+//! HTTP and Redis clients use three servers for `TORTURE_MINUTES`, while the servers are
 //! killed, suspended and partitioned at random. Each key's history must be linearizable, no acknowledged
 //! write may be lost, watchers must receive every change once and in order, no node may exit unexpectedly,
 //! and the cluster must recover when the faults stop.
@@ -15,7 +15,7 @@ mod soak;
 
 use catstore_harness::watch_workload::WatchWorkload;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Rng};
+use catstore_harness::{Fleet, Links, Rng};
 use faults::FaultInjector;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ const RECOVERY_INTERVAL: Duration = Duration::from_secs(60);
 fn history_is_linearizable_under_random_faults() {
     let minutes = measure::setting("TORTURE_MINUTES", DEFAULT_MINUTES);
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);
-    let mut fleet = Fleet::with_proxies(3, 3);
+    let mut fleet = Fleet::start(3, Links::Proxied, &[]);
     let config = WorkloadConfig {
         clients: 16,
         request_id_percent: 70,

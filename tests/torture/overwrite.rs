@@ -74,7 +74,7 @@ fn disk_use_is_bounded_while_data_is_overwritten() {
     let mut rng = Rng::from_env();
     let values = Values { pool: rng.bytes(size + (16 << 20)), size };
     let cluster = Cluster::start();
-    let (worker, all_keys) = (&cluster.worker, (0..count).collect::<Vec<_>>());
+    let (worker, all_keys) = (&cluster.server, (0..count).collect::<Vec<_>>());
     let (mut last_pass, mut peak) = (vec![0; count], 0);
     let (stop, recent_peak) = (AtomicBool::new(false), AtomicU64::new(0));
     let describe = |bytes: u64| format!("{:.0} MiB ({:.2}x)", bytes as f64 / MIB, bytes as f64 / data_bytes);

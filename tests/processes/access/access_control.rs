@@ -78,13 +78,10 @@ fn requests_without_a_valid_token_are_rejected() {
 fn cross_origin_and_prefetch_writes_are_forbidden() {
     let cluster = Cluster::start();
     fs::write(cluster.env.path("cwd/cat.jpg"), "a picture").unwrap();
-    cluster.worker.put("A", "happy");
-    for node in [&cluster.worker, &cluster.master] {
+    cluster.server.put("A", "happy");
+    for node in [&cluster.server, cluster.gateway()] {
         let foreign_host = format!("evil.example:{}", node.port);
         for (method, path) in MUTATING_REQUESTS {
-            if path.starts_with("/put_file") && node.port == cluster.master.port {
-                continue;
-            }
             for header in [
                 ("Sec-Fetch-Site", "cross-site"),
                 ("Origin", "http://evil.example"),
@@ -108,8 +105,8 @@ fn cross_origin_and_prefetch_writes_are_forbidden() {
                 .assert_status(200);
         }
     }
-    cluster.worker.assert_value("A", "happy");
-    cluster.master.get("/health").assert_status(200);
+    cluster.server.assert_value("A", "happy");
+    cluster.gateway().get("/health").assert_status(200);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use catstore_harness::tenants::{ADMIN, TenantCluster, WRITER};
 #[test]
 fn the_log_says_who_did_what_and_from_where() {
     let cluster = TenantCluster::start(1);
-    let mut redis = WRITER.connect(&cluster.master);
+    let mut redis = WRITER.connect(cluster.gateway());
     let address = redis.0.get_ref().local_addr().unwrap();
     redis.pipeline(&["FLUSHALL", "SELECT 3", "MULTI", "FLUSHDB", "EXEC", "SET session/1 x"]);
     for line in [
@@ -18,9 +18,9 @@ fn the_log_says_who_did_what_and_from_where() {
         "open 0",
     ] {
         let args: Vec<&str> = line.split(' ').chain(["--token-file", "tokens"]).collect();
-        cluster.env.run_at(&cluster.master, &args).assert_exit(0);
+        cluster.env.run_at(cluster.gateway(), &args).assert_exit(0);
     }
-    let log = || cluster.master.log() + &cluster.workers[0].log();
+    let log = || cluster.gateway().log() + &cluster.servers[0].log();
     for (who, what) in [
         ("write token", &*format!("from {address}: FLUSHALL")),
         ("write token", "FLUSHDB of database 3"),

@@ -26,39 +26,39 @@ fn stray_word_in_the_token_file_is_not_a_token() {
         "admin #todo",
     ] {
         fs::write(&path, format!("{ADMIN}\n{stray}\n")).unwrap();
-        let error = env.node_spec("master", free_port(), &args).expect_failure().stderr;
+        let error = env.node_spec("server", free_port(), &args).expect_failure().stderr;
         assert!(error.contains(&format!("line {}", 1 + stray.lines().count())), "{stray}: {error}");
     }
 
     fs::write(&path, format!("{ADMIN}\n")).unwrap();
-    let master = env.start("master", &args);
+    let server = env.server(&args);
     fs::write(&path, format!("{ADMIN}\noops\n")).unwrap();
-    master.wait_for_log("line 2");
-    master.request("GET", "/cluster", &[("Authorization", "Bearer oops")], None).assert_status(401);
-    master
+    server.wait_for_log("line 2");
+    server.request("GET", "/cluster", &[("Authorization", "Bearer oops")], None).assert_status(401);
+    server
         .request("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None)
         .assert_status(200);
-    assert!(!master.log().contains("oops"), "the log leaks a rejected line, which may contain a secret");
+    assert!(!server.log().contains("oops"), "the log leaks a rejected line, which may contain a secret");
 }
 
 #[test]
 fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
     let env = TestEnv::new();
     fs::write(env.path("cwd/tokens"), ADMIN).unwrap();
-    let master = env.start("master", &["--token-file", "tokens"]);
+    let server = env.server(&["--token-file", "tokens"]);
     for command in ["AUTH hunter2", "HELLO 3 AUTH hunter2 hunter2"] {
-        let mut redis = Redis::connect(master.port).unwrap();
+        let mut redis = Redis::connect(server.port).unwrap();
         redis.query("RESET").and_then(|_| redis.query(command)).unwrap();
-        master.wait_for_log(&format!(
+        server.wait_for_log(&format!(
             "failed login from {} over Redis",
             redis.0.get_ref().local_addr().unwrap()
         ));
     }
     for _ in 0..200 {
-        master.request("GET", "/cluster", &[("Authorization", "Bearer hunter2")], None).assert_status(401);
+        server.request("GET", "/cluster", &[("Authorization", "Bearer hunter2")], None).assert_status(401);
     }
-    master.wait_for_log("more failed logins");
-    let log = master.log();
+    server.wait_for_log("more failed logins");
+    let log = server.log();
     let lines = log.lines().filter(|line| line.contains("from 127.0.0.1:") && line.contains("over HTTP"));
     assert!((1..30).contains(&lines.count()), "{log}");
     assert!(!log.contains("hunter2"), "{log}");
@@ -68,14 +68,14 @@ fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
 fn caller_without_a_token_learns_nothing_about_the_cluster() {
     let env = TestEnv::new();
     fs::write(env.path("cwd/tokens"), ADMIN).unwrap();
-    let master = env.start("master", &["--token-file", "tokens"]);
-    let cluster = master.request("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None);
+    let server = env.server(&["--token-file", "tokens"]);
+    let cluster = server.request("GET", "/cluster", &[("Authorization", &format!("Bearer {ADMIN}"))], None);
     let id = cluster.json()["cluster"].as_str().unwrap().to_owned();
     for (method, path) in [("GET", "/"), ("PUT", "/kv/a"), ("GET", "/unknown"), ("POST", "/livez")] {
         for expected in ["x", &id] {
             let headers = [("Catstore-Cluster", expected), ("Authorization", "Bearer wrong")];
             for headers in [&headers[..1], &headers] {
-                let reply = master.request(method, path, headers, None).assert_status(401);
+                let reply = server.request(method, path, headers, None).assert_status(401);
                 assert_eq!((reply.header("catstore-cluster"), reply.header("catstore-epoch")), (None, None));
                 assert!(!reply.text().contains(&id));
             }

@@ -17,8 +17,7 @@ fn start_cluster() -> Cluster {
     let env = TestEnv::new();
     std::fs::write(env.path("cwd/tokens"), TOKEN_FILE).unwrap();
     std::fs::write(env.path("cwd/x"), "x").unwrap();
-    let master = env.start("master", &["--token-file", "tokens"]);
-    Cluster { worker: env.worker_with(&master, &["--token-file", "tokens"]), master, env }
+    Cluster::of(env.server(&["--token-file", "tokens", "--no-rebalance"]), env)
 }
 
 fn request_as(node: &Node, token: &str, method: &str, path: &str, body: &str) -> Reply {
@@ -37,8 +36,10 @@ fn fails_with(redis: &mut Redis, command: &str, prefix: &str) -> bool {
 
 #[test]
 fn every_http_endpoint_enforces_its_role() {
-    let Cluster { worker, master, env: _env } = &start_cluster();
-    let document = request_as(master, "r", "GET", "/openapi.json", "").assert_status(200).json();
+    let cluster = start_cluster();
+    let server = &cluster.server;
+    let gateway = cluster.gateway();
+    let document = request_as(gateway, "r", "GET", "/openapi.json", "").assert_status(200).json();
     let mut endpoints = Vec::new();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         endpoints.extend(
@@ -69,7 +70,7 @@ fn every_http_endpoint_enforces_its_role() {
             ("put_file" | "close" | "verify" | "admin", _) => (2, false),
             _ => panic!("no expected role for {method} {template}"),
         };
-        for (node, key) in [worker, master].into_iter().flat_map(|node| [(node, "app/k"), (node, "other")]) {
+        for (node, key) in [server, gateway].into_iter().flat_map(|node| [(node, "app/k"), (node, "other")]) {
             let path = match template {
                 "/kv" => "/kv?prefix={key}",
                 "/watch" => "/watch?prefix={key}",
@@ -93,9 +94,9 @@ fn every_http_endpoint_enforces_its_role() {
         }
     }
     // Both nodes are closed by now. Only an admin may reopen one, even if the request is relayed.
-    let relayed = [("Authorization", "Bearer w---------------"), ("Catstore-Node", &worker.address())];
-    assert_eq!(master.request("GET", "/worker", &relayed, None).json()["state"], "closed");
-    assert_eq!(request_as(worker, "a", "GET", "/worker", "").json()["state"], "open");
+    let relayed = [("Authorization", "Bearer w---------------"), ("Catstore-Node", &server.address())];
+    assert_eq!(gateway.request("GET", "/worker", &relayed, None).json()["state"], "closed");
+    assert_eq!(request_as(server, "a", "GET", "/worker", "").json()["state"], "open");
 }
 
 /// Comma-separated commands, in which `K` stands for a key.
@@ -143,7 +144,8 @@ const LUA: &str =
 
 #[test]
 fn every_redis_command_enforces_its_role() {
-    let node = &start_cluster().master;
+    let cluster = start_cluster();
+    let node = cluster.gateway();
     let Ok(Value::Array(mut names)) = log_in(node, "r").query("COMMAND LIST") else {
         panic!("COMMAND LIST failed")
     };
@@ -178,25 +180,25 @@ fn every_redis_command_enforces_its_role() {
 
 #[test]
 fn prefix_token_is_confined_to_its_keys_until_revoked() {
-    let Cluster { worker, env, .. } = &start_cluster();
+    let Cluster { server, env, .. } = &start_cluster();
     let line = env.run(&["token", "tokens", "--role", "write", "--for", "new/"]).assert_exit(0).text();
     let token = line.split(' ').nth(1).expect("a token");
     wait_until("the new token is accepted", || {
-        (request_as(worker, token, "PUT", "/kv/new/1", "x").status == 201).then_some(())
+        (request_as(server, token, "PUT", "/kv/new/1", "x").status == 201).then_some(())
     });
     for key in ["/kv/a", "/kv/z"] {
-        request_as(worker, "w", "PUT", key, "x").assert_status(201);
+        request_as(server, "w", "PUT", key, "x").assert_status(201);
     }
     for path in ["/kv", "/kv?prefix=n", "/kv?after=0", "/kv?consistency=stale"] {
-        assert_eq!(listed_keys(&request_as(worker, token, "GET", path, "").json()), ["new/1"]);
+        assert_eq!(listed_keys(&request_as(server, token, "GET", path, "").json()), ["new/1"]);
     }
-    let mut connection = log_in(worker, token);
+    let mut connection = log_in(server, token);
     connection.query("MULTI").and_then(|_| connection.query("DEL new/1")).unwrap();
     assert!(
         fails_with(&mut connection, "DEL a", "NOPERM") && fails_with(&mut connection, "EXEC", "EXECABORT")
     );
     // Switching tokens inside a transaction must not combine one token's role with the other's keys.
-    let mut switched = log_in(worker, token);
+    let mut switched = log_in(server, token);
     ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r---------------"]
         .iter()
         .for_each(|line| drop(switched.query(line)));
@@ -204,9 +206,9 @@ fn prefix_token_is_confined_to_its_keys_until_revoked() {
     assert_eq!(connection.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("new/1".into())]));
 
     std::fs::write(env.path("cwd/tokens"), "raed oops").unwrap();
-    worker.wait_for_log("invalid token on line 1");
-    request_as(worker, token, "GET", "/kv/new/1", "").assert_status(200);
-    worker.get("/kv/new/1").assert_status(401);
+    server.wait_for_log("invalid token on line 1");
+    request_as(server, token, "GET", "/kv/new/1", "").assert_status(200);
+    server.get("/kv/new/1").assert_status(401);
     std::fs::write(env.path("cwd/tokens"), TOKEN_FILE).unwrap();
     wait_until("the revoked token's connection is rejected", || {
         fails_with(&mut connection, "GET new/1", "NOAUTH").then_some(())

@@ -17,23 +17,23 @@ fn new_ca_file_is_ignored_until_the_certificate_matches() {
     for name in ["catstore-ca.pem", "cat.pem", "cat.key"] {
         install("old", name);
     }
-    let master = env.start("master", &TLS);
-    let worker = env.worker_with(&master, &TLS);
+    let server = env.server(&TLS);
+    let gateway = env.join(&server, &TLS);
     let put = |ca: &str| {
         let mut curl = env.command("curl");
-        curl.args(["-fsS", "-XPUT", "-dx", "--cacert", ca, &format!("https://{}/kv/a", master.address())]);
+        curl.args(["-fsS", "-XPUT", "-dx", "--cacert", ca, &format!("https://{}/kv/a", gateway.address())]);
         curl.output().unwrap().status.success().then_some(())
     };
 
     install("new", "catstore-ca.pem");
-    master.wait_for_log("would reject this node");
-    wait_until("the master forwards a request", || put("old/catstore-ca.pem"));
+    gateway.wait_for_log("would reject this node");
+    wait_until("the gateway forwards a request", || put("old/catstore-ca.pem"));
 
     install("new", "cat.pem");
     install("new", "cat.key");
-    for node in [&master, &worker] {
+    for node in [&gateway, &server] {
         node.wait_for_log("reloaded catstore-ca.pem");
         node.wait_for_log("reloaded cat.pem");
     }
-    wait_until("the master forwards a request using the new certificates", || put("new/catstore-ca.pem"));
+    wait_until("the gateway forwards a request using the new certificates", || put("new/catstore-ca.pem"));
 }

@@ -30,9 +30,9 @@ fn env_with_certificate() -> TestEnv {
 #[test]
 fn invalid_certificate_does_not_replace_a_valid_one() {
     let env = env_with_certificate();
-    let master = env.start("master", &TLS);
+    let server = env.server(&TLS);
     let connects = |ca: &str| {
-        shell(&env, &format!("curl -fsS --cacert {ca} https://{}/cluster", master.address())).code == 0
+        shell(&env, &format!("curl -fsS --cacert {ca} https://{}/cluster", server.address())).code == 0
     };
     let other_authority = "mkdir new; $CATSTORE_BIN token new/token --tls cat; cp new/cat.pem new/cat.key .";
     for (script, reason) in [
@@ -44,8 +44,8 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
     ] {
         shell(&env, &script).assert_exit(0);
         wait_until(reason, || {
-            assert!(connects("catstore-ca.pem"), "{reason}: {}", master.log());
-            master.log().contains(reason).then_some(())
+            assert!(connects("catstore-ca.pem"), "{reason}: {}", server.log());
+            server.log().contains(reason).then_some(())
         });
         assert!(connects("catstore-ca.pem"), "{reason}");
     }
@@ -74,10 +74,10 @@ fn unusable_certificate_is_reported_with_the_reason() {
         (self_signed("ec -pkeyopt ec_paramgen_curve:P-521", leaf), "unsupported type"),
     ] {
         shell(&env, &script).assert_exit(0);
-        let error = env.node_spec("master", free_port(), &TLS).expect_failure().stderr;
+        let error = env.node_spec("server", free_port(), &TLS).expect_failure().stderr;
         assert!(error.contains(reason), "{reason}: {error}");
     }
     // A certificate created as the error messages suggest is accepted.
     shell(&env, &self_signed(p256, &format!("{leaf} -addext subjectAltName=IP:127.0.0.1"))).assert_exit(0);
-    env.start("master", &TLS);
+    env.server(&TLS);
 }

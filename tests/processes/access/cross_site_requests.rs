@@ -50,10 +50,10 @@ fn forged_requests_are_rejected_with_and_without_a_token() {
     for args in [&[][..], &["--token-file", "tokens"]] {
         let env = TestEnv::new();
         fs::write(env.path("cwd/tokens"), "admin secret-0123456789").unwrap();
-        let master = env.start("master", args);
-        let worker = env.worker_with(&master, args);
-        worker.request("GET", "/put/A/happy", &[BASIC], None).assert_status(200);
-        for node in [&master, &worker] {
+        let server = env.server(args);
+        let gateway = env.join(&server, args);
+        server.request("GET", "/put/A/happy", &[BASIC], None).assert_status(200);
+        for node in [&gateway, &server] {
             for forged in FORGED {
                 for (method, path) in REQUESTS {
                     let reply = node.request(method, path, &[forged, &[BASIC]].concat(), None);
@@ -61,18 +61,18 @@ fn forged_requests_are_rejected_with_and_without_a_token() {
                 }
             }
         }
-        assert_eq!(worker.request("GET", "/get/A", &[BASIC, BROWSER], None).text(), "happy");
+        assert_eq!(server.request("GET", "/get/A", &[BASIC, BROWSER], None).text(), "happy");
 
-        worker.request("GET", "/close/0", &[BASIC], None).assert_status(200);
-        assert_eq!(worker.request("GET", "/worker", &[BASIC, BROWSER], None).json()["state"], "closed");
-        assert_eq!(worker.request("GET", "/worker", &[BASIC], None).json()["state"], "open");
+        server.request("GET", "/close/0", &[BASIC], None).assert_status(200);
+        assert_eq!(server.request("GET", "/worker", &[BASIC, BROWSER], None).json()["state"], "closed");
+        assert_eq!(server.request("GET", "/worker", &[BASIC], None).json()["state"], "open");
     }
 }
 
 #[test]
 fn other_clients_and_the_nodes_own_page_can_write() {
     let cluster = Cluster::start();
-    let origin = format!("http://127.0.0.1:{}", cluster.worker.port);
+    let origin = format!("http://127.0.0.1:{}", cluster.server.port);
     let clients: [&[(&str, &str)]; 6] = [
         &[("User-Agent", "curl/8.5.0"), ("Accept", "*/*")],
         &[("User-Agent", "node"), ("Sec-Fetch-Mode", "cors"), ("Accept-Language", "*")],
@@ -82,8 +82,8 @@ fn other_clients_and_the_nodes_own_page_can_write() {
         &[BROWSER, ("Sec-Fetch-Site", "same-origin"), ("Sec-Fetch-Dest", "empty")],
     ];
     for headers in clients {
-        cluster.worker.request("GET", "/put/A/happy", headers, None).assert_status(200);
-        cluster.worker.request("DELETE", "/kv/A", headers, None).assert_status(204);
+        cluster.server.request("GET", "/put/A/happy", headers, None).assert_status(200);
+        cluster.server.request("DELETE", "/kv/A", headers, None).assert_status(204);
     }
 }
 
@@ -91,14 +91,14 @@ fn other_clients_and_the_nodes_own_page_can_write() {
 fn dns_rebinding_cannot_read_admin_endpoints() {
     let cluster = Cluster::start();
     for (method, path) in [("POST", "/admin/backups/1"), ("GET", "/verify/0")] {
-        cluster.worker.request(method, path, &[("Host", "evil.example")], None).assert_status(403);
+        cluster.server.request(method, path, &[("Host", "evil.example")], None).assert_status(403);
     }
 }
 
 #[test]
 fn http_requests_are_never_executed_as_redis_commands() {
     let cluster = Cluster::start();
-    cluster.worker.put("/key", "happy");
+    cluster.server.put("/key", "happy");
     let first_lines = [
         "del /key HTTP/1.1".to_owned(),
         "SET /key HTTP/1.1".to_owned(),
@@ -110,7 +110,7 @@ fn http_requests_are_never_executed_as_redis_commands() {
         // The header of a STUN message.
         "\0\x01\0\x20".to_owned(),
     ];
-    for node in [&cluster.master, &cluster.worker] {
+    for node in [cluster.gateway(), &cluster.server] {
         for line in &first_lines {
             let request = format!("{line}\r\nflushall\r\nConnection: close\r\nHost: evil.example\r\n\r\n");
             for split in [0, 1, 4, line.len() - 1] {
@@ -121,11 +121,11 @@ fn http_requests_are_never_executed_as_redis_commands() {
                 sleep_ms(10);
                 let _ = connection.send(second);
                 let _ = connection.0.read_to_end(&mut Vec::new());
-                cluster.worker.assert_value("/key", "happy");
+                cluster.server.assert_value("/key", "happy");
             }
         }
     }
-    let mut connection = Redis::connect(cluster.worker.port).unwrap();
+    let mut connection = Redis::connect(cluster.server.port).unwrap();
     connection.send(b"set /key \"HTTP/1.1\"\r\n").unwrap();
     assert_eq!(connection.read().unwrap(), Value::Simple("OK".into()));
 }
@@ -133,9 +133,9 @@ fn http_requests_are_never_executed_as_redis_commands() {
 #[test]
 fn other_sites_cannot_embed_values() {
     let cluster = Cluster::start();
-    cluster.worker.put("small", "happy");
-    cluster.worker.put("large", vec![7; 2 << 20]);
-    for node in [&cluster.master, &cluster.worker] {
+    cluster.server.put("small", "happy");
+    cluster.server.put("large", vec![7; 2 << 20]);
+    for node in [cluster.gateway(), &cluster.server] {
         for path in ["/kv/small", "/get/small", "/kv/large", "/kv/absent", "/kv?values=true"] {
             for headers in [&[][..], &[("Range", "bytes=0-1")], &[("If-None-Match", "*")]] {
                 let reply = node.request("GET", path, headers, None);
@@ -159,8 +159,8 @@ fn other_sites_cannot_tell_whether_a_key_exists() {
         &[BROWSER, LANGUAGE],
     ];
     let cluster = Cluster::start();
-    cluster.worker.put("A", "happy");
-    for node in [&cluster.master, &cluster.worker] {
+    cluster.server.put("A", "happy");
+    for node in [cluster.gateway(), &cluster.server] {
         for headers in foreign {
             for path in ["/kv/", "/get/", "/kv?prefix=", "/watch?key="] {
                 let get =

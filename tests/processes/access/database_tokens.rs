@@ -9,7 +9,7 @@ const FILL_OTHERS: [&str; 4] = ["SELECT 0", "SET hidden hidden", "SELECT 2", "SE
 #[test]
 fn other_databases_are_out_of_reach() {
     let cluster = TenantCluster::start(1);
-    let mut owner = WRITER.connect(&cluster.master);
+    let mut owner = WRITER.connect(cluster.gateway());
     owner.pipeline(&FILL_OTHERS);
     for node in cluster.nodes() {
         let mut redis = DATABASE_WRITER.connect(node);
@@ -80,10 +80,13 @@ fn other_databases_are_out_of_reach() {
 #[test]
 fn a_forbidden_select_aborts_its_transaction() {
     let cluster = TenantCluster::start(1);
-    let mut redis = DATABASE_WRITER.connect(&cluster.master);
+    let mut redis = DATABASE_WRITER.connect(cluster.gateway());
     redis.pipeline(&["SELECT 1", "SET own 1", "MULTI", "SELECT 2", "FLUSHDB", "EXEC"]);
     assert_eq!(redis.query("GET own").unwrap().text(), "1");
-    assert_eq!(DATABASE_WRITER.connect(&cluster.master).transaction(&["SELECT 1", "GET own"]).text(), "OK 1");
+    assert_eq!(
+        DATABASE_WRITER.connect(cluster.gateway()).transaction(&["SELECT 1", "GET own"]).text(),
+        "OK 1"
+    );
 }
 
 /// Returns what the connection receives, up to the first message about the key `own`.
@@ -98,7 +101,7 @@ fn read_until_own(redis: &mut Redis) -> String {
 #[test]
 fn tools_show_only_what_the_token_may_read_and_no_password() {
     let cluster = TenantCluster::start(1);
-    let node = &cluster.workers[0];
+    let node = &cluster.servers[0];
     let settings = ["CONFIG SET slowlog-log-slower-than 0", "CONFIG SET notify-keyspace-events KEA"];
     assert_eq!(ADMIN.connect(node).pipeline(&settings), [Value::ok(), Value::ok()]);
     for (viewer, sees_all) in [(DATABASE_WRITER, false), (ADMIN, true)] {
@@ -120,7 +123,7 @@ fn tools_show_only_what_the_token_may_read_and_no_password() {
         let mut redis = viewer.connect(node);
         let mut seen: Vec<String> = streams.iter_mut().map(read_until_own).collect();
         seen.push(redis.query("SLOWLOG GET -1").unwrap().text());
-        seen.extend(["/top", "/slowlog?limit=1000"].map(|path| viewer.get(&cluster.master, path).text()));
+        seen.extend(["/top", "/slowlog?limit=1000"].map(|path| viewer.get(cluster.gateway(), path).text()));
         for text in seen {
             assert!(text.contains("own") && text.contains("hidden") == sees_all, "{text}");
             assert!(!text.contains("0123456789abcdef"), "{text}");

@@ -43,10 +43,10 @@ fn start_uploads(token: Token, node: &Node, count: usize) -> usize {
 #[test]
 fn unfinished_uploads_count_only_against_their_tenant() {
     let mut cluster = TenantCluster::start(3);
-    assert_eq!(start_uploads(PREFIX_WRITER, &cluster.master, 1100), 1024);
-    assert_eq!(start_uploads(WRITER, &cluster.workers[1], 4200), 4096);
-    let leader = worker_status(&cluster.workers[0])["leader"].as_u64().unwrap() as usize;
-    cluster.workers[leader].kill_and_restart();
+    assert_eq!(start_uploads(PREFIX_WRITER, cluster.gateway(), 1100), 1024);
+    assert_eq!(start_uploads(WRITER, &cluster.servers[1], 4200), 4096);
+    let leader = worker_status(&cluster.servers[0])["leader"].as_u64().unwrap() as usize;
+    cluster.servers[leader].kill_and_restart();
     for (number, node) in cluster.nodes().into_iter().enumerate() {
         wait_until("the node serves again", || {
             (ADMIN.put(node, "/kv/probe", b"x").status < 300).then_some(())
@@ -63,7 +63,7 @@ fn unfinished_uploads_count_only_against_their_tenant() {
 fn upload_is_invisible_to_other_tenants() {
     let cluster = TenantCluster::start(1);
     let path = "/kv/t/file?upload=1";
-    WRITER.put(&cluster.master, &format!("{path}&part=0"), b"happy").assert_status(204);
+    WRITER.put(cluster.gateway(), &format!("{path}&part=0"), b"happy").assert_status(204);
     for node in cluster.nodes() {
         let mut session = Session::new(node.port);
         for (method, query) in [("GET", ""), ("POST", "&size=5"), ("DELETE", "")] {
@@ -73,16 +73,16 @@ fn upload_is_invisible_to_other_tenants() {
         }
         assert_eq!(WRITER.get(node, path).assert_status(200).text(), "1\n");
     }
-    PREFIX_WRITER.put(&cluster.master, &format!("{path}&part=1"), b"evil").assert_status(204);
-    let mut session = Session::new(cluster.master.port);
+    PREFIX_WRITER.put(cluster.gateway(), &format!("{path}&part=1"), b"evil").assert_status(204);
+    let mut session = Session::new(cluster.gateway().port);
     WRITER.request(&mut session, "POST", &format!("{path}&size=5"), &[], None).assert_status(201);
-    assert_eq!(WRITER.get(&cluster.master, "/kv/t/file").text(), "happy");
+    assert_eq!(WRITER.get(cluster.gateway(), "/kv/t/file").text(), "happy");
 }
 
 #[test]
 fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
     let cluster = TenantCluster::start(1);
-    let (master, worker) = (&cluster.master, &cluster.workers[0]);
+    let (gateway, worker) = (cluster.gateway(), &cluster.servers[0]);
     let session = |number: usize| format!("{:032x}", number + 1);
     // Write enough keys that some of them are migrated.
     let write_all = |node| -> Vec<u64> {
@@ -99,20 +99,20 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
             .assert_status(201);
         put_once(PREFIX_WRITER, worker, &format!("t/{{{number}}}"), "plain").assert_status(201);
     }
-    let versions = write_all(master);
-    assert_eq!(start_uploads(PREFIX_WRITER, master, 1024), 1024);
+    let versions = write_all(gateway);
+    assert_eq!(start_uploads(PREFIX_WRITER, gateway, 1024), 1024);
 
-    let _second = cluster.env.worker_with(master, &["--token-file", "tokens"]);
+    cluster.env.run_at(gateway, &["rebalance", "--token-file", "tokens"]).assert_exit(0);
     wait_until("half of the slots have moved", || {
-        let view = ADMIN.get(master, "/cluster").json();
+        let view = ADMIN.get(gateway, "/cluster").json();
         let has_slots = view["slots"].as_array()?.iter().any(|range| range["group"] == 1);
         (has_slots && view["migrations"].as_array().is_none_or(Vec::is_empty)).then_some(())
     });
     assert_eq!(write_all(worker), versions, "each retry returns the original reply");
     // The quota is per group, and migrated uploads count only against the quota of their new group.
     wait_until("both groups are at their quota", || {
-        start_uploads(PREFIX_WRITER, master, 2400);
-        let open = flood(master, 2400, |session, number| {
+        start_uploads(PREFIX_WRITER, gateway, 2400);
+        let open = flood(gateway, 2400, |session, number| {
             PREFIX_WRITER.request(session, "GET", &format!("/kv/t/{number}?upload=u"), &[], None)
         });
         assert!(open <= 2048, "{open}");
@@ -124,15 +124,15 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
 fn request_ids_count_only_against_their_tenant() {
     const LIMIT: usize = 65_536;
     let cluster = TenantCluster::start(1);
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     let first = put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version();
     let accepted = flood(worker, LIMIT + 100, |session, number| {
         let headers = [("Catstore-Request-Id", &number.to_string()[..])];
         PREFIX_WRITER.request(session, "PUT", "/kv/t/key", &headers, Some(b"x"))
     });
     assert_eq!(accepted, LIMIT);
-    put_once(PREFIX_WRITER, &cluster.master, "t/key", "more").assert_problem(503, "overloaded");
-    put_once(BYSTANDER, &cluster.master, "b/key", "second").assert_status(200);
+    put_once(PREFIX_WRITER, cluster.gateway(), "t/key", "more").assert_problem(503, "overloaded");
+    put_once(BYSTANDER, cluster.gateway(), "b/key", "second").assert_status(200);
     assert_eq!(put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version(), first);
 }
 
@@ -140,7 +140,7 @@ fn request_ids_count_only_against_their_tenant() {
 fn list_backlog_does_not_delay_other_tenants() {
     const BACKLOG: usize = 400;
     let cluster = TenantCluster::start(1);
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     let put = |number| serde_json::json!({"op": "put", "key": format!("t/{{t}}{number}"), "value": ""});
     let batch = serde_json::json!({"ops": (0..10_000).map(put).collect::<Vec<_>>()}).to_string();
     PREFIX_WRITER

@@ -9,11 +9,11 @@ fn clear_is_fast_and_durable_and_reclaims_space() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::new(7);
     for number in 0..20 {
-        cluster.worker.put(format!("large {number}"), rng.bytes(1 << 20));
+        cluster.server.put(format!("large {number}"), rng.bytes(1 << 20));
     }
-    fill(&cluster.worker, 200, 100);
-    let last_version = cluster.worker.put("last", "x").version();
-    let data = cluster.worker.data.clone();
+    fill(&cluster.server, 200, 100);
+    let last_version = cluster.server.put("last", "x").version();
+    let data = cluster.server.worker_dir().clone();
     // Ignore the spare log segments, which are kept for reuse.
     let disk_usage = || -> u64 {
         let files = list_files(&data)
@@ -24,20 +24,20 @@ fn clear_is_fast_and_durable_and_reclaims_space() {
     let usage_before = disk_usage();
     assert!(usage_before > 20 << 20, "20 MiB of values take only {usage_before} bytes on disk");
     let start = Instant::now();
-    let reply = cluster.worker.get("/clear/0").assert_status(200).text();
+    let reply = cluster.server.get("/clear/0").assert_status(200).text();
     assert!(reply.contains("20021"), "wrong key count: {reply}");
     // Clearing is normally much faster; allow extra time for a loaded machine.
     assert!(start.elapsed() < Duration::from_secs(10), "clear took {:?}", start.elapsed());
-    assert!(cluster.worker.put("new", "x").version() > last_version);
+    assert!(cluster.server.put("new", "x").version() > last_version);
     wait_until("the disk space is reclaimed", || (disk_usage() < usage_before / 4).then_some(()));
-    cluster.worker.get("/clear/0").assert_status(200);
+    cluster.server.get("/clear/0").assert_status(200);
     for round in 0..4 {
         // Crash right after a clear, with and without a write in between.
         let kept: &[&str] = if round % 2 == 0 { &["kept"] } else { &[] };
-        kept.iter().for_each(|key| assert!(cluster.worker.put(key, "x").version() > last_version));
-        cluster.worker.kill_and_restart();
-        assert_eq!(listed_keys(&cluster.worker.get("/kv").assert_status(200).json()), kept, "round {round}");
-        assert!(cluster.worker.put("again", "x").version() > last_version, "round {round}");
-        cluster.worker.get("/clear/0").assert_status(200);
+        kept.iter().for_each(|key| assert!(cluster.server.put(key, "x").version() > last_version));
+        cluster.server.kill_and_restart();
+        assert_eq!(listed_keys(&cluster.server.get("/kv").assert_status(200).json()), kept, "round {round}");
+        assert!(cluster.server.put("again", "x").version() > last_version, "round {round}");
+        cluster.server.get("/clear/0").assert_status(200);
     }
 }

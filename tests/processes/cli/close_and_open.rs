@@ -2,11 +2,11 @@
 //! load, and has a data directory that is safe to copy. A closed master still forwards requests.
 
 use catstore_harness::writers::{Load, Writer};
-use catstore_harness::{Cluster, Rng, copy_dir, wait_until};
+use catstore_harness::{Rng, SplitCluster, copy_dir, wait_until};
 
 #[test]
 fn closed_worker_rejects_requests_and_can_be_copied() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     let mut rng = Rng::from_env();
     let port = cluster.worker.port;
     let writers = (0..8).map(|number| Writer::new(&format!("w{number}"), port, rng.next_u64(), 10_000));
@@ -50,7 +50,7 @@ fn closed_worker_rejects_requests_and_can_be_copied() {
 
 #[test]
 fn closed_master_still_forwards_requests() {
-    let cluster = Cluster::start();
+    let cluster = SplitCluster::start();
     cluster.worker.put("A", "happy");
     cluster.run(&["close", "--master"]).assert_exit(0);
     cluster.master.get("/health").assert_problem(503, "closed");

@@ -29,9 +29,7 @@ fn client_commands_have_stable_output_and_exit_codes() {
     check_list_and_clear(&cluster);
     check_terminal_output(&cluster);
     assert_eq!(fs::read_dir(cluster.env.path("cwd")).unwrap().count(), 0, "files were left behind");
-    for node in [&cluster.worker, &cluster.master] {
-        assert!(!node.log().contains("a secret"), "the log leaks a value");
-    }
+    assert!(!cluster.server.log().contains("a secret"), "the log leaks a value");
 }
 
 fn check_key_commands(cluster: &Cluster) {
@@ -41,7 +39,7 @@ fn check_key_commands(cluster: &Cluster) {
     assert_eq!(run(&["get", "A", "--stale"]).assert_exit(0).stdout, b"a secret");
     assert_failure(run(&["get", "B"]), 1);
     assert_failure(run(&["delete", "B"]), 1);
-    let version = cluster.worker.get("/kv/A").version().to_string();
+    let version = cluster.server.get("/kv/A").version().to_string();
     assert_failure(run(&["put", "A", "2", "--if-absent"]), 1);
     assert_failure(run(&["put", "A", "2", "--if-version", "999999"]), 1);
     run(&["put", "A", "-5", "--if-version", &version]).assert_exit(0);
@@ -55,7 +53,7 @@ fn check_key_commands(cluster: &Cluster) {
         assert_eq!(run(&["get", "--", key]).assert_exit(0).stdout, b"value", "{key}");
     }
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
-    cluster.env.run_with_input(&cluster.master, &["put", "A", "-"], &bytes).assert_exit(0);
+    cluster.env.run_with_input(&cluster.server, &["put", "A", "-"], &bytes).assert_exit(0);
     assert_eq!(run(&["get", "A"]).assert_exit(0).stdout, bytes);
 }
 
@@ -63,7 +61,7 @@ fn check_databases(cluster: &Cluster) {
     let run = |args: &[&str]| cluster.run(&[args, &["--db", "1"]].concat());
     run(&["put", "job1", "first"]).assert_exit(0);
     run(&["put", "job2", "second"]).assert_exit(0);
-    assert_eq!(cluster.worker.get("/kv/%FF%DB%01job1").text(), "first");
+    assert_eq!(cluster.server.get("/kv/%FF%DB%01job1").text(), "first");
     assert_eq!(run(&["get", "job1"]).assert_exit(0).text(), "first");
     assert_failure(cluster.run(&["get", "job1"]), 1);
     assert_eq!(run(&["stat", "job1", "--json"]).assert_exit(0).json()["key"], "job1");
@@ -96,7 +94,7 @@ fn check_file_commands(cluster: &Cluster) {
     // A closed output pipe is not an error.
     let mut command = cluster.env.command("sh");
     let line = format!("{} get film | head -c 10 | wc -c", binary());
-    command.args(["-c", &line]).env("CATSTORE_MASTER", cluster.master.port.to_string());
+    command.args(["-c", &line]).env("CATSTORE_MASTER", cluster.server.port.to_string());
     let output = run_command(command, &[]);
     assert_eq!((output.text().trim(), output.stderr.as_str()), ("10", ""));
 }
@@ -105,8 +103,8 @@ fn check_list_and_clear(cluster: &Cluster) {
     let run = |args: &[&str]| cluster.run(args).assert_exit(0);
     run(&["clear", "0", "--yes"]);
     let cats: Vec<String> = (0..30).map(|number| format!("cat/{number:02}")).collect();
-    cats.iter().for_each(|cat| drop(cluster.worker.put(cat, "12345")));
-    cluster.worker.put([0xff, 0], "binary");
+    cats.iter().for_each(|cat| drop(cluster.server.put(cat, "12345")));
+    cluster.server.put([0xff, 0], "binary");
     let lines = |args: &[&str]| run(args).text().lines().map(str::to_owned).collect::<Vec<_>>();
     assert_eq!(lines(&["list", "cat/", "--keys-only"]), cats);
     assert_eq!(lines(&["list", "cat/", "--keys-only", "--limit", "5", "--after", "cat/09"]), cats[10..15]);
@@ -114,7 +112,7 @@ fn check_list_and_clear(cluster: &Cluster) {
     assert_eq!((listed_keys(&page), &page["keys"][0]["size"]), (cats, &5.into()), "{page}");
     assert!(!run(&["list"]).stdout.contains(&0xff), "binary keys must be escaped");
     wait_until("the master reports the key count", || {
-        (cluster.env.status(&cluster.worker)["groups"][0]["keys"] == 31).then_some(())
+        (cluster.env.status(&cluster.server)["groups"][0]["keys"] == 31).then_some(())
     });
     run(&["clear", "--all", "--yes"]);
     assert!(run(&["list"]).stdout.is_empty());
@@ -127,7 +125,7 @@ fn check_terminal_output(cluster: &Cluster) {
     let run_in_pty = |line: &str| {
         let mut command = cluster.env.command("script");
         command.args(["-qec", &format!("{} {line}", binary()), "/dev/null"]);
-        command.env("CATSTORE_MASTER", cluster.master.port.to_string());
+        command.env("CATSTORE_MASTER", cluster.server.port.to_string());
         run_command(command, &[])
     };
     let printed = run_in_pty("put A happy").assert_exit(0).text();
@@ -136,7 +134,7 @@ fn check_terminal_output(cluster: &Cluster) {
         "{printed}"
     );
     assert!(run_in_pty("get A").assert_exit(0).text().contains("happy\r\n"), "text must end with a newline");
-    cluster.worker.put("\x1b[2J", b"\x1b[2J\0\xff");
+    cluster.server.put("\x1b[2J", b"\x1b[2J\0\xff");
     for line in ["list", "get \"$(printf '\\033[2J')\""] {
         let printed = run_in_pty(line).text();
         assert!(!printed.contains("\x1b[2J"), "{line}: {printed:?}");
@@ -210,7 +208,7 @@ fn demo_prints_working_commands_and_cleans_up() {
 #[test]
 fn bench_reports_latencies_and_removes_its_keys() {
     let cluster = Cluster::start();
-    cluster.worker.put("A", "happy");
+    cluster.server.put("A", "happy");
     let args = ["bench", "--json", "--seconds", "1", "--keys", "500", "--connections", "8"];
     let report = cluster.run(&args).assert_exit(0).json();
     for part in ["reads", "writes"] {
@@ -218,7 +216,7 @@ fn bench_reports_latencies_and_removes_its_keys() {
         assert!(stat("requests") > 0.0 && stat("p50_ms") <= stat("p99_ms"), "{report}");
     }
     // Ctrl-C stops the benchmark early.
-    let version = || cluster.worker.get("/worker").json()["version"].as_u64();
+    let version = || cluster.server.get("/worker").json()["version"].as_u64();
     let before = version();
     let mut command = cluster.env.command(binary());
     command.args([
@@ -228,7 +226,7 @@ fn bench_reports_latencies_and_removes_its_keys() {
         "--keys",
         "500",
         "--master",
-        &cluster.master.port.to_string(),
+        &cluster.server.port.to_string(),
     ]);
     let mut bench = ChildGuard(command.stdout(Stdio::null()).spawn().unwrap());
     wait_until("the benchmark is running", || (version()? > before? + 1000).then_some(()));
@@ -243,7 +241,7 @@ fn put_from_a_pipe_tolerates_long_pauses() {
     let cluster = Cluster::start();
     let dump = catstore_harness::Rng::new(7).bytes(3_000_000);
     let mut command = cluster.env.command(binary());
-    command.args(["put", "dump", "-"]).env("CATSTORE_MASTER", cluster.master.port.to_string());
+    command.args(["put", "dump", "-"]).env("CATSTORE_MASTER", cluster.server.port.to_string());
     let mut put = ChildGuard(command.stdin(Stdio::piped()).spawn().unwrap());
     let mut pipe = put.0.stdin.take().unwrap();
     pipe.write_all(&dump[..2_500_000]).unwrap();
@@ -252,5 +250,5 @@ fn put_from_a_pipe_tolerates_long_pauses() {
     pipe.write_all(&dump[2_500_000..]).unwrap();
     drop(pipe);
     assert!(put.0.wait().unwrap().success());
-    cluster.worker.assert_value("dump", dump);
+    cluster.server.assert_value("dump", dump);
 }

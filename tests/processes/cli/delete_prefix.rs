@@ -14,55 +14,56 @@ fn delete(node: &Node, query: &str) -> Reply {
 #[test]
 fn only_matching_keys_are_deleted_across_all_groups_and_types() {
     let env = TestEnv::new();
-    let master = env.master();
-    let workers = [env.worker(&master), env.worker(&master)];
+    let first = env.server(&[]);
+    let second = env.join_new_group(&first, &[]);
     wait_until("both groups own slots", || {
-        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let mut redis = Redis::connect(master.port).unwrap();
+    let mut redis = Redis::connect(first.port).unwrap();
     // Write more keys than fit in one page (10,000 keys).
     for batch in 0..22 {
         let pairs = (0..500).map(|index| format!(" a/{batch:02}/{index:03} x"));
         assert_eq!(redis.query(&format!("MSET{}", pairs.collect::<String>())).unwrap(), Value::ok());
     }
     redis.pipeline(&["HSET a/hash f v", "SET a x", "SET a0 x", "SELECT 1", "SET a/other-database x"]);
-    master.put(b"a/\xff", vec![7; 3 << 20]).assert_status(201);
+    first.put(b"a/\xff", vec![7; 3 << 20]).assert_status(201);
 
     for query in ["", "prefix=", "prefix=a&limit=0"] {
-        delete(&master, query).assert_problem(400, "bad_request");
+        delete(&first, query).assert_problem(400, "bad_request");
     }
     for header in [("If-Match", "*"), ("Catstore-Request-Id", "1")] {
-        master.request("DELETE", "/kv?prefix=a", &[header], None).assert_problem(400, "bad_request");
+        first.request("DELETE", "/kv?prefix=a", &[header], None).assert_problem(400, "bad_request");
     }
     let foreign = [("Origin", "http://evil.example")];
-    master.request("DELETE", "/kv?prefix=a", &foreign, None).assert_problem(403, "forbidden");
+    first.request("DELETE", "/kv?prefix=a", &foreign, None).assert_problem(403, "forbidden");
 
-    let page = delete(&workers[0], "prefix=a/&after=a/00/000&limit=2").assert_status(200).json();
+    let page = delete(&first, "prefix=a/&after=a/00/000&limit=2").assert_status(200).json();
     assert_eq!(page, json!({"deleted": 2, "after": "a/00/002"}));
-    assert_eq!(delete(&workers[1], "prefix=a/").assert_status(200).json(), json!({"deleted": 11_000}));
-    assert_eq!(delete(&master, "prefix=a/").assert_status(200).json(), json!({"deleted": 0}));
-    assert_eq!(listed_keys(&master.get("/kv").json()), ["a", "a0"]);
+    assert_eq!(delete(&second, "prefix=a/").assert_status(200).json(), json!({"deleted": 11_000}));
+    assert_eq!(delete(&first, "prefix=a/").assert_status(200).json(), json!({"deleted": 0}));
+    assert_eq!(listed_keys(&first.get("/kv").json()), ["a", "a0"]);
     assert_eq!(redis.query("EXISTS a/other-database").unwrap(), Value::Integer(1));
 }
 
 #[test]
 fn prefix_token_deletes_only_its_own_keys() {
-    let TenantCluster { master, .. } = &TenantCluster::start(1);
+    let cluster = TenantCluster::start(1);
+    let gateway = cluster.gateway();
     for key in ["t", "t/1", "t0"] {
-        ADMIN.put(master, &format!("/kv/{key}"), b"x").assert_status(201);
+        ADMIN.put(gateway, &format!("/kv/{key}"), b"x").assert_status(201);
     }
-    let delete = |path| PREFIX_WRITER.request(&mut Session::new(master.port), "DELETE", path, &[], None);
+    let delete = |path| PREFIX_WRITER.request(&mut Session::new(gateway.port), "DELETE", path, &[], None);
     delete("/kv?prefix=").assert_problem(400, "bad_request");
     delete("/kv?prefix=t0").assert_problem(403, "forbidden");
     assert_eq!(delete("/kv?prefix=t").assert_status(200).json(), json!({"deleted": 1}));
-    assert_eq!(listed_keys(&ADMIN.get(master, "/kv").json()), ["t", "t0"]);
+    assert_eq!(listed_keys(&ADMIN.get(gateway, "/kv").json()), ["t", "t0"]);
 }
 
 #[test]
 fn cli_requires_confirmation_and_library_counts_all_pages() {
     let cluster = Cluster::start();
     for key in ["a/1", "a/2\n", "b"] {
-        cluster.master.put(key, "x").assert_status(201);
+        cluster.server.put(key, "x").assert_status(201);
     }
     cluster.run(&["put", "a/other", "x", "--db", "1"]).assert_exit(0);
     let in_database = cluster.run(&["delete", "--prefix", "a/", "--db", "1", "--dry-run"]).assert_exit(0);
@@ -78,9 +79,9 @@ fn cli_requires_confirmation_and_library_counts_all_pages() {
     }
     assert_eq!(cluster.run(&["delete", "--prefix", "a/", "--yes"]).assert_exit(0).text(), "deleted 2 keys\n");
 
-    fill(&cluster.master, 25, 1);
-    let client = Client::connect(&cluster.master.address()).unwrap();
+    fill(&cluster.server, 25, 1);
+    let client = Client::connect(&cluster.server.address()).unwrap();
     assert_eq!(client.delete_prefix("").unwrap_err().code(), ErrorCode::BadRequest);
     assert_eq!(client.delete_prefix("{tag").unwrap(), 2500);
-    assert_eq!(listed_keys(&cluster.master.get("/kv").json()), ["b"]);
+    assert_eq!(listed_keys(&cluster.server.get("/kv").json()), ["b"]);
 }

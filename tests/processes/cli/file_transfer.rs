@@ -1,5 +1,5 @@
 //! Files round-trip intact through curl and the CLI, via a leader, a follower, a worker of another group and
-//! the master. Covers sizes around the chunk boundaries, range requests and resumed transfers.
+//! a server outside the group. Covers sizes around the chunk boundaries, range requests and resumed transfers.
 
 use catstore_harness::group::stored_bytes;
 use catstore_harness::test_env::TestEnv;
@@ -28,10 +28,7 @@ fn curl(env: &TestEnv, arguments: &[&str]) -> CmdOutput {
 fn files_of_all_sizes_round_trip_through_every_node() {
     let group = Group::start(2, &[]);
     let env = &group.env;
-    let other_group = env.worker(&group.master);
-    let mut nodes = group.nodes();
-    nodes.push(("another group".to_owned(), &other_group));
-    for (name, node) in nodes {
+    for (name, node) in group.nodes() {
         for size in [1, INITIAL_READ_SIZE, INITIAL_READ_SIZE + 1, CHUNK_SIZE, 3 * CHUNK_SIZE + 5] {
             let (sent, received) = (random_file(env, "sent", size), env.path("got"));
             let (sent_path, received_path) = (sent.display().to_string(), received.display().to_string());
@@ -78,13 +75,13 @@ fn files_of_all_sizes_round_trip_through_every_node() {
 fn interrupted_put_file_resumes() {
     // With a single worker, the byte counter includes no traffic from other replicas.
     let group = Group::start(1, &[]);
-    let (env, node) = (&group.env, &group.workers[0]);
+    let (env, node) = (&group.env, &group.servers[0]);
     let sent = random_file(env, "long", 96 * CHUNK_SIZE + 3);
     let sent_path = sent.display().to_string();
     // An upload resumes at the first missing chunk. Chunks arrive out of order within a window of 16, so once 26 are
     // stored, the first 10 are among them.
     let mut command = env.command(binary());
-    command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.master.port.to_string());
+    command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.addresses());
     let mut upload = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_until("26 chunks are stored", || (stored_bytes(node) >= 26 * CHUNK_SIZE).then_some(()));
     upload.kill().unwrap();

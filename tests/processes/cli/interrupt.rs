@@ -22,16 +22,15 @@ fn assert_terminated_by_signal(env: &TestEnv, master: &Node, args: &[&str], sign
 #[test]
 fn interrupted_commands_do_not_report_success() {
     let env = TestEnv::new();
-    let master = env.start("master", &["--no-rebalance", "--move-rate", "1"]);
-    let first = env.worker(&master);
-    let second = env.worker(&master);
+    let first = env.server(&["--no-rebalance", "--move-rate", "1"]);
+    let second = env.join_new_group(&first, &[]);
     for number in 0..100 {
         first.put(format!("key {number}"), [b'x'; 1000]);
     }
     // At one byte per second, the migration cannot finish during the test.
-    assert_terminated_by_signal(&env, &master, &["rebalance"], Signal::INT);
-    assert_terminated_by_signal(&env, &master, &["drain", "--group", "0"], Signal::TERM);
+    assert_terminated_by_signal(&env, &first, &["rebalance"], Signal::INT);
+    assert_terminated_by_signal(&env, &first, &["drain", "--group", "0"], Signal::TERM);
     second.signal(Signal::STOP);
-    assert_terminated_by_signal(&env, &master, &["verify", "1"], Signal::INT);
+    assert_terminated_by_signal(&env, &first, &["verify", "1"], Signal::INT);
     second.signal(Signal::CONT);
 }

@@ -1,7 +1,7 @@
 //! Operational features of the command line: JSON logs, configuration through the environment, `stat`,
 //! `status --check`, offline verification, token files, and the hints that commands print.
 
-use catstore_harness::{Cluster, Group, TestEnv, binary, free_port, run_command, wait_until};
+use catstore_harness::{Cluster, Group, SplitCluster, TestEnv, binary, free_port, run_command, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -20,7 +20,7 @@ fn json_records(log: &str) -> Vec<Value> {
 #[test]
 fn json_logs_include_progress_messages_and_fatal_errors() {
     let cluster = Cluster::start();
-    let mut clone = cluster.env.worker_with(&cluster.master, &["--clone", "0", "--log-format", "json"]);
+    let mut clone = cluster.env.worker_with(&cluster.server, &["--clone", "0", "--log-format", "json"]);
     let duplicate = clone.spec.clone().port(free_port()).expect_failure();
     let fatal = json_records(&duplicate.stderr).pop().unwrap();
     assert!(fatal["level"] == "ERROR" && fatal["code"].is_string(), "{fatal}");
@@ -73,11 +73,11 @@ fn stat_reports_the_metadata_of_a_key() {
     assert_eq!(small["content_type"], "text/plain; charset=utf-8");
     assert!(small["modified"].as_str().unwrap().ends_with('Z'), "{small}");
     assert!((3_500_000..=3_600_000).contains(&small["ttl_ms"].as_u64().unwrap()), "{small}");
-    let forwarded = cluster.master.get("/kv/A").assert_status(200);
+    let forwarded = cluster.gateway().get("/kv/A").assert_status(200);
     assert!(forwarded.header("catstore-ttl-ms").is_some());
 
     let value = vec![0; 9 << 20];
-    cluster.env.run_with_input(&cluster.master, &["put", "B", "-", "--ttl", "1h"], &value).assert_exit(0);
+    cluster.env.run_with_input(&cluster.server, &["put", "B", "-", "--ttl", "1h"], &value).assert_exit(0);
     let chunked = stat("B");
     assert!(chunked["size"] == value.len() && chunked["ttl_ms"].is_u64(), "{chunked}");
 
@@ -90,23 +90,24 @@ fn stat_reports_the_metadata_of_a_key() {
 #[test]
 fn status_check_tells_a_degraded_cluster_from_an_unavailable_one() {
     let mut group = Group::start(3, &[]);
-    let check = || group.env.run_at(&group.master, &["status", "--check", "--json"]);
+    let first = group.servers[0].address();
+    let check = || group.env.run(&["status", "--check", "--json", "--master", &first]);
     wait_until("the check passes", || (check().code == 0).then_some(()));
-    group.workers[2].kill();
+    group.servers[2].kill();
     wait_until("the group is degraded", || {
         let output = check();
         (output.json()["workers"][2]["alive"] == false && output.code == 7).then_some(())
     });
-    group.workers[1].kill();
+    group.servers[1].kill();
     let failed = wait_until("the check fails", || Some(check()).filter(|output| output.code != 7));
     assert!(failed.stderr.contains("group 0 is unavailable"), "{}", failed.stderr);
     assert!(failed.assert_exit(3).json()["groups"].is_array());
-    group.env.run_at(&group.master, &["status"]).assert_exit(0);
+    group.run(&["status"]).assert_exit(0);
 }
 
 #[test]
 fn status_waits_for_the_first_heartbeats_after_a_master_restart() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     cluster.worker.kill();
     cluster.master.kill();
     cluster.master.restart();
@@ -126,12 +127,13 @@ fn client_commands_explain_mistakes_in_the_node_address() {
 
 #[test]
 fn new_group_without_slots_explains_what_to_do() {
-    let group = Group::start(3, &[]);
-    let worker = group.env.worker(&group.master);
+    let env = TestEnv::new();
+    let group = Group::of(env.servers(3, &[]), env);
+    let worker = group.env.worker(&group.servers[0]);
     worker.wait_for_log("group 3 receives no slots until it has 3 voters");
     worker.wait_for_log("--clone 3");
     wait_until("status explains how to give the group slots", || {
-        let text = group.env.run_at(&group.master, &["status"]).text();
+        let text = group.run(&["status"]).text();
         (text.contains("--clone 3") && text.contains("rebalance --accept-fewer-copies")).then_some(())
     });
 }
@@ -139,7 +141,7 @@ fn new_group_without_slots_explains_what_to_do() {
 #[test]
 fn clearing_a_replica_suggests_the_command_for_its_group() {
     let group = Group::start(2, &[]);
-    let stderr = group.env.run_at(&group.master, &["clear", "1", "--yes"]).assert_exit(4).stderr;
+    let stderr = group.run(&["clear", "1", "--yes"]).assert_exit(4).stderr;
     assert!(stderr.contains("catstore clear 0") && !stderr.contains("/clear/"), "{stderr}");
 }
 
@@ -169,24 +171,25 @@ fn help_fits_in_80_columns() {
 fn closed_worker_can_be_verified_but_not_taken_over() {
     let cluster = Cluster::start();
     cluster.run(&["put", "A", "happy"]).assert_exit(0);
-    let verify = || cluster.run(&["verify", "--data", cluster.worker.data.to_str().unwrap(), "--json"]);
+    let verify =
+        || cluster.run(&["verify", "--data", cluster.server.worker_dir().to_str().unwrap(), "--json"]);
     assert!(verify().stderr.contains("in use"));
 
     cluster.run(&["close", "0"]).assert_exit(0);
     assert_eq!(verify().assert_exit(0).json()["values"]["keys"], 1);
-    let second = cluster.worker.spec.clone().port(free_port()).expect_failure();
+    let second = cluster.server.spec.clone().port(free_port()).expect_failure();
     assert!(second.stderr.contains("in use by process"), "{}", second.stderr);
 
     // Simulate a running verification by taking its lock.
-    let verification = File::open(&cluster.worker.data).unwrap();
+    let verification = File::open(&cluster.server.worker_dir()).unwrap();
     verification.try_lock_shared().unwrap();
     let rejected = cluster.run(&["open", "0"]);
     assert!(rejected.code != 0 && rejected.stderr.contains("verify --data"), "{}", rejected.stderr);
-    cluster.worker.get("/kv/A").assert_problem(503, "closed");
+    cluster.server.get("/kv/A").assert_problem(503, "closed");
     verification.unlock().unwrap();
 
     cluster.run(&["open", "0"]).assert_exit(0);
-    cluster.worker.assert_value("A", "happy");
+    cluster.server.assert_value("A", "happy");
     assert!(verify().stderr.contains("in use"));
 }
 

@@ -1,7 +1,7 @@
 //! Nodes that restart on different addresses keep their identity. Masters find each other through `--join`,
 //! and workers find them through `--master`.
 
-use catstore_harness::{Fleet, Node, free_port, wait_until};
+use catstore_harness::{Fleet, Links, Node, free_port, wait_until};
 use std::path::PathBuf;
 
 /// Kills all nodes, restarts them on `ports` (masters first), and checks that the cluster recovers.
@@ -18,11 +18,11 @@ fn restart_on_ports(fleet: &mut Fleet, ports: &[u16]) {
         fleet.env.node_spec(role, *port, &args).data(data).spawn()
     });
     let mut nodes: Vec<Node> = nodes.collect();
-    fleet.workers = nodes.split_off(masters);
+    fleet.members = nodes.split_off(masters);
     fleet.masters = nodes;
     fleet.wait_for_writes(ports);
     fleet.wait_for_voters(3);
-    for node in fleet.masters.iter().chain(&fleet.workers) {
+    for node in fleet.masters.iter().chain(&fleet.members) {
         node.assert_value("A", "before");
     }
     wait_until("the masters report the new addresses", || {
@@ -40,11 +40,11 @@ fn restart_on_ports(fleet: &mut Fleet, ports: &[u16]) {
 
 #[test]
 fn cluster_recovers_after_nodes_change_addresses() {
-    let mut fleet = Fleet::new(3, 3);
+    let mut fleet = Fleet::split(3, 3, Links::Direct);
     // One worker restarts immediately on a new port.
-    fleet.workers[0].put("A", "before");
-    fleet.workers[0].kill();
-    fleet.workers[0] = fleet.workers[0].spec.clone().port(free_port()).spawn();
+    fleet.members[0].put("A", "before");
+    fleet.members[0].kill();
+    fleet.members[0] = fleet.members[0].spec.clone().port(free_port()).spawn();
     fleet.wait_for_writes(&fleet.ports());
     // Every node takes over the port of another node.
     let mut ports = fleet.ports();

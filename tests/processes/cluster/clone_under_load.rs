@@ -4,7 +4,7 @@
 use catstore_harness::Fleet;
 use catstore_harness::node_process::kv;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Session, wait_until};
+use catstore_harness::{Links, Session, wait_until};
 
 const VALUE_COUNT: usize = 200;
 
@@ -14,9 +14,9 @@ fn value(number: usize) -> Vec<u8> {
 
 #[test]
 fn clones_made_under_load_have_every_key() {
-    let mut fleet = Fleet::new(1, 1);
+    let mut fleet = Fleet::split(1, 1, Links::Direct);
     for number in 0..VALUE_COUNT {
-        fleet.workers[0].put(format!("early/{number}"), value(number));
+        fleet.members[0].put(format!("early/{number}"), value(number));
     }
     let workload = Workload::start(&fleet.ports(), WorkloadConfig::default());
     for source in 0..4 {
@@ -27,10 +27,10 @@ fn clones_made_under_load_have_every_key() {
     fleet.wait_for_voters(5);
     workload.wait_for_progress(30);
     // Kill the two oldest workers, from which all others were cloned. Three of five remain.
-    fleet.workers[0].kill();
-    fleet.workers[1].kill();
+    fleet.members[0].kill();
+    fleet.members[1].kill();
     workload.wait_for_progress(30);
-    let survivors = fleet.worker_ports().split_off(2);
+    let survivors = fleet.member_ports().split_off(2);
     for port in &survivors {
         let mut session = Session::new(*port);
         for number in 0..VALUE_COUNT {

@@ -3,7 +3,7 @@
 use catstore_harness::group::role;
 use catstore_harness::net::LinkState;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Cluster, Fleet, Node, TestEnv, counter, free_port, wait_until};
+use catstore_harness::{Fleet, Links, Node, SplitCluster, TestEnv, counter, free_port, wait_until};
 use rustix::process::Signal;
 use std::path::PathBuf;
 use std::process::Command;
@@ -118,7 +118,7 @@ fn idle_nodes_detect_a_hung_disk() {
 
 #[test]
 fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
-    let Cluster { worker, master, env } = &Cluster::start();
+    let SplitCluster { worker, master, env } = &SplitCluster::start();
     let learner = env.worker_with(master, &["--clone", "0"]);
     let without_slots = env.worker(master);
     let forwarders = [master, &learner, &without_slots];
@@ -133,14 +133,14 @@ fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
 
 #[test]
 fn member_that_cannot_send_to_its_group_is_unhealthy() {
-    let fleet = Fleet::with_proxies(1, 3);
+    let fleet = Fleet::split(1, 3, Links::Proxied);
     let others = fleet.followers(fleet.leader());
-    let follower = &fleet.workers[others[0]];
-    for port in fleet.worker_ports().into_iter().filter(|port| *port != follower.port) {
+    let follower = &fleet.members[others[0]];
+    for port in fleet.member_ports().into_iter().filter(|port| *port != follower.port) {
         fleet.net.as_ref().unwrap().set(follower.port, port, LinkState::Stalled);
     }
     wait_for_health(follower, false);
-    wait_for_health(&fleet.workers[others[1]], true);
+    wait_for_health(&fleet.members[others[1]], true);
     fleet.heal();
     wait_for_health(follower, true);
 }

@@ -4,7 +4,7 @@
 use catstore_harness::fleet::try_get;
 use catstore_harness::net::LinkState;
 use catstore_harness::node_process::pid_for_port;
-use catstore_harness::{CmdOutput, Fleet, Node, NodeSpec, Rng, free_port, sleep_ms, wait_until};
+use catstore_harness::{CmdOutput, Fleet, Links, Node, NodeSpec, Rng, free_port, sleep_ms, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::thread::JoinHandle;
 
@@ -26,15 +26,15 @@ fn start_clone(spec: &NodeSpec) -> JoinHandle<Result<Node, CmdOutput>> {
 
 #[test]
 fn clone_completes_after_both_sides_are_killed() {
-    let mut fleet = Fleet::with_proxies(1, 1);
+    let mut fleet = Fleet::split(1, 1, Links::Proxied);
     let mut rng = Rng::new(7);
     let values: Vec<Vec<u8>> = (0..VALUE_COUNT).map(|_| rng.bytes(VALUE_SIZE)).collect();
     for (number, value) in values.iter().enumerate() {
-        fleet.workers[0].put(format!("early/{number}"), value);
+        fleet.members[0].put(format!("early/{number}"), value);
     }
     let (port, net) = (free_port(), fleet.net.as_ref().expect("the fleet has proxies"));
     let (masters, address) = (fleet.master_list(), net.add_proxy(port));
-    net.set(fleet.workers[0].port, port, LinkState::Slow);
+    net.set(fleet.members[0].port, port, LinkState::Slow);
     let args = ["--master", &masters, "--clone", "0", "--advertise", &address];
     let spec = fleet.env.node_spec("worker", port, &args);
     let first = start_clone(&spec);
@@ -42,9 +42,9 @@ fn clone_completes_after_both_sides_are_killed() {
     kill_process(pid, Signal::KILL).expect("kill the clone");
     assert!(first.join().expect("startup thread panicked").is_err(), "the killed clone reported ready");
     let second = start_clone(&spec);
-    fleet.workers[0].kill();
+    fleet.members[0].kill();
     sleep_ms(1000);
-    fleet.workers[0].restart();
+    fleet.members[0].restart();
     fleet.heal();
     let clone = second.join().expect("startup thread panicked").expect("the clone starts");
     clone.wait_for_log("matches worker");
@@ -52,7 +52,7 @@ fn clone_completes_after_both_sides_are_killed() {
         let reply = clone.get(&format!("/kv/early%2F{number}?consistency=stale")).assert_status(200);
         assert!(reply.body == *value, "early/{number} has the wrong value");
     }
-    fleet.workers.push(clone);
+    fleet.members.push(clone);
     fleet.wait_for_writes(&fleet.ports());
     fleet.assert_running();
 }

@@ -2,12 +2,12 @@
 //! successor gets a new index, and the old directory cannot rejoin.
 
 use catstore_harness::group::wait_until_all_vote;
-use catstore_harness::{Cluster, Node, NodeSpec, TestEnv, copy_dir, free_port, wait_until};
+use catstore_harness::{Node, NodeSpec, SplitCluster, TestEnv, copy_dir, free_port, wait_until};
 use serde_json::json;
 
 /// Starts a cluster whose group has three voters.
-fn cluster_with_three_voters() -> (Cluster, Node, Node) {
-    let cluster = Cluster::start();
+fn cluster_with_three_voters() -> (SplitCluster, Node, Node) {
+    let cluster = SplitCluster::start();
     cluster.worker.put("A", "happy");
     let clone = || cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
     let (second, third) = (clone(), clone());
@@ -15,7 +15,7 @@ fn cluster_with_three_voters() -> (Cluster, Node, Node) {
     (cluster, second, third)
 }
 
-fn wait_for_voters(cluster: &Cluster, expected: serde_json::Value) {
+fn wait_for_voters(cluster: &SplitCluster, expected: serde_json::Value) {
     wait_until("the group has the expected voters", || {
         let status = cluster.run(&["status", "--json"]).assert_exit(0).json();
         (status["groups"][0]["voters"] == expected && status["groups"][0]["leader"].is_number()).then_some(())
@@ -88,7 +88,7 @@ fn member_cannot_be_drained_without_a_quorum() {
 
 #[test]
 fn lost_master_can_be_replaced() {
-    let cluster = Cluster::start();
+    let cluster = SplitCluster::start();
     let first = cluster.master.port.to_string();
     let join = || cluster.env.start("master", &["--join", &first]);
     let (second, mut third) = (join(), join());
@@ -170,7 +170,7 @@ fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
 
 #[test]
 fn empty_master_that_cannot_rejoin_does_not_create_a_cluster() {
-    let Cluster { master, worker, env } = &mut Cluster::start();
+    let SplitCluster { master, worker, env } = &mut SplitCluster::start();
     let refusal =
         |spec: NodeSpec, list: &str| spec.env("CATSTORE_MASTER", list).expect_failure().assert_exit(4).stderr;
     let stderr = refusal(env.node_spec("master", free_port(), &[]), &master.address());
@@ -189,7 +189,7 @@ fn empty_master_that_cannot_rejoin_does_not_create_a_cluster() {
 
 #[test]
 fn commands_reject_addresses_of_two_clusters() {
-    let cluster = Cluster::start();
+    let cluster = SplitCluster::start();
     let other = cluster.env.master();
     let list = format!("{},{},{}", cluster.master.port, free_port(), other.port);
     for args in [&["status", "--check"][..], &["backup", "keys.tar"], &["clear", "--all", "--yes"]] {
@@ -202,7 +202,7 @@ fn commands_reject_addresses_of_two_clusters() {
 
 #[test]
 fn worker_restarts_although_one_of_its_masters_belongs_to_another_cluster() {
-    let Cluster { master, worker, env } = &mut Cluster::start();
+    let SplitCluster { master, worker, env } = &mut SplitCluster::start();
     worker.put("A", "happy");
     worker.stop();
     let other = env.master();

@@ -84,14 +84,14 @@ impl Peer {
 #[test]
 fn invalid_peer_frames_close_only_their_connection() {
     let cluster = TenantCluster::start(1);
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     let version = ADMIN.put(worker, "/kv/A", b"happy").assert_status(201).version();
     let routes = ADMIN.get(worker, "/cluster").json();
     let id = routes["cluster"].as_str().unwrap();
     let mut bystander = Peer::authenticated(worker, id);
     let forged = set_call(1, "forged");
 
-    for node in [worker, &cluster.master] {
+    for node in [worker, cluster.gateway()] {
         for (opening, code) in [
             (hello(PROTOCOL_VERSION, None, id), ErrorCode::Unauthorized),
             (hello(PROTOCOL_VERSION, Some("guessed-0123456789abcdef"), id), ErrorCode::Unauthorized),
@@ -127,7 +127,7 @@ fn invalid_peer_frames_close_only_their_connection() {
         }
     }
 
-    for node in [worker, &cluster.master] {
+    for node in [worker, cluster.gateway()] {
         assert_eq!(ADMIN.get(node, "/kv/A").assert_status(200).version(), version);
         assert_eq!(ADMIN.get(node, "/cluster").json()["incarnation"], routes["incarnation"]);
         assert!(!node.log().contains("panicked"), "{}", node.log());

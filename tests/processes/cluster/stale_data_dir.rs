@@ -3,24 +3,24 @@
 //! reachable.
 
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, WAIT_TIMEOUT, copy_dir, free_port};
+use catstore_harness::{Fleet, Links, WAIT_TIMEOUT, copy_dir, free_port};
 use serde_json::Value;
 
 #[test]
 fn stale_data_directory_is_rejected_by_masters_and_members() {
-    let mut fleet = Fleet::new(1, 3);
-    let workload = Workload::start(&fleet.worker_ports(), WorkloadConfig::default());
+    let mut fleet = Fleet::split(1, 3, Links::Direct);
+    let workload = Workload::start(&fleet.member_ports(), WorkloadConfig::default());
     workload.wait_for_progress(30);
     let follower = fleet.followers(fleet.leader())[0];
     let copies = ["one", "two"].map(|name| fleet.env.path(name));
-    fleet.workers[follower].stop();
-    copies.iter().for_each(|copy| copy_dir(&fleet.workers[follower].data, copy));
-    fleet.workers[follower].restart();
+    fleet.members[follower].stop();
+    copies.iter().for_each(|copy| copy_dir(&fleet.members[follower].data, copy));
+    fleet.members[follower].restart();
     workload.wait_for_progress(30);
     fleet.wait_for_catch_up();
-    let [first_copy, second_copy] = copies.map(|copy| fleet.workers[follower].spec.clone().data(&copy));
+    let [first_copy, second_copy] = copies.map(|copy| fleet.members[follower].spec.clone().data(&copy));
     first_copy.clone().port(free_port()).expect_failure().assert_exit(4);
-    fleet.workers[follower].kill();
+    fleet.members[follower].kill();
     // Repeated starts, as under a supervisor, must not make the copy look current.
     for _ in 0..3 {
         let stderr = first_copy.expect_failure().assert_exit(4).stderr;
@@ -39,7 +39,7 @@ fn stale_data_directory_is_rejected_by_masters_and_members() {
     stale_node.wait_for_log("old copy");
     workload.wait_for_progress(100);
     assert_eq!(terms(&fleet), before, "the stale node triggered an election");
-    fleet.workers[follower].restart();
+    fleet.members[follower].restart();
     fleet.masters[0].restart();
     workload.wait_for_progress(30);
     fleet.wait_for_catch_up();

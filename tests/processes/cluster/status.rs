@@ -3,7 +3,7 @@
 
 use catstore_harness::fleet::try_get;
 use catstore_harness::redis_client::{self, Redis};
-use catstore_harness::{ChildGuard, Cluster, Fleet, TestEnv, free_port, slot_counts, wait_until};
+use catstore_harness::{ChildGuard, Fleet, Links, SplitCluster, TestEnv, free_port, slot_counts, wait_until};
 use serde_json::{Value, json};
 use std::process::Stdio;
 
@@ -22,9 +22,9 @@ fn master_leaders(status: &Value) -> Vec<usize> {
 
 #[test]
 fn status_reports_failed_nodes_with_restart_commands() {
-    let mut fleet = Fleet::new(3, 3);
-    fleet.workers[1].put("A", "happy");
-    for node in fleet.masters.iter().chain(&fleet.workers) {
+    let mut fleet = Fleet::split(3, 3, Links::Direct);
+    fleet.members[1].put("A", "happy");
+    for node in fleet.masters.iter().chain(&fleet.members) {
         let status = wait_until("all workers have reported", || {
             let status = fleet.env.status(node);
             let has_reported = |worker: &Value| worker["alive"] == true && worker["report"]["keys"] == 1;
@@ -43,26 +43,26 @@ fn status_reports_failed_nodes_with_restart_commands() {
             assert_eq!(entry["address"], format!("127.0.0.1:{}", master.port));
         }
     }
-    let master = master_leaders(&fleet.env.status(&fleet.workers[0]))[0];
+    let master = master_leaders(&fleet.env.status(&fleet.members[0]))[0];
     fleet.masters[master].kill();
-    fleet.workers[2].kill();
+    fleet.members[2].kill();
     let commands = wait_until("both nodes are reported down and another master is the leader", || {
-        let status = fleet.env.status(&fleet.workers[0]);
+        let status = fleet.env.status(&fleet.members[0]);
         let command = |node: &Value| node["restart_command"].as_str().map(str::to_owned);
         let commands = [command(&status["masters"][master])?, command(&status["workers"][2])?];
         (master_leaders(&status).len() == 1 && master_leaders(&status) != [master]).then_some(commands)
     });
     wait_until("the text output shows the restart commands", || {
-        let text = fleet.env.run_at(&fleet.workers[1], &["status"]).assert_exit(0).text();
+        let text = fleet.env.run_at(&fleet.members[1], &["status"]).assert_exit(0).text();
         commands.iter().all(|command| text.contains(command.as_str())).then_some(())
     });
     // The restart commands work as printed.
-    for (node, command) in [&mut fleet.masters[master], &mut fleet.workers[2]].into_iter().zip(commands) {
+    for (node, command) in [&mut fleet.masters[master], &mut fleet.members[2]].into_iter().zip(commands) {
         let args = command.strip_prefix("catstore ").expect("a command").split(' ');
         node.spec.args = args.map(str::to_owned).collect();
         node.restart();
     }
-    assert!(fleet.workers[2].ready_line.starts_with("ready worker 2 at "), "{}", fleet.workers[2].ready_line);
+    assert!(fleet.members[2].ready_line.starts_with("ready worker 2 at "), "{}", fleet.members[2].ready_line);
     fleet.wait_for_writes(&fleet.ports());
 }
 
@@ -85,7 +85,7 @@ fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
 
 #[test]
 fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
-    let Cluster { master, worker, env } = &mut Cluster::start();
+    let SplitCluster { master, worker, env } = &mut SplitCluster::start();
     let mut other = env.worker(master);
     env.run_at(master, &["rebalance"]).assert_exit(0);
     wait_until("the slots have moved", || {

@@ -1,7 +1,7 @@
 //! A node rejects a data directory or port that is not its own, explains why and what to do, and leaves the
 //! directory unchanged.
 
-use catstore_harness::{Cluster, NodeSpec, free_port, list_files};
+use catstore_harness::{NodeSpec, SplitCluster, free_port, list_files};
 use std::path::{Path, PathBuf};
 
 /// Returns the path and contents of every file under `dir`, except the lock file, which records the last
@@ -21,7 +21,7 @@ fn assert_rejected(spec: &NodeSpec, expected: &str) -> String {
 
 #[test]
 fn wrong_data_directory_is_rejected_and_left_unchanged() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     cluster.worker.put("A", "happy");
     let env = &cluster.env;
     let (port, data) = (cluster.master.port.to_string(), cluster.worker.data.clone());

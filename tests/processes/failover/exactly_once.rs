@@ -36,7 +36,7 @@ fn write_chain(client: &Client, key: &str, shared: &Shared) -> u64 {
 fn every_write_is_executed_once_while_the_worker_is_killed() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::from_env();
-    let seeds = format!("{},{}", cluster.master.port, cluster.worker.port);
+    let seeds = format!("{},{}", cluster.gateway().port, cluster.server.port);
     // All threads share one client, as they would in an application.
     let client = Client::builder(&seeds).timeout(Duration::from_secs(120)).connect().unwrap();
     let shared = Shared { stop: AtomicBool::new(false), acked: AtomicU64::new(0) };
@@ -53,20 +53,20 @@ fn every_write_is_executed_once_while_the_worker_is_killed() {
                 (shared.acked.load(Ordering::Relaxed) >= target).then_some(())
             });
             catstore_harness::sleep_ms(rng.below(20));
-            cluster.worker.kill();
-            cluster.worker.restart();
+            cluster.server.kill();
+            cluster.server.restart();
         }
         drop(stop);
         writers.into_iter().map(|writer| writer.join().unwrap()).collect()
     });
     println!("{counts:?} writes, {ROUNDS} kills");
     for (number, count) in counts.iter().enumerate() {
-        let value = cluster.worker.value(format!("chain {number}")).expect("the key exists");
+        let value = cluster.server.value(format!("chain {number}")).expect("the key exists");
         assert_eq!(String::from_utf8_lossy(&value), count.to_string(), "chain {number}");
     }
-    let version = cluster.worker.get("/kv/chain%200").version();
+    let version = cluster.server.get("/kv/chain%200").version();
     assert!(version <= counts.iter().sum(), "version {version} is too high: a retry was executed twice");
-    assert_eq!(cluster.worker.put("probe", "x").version(), counts.iter().sum::<u64>() + 1);
+    assert_eq!(cluster.server.put("probe", "x").version(), counts.iter().sum::<u64>() + 1);
 }
 
 /// Stops the writers even if the test panics.

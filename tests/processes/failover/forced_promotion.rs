@@ -1,11 +1,11 @@
 //! `catstore promote` in a two-member group whose only voter is permanently lost: the safety checks, fencing
 //! of the old voter, and promotion of a learner that missed a slot migration.
 
-use catstore_harness::{Cluster, Node, TestEnv, copy_dir, wait_until};
+use catstore_harness::{Node, SplitCluster, TestEnv, copy_dir, wait_until};
 
 /// Starts a cluster and adds a learner to its group.
-fn cluster_with_learner() -> (Cluster, Node) {
-    let cluster = Cluster::start();
+fn cluster_with_learner() -> (SplitCluster, Node) {
+    let cluster = SplitCluster::start();
     cluster.worker.put("A", "happy");
     let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
     wait_until("the clone is a learner", || {

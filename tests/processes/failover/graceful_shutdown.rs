@@ -3,7 +3,7 @@
 
 use catstore_harness::http_client::{connect, encode_request, read_reply};
 use catstore_harness::writers::{Load, WriteOutcome, Writer};
-use catstore_harness::{Cluster, Rng, wait_until};
+use catstore_harness::{Cluster, Rng, SplitCluster, wait_until};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -28,8 +28,8 @@ fn request_until_closed(port: u16) -> u32 {
 fn every_accepted_request_gets_a_reply() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::from_env();
-    let port = cluster.worker.port;
-    cluster.worker.put("A", "happy");
+    let port = cluster.server.port;
+    cluster.server.put("A", "happy");
     let mut writers: Vec<Writer> =
         (0..16).map(|number| Writer::new(&format!("w{number}"), port, rng.next_u64(), 40_000)).collect();
     for round in 0..5 {
@@ -40,8 +40,8 @@ fn every_accepted_request_gets_a_reply() {
         let _idle: Vec<TcpStream> = (0..20).map(|_| send_partial_request(port)).collect();
         wait_until("the writers make progress", || (load.acked() > 200).then_some(()));
         // The documented shutdown time is 5 seconds; the longer timeout allows for a loaded machine.
-        cluster.worker.signal(if round % 2 == 0 { Signal::TERM } else { Signal::INT });
-        assert_eq!(cluster.worker.wait(Duration::from_secs(15)), 0, "{}", cluster.worker.log());
+        cluster.server.signal(if round % 2 == 0 { Signal::TERM } else { Signal::INT });
+        assert_eq!(cluster.server.wait(Duration::from_secs(15)), 0, "{}", cluster.server.log());
         assert!(readers.into_iter().all(|reader| reader.join().expect("reader thread panicked") > 0));
         writers = load.finish();
         // Writers use keep-alive. They are told that the connection is closing and then fail to reconnect, so
@@ -51,9 +51,9 @@ fn every_accepted_request_gets_a_reply() {
             .flat_map(|writer| &writer.outcomes)
             .filter(|(_, outcome)| *outcome == WriteOutcome::Unknown);
         assert_eq!(unknown.count(), 0, "requests without a reply in round {round}");
-        cluster.worker.restart();
-        writers.iter_mut().for_each(|writer| writer.check(&cluster.worker));
-        assert_eq!(cluster.worker.value("half"), None);
+        cluster.server.restart();
+        writers.iter_mut().for_each(|writer| writer.check(&cluster.server));
+        assert_eq!(cluster.server.value("half"), None);
     }
 }
 
@@ -67,7 +67,7 @@ fn send_partial_request(port: u16) -> TcpStream {
 
 #[test]
 fn forwarded_requests_complete_if_the_owner_replies_during_shutdown() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     cluster.master.put("A", "happy");
     let port = cluster.master.port;
     for worker_resumes in [true, false] {

@@ -5,7 +5,7 @@
 use catstore_harness::fleet::try_get;
 use catstore_harness::net::LinkState;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, wait_until};
+use catstore_harness::{Fleet, Links, wait_until};
 use std::time::Duration;
 
 /// The state of the leader's (outbound, inbound) links in each scenario.
@@ -19,15 +19,15 @@ const PARTITIONS: [(LinkState, LinkState); 4] = [
 
 #[test]
 fn only_the_majority_serves_requests_during_a_partition() {
-    let mut fleet = Fleet::with_proxies(1, 3);
+    let mut fleet = Fleet::start(3, Links::Proxied, &[]);
     let config = WorkloadConfig { clients: 10, timeout: Duration::from_secs(2), ..WorkloadConfig::default() };
     let workload = Workload::start(&fleet.ports(), config);
     for (outbound, inbound) in PARTITIONS {
         println!("leader links: outbound {outbound:?}, inbound {inbound:?}");
         workload.wait_for_progress(50);
         let leader = fleet.leader();
-        let port = fleet.workers[leader].port;
-        fleet.workers[leader].put("A", "before");
+        let port = fleet.members[leader].port;
+        fleet.members[leader].put("A", "before");
         let net = fleet.net.as_ref().expect("the fleet has proxies");
         for other in fleet.ports().into_iter().filter(|other| *other != port) {
             net.set(port, other, outbound);
@@ -39,7 +39,7 @@ fn only_the_majority_serves_requests_during_a_partition() {
             let new_leader = others.iter().find(|report| report["role"] == "leader")?["index"].as_u64()?;
             others.iter().all(|report| report["leader"] == new_leader).then_some(new_leader as usize)
         });
-        fleet.workers[new_leader].put("A", "after");
+        fleet.members[new_leader].put("A", "after");
         // Clients can still reach the old leader, which must not return a stale or uncommitted value.
         if let Some(reply) = try_get(port, "/kv/A") {
             assert!(

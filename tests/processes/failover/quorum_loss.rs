@@ -2,7 +2,7 @@
 //! explicitly allow stale data. No write is lost, and service resumes automatically when the quorum returns.
 
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Node, wait_until};
+use catstore_harness::{Fleet, Links, Node, wait_until};
 
 /// Asserts that writes and linearizable reads through `node` fail, and that the error has a hint.
 fn assert_unavailable(node: &Node) {
@@ -26,32 +26,33 @@ fn stale_read(node: &Node) -> (String, Option<u64>) {
 
 #[test]
 fn minority_rejects_requests_and_loses_no_writes() {
-    let mut fleet = Fleet::new(1, 3);
+    let mut fleet = Fleet::start(3, Links::Direct, &["--no-rebalance"]);
+    let gateway = fleet.env.join_new_group(&fleet.members[0], &[]);
     let workload = Workload::start(&fleet.ports(), WorkloadConfig::default());
     for leader_survives in [true, false] {
         workload.wait_for_progress(50);
-        fleet.workers[0].put("A", "happy");
+        fleet.members[0].put("A", "happy");
         fleet.wait_for_catch_up();
         let (leader, followers) = (fleet.leader(), fleet.followers(fleet.leader()));
         let (survivor, lost) = match leader_survives {
             true => (leader, followers),
             false => (followers[0], vec![leader, followers[1]]),
         };
-        lost.iter().for_each(|index| fleet.workers[*index].kill());
+        lost.iter().for_each(|index| fleet.members[*index].kill());
         std::thread::scope(|scope| {
-            scope.spawn(|| assert_unavailable(&fleet.workers[survivor]));
-            assert_unavailable(&fleet.masters[0]);
+            scope.spawn(|| assert_unavailable(&fleet.members[survivor]));
+            assert_unavailable(&gateway);
         });
-        assert_eq!(stale_read(&fleet.workers[survivor]).0, "happy");
+        assert_eq!(stale_read(&fleet.members[survivor]).0, "happy");
         if !leader_survives {
-            let first = stale_read(&fleet.workers[survivor]).1;
+            let first = stale_read(&fleet.members[survivor]).1;
             wait_until("the reported lag grows", || {
-                (stale_read(&fleet.workers[survivor]).1 > first).then_some(())
+                (stale_read(&fleet.members[survivor]).1 > first).then_some(())
             });
         }
-        fleet.workers[lost[0]].restart();
+        fleet.members[lost[0]].restart();
         workload.wait_for_progress(50);
-        fleet.workers[lost[1]].restart();
+        fleet.members[lost[1]].restart();
         fleet.wait_for_catch_up();
     }
     workload.wait_for_progress(50);
@@ -63,11 +64,11 @@ fn minority_rejects_requests_and_loses_no_writes() {
 /// error suggests `catstore promote`.
 #[test]
 fn two_member_group_depends_only_on_its_voter() {
-    let mut fleet = Fleet::new(1, 2);
-    let ports = [fleet.workers[0].port, fleet.masters[0].port];
+    let mut fleet = Fleet::split(1, 2, Links::Direct);
+    let ports = [fleet.members[0].port, fleet.masters[0].port];
     let workload = Workload::start(&ports, WorkloadConfig { clients: 4, ..WorkloadConfig::default() });
     workload.wait_for_progress(30);
-    fleet.workers[1].kill();
+    fleet.members[1].kill();
     workload.wait_for_progress(50);
     assert_eq!(
         workload.failures(),
@@ -75,12 +76,12 @@ fn two_member_group_depends_only_on_its_voter() {
         "a single voter must not depend on its learner: {}",
         workload.last_failure()
     );
-    fleet.workers[1].restart();
-    fleet.workers[0].put("A", "happy");
+    fleet.members[1].restart();
+    fleet.members[0].put("A", "happy");
     fleet.wait_for_catch_up();
-    fleet.workers[0].kill();
+    fleet.members[0].kill();
     std::thread::scope(|scope| {
-        scope.spawn(|| assert_unavailable(&fleet.workers[1]));
+        scope.spawn(|| assert_unavailable(&fleet.members[1]));
         scope.spawn(|| {
             let stderr = fleet.env.run_at(&fleet.masters[0], &["backup"]).assert_exit(3).stderr;
             assert!(stderr.contains("group 0 has no quorum"), "{stderr}");
@@ -88,9 +89,9 @@ fn two_member_group_depends_only_on_its_voter() {
         let stderr = fleet.env.run_at(&fleet.masters[0], &["put", "B", "x"]).assert_exit(3).stderr;
         assert!(stderr.contains("catstore promote"), "{stderr}");
     });
-    assert_eq!(stale_read(&fleet.workers[1]).0, "happy");
+    assert_eq!(stale_read(&fleet.members[1]).0, "happy");
     assert_eq!(fleet.worker_status(1).expect("status of worker 1")["role"], "learner");
-    fleet.workers[0].restart();
+    fleet.members[0].restart();
     workload.wait_for_progress(30);
     fleet.wait_for_catch_up();
     workload.finish_and_check(&fleet.ports());

@@ -5,7 +5,7 @@
 use catstore_harness::fleet::voter_count;
 use catstore_harness::library_load::LibraryLoad;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Node};
+use catstore_harness::{Fleet, Links, Node};
 use rustix::process::Signal;
 
 type Action = fn(&mut Node, usize);
@@ -23,19 +23,19 @@ const PAUSE: Disruption = (|node, _| node.signal(Signal::STOP), |node, _| node.s
 /// Applies each disruption to every member under load. `request_id_percent` is the percentage of writes that
 /// carry a request ID.
 fn assert_no_failed_requests(members: usize, request_id_percent: u64, disruptions: [Disruption; 2]) {
-    let mut fleet = Fleet::new(1, members);
+    let mut fleet = Fleet::start(members, Links::Direct, &[]);
     let workload =
         Workload::start(&fleet.ports(), WorkloadConfig { request_id_percent, ..WorkloadConfig::default() });
     let library = LibraryLoad::start(&fleet.ports());
     for (round, (disrupt, restore)) in disruptions.into_iter().enumerate() {
         for index in 0..members {
-            let (port, was_leader) = (fleet.workers[index].port, fleet.leader() == index);
+            let (port, was_leader) = (fleet.members[index].port, fleet.leader() == index);
             let remaining: Vec<u16> = fleet.ports().into_iter().filter(|other| *other != port).collect();
             workload.set_ports(&remaining);
             workload.wait_for_progress(30);
-            disrupt(&mut fleet.workers[index], index);
+            disrupt(&mut fleet.members[index], index);
             workload.wait_for_progress(30);
-            restore(&mut fleet.workers[index], index);
+            restore(&mut fleet.members[index], index);
             workload.wait_for_progress(30);
             fleet.wait_for_catch_up();
             fleet.wait_for_voters(voter_count(members));

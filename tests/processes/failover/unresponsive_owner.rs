@@ -3,7 +3,7 @@
 //! commands also fail with an accurate error, as does a worker whose master is unreachable.
 
 use catstore_harness::http_client::{connect, encode_request, read_reply};
-use catstore_harness::{Cluster, Session, free_port, rss_bytes, wait_until};
+use catstore_harness::{Session, SplitCluster, free_port, rss_bytes, wait_until};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -12,7 +12,7 @@ const PENDING_REQUESTS: usize = 1000;
 
 #[test]
 fn forwarding_node_stays_responsive_and_times_out_pending_requests() {
-    let cluster = Cluster::start();
+    let cluster = SplitCluster::start();
     let second = cluster.env.worker(&cluster.master);
     second.put("A", "happy");
     let rss_before = rss_bytes(second.pid());
@@ -46,7 +46,7 @@ fn forwarding_node_stays_responsive_and_times_out_pending_requests() {
 
 #[test]
 fn cli_distinguishes_an_unknown_outcome_from_a_failure() {
-    let cluster = Cluster::start();
+    let cluster = SplitCluster::start();
     cluster.run(&["put", "A", "happy"]).assert_exit(0);
     cluster.worker.signal(Signal::STOP);
     let unused_port = free_port().to_string();

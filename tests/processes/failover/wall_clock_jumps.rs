@@ -22,24 +22,23 @@ fn lock(node: &Node, key: &str) {
 fn wall_clock_jumps_do_not_affect_ttls() {
     let env = TestEnv::new();
     let Some(clock) = FakeClock::new(&env) else { return };
-    let master = env.master();
-    let spec = env.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
-    let mut worker = clock.apply_to(spec).spawn();
-    put(&worker, "before", "10m");
+    let spec = env.node_spec("server", free_port(), &[]);
+    let mut server = clock.apply_to(spec).spawn();
+    put(&server, "before", "10m");
     for offset in ["+1h", "-20000d"] {
         clock.set_offset(offset);
-        wait_until("the jump is noticed", || worker.log().contains("the expected time").then_some(()));
-        put(&worker, &format!("at {offset}"), "10m");
-        lock(&worker, "lock");
-        worker.stop();
-        worker.restart();
-        lock(&worker, "lock");
-        worker.kill_and_restart();
-        lock(&worker, "lock");
+        wait_until("the jump is noticed", || server.log().contains("the expected time").then_some(()));
+        put(&server, &format!("at {offset}"), "10m");
+        lock(&server, "lock");
+        server.stop();
+        server.restart();
+        lock(&server, "lock");
+        server.kill_and_restart();
+        lock(&server, "lock");
         clock.set_offset("+0");
-        lock(&worker, "lock");
+        lock(&server, "lock");
         for key in ["before", &format!("at {offset}")] {
-            assert!(worker.value(key).is_some(), "{key} is gone after {offset}");
+            assert!(server.value(key).is_some(), "{key} is gone after {offset}");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Every endpoint of the HTTP API behaves the same through each kind of node: the worker that owns the keys,
-//! and three nodes that forward (its clone, a worker without slots, and the master).
+//! and three nodes that forward (its clone, a server without slots, and a master).
 
 use catstore_harness::mixed_cluster::{MixedCluster, edge_case_keys};
 use catstore_harness::node_process::kv;
@@ -39,19 +39,20 @@ fn check_status_endpoints(mixed: &MixedCluster) {
         });
         assert_eq!(view["slots"], json!([{"first": 0, "last": 16383, "group": 0}]), "{name}");
     }
-    for (index, node) in [&mixed.cluster.worker, &mixed.clone, &mixed.slotless].into_iter().enumerate() {
+    for (index, node) in [&mixed.cluster.server, &mixed.clone, &mixed.slotless].into_iter().enumerate() {
         for path in ["/worker".to_owned(), format!("/worker/{index}/")] {
             let report = node.get(&path).assert_status(200).json();
             assert_eq!((&report["index"], &report["state"]), (&json!(index), &json!("open")), "{report}");
             assert_eq!(report["address"], format!("127.0.0.1:{}", node.port));
-            assert_eq!(report["data"], node.data.display().to_string());
+            let data = if node.port == mixed.clone.port { node.data.clone() } else { node.worker_dir() };
+            assert_eq!(report["data"], data.display().to_string());
         }
         node.get("/worker/7").assert_problem(409, "conflict");
-        assert!((400..500).contains(&node.get("/master").status));
     }
-    let status = mixed.cluster.master.get("/master/").assert_status(200).json();
+    assert!((400..500).contains(&mixed.clone.get("/master").status));
+    let status = mixed.master.get("/master/").assert_status(200).json();
     assert_eq!((&status["state"], &status["workers"][2]["index"]), (&json!("open"), &json!(2)), "{status}");
-    assert!((400..500).contains(&mixed.cluster.master.get("/worker").status));
+    assert!((400..500).contains(&mixed.master.get("/worker").status));
 }
 
 fn check_edge_case_keys(mixed: &MixedCluster, node: &Node) {
@@ -292,7 +293,7 @@ fn list_all(node: &Node, limit: usize) -> Vec<Vec<u8>> {
 fn check_listing(mixed: &MixedCluster) {
     let mut keys = edge_case_keys();
     keys.extend((0..50).map(|number| format!("page/{number:03}").into_bytes()));
-    let mut session = Session::new(mixed.cluster.worker.port);
+    let mut session = Session::new(mixed.cluster.server.port);
     for key in &keys {
         session.request("PUT", &kv(key), &[("Content-Type", "text/plain")], Some(b"four")).assert_status(201);
     }
@@ -339,7 +340,7 @@ fn check_ttls(mixed: &MixedCluster) {
 
 /// Checks that any replica can serve a stale read, and that the reply includes the replica's lag.
 fn check_stale_reads(mixed: &MixedCluster) {
-    mixed.cluster.master.put("A", "happy");
+    mixed.master.put("A", "happy");
     for (name, node) in mixed.nodes() {
         let stale = || Some(node.get("/kv/A?consistency=stale")).filter(|reply| reply.status == 200);
         let reply = wait_until("the write is replicated", stale);

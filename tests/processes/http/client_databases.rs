@@ -10,9 +10,9 @@ use std::io::Cursor;
 #[test]
 fn client_of_a_database_sees_the_keys_that_redis_does_and_no_others() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     redis.pipeline(&["SET a zero", "SELECT 4", "SET a four", "SELECT 3", "RPUSH list x"]);
-    let default = Client::connect(&cluster.master.address()).unwrap();
+    let default = Client::connect(&cluster.gateway().address()).unwrap();
     let client = default.database(3).unwrap();
     assert!(default.database(16).is_err());
 

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 #[test]
 fn collections_are_read_in_pages() {
     let cluster = Cluster::start();
-    let node = &cluster.master;
+    let node = cluster.gateway();
     create_samples(&mut Redis::connect(node.port).unwrap());
 
     let list = node.get("/kv/list").assert_status(200);

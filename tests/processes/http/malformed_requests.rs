@@ -9,7 +9,7 @@ use std::net::Shutdown;
 #[test]
 fn malformed_requests_are_rejected_and_change_nothing() {
     let cluster = Cluster::start();
-    for (name, node) in [("worker", &cluster.worker), ("master", &cluster.master)] {
+    for (name, node) in [("server", &cluster.server), ("gateway", cluster.gateway())] {
         println!("testing the {name}");
         check_invalid_api_requests(node);
         check_invalid_http(node);
@@ -105,7 +105,7 @@ fn idle_connections_do_not_block_other_clients() {
     // Leave enough file descriptors for the other tests in this process.
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(20_000);
     let count = (limit as usize / 8).min(2_000);
-    for node in [&cluster.worker, &cluster.master] {
+    for node in [&cluster.server, cluster.gateway()] {
         let mut idle = Vec::new();
         for number in 0..count {
             let mut stream =

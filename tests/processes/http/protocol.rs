@@ -73,10 +73,12 @@ fn errors_are_problem_documents_with_specific_codes() {
 
 #[test]
 fn request_for_another_cluster_is_rejected() {
-    let Cluster { worker, master, .. } = &Cluster::start();
-    let id = master.get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
+    let cluster = Cluster::start();
+    let server = &cluster.server;
+    let gateway = cluster.gateway();
+    let id = gateway.get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
     let (own, other) = (("Catstore-Cluster", id.as_str()), ("Catstore-Cluster", "other"));
-    for node in [worker, master] {
+    for node in [server, gateway] {
         for headers in [&[other][..], &[own, other]] {
             for path in ["/put/A/x", "/kv/A", "/health"] {
                 let reply = node.request("GET", path, headers, None).assert_problem(503, "wrong_cluster");
@@ -92,19 +94,19 @@ fn request_for_another_cluster_is_rejected() {
 
 #[test]
 fn pipelines_and_connection_options_are_handled() {
-    let Cluster { worker, .. } = &Cluster::start();
-    let mut pipeline = Connection::open(worker, &[GET, PUT, CHUNKED, GET, "cat\r\n\r\n"].concat());
+    let Cluster { server, .. } = &Cluster::start();
+    let mut pipeline = Connection::open(server, &[GET, PUT, CHUNKED, GET, "cat\r\n\r\n"].concat());
     assert_eq!([(); 5].map(|()| pipeline.reply().status), [200, 201, 200, 200, 400]);
     pipeline.assert_closed();
 
     let upgrade =
         "GET /cluster HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     for request in ["GET /cluster HTTP/1.0\r\n\r\n", upgrade] {
-        let mut connection = Connection::open(worker, request);
+        let mut connection = Connection::open(server, request);
         connection.reply().assert_status(200);
         connection.assert_closed();
     }
-    let mut half_closed = Connection::open(worker, GET);
+    let mut half_closed = Connection::open(server, GET);
     half_closed.0.get_ref().shutdown(Shutdown::Write).unwrap();
     half_closed.reply().assert_status(200);
     half_closed.assert_closed();
@@ -112,7 +114,7 @@ fn pipelines_and_connection_options_are_handled() {
     // A rejected request whose body never ends must not keep the connection open.
     for framing in ["Content-Length: 1000\r\n\r\nhap", "Transfer-Encoding: chunked\r\n\r\n5\r\nhap"] {
         let mut connection =
-            Connection::open(worker, &format!("POST /cat HTTP/1.1\r\nHost: localhost\r\n{framing}"));
+            Connection::open(server, &format!("POST /cat HTTP/1.1\r\nHost: localhost\r\n{framing}"));
         connection.reply().assert_status(404);
         connection.0.get_ref().shutdown(Shutdown::Write).unwrap();
         connection.assert_closed();
@@ -121,9 +123,9 @@ fn pipelines_and_connection_options_are_handled() {
 
 #[test]
 fn expect_100_continue_gets_an_interim_response() {
-    let Cluster { worker, .. } = &Cluster::start();
+    let Cluster { server, .. } = &Cluster::start();
     let head = "PUT /kv/A HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\n";
-    let mut connection = Connection::open(worker, head);
+    let mut connection = Connection::open(server, head);
     assert_eq!([(); 2].map(|()| read_line(&mut connection.0).unwrap()), ["HTTP/1.1 100 Continue", ""]);
     connection.send("happy");
     connection.reply().assert_status(201);
@@ -134,11 +136,11 @@ fn expect_100_continue_gets_an_interim_response() {
 #[test]
 fn slow_requests_time_out_and_abandoned_ones_are_released() {
     let env = TestEnv::new();
-    let master = env.master();
-    let open_connections = || counter(&master.get("/metrics").text(), "catstore_open_connections");
-    let slow = ["G", "\r\n", &GET[..30], &PUT[..PUT.len() - 2]].map(|start| Connection::open(&master, start));
+    let server = env.server(&[]);
+    let open_connections = || counter(&server.get("/metrics").text(), "catstore_open_connections");
+    let slow = ["G", "\r\n", &GET[..30], &PUT[..PUT.len() - 2]].map(|start| Connection::open(&server, start));
     for start in ["", &GET[..10], GET, &PUT[..PUT.len() - 2]] {
-        drop(Connection::open(&master, start));
+        drop(Connection::open(&server, start));
     }
     for mut connection in slow {
         connection.reply().assert_status(408);

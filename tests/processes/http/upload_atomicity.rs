@@ -46,13 +46,13 @@ fn upload_is_atomic_when_a_replica_is_killed() {
         let key = round % 3;
         let victim = rng.below(3) as usize;
         let gateway = (victim + 1 + rng.below(2) as usize) % 3;
-        let (port, delay) = (group.workers[gateway].port, rng.below(250));
+        let (port, delay) = (group.servers[gateway].port, rng.below(250));
         let upload =
             std::thread::spawn(move || put(port, &format!("key {key}"), &value(round, 1 + round % 4)));
         sleep_ms(delay);
-        group.workers[victim].kill();
+        group.servers[victim].kill();
         sleep_ms(rng.below(300));
-        group.workers[victim].restart();
+        group.servers[victim].restart();
         match upload.join().unwrap() {
             Some(200 | 201) => {
                 acknowledged[key] = Some(round);
@@ -64,7 +64,7 @@ fn upload_is_atomic_when_a_replica_is_killed() {
         }
         group.wait_stable_under_load();
         for (node, key) in [(0, key), (1, key), (2, (key + 1) % 3)] {
-            let read = get(&group.workers[node], &format!("key {key}"));
+            let read = get(&group.servers[node], &format!("key {key}"));
             let number =
                 read.as_ref().map(|bytes| u64::from_be_bytes(bytes[..8].try_into().unwrap()) as usize);
             assert!(
@@ -83,9 +83,9 @@ fn upload_is_atomic_when_a_replica_is_killed() {
     assert!(acknowledged.iter().any(Option::is_some), "no upload was acknowledged");
     // Lose one replica permanently. The others must have every acknowledged value.
     let lost = group.wait_stable();
-    group.workers[lost].kill();
+    group.servers[lost].kill();
     for (key, possible) in possible.iter().enumerate() {
-        for node in [1, 2].map(|step| &group.workers[(lost + step) % 3]) {
+        for node in [1, 2].map(|step| &group.servers[(lost + step) % 3]) {
             let read = get(node, &format!("key {key}"));
             let number =
                 read.as_ref().map(|bytes| u64::from_be_bytes(bytes[..8].try_into().unwrap()) as usize);
@@ -99,9 +99,9 @@ fn upload_is_atomic_when_a_replica_is_killed() {
 #[test]
 fn slow_reader_gets_the_complete_old_value() {
     let group = Group::start(3, &[]);
-    let leader = &group.workers[group.wait_stable()];
+    let leader = &group.servers[group.wait_stable()];
     let wait_for_stored_bytes = |description: &str, size: usize| {
-        for node in &group.workers {
+        for node in &group.servers {
             wait_until(description, || (stored_bytes(node) == size).then_some(()));
         }
     };

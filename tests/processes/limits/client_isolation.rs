@@ -18,7 +18,7 @@ fn log_in(node: &Node, token: Token) -> Option<Redis> {
 #[test]
 fn pipelined_replies_count_toward_the_memory_limit() {
     let cluster = TenantCluster::start(1);
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 15 * MIB]).assert_status(201);
     let get = encode_command(&["GET", "big"]);
     for separator in [&["UNWATCH"][..], &["DBSIZE"]] {
@@ -47,8 +47,8 @@ fn metric(node: &Node, name: &str) -> f64 {
 fn queued_pipelined_requests_use_little_memory() {
     const CLIENTS: u64 = 20;
     // Return freed memory to the system, as the allocator of a release build does.
-    let cluster = TenantCluster::start_with(1, |_, spec| spec.env("MALLOC_MMAP_THRESHOLD_", "131072"));
-    let worker = &cluster.workers[0];
+    let cluster = TenantCluster::start_with(1, |spec| spec.env("MALLOC_MMAP_THRESHOLD_", "131072"));
+    let worker = &cluster.servers[0];
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
     let download = get_request(worker, READER, "/kv/big", &[]);
     let large_head = get_request(worker, READER, "/kv/a", &[("X", &"a".repeat(120_000))]);
@@ -88,7 +88,7 @@ fn queued_pipelined_requests_use_little_memory() {
 
 /// Starts a worker with a limit of 240 open files, which gives it 80 client permits and 48 peer permits.
 fn start_with_few_permits() -> TenantCluster {
-    TenantCluster::start_with(1, |_, mut spec: NodeSpec| {
+    TenantCluster::start_with(1, |mut spec: NodeSpec| {
         let program = std::mem::replace(&mut spec.program, "prlimit".into());
         spec.args.splice(..0, ["--nofile=240".to_owned(), program]);
         spec
@@ -102,17 +102,17 @@ fn take_all_permits(node: &Node, token: Token) -> Vec<Redis> {
 #[test]
 fn forwarded_requests_leave_permits_for_other_clients() {
     let cluster = start_with_few_permits();
-    let (worker, master) = (&cluster.workers[0], &cluster.master);
+    let (worker, gateway) = (&cluster.servers[0], cluster.gateway());
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
     let direct = take_all_permits(worker, READER);
     let download = |_| {
-        let mut stream = connect(master.port).unwrap();
-        stream.write_all(&get_request(master, READER, "/kv/big", &[])).unwrap();
+        let mut stream = connect(gateway.port).unwrap();
+        stream.write_all(&get_request(gateway, READER, "/kv/big", &[])).unwrap();
         stream.peek(&mut [0]).unwrap();
         stream
     };
     let downloads: Vec<_> = (0..50).map(download).collect();
-    for node in [worker, master] {
+    for node in [worker, gateway] {
         BYSTANDER.get(node, "/kv/b/absent").assert_status(404);
     }
     drop((direct, downloads));
@@ -121,7 +121,7 @@ fn forwarded_requests_leave_permits_for_other_clients() {
 #[test]
 fn forwarded_request_is_counted_only_by_the_first_node() {
     let cluster = TenantCluster::start(1);
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     let client_puts = || {
         let page = ADMIN.get(worker, "/metrics").text();
         let lines = page
@@ -131,14 +131,14 @@ fn forwarded_request_is_counted_only_by_the_first_node() {
     };
     BYSTANDER.put(worker, "/kv/b/1", b"x").assert_status(201);
     assert_eq!(client_puts(), 1);
-    BYSTANDER.put(&cluster.master, "/kv/b/2", b"x").assert_status(201);
+    BYSTANDER.put(cluster.gateway(), "/kv/b/2", b"x").assert_status(201);
     assert_eq!(client_puts(), 1);
 }
 
 #[test]
 fn node_without_a_free_client_permit_is_not_ready() {
     let cluster = start_with_few_permits();
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     let mut held = Vec::new();
     wait_until("the worker is not ready", || {
         held.extend(take_all_permits(worker, ADMIN));
@@ -147,19 +147,19 @@ fn node_without_a_free_client_permit_is_not_ready() {
     ADMIN.get(worker, "/health").assert_problem(503, "overloaded");
     worker.get("/livez").assert_status(200);
     // Other nodes are still served.
-    ADMIN.get(&cluster.master, "/health").assert_status(200);
-    ADMIN.put(&cluster.master, "/kv/a", b"x").assert_status(201);
+    ADMIN.get(cluster.gateway(), "/health").assert_status(200);
+    ADMIN.put(cluster.gateway(), "/kv/a", b"x").assert_status(201);
     held.pop();
     wait_until("the worker is ready", || (worker.get("/readyz").status == 200).then_some(()));
 }
 
 #[test]
 fn idle_transactions_leave_memory_for_requests() {
-    let Cluster { worker, .. } = &Cluster::start();
+    let Cluster { server, .. } = &Cluster::start();
     let value = "x".repeat(1_000_000);
     let mut idle = Vec::new();
     let (mut client, error) = loop {
-        let mut client = Redis::connect(worker.port).unwrap();
+        let mut client = Redis::connect(server.port).unwrap();
         client.call(&["MULTI"]);
         let mut replies = (0..7).map(|_| client.call(&["SET", "k", &value]));
         match replies.find(|reply| matches!(reply, Value::Error(_))) {
@@ -175,13 +175,13 @@ fn idle_transactions_leave_memory_for_requests() {
         .assert_error("open transactions");
     client.call(&["UNWATCH"]);
     assert_eq!(client.transaction(&["SET a 1"]), Value::Array(vec![Value::ok()]));
-    worker.put("large", vec![b'x'; 3 * MIB]).assert_status(201);
+    server.put("large", vec![b'x'; 3 * MIB]).assert_status(201);
 }
 
 #[test]
 fn revoked_token_loses_its_permits_and_connections() {
     let cluster = start_with_few_permits();
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     let mut valid = log_in(worker, BYSTANDER).unwrap();
     let revoked = take_all_permits(worker, READER);
     let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
@@ -197,7 +197,7 @@ fn revoked_token_loses_its_permits_and_connections() {
 #[test]
 fn a_changed_token_applies_to_clients_that_are_blocked_or_not_reading() {
     let cluster = TenantCluster::start(1);
-    let worker = &cluster.workers[0];
+    let worker = &cluster.servers[0];
     BYSTANDER.put(worker, "/kv/b/large", &vec![b'x'; MIB / 2]).assert_status(201);
     let [mut stalled, mut blocked] = [(); 2].map(|()| log_in(worker, BYSTANDER).unwrap());
     let reads = encode_command(&["GET", "b/large"]).repeat(100);

@@ -14,16 +14,15 @@ const WITH_TOKENS: [&str; 2] = ["--token-file", "tokens"];
 /// One third of the open-file limit that `start` sets.
 const CLIENT_PERMITS: usize = 80;
 
-/// Starts a master and a worker. The worker is limited to 240 open files.
+/// Starts a server that is limited to 240 open files.
 fn start(args: &[&str]) -> Cluster {
     let env = TestEnv::new();
     std::fs::write(env.path("cwd/tokens"), TOKENS).unwrap();
     std::fs::set_permissions(env.path("cwd/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
-    let master = env.start("master", args);
-    let mut spec = env.node_spec("worker", free_port(), &[&["--master", &master.address()], args].concat());
+    let mut spec = env.node_spec("server", free_port(), &[&["--no-rebalance"], args].concat());
     let program = std::mem::replace(&mut spec.program, "prlimit".into());
     spec.args.splice(..0, ["--nofile=240".to_owned(), program]);
-    Cluster { worker: spec.spawn(), master, env }
+    Cluster::of(spec.spawn(), env)
 }
 
 fn request_as(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {
@@ -65,21 +64,21 @@ fn read_until_closed(mut stream: TcpStream) -> usize {
 
 #[test]
 fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
-    let Cluster { worker, .. } = &start(&WITH_TOKENS);
-    let mut idle = log_in(worker, "modest-token").unwrap();
-    let mut reset = log_in(worker, "modest-token").unwrap();
+    let Cluster { server, .. } = &start(&WITH_TOKENS);
+    let mut idle = log_in(server, "modest-token").unwrap();
+    let mut reset = log_in(server, "modest-token").unwrap();
     reset.query("RESET").unwrap();
     let slow_body = "PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nha";
     let prefixes = ["", "PING\r\n", "*2\r\n$4\r\nAUTH", "GET /kv/a HT", slow_body];
     let mut waiting = vec![reset.0.into_inner()];
     for prefix in prefixes {
-        let mut stream = connect(worker.port).unwrap();
+        let mut stream = connect(server.port).unwrap();
         stream.write_all(prefix.as_bytes()).unwrap();
         waiting.push(stream);
     }
-    let http = |path| encode_request(worker.port, "GET", path, &[], None);
+    let http = |path| encode_request(server.port, "GET", path, &[], None);
     for flood in [b"a\n".to_vec(), b"HELLO\n".to_vec(), http("/kv/a"), http("/livez")] {
-        let mut stream = connect(worker.port).unwrap();
+        let mut stream = connect(server.port).unwrap();
         // The node may close the connection before everything is sent.
         let _ = stream.write_all(&flood.repeat(50_000));
         assert!(read_until_closed(stream) < 128 << 10, "{}", flood.escape_ascii());
@@ -93,11 +92,11 @@ fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
 #[test]
 fn attackers_that_reconnect_do_not_lock_out_clients() {
     const ATTACKERS: usize = 2 * CLIENT_PERMITS;
-    let Cluster { worker, .. } = &start(&WITH_TOKENS);
-    let mut idle = log_in(worker, "modest-token").unwrap();
+    let Cluster { server, .. } = &start(&WITH_TOKENS);
+    let mut idle = log_in(server, "modest-token").unwrap();
     let (done, evictions) = (AtomicBool::new(false), AtomicUsize::new(0));
     let attack = |prefix: &str| {
-        while let Some(mut stream) = connect(worker.port).ok().filter(|_| !done.load(Relaxed)) {
+        while let Some(mut stream) = connect(server.port).ok().filter(|_| !done.load(Relaxed)) {
             let _ = stream.write_all(prefix.as_bytes());
             let _ = stream.read_to_end(&mut Vec::new());
             evictions.fetch_add(1, Relaxed);
@@ -112,66 +111,69 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
                 (evictions.load(Relaxed) > ATTACKERS).then_some(())
             });
             for round in 0..10 {
-                worker.get("/livez").assert_status(200);
-                request_as(worker, "modest-token", "PUT", &format!("/kv/{round}"), b"x").assert_status(201);
-                log_in(worker, "modest-token").unwrap();
+                server.get("/livez").assert_status(200);
+                request_as(server, "modest-token", "PUT", &format!("/kv/{round}"), b"x").assert_status(201);
+                log_in(server, "modest-token").unwrap();
             }
             assert_eq!(idle.query("PING").unwrap(), Value::Simple("PONG".into()));
         });
         let outcome = client.join();
         done.store(true, Relaxed);
-        worker.signal(rustix::process::Signal::KILL);
+        server.signal(rustix::process::Signal::KILL);
         outcome.unwrap();
     });
 }
 
 #[test]
 fn silent_connections_do_not_lock_out_anyone_without_tokens() {
-    let Cluster { worker, master, env } = &start(&[]);
-    let _silent: Vec<_> = (0..4 * CLIENT_PERMITS).map(|_| connect(worker.port).unwrap()).collect();
-    worker.get("/readyz").assert_status(200);
-    worker.put("a", "happy");
-    env.worker_with(master, &["--clone", "0"]).assert_value("a", "happy");
+    let Cluster { server, env, .. } = &start(&[]);
+    let _silent: Vec<_> = (0..4 * CLIENT_PERMITS).map(|_| connect(server.port).unwrap()).collect();
+    server.get("/readyz").assert_status(200);
+    server.put("a", "happy");
+    env.join(server, &[]).assert_value("a", "happy");
 }
 
 #[test]
 fn peers_and_health_checks_are_admitted_when_clients_hold_every_permit() {
     for args in [&WITH_TOKENS[..], &[]] {
-        let Cluster { worker, master, env } = &start(args);
+        let cluster = start(args);
+        let server = &cluster.server;
+        let gateway = cluster.gateway();
+        let env = &cluster.env;
         let mut held = Vec::new();
         if !args.is_empty() {
-            held = take_all_permits(worker, "greedy-token");
+            held = take_all_permits(server, "greedy-token");
             // A single non-admin token cannot take all the permits.
-            held.push(log_in(worker, "modest-token").unwrap());
+            held.push(log_in(server, "modest-token").unwrap());
         }
-        held.extend(take_all_permits(worker, "admin-token"));
+        held.extend(take_all_permits(server, "admin-token"));
         assert!(held.len() > CLIENT_PERMITS - 10, "{} clients", held.len());
         for path in ["/health", "/livez", "/readyz", "/metrics"] {
-            request_as(worker, "admin-token", "GET", path, b"").assert_status(200);
+            request_as(server, "admin-token", "GET", path, b"").assert_status(200);
         }
-        // Forwarded requests, snapshot transfers and Raft messages all need new connections to the worker, whose
+        // Forwarded requests, snapshot transfers and Raft messages all need new connections to the server, whose
         // client permits are all in use.
-        request_as(master, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
-        let clone = env.worker_with(master, &[args, &["--clone", "0"]].concat());
+        request_as(gateway, "admin-token", "PUT", "/kv/a", b"happy").assert_status(201);
+        let clone = env.join(server, args);
         assert_eq!(request_as(&clone, "admin-token", "GET", "/kv/a", b"").assert_status(200).text(), "happy");
-        request_as(worker, "admin-token", "GET", "/kv/a", b"").assert_problem(503, "overloaded");
+        request_as(server, "admin-token", "GET", "/kv/a", b"").assert_problem(503, "overloaded");
         for redis in &mut held {
             assert_eq!(redis.query("GET a").unwrap(), Value::Bulk("happy".into()));
         }
         drop(held);
-        wait_until("the permits are free again", || log_in(worker, "admin-token").ok());
+        wait_until("the permits are free again", || log_in(server, "admin-token").ok());
     }
 }
 
 #[test]
 fn unread_replies_of_one_token_leave_memory_for_others() {
-    let Cluster { worker, .. } = &start(&WITH_TOKENS);
-    request_as(worker, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).assert_status(201);
-    let metrics = || request_as(worker, "admin-token", "GET", "/metrics", b"").text();
+    let Cluster { server, .. } = &start(&WITH_TOKENS);
+    request_as(server, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).assert_status(201);
+    let metrics = || request_as(server, "admin-token", "GET", "/metrics", b"").text();
     // Each connection asks for 15 MB; together that is well over the budget of 256 MiB.
     let mut greedy = Vec::new();
     for _ in 0..40 {
-        let mut redis = log_in(worker, "greedy-token").unwrap();
+        let mut redis = log_in(server, "greedy-token").unwrap();
         redis.send(&redis_client::encode_command(&["GET", "big"]).repeat(250)).unwrap();
         // Replies have started to arrive, or the connection was closed.
         let _ = redis.0.get_ref().peek(&mut [0]);
@@ -179,15 +181,15 @@ fn unread_replies_of_one_token_leave_memory_for_others() {
         let held = counter(&metrics(), r#"catstore_pool_used{pool="requests"}"#);
         assert!(held < f64::from(180 << 20), "one token holds {held} bytes");
     }
-    request_as(worker, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
+    request_as(server, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
 }
 
 #[test]
 fn accepted_connections_have_a_keepalive_timer() {
-    let Cluster { worker, .. } = &Cluster::start();
-    let redis = log_in(worker, "any").unwrap();
+    let Cluster { server, .. } = &Cluster::start();
+    let redis = log_in(server, "any").unwrap();
     let client_port = redis.0.get_ref().local_addr().unwrap().port();
-    let ends = [worker.port, client_port].map(|port| format!("0100007F:{port:04X}"));
+    let ends = [server.port, client_port].map(|port| format!("0100007F:{port:04X}"));
     wait_until("the node's end of the connection has a keepalive timer", || {
         let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
         let mut rows = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());

@@ -172,7 +172,7 @@ fn rdb_round_trip_in_bounded_memory() {
     let run = |subcommand: &str, file: &str| {
         let (mut command, started) = (target.group.env.command("sh"), Instant::now());
         command.args(["-c", r#"echo $$ >"$0" && exec "$@""#]).arg(cgroups[3].procs_file()).arg(binary());
-        command.args([subcommand, "--master", &target.group.master.address()]).arg(dir.path().join(file));
+        command.args([subcommand, "--master", &target.group.addresses()]).arg(dir.path().join(file));
         assert!(command.status().unwrap().success(), "{subcommand}");
         println!("{subcommand}: {:.1?}", started.elapsed());
     };
@@ -261,7 +261,7 @@ struct Target {
 impl Target {
     fn start(cgroups: Option<&[Cgroup]>) -> Target {
         let mut group = Group::start(3, &["--watch-history", "2s"]);
-        for (worker, cgroup) in group.workers.iter_mut().zip(cgroups.unwrap_or_default()) {
+        for (worker, cgroup) in group.servers.iter_mut().zip(cgroups.unwrap_or_default()) {
             worker.stop();
             worker.spec.cgroup_procs = Some(cgroup.procs_file());
             worker.restart();
@@ -272,11 +272,11 @@ impl Target {
     }
 
     fn leader(&self) -> &Node {
-        &self.group.workers[self.leader]
+        &self.group.servers[self.leader]
     }
 
     fn follower(&self) -> &Node {
-        &self.group.workers[(self.leader + 1) % 3]
+        &self.group.servers[(self.leader + 1) % 3]
     }
 
     fn connect(&self) -> Redis {
@@ -305,7 +305,7 @@ impl Target {
         });
         let (elapsed, disk) = (started.elapsed(), disk_usage(self.leader()) >> 20);
         let memory =
-            self.group.workers.iter().map(|worker| peak_rss_bytes(worker.pid()) >> 20).max().unwrap();
+            self.group.servers.iter().map(|worker| peak_rss_bytes(worker.pid()) >> 20).max().unwrap();
         println!(
             "{name}: {elapsed:.1?}; bystander {slowest:.1?}; {disk} MiB on disk; peak memory {memory} MiB"
         );

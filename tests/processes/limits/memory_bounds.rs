@@ -62,7 +62,7 @@ fn burst(cluster: &Cluster, node: &Node, name: &str) {
         threads.into_iter().map(|thread| thread.join().expect("writer thread panicked")).collect();
     let elapsed = start.elapsed();
     let mut stored = 0;
-    let mut session = Session::new(cluster.worker.port);
+    let mut session = Session::new(cluster.server.port);
     for (number, reply) in replies.into_iter().enumerate() {
         // A node may close the connection when it rejects a body, so the client may not see a reply.
         let Some(reply) = reply else { continue };
@@ -90,12 +90,12 @@ fn burst(cluster: &Cluster, node: &Node, name: &str) {
 #[test]
 fn memory_is_bounded_with_large_writes_and_stalled_readers() {
     let cluster = Cluster::start();
-    let monitor = MemoryMonitor::start(&[&cluster.worker, &cluster.master]);
-    burst(&cluster, &cluster.worker, "at the owner");
-    burst(&cluster, &cluster.master, "forwarded");
+    let monitor = MemoryMonitor::start(&[&cluster.server, cluster.gateway()]);
+    burst(&cluster, &cluster.server, "at the owner");
+    burst(&cluster, cluster.gateway(), "forwarded");
     monitor.assert_bounded("two bursts");
-    cluster.worker.put("large", vec![b'x'; VALUE_SIZE]);
-    for node in [&cluster.worker, &cluster.master] {
+    cluster.server.put("large", vec![b'x'; VALUE_SIZE]);
+    for node in [&cluster.server, cluster.gateway()] {
         let monitor = MemoryMonitor::start(&[node]);
         let mut stalled: Vec<_> = (0..150)
             .map(|_| {
@@ -132,7 +132,7 @@ fn memory_is_bounded_with_large_writes_and_stalled_readers() {
 #[test]
 fn long_keys_and_members_do_not_stay_in_memory() {
     let mut cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let name = |length: usize, number: usize| format!("{}{number:06}", "x".repeat(length - 6));
     for number in 0..200 {
         assert_eq!(redis.call(&["ZADD", "z", "0", &name(256 << 10, number)]), Value::Integer(1));
@@ -144,15 +144,15 @@ fn long_keys_and_members_do_not_stay_in_memory() {
             Value::ok()
         );
     }
-    cluster.worker.stop();
-    cluster.worker.restart();
+    cluster.server.stop();
+    cluster.server.restart();
     cluster.run(&["verify"]).assert_exit(0);
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let last = Value::Array(vec![Value::Bulk(name(256 << 10, 199).into())]);
     assert!(redis.query("ZRANGE z -1 -1").unwrap() == last);
-    cluster.worker.stop();
-    cluster.worker.restart();
+    cluster.server.stop();
+    cluster.server.restart();
     cluster.run(&["list", "y"]).assert_exit(0);
-    let memory = anon_rss_bytes(cluster.worker.pid()) >> 20;
+    let memory = anon_rss_bytes(cluster.server.pid()) >> 20;
     assert!(memory < 60, "an idle worker uses {memory} MiB");
 }

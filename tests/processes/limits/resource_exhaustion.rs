@@ -32,34 +32,33 @@ fn send_requests_for(worker: &Node, duration: Duration) {
 fn worker_recovers_from_thread_exhaustion() {
     let Some(cgroup) = Cgroup::new("pids") else { return };
     let env = TestEnv::new();
-    let master = env.master();
-    let mut spec = env.node_spec("worker", free_port(), &["--master", &master.port.to_string()]);
+    let mut spec = env.node_spec("server", free_port(), &[]);
     spec.cgroup_procs = Some(cgroup.procs_file());
-    let worker = spec.spawn();
-    worker.put("large", vec![7; LARGE_VALUE_SIZE]);
+    let server = spec.spawn();
+    server.put("large", vec![7; LARGE_VALUE_SIZE]);
     cgroup.set_limit("1");
     // Long enough for several heartbeats and for idle threads to exit.
-    send_requests_for(&worker, Duration::from_secs(12));
+    send_requests_for(&server, Duration::from_secs(12));
     cgroup.set_limit("max");
-    wait_until("the master sees the worker as alive", || all_workers_alive(&master).then_some(()));
-    worker.put("after", "x");
-    assert!(worker.value("large") == Some(vec![7; LARGE_VALUE_SIZE]));
-    drop(worker);
+    wait_until("the master sees the worker as alive", || all_workers_alive(&server).then_some(()));
+    server.put("after", "x");
+    assert!(server.value("large") == Some(vec![7; LARGE_VALUE_SIZE]));
+    drop(server);
 }
 
 #[test]
 fn worker_recovers_from_file_descriptor_exhaustion() {
     let mut cluster = Cluster::start();
     let value = |number: usize| vec![number as u8; 60_000];
-    let mut session = Session::new(cluster.worker.port);
+    let mut session = Session::new(cluster.server.port);
     for number in 0..KEYS {
         session.request("PUT", &kv(number.to_string()), &[], Some(&value(number))).assert_status(201);
     }
     // After a restart, the caches are empty and almost no tables are open.
-    cluster.worker.stop();
-    cluster.worker.restart();
-    let pid = Pid::from_raw(cluster.worker.pid() as i32);
-    let (mut reader, mut writer) = (Session::new(cluster.worker.port), Session::new(cluster.worker.port));
+    cluster.server.stop();
+    cluster.server.restart();
+    let pid = Pid::from_raw(cluster.server.pid() as i32);
+    let (mut reader, mut writer) = (Session::new(cluster.server.port), Session::new(cluster.server.port));
     for session in [&mut reader, &mut writer] {
         session.request("GET", "/health", &[], None).assert_status(200);
     }
@@ -80,8 +79,8 @@ fn worker_recovers_from_file_descriptor_exhaustion() {
         .expect("restore the open file limit");
     pending_write.join().expect("writer thread panicked").assert_status(200);
     for number in (0..KEYS).filter(|number| *number != rejected) {
-        assert!(cluster.worker.value(number.to_string()) == Some(value(number)), "key {number}");
+        assert!(cluster.server.value(number.to_string()) == Some(value(number)), "key {number}");
     }
-    assert_eq!(cluster.worker.value(rejected.to_string()).as_deref(), Some(&b"new"[..]));
-    cluster.worker.get("/health").assert_status(200);
+    assert_eq!(cluster.server.value(rejected.to_string()).as_deref(), Some(&b"new"[..]));
+    cluster.server.get("/health").assert_status(200);
 }

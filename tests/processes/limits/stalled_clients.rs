@@ -55,13 +55,14 @@ fn insist(port: u16, token: Token, command: &[&str]) {
 fn no_node_is_killed_at_1_gib() {
     let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
     cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(1024 * MIB).to_string()));
-    let mut cluster = TenantCluster::start_with(3, |index, spec| {
+    let mut unused = cgroups.iter();
+    let mut cluster = TenantCluster::start_with(3, |spec| {
         // Return freed memory to the system, as the allocator of a release build does.
-        NodeSpec { cgroup_procs: Some(cgroups[index].procs_file()), ..spec }
+        NodeSpec { cgroup_procs: unused.next().map(Cgroup::procs_file), ..spec }
             .env("MALLOC_MMAP_THRESHOLD_", "131072")
     });
     // The requests to the second worker are forwarded.
-    let ports = [cluster.workers[0].port, cluster.workers[1].port];
+    let ports = [cluster.servers[0].port, cluster.servers[1].port];
     let large = "x".repeat(MIB);
     insist(ports[0], ADMIN, &["SET", "t/value", &large]);
     for _ in 0..8 {
@@ -89,7 +90,7 @@ fn no_node_is_killed_at_1_gib() {
         insist(ports[round % 2], BYSTANDER, &["INCR", "b/count"]);
     }
 
-    for worker in &mut cluster.workers {
+    for worker in &mut cluster.servers {
         assert_eq!(worker.exit_code(), None, "a worker was killed");
         println!("peak memory: {} MiB", peak_rss_bytes(worker.pid()) >> 20);
     }

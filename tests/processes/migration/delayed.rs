@@ -10,8 +10,8 @@ use std::time::Instant;
 fn paused_target_does_not_shorten_ttls() {
     const TTL_MS: i64 = 600_000;
     let env = TestEnv::new();
-    let master = env.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
-    let (source, target) = (env.worker(&master), env.worker(&master));
+    let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
+    let target = env.join_new_group(&source, &[]);
     let mut redis = Redis::connect(source.port).unwrap();
     // Keys are copied in order, so the filler keys come last. Only one hash tag's slot is migrated.
     let (tags, filler) = (["{a}", "{b}"], "v".repeat(512 << 10));
@@ -23,15 +23,15 @@ fn paused_target_does_not_shorten_ttls() {
         }
     }
     wait_until("the second group can take slots", || {
-        env.run_at(&master, &["rebalance", "--dry-run"]).text().contains("8192 slots").then_some(())
+        env.run_at(&source, &["rebalance", "--dry-run"]).text().contains("8192 slots").then_some(())
     });
-    env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+    env.run_at(&source, &["rebalance", "--no-wait"]).assert_exit(0);
     wait_until("the copy has begun", || (worker_status(&target)["keys"].as_u64()? > 0).then_some(()));
     target.signal(Signal::STOP);
     sleep_ms(4500);
     target.signal(Signal::CONT);
     wait_until("the migration is finished", || {
-        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(source.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
 
     for tag in tags {

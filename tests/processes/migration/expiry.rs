@@ -13,8 +13,8 @@ const TAGS: [&str; 2] = ["b", "a"];
 fn values_survive_ttl_changes_while_their_slots_are_copied() {
     assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < SLOT_COUNT / 2), [true, false]);
     let env = TestEnv::new();
-    let master = env.start("master", &["--move-rate", "1MB", "--no-rebalance"]);
-    let (source, target) = (env.worker(&master), env.worker(&master));
+    let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
+    let target = env.join_new_group(&source, &[]);
     let mut redis = Redis::connect(source.port).unwrap();
     let mut rng = Rng::new(1);
     let (chunked, filler) = (rng.bytes((1 << 20) + 1000), rng.bytes(512 << 10));
@@ -38,13 +38,13 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
         assert_eq!(run_for_each_tag("SET", name, &chunked), ok);
     }
     wait_until("the second group can take slots", || {
-        let plan = env.run_at(&master, &["rebalance", "--dry-run"]);
+        let plan = env.run_at(&source, &["rebalance", "--dry-run"]);
         plan.text().contains("8192 slots").then_some(())
     });
     for name in names {
         assert_eq!(run_for_each_tag("EXPIRE", name, b"8"), changed);
     }
-    env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+    env.run_at(&source, &["rebalance", "--no-wait"]).assert_exit(0);
     wait_until("the target has the keys with their TTLs", || {
         (worker_status(&target)["bytes"].as_u64()? > 4 << 20).then_some(())
     });
@@ -52,7 +52,7 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     assert_eq!(run_for_each_tag("EXPIRE", "extended", b"3600"), changed);
     assert_eq!(run_for_each_tag("SET", "overwritten", b"short"), ok);
     wait_until("the migration is finished", || {
-        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(source.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
 
     // The imported key that did expire is removed, and so are all unreferenced chunks.
@@ -61,9 +61,9 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
         (status["keys"] == 18 + 3 && status["unreferenced_bytes"] == 0).then_some(())
     });
     for key in keys("persisted").into_iter().chain(keys("extended")) {
-        master.assert_value(key, &chunked);
+        source.assert_value(key, &chunked);
     }
     for key in keys("overwritten") {
-        master.assert_value(key, "short");
+        source.assert_value(key, "short");
     }
 }

@@ -13,7 +13,7 @@ const DOWNTIME_MS: u64 = 700;
 /// `timeout`.
 fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Duration) {
     let mut cluster = ShardedCluster::start(arguments);
-    fill(&cluster.workers[0], tags, 500);
+    fill(&cluster.servers[0], tags, 500);
     let config =
         WorkloadConfig { timeout: Duration::from_secs(4), max_delay_ms: 20, ..WorkloadConfig::default() };
     let workload = Workload::start(&cluster.ports(), config);
@@ -32,7 +32,7 @@ fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Durat
     });
     workload.wait_for_progress(50);
     workload.finish_and_check(&cluster.ports());
-    assert_eq!(keys_with_prefix("%7Btag", cluster.masters[0].port).len(), 100 * tags);
+    assert_eq!(keys_with_prefix("%7Btag", cluster.servers[0].port).len(), 100 * tags);
     cluster.assert_running();
 }
 

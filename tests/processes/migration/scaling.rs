@@ -2,17 +2,16 @@
 //! single member.
 
 use catstore_harness::net::LinkState;
-use catstore_harness::{Fleet, Rng, TestEnv, WAIT_TIMEOUT, fill, listed_keys, wait_until};
+use catstore_harness::{Fleet, Links, Rng, TestEnv, WAIT_TIMEOUT, fill, listed_keys, wait_until};
 
 #[test]
 fn rebalance_and_drain_move_slots_between_groups() {
     let env = TestEnv::new();
-    let master = env.start("master", &["--move-rate", "100m", "--no-rebalance"]);
-    let first = env.worker(&master);
+    let first = env.server(&["--move-rate", "100m", "--no-rebalance"]);
     fill(&first, 5, 100);
-    let mut second = env.worker(&master);
-    let run = |args: &[&str]| env.run_at(&master, args);
-    let slots = || [0, 1].map(|group| env.status(&master)["groups"][group]["slots"].as_u64());
+    let mut second = env.join_new_group(&first, &[]);
+    let run = |args: &[&str]| env.run_at(&first, args);
+    let slots = || [0, 1].map(|group| env.status(&first)["groups"][group]["slots"].as_u64());
     let output = run(&["rebalance", "--dry-run"]).assert_exit(0).text();
     assert!(output.contains("8192 slots from group 0 to 1"), "{output}");
     assert_eq!(slots(), [Some(16384), Some(0)], "a dry run moved slots");
@@ -29,7 +28,7 @@ fn rebalance_and_drain_move_slots_between_groups() {
     run(&["drain", "--group", "1"]).assert_exit(0);
     assert_eq!(second.wait(WAIT_TIMEOUT), 0);
     assert_eq!(slots(), [Some(16384), None]);
-    assert_eq!(listed_keys(&master.get("/kv?limit=1000").assert_status(200).json()).len(), 500);
+    assert_eq!(listed_keys(&first.get("/kv?limit=1000").assert_status(200).json()).len(), 500);
     let output = second.spec.expect_failure().assert_exit(4).stderr;
     assert!(output.contains("worker 1 was removed"), "{output}");
 }
@@ -37,18 +36,18 @@ fn rebalance_and_drain_move_slots_between_groups() {
 /// The remaining member must receive every acknowledged write before the voter leaves.
 #[test]
 fn draining_the_only_voter_loses_no_writes() {
-    let mut fleet = Fleet::with_proxies(1, 2);
+    let mut fleet = Fleet::split(1, 2, Links::Proxied);
     let drain = |fleet: &Fleet, args: &[&str]| fleet.env.run_at(&fleet.masters[0], args);
     wait_until("worker 0 can be drained", || {
         (drain(&fleet, &["drain", "0", "--dry-run"]).code == 0).then_some(())
     });
     // Slow the link, so that the learner still lacks most of the value when the drain starts.
-    let (voter, learner) = (fleet.workers[0].port, fleet.workers[1].port);
+    let (voter, learner) = (fleet.members[0].port, fleet.members[1].port);
     fleet.net.as_ref().unwrap().set(voter, learner, LinkState::Slow);
     let large_value = Rng::new(7).bytes(8 << 20);
-    fleet.workers[0].put("film", &large_value);
+    fleet.members[0].put("film", &large_value);
     let output = drain(&fleet, &["drain", "0"]).assert_exit(0).text();
     assert!(output.ends_with("worker 0 has left group 0\n"), "{output}");
-    assert_eq!(fleet.workers[0].wait(WAIT_TIMEOUT), 0);
-    fleet.workers[1].assert_value("film", large_value);
+    assert_eq!(fleet.members[0].wait(WAIT_TIMEOUT), 0);
+    fleet.members[1].assert_value("film", large_value);
 }

@@ -9,12 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Number of preloaded keys, in addition to those of the workload.
 const KEYS: usize = 3000;
 
-/// Starts a master and one preloaded worker. Migrations are throttled so that they overlap with the workload.
-fn start_cluster(env: &TestEnv) -> (Node, Node) {
-    let master = env.start("master", &["--move-rate", "300000"]);
-    let worker = env.worker(&master);
-    fill(&worker, KEYS / 100, 300);
-    (master, worker)
+/// Starts one preloaded server. Migrations are throttled so that they overlap with the workload.
+fn start_cluster(env: &TestEnv) -> Node {
+    let server = env.server(&["--move-rate", "300000"]);
+    fill(&server, KEYS / 100, 300);
+    server
 }
 
 fn wait_for_slot_counts(node: &Node, expected: &[(u64, u64)]) {
@@ -30,10 +29,12 @@ fn assert_complete_listing(node: &Node) {
 #[test]
 fn adding_and_draining_a_group_is_transparent_to_clients() {
     let env = TestEnv::new();
-    let (master, first) = start_cluster(&env);
+    let first = start_cluster(&env);
+    // A third node, which takes no part in the migrations.
+    let master = env.start("master", &["--join", &first.address()]);
     let workload = Workload::start(&[master.port, first.port], WorkloadConfig::default());
     workload.wait_for_progress(100);
-    let mut second = env.worker(&master);
+    let mut second = env.join_new_group(&first, &[]);
     workload.set_ports(&[master.port, first.port, second.port]);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -42,15 +43,15 @@ fn adding_and_draining_a_group_is_transparent_to_clients() {
                 [&master, &first, &second].into_iter().for_each(assert_complete_listing);
             }
         });
-        wait_for_slot_counts(&master, &[(0, 8192), (1, 8192)]);
+        wait_for_slot_counts(&first, &[(0, 8192), (1, 8192)]);
         stop.store(true, Ordering::Relaxed);
         lister.join().expect("every listing is complete");
     });
     workload.wait_for_progress(100);
     [&master, &first, &second].into_iter().for_each(assert_complete_listing);
     workload.set_ports(&[master.port, first.port]);
-    env.run_at(&master, &["drain", "--group", "1"]).assert_exit(0);
-    wait_for_slot_counts(&master, &[(0, 16384)]);
+    env.run_at(&first, &["drain", "--group", "1"]).assert_exit(0);
+    wait_for_slot_counts(&first, &[(0, 16384)]);
     assert_eq!(second.wait(WAIT_TIMEOUT), 0, "{}", second.log());
     workload.wait_for_progress(100);
     assert_eq!(workload.failures(), 0, "{}", workload.last_failure());
@@ -61,7 +62,7 @@ fn adding_and_draining_a_group_is_transparent_to_clients() {
 #[test]
 fn migration_preserves_values_and_metadata() {
     let env = TestEnv::new();
-    let (master, first) = start_cluster(&env);
+    let first = start_cluster(&env);
     let large_values =
         ["film 1", "film 2", "film 3", "film 4"].map(|key| (key, vec![key.as_bytes()[5]; (1 << 20) + 1]));
     large_values.iter().for_each(|(key, value)| drop(first.put(key, value)));
@@ -75,10 +76,10 @@ fn migration_preserves_values_and_metadata() {
     };
     let keys: Vec<String> = (0..64).map(|number| format!("typed/{number}")).collect();
     let before: Vec<_> = keys.iter().map(|key| (key, put(&first, key), first.get(&kv(key)))).collect();
-    let second = env.worker(&master);
-    wait_for_slot_counts(&master, &[(0, 8192), (1, 8192)]);
+    let second = env.join_new_group(&first, &[]);
+    wait_for_slot_counts(&first, &[(0, 8192), (1, 8192)]);
     for (key, version, before) in &before {
-        for node in [&master, &first, &second] {
+        for node in [&first, &second] {
             let after = node.get(&kv(key)).assert_status(200);
             assert_eq!(after.body, before.body);
             for name in ["etag", "content-type", "last-modified", "catstore-checksum"] {
@@ -91,7 +92,7 @@ fn migration_preserves_values_and_metadata() {
     }
     large_values
         .iter()
-        .for_each(|(key, value)| [&master, &second].iter().for_each(|node| node.assert_value(key, value)));
+        .for_each(|(key, value)| [&first, &second].iter().for_each(|node| node.assert_value(key, value)));
     // Each key ends up in exactly one group.
     let keys =
         |node: &Node| node.get("/worker").assert_status(200).json()["keys"].as_u64().expect("a key count");
@@ -99,7 +100,7 @@ fn migration_preserves_values_and_metadata() {
         (keys(&first) + keys(&second) == (KEYS + before.len() + large_values.len()) as u64).then_some(())
     });
     // Clearing one group leaves the other intact.
-    master.request("POST", "/clear/1", &[], None).assert_status(200);
+    first.request("POST", "/clear/1", &[], None).assert_status(200);
     wait_until("group 1 is empty", || (keys(&second) == 0).then_some(()));
     assert!(keys(&first) > 0);
 }

@@ -40,22 +40,22 @@ fn block(node: &Node, command: &str) -> Redis {
 fn push_through_any_node_serves_waiters_in_order() {
     let group = Group::start(3, &[]);
     let leader = group.wait_stable();
-    let (follower, leader) = (&group.workers[(leader + 1) % 3], &group.workers[leader]);
+    let (follower, leader) = (&group.servers[(leader + 1) % 3], &group.servers[leader]);
     let mut producer = connect(follower);
 
-    let gone = [&group.master, follower, leader].map(|node| block(node, "BLPOP queue 0"));
-    let mut first = block(&group.master, "BLMOVE queue next LEFT RIGHT 0");
+    let gone = [group.gateway(), follower, leader].map(|node| block(node, "BLPOP queue 0"));
+    let mut first = block(group.gateway(), "BLMOVE queue next LEFT RIGHT 0");
     let mut second = block(leader, "BLPOP other queue 0");
     let mut third = block(follower, "BLPOP queue 0");
     let mut chained = block(follower, "BRPOP next 0");
-    let mut reader = block(&group.master, "XREAD BLOCK 0 STREAMS events $");
+    let mut reader = block(group.gateway(), "XREAD BLOCK 0 STREAMS events $");
     drop(gone);
     // A key of another type is ignored, and a waiter keeps its queue position across several attempts.
     producer.query("SET other text").unwrap();
     let started = Instant::now();
     assert_eq!(producer.query("BZPOPMIN empty 6").unwrap(), Value::Nil);
     assert!((6000..7000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
-    assert_eq!([&group.master, follower, leader].map(blocked_clients), [2, 2, 1]);
+    assert_eq!([group.gateway(), follower, leader].map(blocked_clients), [2, 2, 1]);
 
     let replies = producer.pipeline(&["RPUSH queue a b c d", "EXISTS next", "LRANGE queue 0 -1"]);
     assert_eq!(replies, [Value::Integer(4), Value::Integer(0), bulks(&["d"])]);
@@ -70,13 +70,13 @@ fn push_through_any_node_serves_waiters_in_order() {
 #[test]
 fn flush_unblocks_consumer_group_reads_but_not_pops() {
     let cluster = Cluster::start();
-    let mut redis = connect(&cluster.worker);
+    let mut redis = connect(&cluster.server);
     // If another database contains a key, `FLUSHDB` deletes the keys one by one.
     for (flush, other_database) in [("FLUSHALL", 0), ("FLUSHDB", 0), ("FLUSHDB", 1)] {
         let select = format!("SELECT {other_database}");
         redis.pipeline(&[&select, "SET other 1", "SELECT 0", "XGROUP CREATE stream group $ MKSTREAM"]);
-        let mut pop = block(&cluster.worker, "BLPOP list 0");
-        let mut read = block(&cluster.worker, "XREADGROUP GROUP group reader BLOCK 0 STREAMS stream >");
+        let mut pop = block(&cluster.server, "BLPOP list 0");
+        let mut read = block(&cluster.server, "XREADGROUP GROUP group reader BLOCK 0 STREAMS stream >");
         assert_eq!(redis.query(flush).unwrap(), Value::ok());
         assert!(matches!(read.read().unwrap(), Value::Error(_)), "{flush}");
         redis.query("RPUSH list x").unwrap();
@@ -89,12 +89,12 @@ fn failover_is_invisible_to_a_waiting_client() {
     let mut group = Group::start(3, &[]);
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
         let leader = group.wait_stable();
-        let follower = &group.workers[(leader + 1) % 3];
-        let mut waiters = [&group.master, follower].map(|node| block(node, "BLPOP queue 0"));
+        let follower = &group.servers[(leader + 1) % 3];
+        let mut waiters = [group.gateway(), follower].map(|node| block(node, "BLPOP queue 0"));
         let mut reader = block(follower, "XREAD BLOCK 0 STREAMS events $");
-        let mut timed = block(&group.master, "BLPOP empty 2");
+        let mut timed = block(group.gateway(), "BLPOP empty 2");
 
-        group.workers[leader].signal(signal);
+        group.servers[leader].signal(signal);
         let mut producer = connect(follower);
         wait_until("there is a new leader", || {
             (producer.query("SET a 1").unwrap() == Value::ok()).then_some(())
@@ -104,7 +104,7 @@ fn failover_is_invisible_to_a_waiting_client() {
         waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().unwrap(), bulks(&["queue", "job"])));
         assert!(matches!(reader.read().unwrap(), Value::Array(_)), "{signal:?}");
         assert_eq!(timed.read().unwrap(), Value::Nil, "{signal:?}");
-        group.workers[leader].kill_and_restart();
+        group.servers[leader].kill_and_restart();
     }
 }
 
@@ -112,7 +112,7 @@ fn failover_is_invisible_to_a_waiting_client() {
 fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     const JOBS_PER_PUSH: usize = 20;
     let mut group = Group::start(3, &[]);
-    let (port, stop, padding) = (group.master.port, AtomicBool::new(false), "x".repeat(2000));
+    let (port, stop, padding) = (group.gateway().port, AtomicBool::new(false), "x".repeat(2000));
     let consume = || {
         let (mut client, mut jobs) = (Redis::connect(port).unwrap(), Vec::new());
         loop {
@@ -143,7 +143,7 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
             group.wait_stable_under_load();
             sleep_ms(500);
             let leader = group.wait_stable_under_load();
-            group.workers[leader].kill_and_restart();
+            group.servers[leader].kill_and_restart();
         }
         group.wait_stable_under_load();
         stop.store(true, Ordering::Relaxed);
@@ -163,11 +163,10 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
 #[test]
 fn waiter_is_served_after_its_key_migrates() {
     let env = TestEnv::new();
-    let master = env.master();
-    let first = env.worker(&master);
+    let first = env.server(&[]);
     // `a` moves to the second group, and `b` stays.
     let mut waiters = ["BLPOP a 0", "BLPOP b 0"].map(|command| block(&first, command));
-    let second = env.worker(&master);
+    let second = env.join_new_group(&first, &[]);
     wait_until("both groups own slots", || {
         (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
@@ -182,20 +181,20 @@ fn waiter_is_served_after_its_key_migrates() {
 fn waiters_delay_neither_other_requests_nor_shutdown() {
     let mut cluster = Cluster::start();
     // Block more clients than the quota for forwarded requests allows.
-    let mut waiters: Vec<Redis> = (0..2100).map(|_| connect(&cluster.master)).collect();
+    let mut waiters: Vec<Redis> = (0..2100).map(|_| connect(cluster.gateway())).collect();
     waiters.iter_mut().for_each(|waiter| waiter.send(&encode_command(&["BLPOP", "queue", "0"])).unwrap());
     wait_until("all clients are blocked", || {
-        (blocked_clients(&cluster.master) == waiters.len()).then_some(())
+        (blocked_clients(cluster.gateway()) == waiters.len()).then_some(())
     });
-    let mut local = block(&cluster.worker, "BLPOP queue 0");
-    assert_eq!(connect(&cluster.master).query("SET key value").unwrap(), Value::ok());
+    let mut local = block(&cluster.server, "BLPOP queue 0");
+    assert_eq!(connect(cluster.gateway()).query("SET key value").unwrap(), Value::ok());
 
     let started = Instant::now();
-    cluster.worker.stop();
+    cluster.server.stop();
     assert!(started.elapsed() < Duration::from_millis(2500), "{:?}", started.elapsed());
     assert!(local.read().is_err());
-    cluster.worker.restart();
-    connect(&cluster.worker).query(&format!("RPUSH queue{}", " job".repeat(waiters.len()))).unwrap();
+    cluster.server.restart();
+    connect(&cluster.server).query(&format!("RPUSH queue{}", " job".repeat(waiters.len()))).unwrap();
     waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().unwrap(), bulks(&["queue", "job"])));
 }
 
@@ -203,7 +202,7 @@ fn waiters_delay_neither_other_requests_nor_shutdown() {
 #[test]
 fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
     let mut group = Group::start(3, &[]);
-    let (port, stop) = (group.master.port, AtomicBool::new(false));
+    let (port, stop) = (group.gateway().port, AtomicBool::new(false));
     // Increments `key` in a loop and returns the errors. Each result must be one greater than the previous one,
     // unless an increment in between had an unknown outcome.
     let count = |key: &str, increment: fn(&mut Redis, &str) -> Value| {
@@ -233,7 +232,7 @@ fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
         for _ in 0..3 {
             sleep_ms(300);
             let leader = group.wait_stable_under_load();
-            group.workers[leader].kill_and_restart();
+            group.servers[leader].kill_and_restart();
         }
         group.wait_stable_under_load();
         stop.store(true, Ordering::Relaxed);
@@ -248,14 +247,14 @@ fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
 #[test]
 fn pause_holds_writes_back_until_it_ends() {
     let cluster = Cluster::start();
-    let [mut operator, mut patient, mut impatient] = [(); 3].map(|()| connect(&cluster.worker));
+    let [mut operator, mut patient, mut impatient] = [(); 3].map(|()| connect(&cluster.server));
     patient.pipeline(&["MULTI", "INCR n"]);
     assert_eq!(operator.query("CLIENT PAUSE 600000 WRITE").unwrap(), Value::ok());
     patient.send(b"EXEC\r\n").and(impatient.send(b"GET n\r\nINCR n\r\n")).unwrap();
     assert_eq!(impatient.read().unwrap(), Value::Nil);
-    wait_until("both clients wait", || (blocked_clients(&cluster.worker) == 2).then_some(()));
+    wait_until("both clients wait", || (blocked_clients(&cluster.server) == 2).then_some(()));
     drop(impatient);
-    wait_until("one has given up", || (blocked_clients(&cluster.worker) == 1).then_some(()));
+    wait_until("one has given up", || (blocked_clients(&cluster.server) == 1).then_some(()));
     assert_eq!(operator.pipeline(&["GET n", "CLIENT UNPAUSE"]), [Value::Nil, Value::ok()]);
     assert_eq!(patient.read().unwrap(), Value::Array(vec![Value::Integer(1)]));
     assert_eq!(operator.pipeline(&["CLIENT PAUSE 50", "INCR n"]), [Value::ok(), Value::Integer(2)]);

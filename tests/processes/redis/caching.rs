@@ -3,8 +3,9 @@
 use catstore_harness::group::Group;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_READER, TenantCluster};
-use catstore_harness::{Cluster, Node, Rng, TestEnv, slot_counts, wait_until};
+use catstore_harness::{Cluster, Node, Rng, SplitCluster, TestEnv, WAIT_TIMEOUT, slot_counts, wait_until};
 use std::collections::HashMap;
+use std::time::Instant;
 
 const KEYS: u64 = 20;
 
@@ -65,7 +66,9 @@ impl Cache {
 /// Races writes with cached reads for as long as `is_done` says, and then expects every cache to catch up.
 fn churn(writer: &Node, caches: &mut [Cache], mut is_done: impl FnMut(u64) -> bool) {
     let (mut writer, mut rng) = (connect(writer, &[]), Rng::from_env());
+    let start = Instant::now();
     for _ in (0..).take_while(|step| !is_done(*step)) {
+        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out");
         let key = format!("key{}", rng.below(KEYS));
         let command = if rng.below(8) == 0 { "DEL" } else { "INCR" };
         writer.send(format!("{command} {key}\r\n").as_bytes()).unwrap();
@@ -86,34 +89,40 @@ fn no_cached_value_stays_stale_when_a_node_is_killed() {
     let mut group = Group::start(3, &[]);
     for offset in 0..2 {
         let victim = (group.wait_stable() + offset) % 3;
-        let mut killed = group.workers.remove(victim);
-        let mut caches = [&group.master, &group.workers[0], &group.workers[1]].map(Cache::connect);
-        churn(&group.workers[0], &mut caches, |step| {
+        let mut killed = group.servers.remove(victim);
+        let mut caches = [group.gateway(), &group.servers[0], &group.servers[1]].map(Cache::connect);
+        churn(&group.servers[0], &mut caches, |step| {
             if step == 100 {
                 killed.kill();
             }
             step == 200
         });
         killed.restart();
-        group.workers.insert(victim, killed);
+        group.servers.insert(victim, killed);
     }
-    let mut caches = [Cache::connect(&group.workers[1])];
-    group.master.kill();
-    churn(&group.workers[0], &mut caches, |step| step == 100);
+}
+
+#[test]
+fn caches_need_no_master() {
+    let mut cluster = SplitCluster::start();
+    let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
+    let mut caches = [Cache::connect(&clone)];
+    cluster.master.kill();
+    churn(&cluster.worker, &mut caches, |step| step == 100);
 }
 
 #[test]
 fn caches_and_subscribers_follow_keys_to_a_new_group() {
     let env = TestEnv::new();
-    let master = env.start("master", &[]);
-    let cluster = Cluster { worker: env.worker(&master), master, env };
-    let mut subscriber = connect(&cluster.master, &["SUBSCRIBE __keyevent@0__:set"]);
-    let mut client = connect(&cluster.worker, &["CONFIG SET notify-keyspace-events E$", "FLUSHALL"]);
-    let mut caches = [&cluster.master, &cluster.worker].map(Cache::connect);
-    churn(&cluster.worker, &mut caches, |step| step == 50);
-    let second = cluster.env.worker(&cluster.master);
-    churn(&cluster.worker, &mut caches, |_| {
-        slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)
+    let cluster = Cluster::of(env.server(&[]), env);
+    let replica = cluster.add_replica();
+    let mut subscriber = connect(&replica, &["SUBSCRIBE __keyevent@0__:set"]);
+    let mut client = connect(&cluster.server, &["CONFIG SET notify-keyspace-events E$", "FLUSHALL"]);
+    let mut caches = [&replica, &cluster.server].map(Cache::connect);
+    churn(&cluster.server, &mut caches, |step| step == 50);
+    let second = cluster.add_group();
+    churn(&cluster.server, &mut caches, |_| {
+        slot_counts(cluster.server.port) == (vec![(0, 8192), (2, 8192)], 0)
     });
     churn(&second, &mut caches, |step| step == 100);
     for key in (0..KEYS).map(|number| format!("key{number}")) {
@@ -125,28 +134,28 @@ fn caches_and_subscribers_follow_keys_to_a_new_group() {
 #[test]
 fn caches_are_flushed_while_their_node_cannot_hear_of_changes() {
     let mut cluster = Cluster::start();
-    let mut cache = Cache::connect(&cluster.master);
+    let mut cache = Cache::connect(cluster.gateway());
     assert_eq!(cache.get("key"), Some(Value::Nil));
-    cluster.worker.kill();
+    cluster.server.kill();
     assert_eq!(next_payload(&mut cache.invalidations), Value::Nil);
 }
 
 #[test]
 fn notifications_continue_after_a_failover() {
     let mut group = Group::start(3, &[]);
-    let mut client = connect(&group.master, &["CONFIG SET notify-keyspace-events Ex"]);
+    let mut client = connect(group.gateway(), &["CONFIG SET notify-keyspace-events Ex"]);
     let leader = group.wait_stable();
-    let nodes = [&group.master, &group.workers[(leader + 1) % 3]];
+    let nodes = [group.gateway(), &group.servers[(leader + 1) % 3]];
     let mut subscribers = nodes.map(|node| connect(node, &["PSUBSCRIBE __keyevent@*__:expired"]));
     assert_eq!(client.query("SET session x PX 1000").unwrap(), Value::ok());
-    group.workers[leader].kill();
+    group.servers[leader].kill();
     subscribers.iter_mut().for_each(|subscriber| assert_eq!(next_payload(subscriber), bulk("session")));
 }
 
 #[test]
 fn token_with_a_prefix_hears_only_of_its_own_keys() {
     let cluster = TenantCluster::start(1);
-    let (node, log_in) = (&cluster.workers[0], format!("AUTH {}", PREFIX_READER.secret));
+    let (node, log_in) = (&cluster.servers[0], format!("AUTH {}", PREFIX_READER.secret));
     let mut admin =
         connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KEA"]);
     let mut by_event = connect(node, &[&log_in, "SUBSCRIBE __keyevent@0__:set"]);
@@ -178,7 +187,7 @@ fn token_with_a_prefix_hears_only_of_its_own_keys() {
 fn reads_that_block_or_follow_client_caching_in_a_transaction_are_invalidated() {
     let cluster = Cluster::start();
     let (mut writer, mut cache) =
-        (connect(&cluster.master, &["XADD stream 1 f v"]), Cache::connect(&cluster.worker));
+        (connect(cluster.gateway(), &["XADD stream 1 f v"]), Cache::connect(&cluster.server));
     cache.reader.query("XREAD BLOCK 10 STREAMS stream 0").unwrap();
     writer.query("XADD stream 2 f v").unwrap();
     assert_eq!(next_payload(&mut cache.invalidations), Value::Array(vec![bulk("stream")]));

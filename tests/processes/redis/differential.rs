@@ -688,10 +688,10 @@ impl Client {
 fn compare_random_commands(protocol: &str) {
     const SUBSCRIBER: usize = 2;
     let servers = Servers::start();
-    let (worker, master) = (servers.cluster.worker.port, servers.cluster.master.port);
+    let (worker, gateway) = (servers.cluster.server.port, servers.cluster.gateway().port);
     // The commands of two clients are interleaved, so that each client modifies keys that the other is watching.
-    // One of them connects through the master, which forwards its commands.
-    let mut clients = [worker, master, worker].map(|port| servers.connect(port, protocol));
+    // One of them connects through the gateway, which forwards its commands.
+    let mut clients = [worker, gateway, worker].map(|port| servers.connect(port, protocol));
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
     let (mut rng, mut history) = (Rng::from_env(), VecDeque::new());
     for step in 1..=steps {
@@ -738,7 +738,7 @@ fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
 #[test]
 fn rare_cases_get_the_same_replies_as_from_redis() {
     let (servers, mut rng) = (Servers::start(), Rng::from_env());
-    let mut client = servers.connect(servers.cluster.worker.port, "2");
+    let mut client = servers.connect(servers.cluster.server.port, "2");
     let differences = [
         "RPUSH l 3\0x \0 -1 ; SORT l",
         "RPUSH ids 1 2 ; SETRANGE k2 9000 x ; SET k1 5 ; SORT ids BY k*",
@@ -758,7 +758,7 @@ fn rare_cases_get_the_same_replies_as_from_redis() {
 fn random_commands_cause_the_same_notifications_as_in_redis() {
     let (servers, mut rng) = (Servers::start(), Rng::from_env());
     let [mut client, mut subscriber] =
-        [&servers.cluster.worker, &servers.cluster.master].map(|node| servers.connect(node.port, "2"));
+        [&servers.cluster.server, servers.cluster.gateway()].map(|node| servers.connect(node.port, "2"));
     subscriber.send(&[expand(&mut rng, "PSUBSCRIBE __keyevent@*")]);
     client.send(&[expand(&mut rng, "CONFIG SET notify-keyspace-events EA")]);
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
@@ -786,7 +786,7 @@ fn random_commands_cause_the_same_notifications_as_in_redis() {
 #[test]
 fn large_collections_get_the_same_replies_as_from_redis() {
     let (servers, mut rng) = (Servers::start(), Rng::from_env());
-    let mut clients = [(&servers.cluster.worker, "2"), (&servers.cluster.master, "3")]
+    let mut clients = [(&servers.cluster.server, "2"), (servers.cluster.gateway(), "3")]
         .map(|(node, protocol)| servers.connect(node.port, protocol));
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
     // One transaction that spans entries, and a reply that is streamed.
@@ -810,7 +810,7 @@ fn large_collections_get_the_same_replies_as_from_redis() {
 #[test]
 fn listpack_keeps_the_same_order_as_in_redis() {
     let (servers, mut rng) = (Servers::start(), Rng::from_env());
-    let mut client = servers.connect(servers.cluster.worker.port, "2");
+    let mut client = servers.connect(servers.cluster.server.port, "2");
     // There are enough deletions to move the rows to a new table, and finally the hash is as large as it can be.
     for step in 0..=40 {
         let set = |field| format!("HSET h {field:064} {step:064}");
@@ -830,7 +830,7 @@ fn listpack_keeps_the_same_order_as_in_redis() {
 #[test]
 fn valid_commands_have_the_same_keys_and_flags_as_in_redis() {
     let (servers, mut rng) = (Servers::start(), Rng::from_env());
-    let mut client = servers.connect(servers.cluster.worker.port, "3");
+    let mut client = servers.connect(servers.cluster.server.port, "3");
     for template in FAMILIES.iter().copied().flatten().flat_map(|template| [*template; 10]) {
         for command in generate(&mut rng, &[template]) {
             let query = [expand(&mut rng, "COMMAND GETKEYSANDFLAGS"), command.clone()].concat();
@@ -860,7 +860,7 @@ fn every_command_has_a_template_and_the_same_arity_as_in_redis() {
     let exceptions: BTreeSet<&str> = EXCEPTIONS.iter().flat_map(|(names, _)| names.split(' ')).collect();
 
     let servers = Servers::start();
-    let mut client = servers.connect(servers.cluster.worker.port, "2");
+    let mut client = servers.connect(servers.cluster.server.port, "2");
     let [ours, _] = client.send(&[vec!["COMMAND".into(), "LIST".into()]]);
     let names =
         ours[0].items().iter().map(|name| format!("{name:?}")[1..].to_uppercase()).collect::<Vec<_>>();

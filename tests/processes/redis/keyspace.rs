@@ -76,9 +76,9 @@ fn assert_counts(nodes: &[&Node], expected: &[(u8, i64, i64)]) {
 
 /// Starts a second group and moves half of the slots to it.
 fn add_group(cluster: &Cluster) -> Node {
-    let second = cluster.env.worker(&cluster.master);
+    let second = cluster.add_group();
     cluster.run(&["rebalance"]).assert_exit(0);
-    for node in [&cluster.master, &cluster.worker, &second] {
+    for node in [cluster.gateway(), &cluster.server, &second] {
         wait_until("the node knows both groups", || (slot_counts(node.port).0.len() == 2).then_some(()));
     }
     second
@@ -87,7 +87,7 @@ fn add_group(cluster: &Cluster) -> Node {
 #[test]
 fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     let mut cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
-    let mut redis = connect(&cluster.worker);
+    let mut redis = connect(&cluster.server);
     fill(&mut redis, "plain", 100, &["x"]);
     fill(&mut redis, "plain", 30, &["x", "EX", "1000"]);
     fill(&mut redis, "brief", 10, &["x", "PX", "50"]);
@@ -103,11 +103,11 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     wait_until("the short-lived keys expire", || {
         (redis.query("DBSIZE").unwrap() == Value::Integer(99)).then_some(())
     });
-    let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
+    let clone = cluster.add_replica();
     let expected = [(0, 99, 28), (3, 1, 1)];
-    assert_counts(&[&cluster.master, &cluster.worker, &clone], &expected);
-    cluster.worker.kill_and_restart();
-    assert_counts(&[&cluster.worker], &expected);
+    assert_counts(&[cluster.gateway(), &cluster.server, &clone], &expected);
+    cluster.server.kill_and_restart();
+    assert_counts(&[&cluster.server], &expected);
     wait_until("worker 0 is drained", || (cluster.run(&["drain", "0"]).code == 0).then_some(()));
     assert_counts(&[&clone], &expected);
     assert_eq!(query_db(&clone, 0, "FLUSHALL"), ok());
@@ -123,9 +123,9 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
 #[test]
 fn counts_and_flushes_are_exact_around_migrations() {
     let env = TestEnv::new();
-    let master = env.start("master", &["--move-rate", "150000", "--no-rebalance"]);
-    let (source, target) = (env.worker(&master), env.worker(&master));
-    let nodes = [&master, &source, &target];
+    let source = env.server(&["--move-rate", "150000", "--no-rebalance"]);
+    let target = env.join_new_group(&source, &[]);
+    let nodes = [&source, &target];
     let mut redis = connect(&source);
     fill(&mut redis, "large", 3000, &[&"x".repeat(1000)]);
     for database in [1, 2] {
@@ -134,23 +134,23 @@ fn counts_and_flushes_are_exact_around_migrations() {
     }
     let stored = |node: &Node| node.get("/worker").assert_status(200).json()["keys"].as_u64().unwrap();
     let start_migration = || {
-        env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);
+        env.run_at(&source, &["rebalance", "--no-wait"]).assert_exit(0);
         wait_until("the target has imported keys", || (stored(&target) > 0).then_some(()));
     };
     let all = [(0, 3000, 0), (1, 500, 500), (2, 500, 500)];
     start_migration();
     assert_counts(&nodes, &all);
-    env.run_at(&master, &["rebalance", "--auto", "off"]).assert_exit(0);
+    env.run_at(&source, &["rebalance", "--auto", "off"]).assert_exit(0);
     wait_until("the migration is aborted", || {
         assert_counts(&nodes, &all);
-        (slot_counts(master.port).1 == 0 && stored(&target) == 0).then_some(())
+        (slot_counts(source.port).1 == 0 && stored(&target) == 0).then_some(())
     });
 
     start_migration();
     assert_eq!(query_db(&target, 0, "FLUSHDB"), ok());
     wait_until("the migration is finished", || {
         assert_counts(&nodes, &[(0, 0, 0), all[1], all[2]]);
-        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(source.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
     assert_eq!(query_db(&source, 1, "FLUSHDB"), ok());
     assert_counts(&nodes, &[(0, 0, 0), (1, 0, 0), all[2]]);
@@ -163,22 +163,22 @@ fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial()
     let mut second = add_group(&cluster);
     fill(&mut connect(&second), "key", 200, &["x"]);
     let slots = |node: &Node| query_db(node, 0, "CLUSTER SLOTS");
-    let agree = || slots(&cluster.master) == slots(&second) && slots(&cluster.worker) == slots(&second);
+    let agree = || slots(cluster.gateway()) == slots(&second) && slots(&cluster.server) == slots(&second);
     wait_until("all nodes advertise the same topology", || agree().then_some(()));
     let primary = |range| items(items(range).remove(2)).remove(1);
     let primaries: Vec<Value> = items(slots(&second)).into_iter().map(primary).collect();
-    assert_eq!(primaries, [Value::Integer(cluster.worker.port.into())]);
+    assert_eq!(primaries, [Value::Integer(cluster.server.port.into())]);
     assert_eq!(text(query_db(&second, 0, "CLUSTER NODES")).matches("master").count(), 1);
     assert_eq!(items(query_db(&second, 0, "CLUSTER SHARDS")).len(), 1);
-    for node in [&cluster.master, &cluster.worker, &second] {
+    for node in [cluster.gateway(), &cluster.server, &second] {
         assert_eq!(query_db(node, 0, "DBSIZE"), Value::Integer(200));
         assert_eq!(items(query_db(node, 0, "KEYS *")).len(), 200);
     }
 
     second.kill();
-    assert_error(query_db(&cluster.worker, 0, "FLUSHALL"), "partially applied");
-    assert!(!text(query_db(&cluster.worker, 0, "INFO")).contains("# Keyspace"));
-    let state = || text(query_db(&cluster.worker, 0, "CLUSTER INFO"));
+    assert_error(query_db(&cluster.server, 0, "FLUSHALL"), "partially applied");
+    assert!(!text(query_db(&cluster.server, 0, "INFO")).contains("# Keyspace"));
+    let state = || text(query_db(&cluster.server, 0, "CLUSTER INFO"));
     wait_until("the failure is reported", || state().contains("cluster_state:fail").then_some(()));
 }
 
@@ -186,7 +186,7 @@ fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial()
 fn cluster_clients_are_not_sent_to_a_dead_primary() {
     let mut cluster = Cluster::start();
     let second = add_group(&cluster);
-    cluster.worker.kill();
+    cluster.server.kill();
     let primary = || items(items(items(query_db(&second, 0, "CLUSTER SLOTS")).remove(0)).remove(2)).remove(1);
     wait_until("the live worker is the primary", || {
         (primary() == Value::Integer(second.port.into())).then_some(())
@@ -196,7 +196,7 @@ fn cluster_clients_are_not_sent_to_a_dead_primary() {
 #[test]
 fn abandoned_scans_do_not_evict_another_clients_cursor() {
     let cluster = Cluster::start();
-    let (mut job, mut flood) = (connect(&cluster.worker), connect(&cluster.worker));
+    let (mut job, mut flood) = (connect(&cluster.server), connect(&cluster.server));
     fill(&mut job, "job", 30, &["x"]);
     // Cursors that point to long keys fill the cursor table quickly.
     fill(&mut job, &"z".repeat(4000), 2, &["x"]);
@@ -205,7 +205,7 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
     flood.send(&encode_command(&["SCAN", "0", "MATCH", "z*", "COUNT", "1"]).repeat(2500)).unwrap();
     (0..2500).for_each(|_| drop(items(flood.read().unwrap())));
     assert_error(flood.query(&format!("SCAN {oldest}")).unwrap(), "invalid cursor");
-    for node in [&cluster.master, &cluster.worker] {
+    for node in [cluster.gateway(), &cluster.server] {
         assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
         let (next, count) = scan(&mut connect(node), &cursor, "MATCH job*");
         (cursor, found) = (next, found + count);
@@ -218,20 +218,20 @@ fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
     let env = TestEnv::new();
     let tokens = "admin root------------\nwrite app------------- app/\nread guest----------- guest/\n";
     std::fs::write(env.path("cwd/tokens"), tokens).unwrap();
-    let master = env.start("master", &["--token-file", "tokens"]);
-    let worker = env.worker_with(&master, &["--token-file", "tokens"]);
+    let server = env.server(&["--token-file", "tokens"]);
+    let gateway = env.join(&server, &["--token-file", "tokens"]);
     let login = |node, token| {
         let mut redis = connect(node);
         assert_eq!(call(&mut redis, &["AUTH", &format!("{token:-<16}")]), ok());
         redis
     };
-    let (mut app, mut guest) = (login(&worker, "app"), login(&worker, "guest"));
+    let (mut app, mut guest) = (login(&server, "app"), login(&server, "guest"));
     fill(&mut app, "app/", 15, &["x"]);
     let (cursor, _) = scan(&mut app, "0", "COUNT 10");
-    for node in [&worker, &master] {
+    for node in [&server, &gateway] {
         assert_error(call(&mut login(node, "guest"), &["SCAN", &cursor]), "invalid cursor");
     }
-    assert_eq!(scan(&mut login(&master, "app"), &cursor, "COUNT 10"), ("0".into(), 5));
+    assert_eq!(scan(&mut login(&gateway, "app"), &cursor, "COUNT 10"), ("0".into(), 5));
     assert!(!text(guest.query("INFO").unwrap()).contains("db0"));
 
     let load = |redis: &mut Redis, comment: usize| {
@@ -251,7 +251,7 @@ fn client_list_shows_only_the_open_connections_of_the_same_token() {
     let cluster = TenantCluster::start(1);
     let clients = [(ADMIN, "admin"), (PREFIX_WRITER, "worker"), (PREFIX_WRITER, "web"), (BYSTANDER, "other")];
     let [mut admin, worker, mut web, mut other] = clients.map(|(token, name)| {
-        let mut client = connect(&cluster.master);
+        let mut client = connect(cluster.gateway());
         assert_eq!(call(&mut client, &["AUTH", token.secret]), ok());
         assert_eq!(call(&mut client, &["CLIENT", "SETNAME", name]), ok());
         client
@@ -273,7 +273,7 @@ fn client_list_shows_only_the_open_connections_of_the_same_token() {
 #[test]
 fn expensive_arguments_are_rejected() {
     let cluster = Cluster::start();
-    let mut redis = connect(&cluster.worker);
+    let mut redis = connect(&cluster.server);
     fill(&mut redis, &"a".repeat(4000), 20, &["x"]);
     let (long, backtracking) = ("*".repeat(100_000), format!("*{}b", "a".repeat(2000)));
     for (command, error) in [
@@ -295,7 +295,7 @@ fn expensive_arguments_are_rejected() {
 #[test]
 fn a_ttl_does_not_grow_between_reads() {
     let cluster = catstore_harness::Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     redis.query("SET lock held EX 1000").unwrap();
     let mut read = |_| {
         // This wakes the replica, which reads the clocks, but logs nothing.

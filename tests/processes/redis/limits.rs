@@ -12,11 +12,10 @@ fn with_keys(command: &str, count: usize, length: usize, value: Option<&str>) ->
     [command.to_owned()].into_iter().chain((0..count).flat_map(arguments).flatten()).collect()
 }
 
-/// Starts a master and a worker with the smallest `--max-transaction-size`.
+/// Starts a leader and a follower with the smallest `--max-transaction-size`.
 fn start_limited(env: &TestEnv) -> [Node; 2] {
     let limit = ["--max-transaction-size", "16MiB"];
-    let master = env.start("master", &limit);
-    [env.worker_with(&master, &limit), master]
+    env.servers(2, &limit).try_into().ok().unwrap()
 }
 
 #[test]
@@ -55,7 +54,7 @@ fn oversized_requests_are_rejected_before_they_reach_the_log() {
 fn transaction_may_have_many_commands_on_one_key() {
     let cluster = Cluster::start();
     let commands: Vec<_> = (0..48_000).map(|bit| format!("SETBIT filter {bit} 1")).collect();
-    let mut client = Redis::connect(cluster.master.port).unwrap();
+    let mut client = Redis::connect(cluster.gateway().port).unwrap();
     assert!(client.transaction(&commands) == Value::Array(vec![Value::Integer(0); commands.len()]));
     assert_eq!(client.query("BITCOUNT filter").unwrap(), Value::Integer(48_000));
 }
@@ -63,7 +62,7 @@ fn transaction_may_have_many_commands_on_one_key() {
 #[test]
 fn expensive_commands_in_a_pipeline_are_spread_over_log_entries() {
     let cluster = Cluster::start();
-    let mut client = Redis::connect(cluster.worker.port).unwrap();
+    let mut client = Redis::connect(cluster.server.port).unwrap();
     client.call(&["SET", "log", &"v".repeat(MIB / 2)]);
     let lengths: Vec<Value> = (1..=200).map(|count| Value::Integer((MIB / 2 + count) as i64)).collect();
     assert_eq!(client.pipeline(&["APPEND log x"; 200]), lengths);
@@ -91,7 +90,7 @@ fn requests_that_exceed_the_memory_together_take_turns() {
     // The command fails without reaching the log, which keeps the test fast.
     let request = encode_command(&[&b"GET"[..], b"key", &value]);
     let (most, rest) = request.split_at(request.len() - 2);
-    let connect = || Redis::connect(cluster.worker.port).unwrap();
+    let connect = || Redis::connect(cluster.server.port).unwrap();
     let mut slow_clients = [connect(), connect()];
     slow_clients.iter_mut().for_each(|redis| redis.send(most).unwrap());
     let finish = |redis: &mut Redis, bytes| {
@@ -109,7 +108,7 @@ fn requests_that_exceed_the_memory_together_take_turns() {
 #[test]
 fn client_may_send_a_large_pipeline_before_it_reads() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let message = vec![b'x'; MIB];
     redis.send(&encode_command(&[&b"ECHO"[..], &message]).repeat(120)).unwrap();
     assert!((0..120).all(|_| matches!(redis.read().unwrap(), Value::Bulk(echo) if echo == message)));
@@ -119,7 +118,7 @@ fn client_may_send_a_large_pipeline_before_it_reads() {
 fn max_value_applies_to_every_command() {
     let cluster = Cluster::start_with(&["--max-value", "100"]);
     let long = "v".repeat(101);
-    for node in [&cluster.worker, &cluster.master] {
+    for node in [&cluster.server, cluster.gateway()] {
         let mut client = Redis::connect(node.port).unwrap();
         client.call(&["SET", "full", &long[1..]]);
         let commands =
@@ -137,18 +136,17 @@ fn max_value_applies_to_every_command() {
 #[test]
 fn large_value_of_a_transaction_can_be_migrated_and_cloned() {
     let env = TestEnv::new();
-    let master = env.master();
-    let first = env.worker(&master);
+    let first = env.server(&[]);
     let value = "v".repeat(20 * MIB);
     let mut client = Redis::connect(first.port).unwrap();
     for key in ["{a}1", "{a}2", "{a}3"] {
         assert_eq!(client.call(&["MSET", key, &value, "{a}", "1"]), Value::ok());
     }
-    let _second = env.worker(&master);
+    let _second = env.join(&first, &["--group", "second"]);
     wait_until("both groups own slots", || {
-        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let clone = env.worker_with(&master, &["--clone", "1"]);
+    let clone = env.join(&first, &["--group", "second"]);
     assert!(clone.get("/kv/%7Ba%7D3?consistency=stale").assert_status(200).body == value.as_bytes());
 }
 

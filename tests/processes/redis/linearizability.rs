@@ -2,7 +2,7 @@
 //! indeterminate only if its reply says that the outcome is unknown or its connection broke.
 
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Fleet, Rng, sleep_ms, wait_until};
+use catstore_harness::{Fleet, Links, Rng, sleep_ms, wait_until};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -113,9 +113,9 @@ fn run_with_leader_kills(
         for _ in 0..5 {
             wait_for_progress("the clients make progress");
             let leader = fleet.leader();
-            fleet.workers[leader].kill();
+            fleet.members[leader].kill();
             wait_for_progress("the clients make progress after the leader is killed");
-            fleet.workers[leader].restart();
+            fleet.members[leader].restart();
             fleet.wait_for_catch_up();
         }
         stop.store(true, Ordering::Relaxed);
@@ -226,7 +226,7 @@ fn is_linearizable(events: &[Event]) -> bool {
 
 #[test]
 fn history_is_linearizable_across_leader_failures() {
-    let mut fleet = Fleet::new(1, 3);
+    let mut fleet = Fleet::start(3, Links::Direct, &[]);
     let start = Instant::now();
     let pairs: Mutex<BTreeMap<u64, Vec<Event>>> = Mutex::default();
     let record = |client: &mut Client, pair: u64, commands: Vec<Command>| {

@@ -70,7 +70,7 @@ fn under_load(ports: &[u16], tags: &[&str], faults: impl FnOnce(&dyn Fn())) {
 #[test]
 fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
     let (mut group, mut rng) = (Group::start(3, &[]), Rng::from_env());
-    let ports: Vec<_> = group.workers.iter().map(|worker| worker.port).collect();
+    let ports: Vec<_> = group.servers.iter().map(|worker| worker.port).collect();
     let watcher = Watcher::start(&ports, "prefix=a", 7);
     watcher.wait_until_synced();
     under_load(&ports, &["a"], |wait_for_a_round| {
@@ -80,24 +80,24 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
             // Aim for the moment between two parts.
             let is_proposing = |status: serde_json::Value| status["last_index"] != status["applied"];
             wait_until("an entry is proposed", || {
-                is_proposing(worker_status(&group.workers[leader])).then_some(())
+                is_proposing(worker_status(&group.servers[leader])).then_some(())
             });
             sleep_ms(rng.below(10));
             let victims = if turn % 2 == 0 { leader..leader + 1 } else { 0..3 };
-            group.workers[victims.clone()].iter_mut().for_each(|worker| worker.kill());
-            group.workers[victims].iter_mut().for_each(|worker| worker.restart());
+            group.servers[victims.clone()].iter_mut().for_each(|worker| worker.kill());
+            group.servers[victims].iter_mut().for_each(|worker| worker.restart());
         }
         wait_for_a_round();
-        group.env.run_at(&group.master, &["backup", "backup.tar"]).assert_exit(0);
+        group.run(&["backup", "backup.tar"]).assert_exit(0);
     });
     let rounds = wait_until("the group serves reads", || read_round(ports[0], "a")) as usize;
     let counts = || watcher.inspect(|seen| ["afirst", "amiddle", "alast"].map(|key| seen.changes[key].len()));
     wait_until("the watcher has seen each round once", || (counts() == [rounds; 3]).then_some(()));
-    group.env.run_at(&group.master, &["verify"]).assert_exit(0);
+    group.run(&["verify"]).assert_exit(0);
 
     let restored = Cluster::start();
     restored.run(&["restore", group.env.path("cwd/backup.tar").to_str().unwrap()]).assert_exit(0);
-    assert!(read_round(restored.worker.port, "a") > Some(0));
+    assert!(read_round(restored.server.port, "a") > Some(0));
 }
 
 #[test]
@@ -122,16 +122,16 @@ fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
         wait_until("the collections are deleted", || eval(port, "EVAL", delete, tag));
     }
     wait_until("their rows are deleted", || {
-        cluster.workers.iter().all(|worker| worker_status(worker)["unreferenced_bytes"] == 0).then_some(())
+        cluster.servers.iter().all(|worker| worker_status(worker)["unreferenced_bytes"] == 0).then_some(())
     });
-    cluster.env.run_at(&cluster.masters[0], &["verify"]).assert_exit(0);
+    cluster.env.run_at(&cluster.servers[0], &["verify"]).assert_exit(0);
 }
 
 #[test]
 fn endless_script_is_stopped_at_the_limit_of_its_token() {
-    let cluster = TenantCluster::start_with(3, |_, spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "6s"));
+    let cluster = TenantCluster::start_with(3, |spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "6s"));
     let connect = |secret| {
-        let mut redis = Redis::connect(cluster.workers[1].port).unwrap();
+        let mut redis = Redis::connect(cluster.servers[1].port).unwrap();
         assert_eq!(redis.call(&["AUTH", secret]), Value::ok());
         redis
     };
@@ -164,7 +164,7 @@ fn endless_script_is_stopped_at_the_limit_of_its_token() {
 fn writes_that_wait_for_a_long_transaction_keep_their_turn_and_can_be_abandoned() {
     let cluster = Cluster::start_with(&["--max-transaction-time", "6s"]);
     let send = |command: &[&str]| {
-        let mut redis = Redis::connect(cluster.worker.port).unwrap();
+        let mut redis = Redis::connect(cluster.server.port).unwrap();
         redis.send(&encode_command(command)).unwrap();
         redis
     };

@@ -44,7 +44,7 @@ fn assert_closed(scenario: &str, mut connection: Redis) -> String {
 #[test]
 fn malformed_input_is_rejected_without_affecting_other_clients() {
     let cluster = Cluster::start();
-    for (name, node) in [("worker", &cluster.worker), ("master", &cluster.master)] {
+    for (name, node) in [("server", &cluster.server), ("gateway", cluster.gateway())] {
         println!("testing the {name}");
         check_invalid_lengths(node);
         check_unterminated_lines(node);
@@ -159,7 +159,7 @@ fn check_unread_pipeline(node: &Node) {
 #[test]
 fn incomplete_commands_time_out_and_use_bounded_memory() {
     let cluster = Cluster::start();
-    let node = &cluster.worker;
+    let node = &cluster.server;
     let mut stalled = Vec::new();
     for partial_command in ["*3\r\n$3\r\nSET\r\n$1\r\nA\r\n$1000000000\r\n", "*1000000\r\n$3\r\nDEL\r\n"] {
         for _ in 0..100 {

@@ -34,7 +34,7 @@ fn messages_reach_every_node_in_order_and_only_after_the_commit() {
     let group = Group::start(3, &[]);
     let nodes: Vec<&Node> = group.nodes().into_iter().map(|(_, node)| node).collect();
     let mut subscribers: Vec<Redis> = nodes.iter().map(|node| subscribe(node, "SUBSCRIBE news")).collect();
-    subscribers.push(subscribe(&group.master, "PSUBSCRIBE n*s"));
+    subscribers.push(subscribe(group.gateway(), "PSUBSCRIBE n*s"));
     for node in nodes {
         let mut publisher = connect(node);
         let commands: Vec<String> = (0..300).map(|number| format!("PUBLISH news {number}")).collect();
@@ -79,17 +79,17 @@ fn expensive_patterns_are_not_matched_on_network_threads() {
         .flat_map(|number| {
             [format!("SUBSCRIBE {}", channel(100 + number)), format!("PSUBSCRIBE {}", pattern(number))]
         })
-        .map(|command| subscribe(&cluster.worker, &command))
+        .map(|command| subscribe(&cluster.server, &command))
         .collect();
-    let mut subscriber = subscribe(&cluster.worker, "PSUBSCRIBE *");
+    let mut subscriber = subscribe(&cluster.server, "PSUBSCRIBE *");
     let publish: Vec<String> =
         (0..20).map(|number| format!("PUBLISH {} {number}", channel(number))).collect();
     let list = vec![format!("PUBSUB CHANNELS {}", pattern(0)); 20];
-    for node in [&cluster.worker, &cluster.master] {
+    for node in [&cluster.server, cluster.gateway()] {
         for commands in [&publish, &list] {
-            let before = cpu_ticks(&cluster.worker);
+            let before = cpu_ticks(&cluster.server);
             connect(node).pipeline(commands);
-            let after = cpu_ticks(&cluster.worker);
+            let after = cpu_ticks(&cluster.server);
             assert!(2 * (after.0 - before.0) <= after.1 - before.1, "{before:?} {after:?}");
         }
         (0..20).for_each(|number| assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string())));
@@ -101,9 +101,9 @@ fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
     let mut group = Group::start(3, &[]);
     for signal in [Signal::KILL, Signal::STOP] {
         let leader = group.wait_stable();
-        let mut subscriber = subscribe(&group.workers[(leader + 1) % 3], "SUBSCRIBE news");
-        let mut publisher = connect(&group.master);
-        group.workers[leader].signal(signal);
+        let mut subscriber = subscribe(&group.servers[(leader + 1) % 3], "SUBSCRIBE news");
+        let mut publisher = connect(group.gateway());
+        group.servers[leader].signal(signal);
         let mut timeouts = 0;
         for number in 0..200 {
             let started = Instant::now();
@@ -113,8 +113,8 @@ fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
             assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string()));
         }
 
-        group.workers[leader].kill_and_restart();
-        let mut returned = subscribe(&group.workers[leader], "SUBSCRIBE other");
+        group.servers[leader].kill_and_restart();
+        let mut returned = subscribe(&group.servers[leader], "SUBSCRIBE other");
         publisher.query("PUBLISH other first").unwrap();
         assert_eq!(next_payload(&mut returned), bulk("first"));
         wait_until("the node is counted again", || {
@@ -126,8 +126,8 @@ fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
 #[test]
 fn slow_subscriber_is_disconnected() {
     let cluster = Cluster::start();
-    let [mut slow, mut fast] = [(); 2].map(|()| subscribe(&cluster.worker, "SUBSCRIBE news"));
-    let (mut publisher, payload) = (connect(&cluster.master), "x".repeat(1 << 20));
+    let [mut slow, mut fast] = [(); 2].map(|()| subscribe(&cluster.server, "SUBSCRIBE news"));
+    let (mut publisher, payload) = (connect(cluster.gateway()), "x".repeat(1 << 20));
     for _ in 0..64 {
         publisher.call(&["PUBLISH", "news", &payload]);
         assert!(next_payload(&mut fast) == bulk(&payload));
@@ -141,7 +141,7 @@ fn slow_subscriber_is_disconnected() {
 fn tokens_apply_to_channels_and_patterns() {
     let cluster = TenantCluster::start(1);
     let [mut reader, mut writer, mut bystander] = [PREFIX_READER, PREFIX_WRITER, BYSTANDER].map(|token| {
-        let mut client = connect(&cluster.master);
+        let mut client = connect(cluster.gateway());
         assert_eq!(client.call(&["AUTH", token.secret]), Value::ok());
         client
     });

@@ -57,11 +57,11 @@ fn wait_for_exit(pid: i32) {
 #[test]
 fn scripts_are_routed_by_their_keys_or_their_database() {
     let cluster = Cluster::start();
-    let second = cluster.env.worker(&cluster.master);
+    let second = cluster.add_group();
     cluster.run(&["rebalance"]).assert_exit(0);
     let spread =
         "for i = 1, 100 do pcall(redis.call, 'incr', 'spread' .. i) end return #redis.call('keys', '*')";
-    for node in [&cluster.master, &cluster.worker, &second] {
+    for node in [cluster.gateway(), &cluster.server, &second] {
         wait_until("the node knows both groups", || (slot_counts(node.port).0.len() == 2).then_some(()));
         let mut redis = connect(node);
         for tag in 0..20 {
@@ -83,7 +83,7 @@ fn scripts_are_routed_by_their_keys_or_their_database() {
 #[test]
 fn malicious_scripts_write_nothing_and_leave_the_group_available() {
     let cluster = Cluster::start();
-    let mut redis = connect(&cluster.master);
+    let mut redis = connect(cluster.gateway());
     let comparisons = format!("local a = ('0'):rep(2e7) local b, x = a .. 1 {}", "x = a < b ".repeat(9000));
     for attack in [
         "while true do pcall(function() while true do end end) end",
@@ -112,7 +112,7 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
 #[test]
 fn a_script_that_breaks_the_compiler_fails_alone() {
     let cluster = Cluster::start();
-    for node in [&cluster.master, &cluster.worker] {
+    for node in [cluster.gateway(), &cluster.server] {
         let mut redis = connect(node);
         for source in [RECURSIVE_TYPE, &expanding_script()] {
             redis.call(&["SCRIPT", "LOAD", source]).assert_error("too complex");
@@ -134,10 +134,9 @@ fn a_script_that_breaks_the_compiler_fails_alone() {
 #[test]
 fn hostile_scripts_need_at_most_half_of_the_native_stack() {
     let env = TestEnv::new();
-    let master = env.master();
-    let spec = env.node_spec("worker", free_port(), &["--master", &master.address()]);
-    let worker = spec.env("RUST_MIN_STACK", "1048576").spawn();
-    let mut redis = connect(&worker);
+    let spec = env.node_spec("server", free_port(), &[]);
+    let server = spec.env("RUST_MIN_STACK", "1048576").spawn();
+    let mut redis = connect(&server);
     for source in include_str!("../../hostile-scripts.txt").lines() {
         for command in ["EVAL", "EVAL_RO"] {
             let reply = format!("{:?}", redis.call(&[command, source, "0"]));
@@ -154,19 +153,19 @@ fn hostile_scripts_need_at_most_half_of_the_native_stack() {
 #[test]
 fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
     let (env, dir) = (TestEnv::new(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
-    let (master, program) = (env.master(), dir.path().join("catstore"));
-    let mut spec = env.node_spec("worker", free_port(), &["--master", &master.address()]).env("SECRET", "1");
+    let program = dir.path().join("catstore");
+    let mut spec = env.node_spec("server", free_port(), &[]).env("SECRET", "1");
     fs::hard_link(&spec.program, &program).unwrap();
     spec.program = program.display().to_string();
-    let mut worker = spec.spawn();
+    let mut server = spec.spawn();
     fs::remove_file(program).unwrap();
 
     // Returns the one child that compiles a pipeline of new scripts.
     let compile = |numbers: std::ops::Range<i64>| {
         let commands: Vec<String> =
             numbers.clone().map(|number| format!("EVAL return({number}) 0")).collect();
-        assert_eq!(connect(&worker).pipeline(&commands), numbers.map(Value::Integer).collect::<Vec<_>>());
-        children_of(&worker)
+        assert_eq!(connect(&server).pipeline(&commands), numbers.map(Value::Integer).collect::<Vec<_>>());
+        children_of(&server)
     };
     let [first] = compile(0..1)[..] else { panic!("the worker must have one child") };
     // The standard streams, and a copy of standard output.
@@ -178,15 +177,15 @@ fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
     wait_for_exit(first);
     let replacements = compile(2..500);
     assert!((1..=4).contains(&replacements.len()) && !replacements.contains(&first));
-    worker.kill();
+    server.kill();
     replacements.into_iter().for_each(wait_for_exit);
 }
 
 #[test]
 fn looping_scripts_cause_no_election_and_no_errors_for_others() {
-    let cluster = TenantCluster::start_with(3, |_, spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "1s"));
+    let cluster = TenantCluster::start_with(3, |spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "1s"));
     let log_in = |token: Token| {
-        let mut redis = connect(&cluster.master);
+        let mut redis = connect(cluster.gateway());
         assert_eq!(redis.call(&["AUTH", token.secret]), Value::ok());
         redis
     };
@@ -247,7 +246,7 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
 #[test]
 fn the_cache_evicts_the_least_recently_used_script() {
     let cluster = Cluster::start();
-    let mut redis = connect(&cluster.master);
+    let mut redis = connect(cluster.gateway());
     let mut load = |script: &str| match redis.call(&["SCRIPT", "LOAD", script]) {
         Value::Bulk(digest) => String::from_utf8(digest).unwrap(),
         reply => panic!("{reply:?}"),
@@ -269,7 +268,7 @@ fn the_cache_evicts_the_least_recently_used_script() {
 #[test]
 fn a_script_is_part_of_its_transaction() {
     let cluster = Cluster::start();
-    let mut redis = connect(&cluster.worker);
+    let mut redis = connect(&cluster.server);
     let replies = redis.transaction(&["SET k 1", "EVAL return(redis.call('incr','k')) 0", "GET k"]);
     assert_eq!(replies, Value::Array(vec![Value::ok(), Value::Integer(2), bulk("2")]));
     redis.transaction(&["SET k 3", "EVAL while(1)do\tend 0"]).assert_error("EXECABORT");
@@ -279,8 +278,8 @@ fn a_script_is_part_of_its_transaction() {
 #[test]
 fn scripts_can_be_disabled() {
     let cluster = Cluster::start_with(&["--no-scripts"]);
-    for node in [&cluster.master, &cluster.worker] {
+    for node in [cluster.gateway(), &cluster.server] {
         connect(node).call(&["EVAL", "return 1", "0"]).assert_error("--no-scripts");
     }
-    connect(&cluster.worker).call(&["SCRIPT", "LOAD", "return 1"]).assert_error("--no-scripts");
+    connect(&cluster.server).call(&["SCRIPT", "LOAD", "return 1"]).assert_error("--no-scripts");
 }

@@ -6,7 +6,7 @@ use catstore_harness::{Cluster, wait_until};
 #[test]
 fn statistics_count_what_was_sent() {
     let cluster = Cluster::start();
-    for node in [&cluster.worker, &cluster.master] {
+    for node in [&cluster.server, cluster.gateway()] {
         let mut redis = Redis::connect(node.port).unwrap();
         redis.pipeline(&["GET a", "CONFIG RESETSTAT"]);
         redis.pipeline(&["SET a 1", "GET a", "GET b", "GET", "MGET a b c", "LPUSH a x"]);
@@ -29,7 +29,7 @@ fn statistics_count_what_was_sent() {
 #[test]
 fn a_killed_waiter_takes_no_element() {
     let cluster = Cluster::start();
-    for node in [&cluster.worker, &cluster.master].repeat(20) {
+    for node in [&cluster.server, cluster.gateway()].repeat(20) {
         let [mut waiter, mut admin] = [(); 2].map(|()| Redis::connect(node.port).unwrap());
         let id = waiter.query("CLIENT ID").unwrap().text();
         waiter.send(b"BLPOP jobs 0\r\n").unwrap();
@@ -49,10 +49,10 @@ fn a_killed_waiter_takes_no_element() {
 #[test]
 fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     let cluster = Cluster::start_with(&["--max-transaction-time", "1s"]);
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     assert_eq!(redis.query("CONFIG SET slowlog-log-slower-than -1").unwrap(), Value::ok());
     redis.call(&["EVAL", "while true do end", "1", "spin"]);
-    cluster.worker.get(&format!("/kv/{}", "k".repeat(5000)));
+    cluster.server.get(&format!("/kv/{}", "k".repeat(5000)));
     let log = cluster.run(&["slowlog", "--json"]).assert_exit(0).json();
     let [script, get] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
     assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
@@ -74,7 +74,7 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     }
 
     redis.query("SLOWLOG RESET").unwrap();
-    let mut endless = Redis::connect(cluster.worker.port).unwrap();
+    let mut endless = Redis::connect(cluster.server.port).unwrap();
     endless.query("PING").and_then(|_| endless.send("x".repeat(70_000).as_bytes())).unwrap();
     wait_until("the endless line is logged", || {
         (redis.query("SLOWLOG LEN").unwrap() == Value::Integer(1)).then_some(())
@@ -84,14 +84,14 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
 #[test]
 fn the_slow_log_has_the_keys_of_request_bodies() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     redis.pipeline(&["CONFIG SET slowlog-log-slower-than 0"]);
     let batch = br#"{"ops":[{"op":"put","key":"session","value":"x"}]}"#;
-    let mut session = catstore_harness::Session::new(cluster.worker.port);
+    let mut session = catstore_harness::Session::new(cluster.server.port);
     session.request("POST", "/batch?db=1", &[], Some(batch)).assert_status(200);
     cluster.run(&["backup", "keys.tar"]).assert_exit(0);
     cluster.run(&["restore", "keys.tar", "--db", "1"]).assert_exit(0);
-    let log = cluster.worker.get("/slowlog").json();
+    let log = cluster.server.get("/slowlog").json();
     let has_key = |entry: &&serde_json::Value| entry["key"] == "session" && entry["db"] == 1;
     assert_eq!(log["requests"].as_array().unwrap().iter().filter(has_key).count(), 2, "{log}");
 }
@@ -99,7 +99,7 @@ fn the_slow_log_has_the_keys_of_request_bodies() {
 #[test]
 fn an_aborted_transaction_kills_nobody() {
     let cluster = Cluster::start();
-    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
+    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
     redis.query("WATCH a").and_then(|_| other.query("SET a 1")).unwrap();
     assert_eq!(redis.transaction(&["CLIENT KILL TYPE normal"]), Value::Nil);
     other.query("PING").unwrap();

@@ -13,7 +13,7 @@ fn bulk(text: &str) -> Value {
 fn multi_key_reads_never_see_part_of_a_write() {
     let cluster = Cluster::start();
     let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
-    let (port, stop) = (cluster.worker.port, AtomicBool::new(false));
+    let (port, stop) = (cluster.server.port, AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut writer = Redis::connect(port).unwrap();
@@ -48,7 +48,7 @@ fn multi_key_reads_never_see_part_of_a_write() {
 #[test]
 fn aborted_transaction_has_no_effect() {
     let cluster = Cluster::start();
-    let [mut client, mut other] = [(); 2].map(|()| Redis::connect(cluster.worker.port).unwrap());
+    let [mut client, mut other] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
     client.query("SET keep 1").unwrap();
     for queued in ["FLUSHDB", "FLUSHALL", "SELECT 1", "UNWATCH", "DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY"] {
         for commands in [&[queued][..], &[queued, "SET keep 2"], &["SET keep 2", queued]] {
@@ -70,7 +70,7 @@ fn aborted_transaction_has_no_effect() {
 fn chunked_value_is_read_in_order_in_a_transaction_or_pipeline() {
     let cluster = Cluster::start();
     let value = "v".repeat(3 << 20);
-    for node in [&cluster.worker, &cluster.master] {
+    for node in [&cluster.server, cluster.gateway()] {
         let mut client = Redis::connect(node.port).unwrap();
         client.call(&["SET", "big", &value]);
         assert!(
@@ -87,8 +87,8 @@ fn chunked_value_is_read_in_order_in_a_transaction_or_pipeline() {
 #[test]
 fn partial_write_is_reported_as_an_unknown_outcome() {
     let env = TestEnv::new();
-    let master = env.master();
-    let (first, mut second) = (env.worker(&master), env.worker(&master));
+    let first = env.server(&[]);
+    let mut second = env.join_new_group(&first, &[]);
     wait_until("both groups own slots", || {
         (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
@@ -109,9 +109,9 @@ fn partial_write_is_reported_as_an_unknown_outcome() {
 #[test]
 fn metrics_count_failed_commands() {
     let cluster = Cluster::start();
-    let mut client = Redis::connect(cluster.worker.port).unwrap();
+    let mut client = Redis::connect(cluster.server.port).unwrap();
     client.pipeline(&["SET a text", "INCR a", "NOSUCH", "GET a", "GET"]);
-    let metrics = cluster.worker.get("/metrics").text();
+    let metrics = cluster.server.get("/metrics").text();
     let count = |status| {
         counter(&metrics, &format!("catstore_requests_total{{route=\"redis\",status=\"{status}\"}}"))
     };
@@ -119,15 +119,13 @@ fn metrics_count_failed_commands() {
 }
 
 /// Starts two groups that share the slots evenly. The key `b` belongs to the first, and `a` to the second.
-fn start_two_groups(env: &TestEnv, master_arguments: &[&str]) -> [Node; 3] {
-    let master = env.start("master", master_arguments);
-    let (first, second) = (env.worker(&master), env.worker(&master));
-    for node in [&master, &first] {
-        wait_until("both groups own slots", || {
-            (slot_counts(node.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
-        });
-    }
-    [master, first, second]
+fn start_two_groups(env: &TestEnv, arguments: &[&str]) -> [Node; 2] {
+    let first = env.server(arguments);
+    let second = env.join_new_group(&first, &[]);
+    wait_until("both groups own slots", || {
+        (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    [first, second]
 }
 
 #[test]
@@ -152,7 +150,7 @@ fn multi_across_groups_is_rejected_except_within_databases_1_to_15() {
 #[test]
 fn multi_across_groups_can_be_split_per_group() {
     let env = TestEnv::new();
-    let [_master, first, mut second] = start_two_groups(&env, &["--cross-group-multi", "split"]);
+    let [first, mut second] = start_two_groups(&env, &["--cross-group-multi", "split"]);
     let mut client = Redis::connect(first.port).unwrap();
     let replies = client.transaction(&["SET a 1", "SET b 2", "MGET a b"]);
     assert_eq!(
@@ -168,7 +166,7 @@ fn multi_across_groups_can_be_split_per_group() {
 #[test]
 fn aborted_transaction_does_not_flush_the_database() {
     let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     redis.query("SET k v").unwrap();
     redis.query(&format!("CLIENT SETNAME {}", "n".repeat(1000))).unwrap();
     let commands = [vec!["FLUSHALL"], vec!["CLIENT GETNAME"; 18_000]].concat();

@@ -34,16 +34,16 @@ fn can_miss(dir: &Path) -> bool {
 #[test]
 fn reads_and_writes_are_correct_while_the_page_cache_is_evicted() {
     let mut cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let load: Vec<_> = (0..KEYS).map(|key| format!("SET {key:04} {}", value(key, 0))).collect();
     load.chunks(100).for_each(|chunk| assert!(redis.pipeline(chunk).iter().all(|ok| *ok == Value::ok())));
 
-    for (round, port) in [cluster.worker.port, cluster.master.port].into_iter().enumerate() {
+    for (round, port) in [cluster.server.port, cluster.gateway().port].into_iter().enumerate() {
         // A restart empties the row cache.
-        cluster.worker.stop();
-        cluster.worker.restart();
-        cluster.worker.assert_value("0000", value(0, round));
-        let data = &cluster.worker.data;
+        cluster.server.stop();
+        cluster.server.restart();
+        cluster.server.assert_value("0000", value(0, round));
+        let data = &cluster.server.worker_dir();
         let client = |number: usize| {
             let mut redis = Redis::connect(port).unwrap();
             let old = |key: usize| Value::Bulk(value(key, round).into_bytes());
@@ -65,9 +65,9 @@ fn reads_and_writes_are_correct_while_the_page_cache_is_evicted() {
                 scope.spawn(move || client(number));
             }
         });
-        let metrics = cluster.worker.get("/metrics").text();
+        let metrics = cluster.server.get("/metrics").text();
         let waits = metrics.lines().find_map(|line| line.strip_prefix("catstore_disk_waits_total "));
         assert!(waits.unwrap() != "0" || !can_miss(data), "no request waited for the disk in advance");
-        assert!(!cluster.worker.log().contains("ERROR"), "{}", cluster.worker.log());
+        assert!(!cluster.server.log().contains("ERROR"), "{}", cluster.server.log());
     }
 }

@@ -16,8 +16,8 @@ fn killed_worker_keeps_every_acknowledged_write() {
     let mut rng = Rng::from_env();
     let mut writers: Vec<Writer> = (0..16)
         .map(|number| {
-            // Some writers go through the master, which forwards their requests.
-            let port = if number % 4 == 3 { cluster.master.port } else { cluster.worker.port };
+            // Some writers go through the gateway, which forwards their requests.
+            let port = if number % 4 == 3 { cluster.gateway().port } else { cluster.server.port };
             let max_value_size = if number % 5 == 0 { 100_000 } else { 4_000 };
             Writer::new(&format!("writer {number}"), port, rng.next_u64(), max_value_size)
         })
@@ -29,29 +29,29 @@ fn killed_worker_keeps_every_acknowledged_write() {
         let target = 20 + rng.below(200);
         wait_until("enough writes are acknowledged", || (load.acked() >= target).then_some(()));
         sleep_ms(rng.below(20));
-        cluster.worker.kill();
+        cluster.server.kill();
         load.request_stop();
         if round % 2 == 1 {
-            simulate_power_loss(&cluster.worker.data, &mut rng);
+            simulate_power_loss(&cluster.server.worker_dir(), &mut rng);
         }
         if round % 5 == 4 {
-            kill_during_startup(&cluster.worker.spec, rng.below(300));
+            kill_during_startup(&cluster.server.spec, rng.below(300));
         }
-        cluster.worker.restart();
+        cluster.server.restart();
         writers = load.finish();
-        writers.iter_mut().for_each(|writer| writer.check(&cluster.worker));
-        let version = cluster.worker.put("probe", round.to_string()).version();
+        writers.iter_mut().for_each(|writer| writer.check(&cluster.server));
+        let version = cluster.server.put("probe", round.to_string()).version();
         assert!(
             version > last_version,
             "the version counter decreased from {last_version} to {version} in round {round}"
         );
         last_version = version;
     }
-    // Check once more after a clean shutdown, this time through the master.
-    cluster.worker.stop();
-    simulate_power_loss(&cluster.worker.data, &mut rng);
-    cluster.worker.restart();
-    writers.iter_mut().for_each(|writer| writer.check(&cluster.master));
+    // Check once more after a clean shutdown, this time through the gateway.
+    cluster.server.stop();
+    simulate_power_loss(&cluster.server.worker_dir(), &mut rng);
+    cluster.server.restart();
+    writers.iter_mut().for_each(|writer| writer.check(cluster.gateway()));
 }
 
 /// Starts a node and kills it after `delay_ms`.

@@ -3,7 +3,7 @@
 
 use catstore_harness::node_process::kv;
 use catstore_harness::{
-    Cluster, NodeSpec, Rng, Session, WAIT_TIMEOUT, copy_dir, free_port, list_files, listed_keys,
+    NodeSpec, Rng, Session, SplitCluster, WAIT_TIMEOUT, copy_dir, free_port, list_files, listed_keys,
 };
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +12,7 @@ use std::path::Path;
 const TRIALS: u64 = 32;
 
 /// Writes values to both the tables and the log, stops the worker, and returns the expected contents.
-fn populate_and_stop(cluster: &mut Cluster) -> BTreeMap<String, Vec<u8>> {
+fn populate_and_stop(cluster: &mut SplitCluster) -> BTreeMap<String, Vec<u8>> {
     let (mut expected, mut rng) = (BTreeMap::new(), Rng::new(7));
     for round in 0..3 {
         for number in 0..40 {
@@ -103,7 +103,7 @@ fn check_corrupt_node(
 
 #[test]
 fn corruption_never_yields_a_wrong_value() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     let expected = populate_and_stop(&mut cluster);
     // Stop the master, which would reject every copy after the first as stale.
     cluster.master.stop();

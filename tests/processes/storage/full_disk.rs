@@ -9,10 +9,10 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Returns the spec of a worker that keeps `reserve` of its disk free.
-fn worker_spec(env: &TestEnv, master: &Node, reserve: &str) -> NodeSpec {
-    let args = ["--master", &master.port.to_string(), "--reserve", reserve];
-    env.node_spec("worker", catstore_harness::free_port(), &args)
+/// Returns the spec of a server that keeps `reserve` of its disk free.
+fn server_spec(env: &TestEnv, reserve: &str) -> NodeSpec {
+    let args = ["--reserve", reserve];
+    env.node_spec("server", catstore_harness::free_port(), &args)
 }
 
 /// Grows a ballast file in steps until small writes are rejected, and returns the error body. Each step lasts
@@ -39,49 +39,49 @@ fn fill_until_rejected(ballast: &Path, worker: &Node) -> String {
 fn full_disk_rejects_writes_and_keeps_existing_data() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=120m") else { return };
-    let master = env.master();
-    let spec = worker_spec(&env, &master, "64MiB");
-    let mut worker = spec.data(&disk.path.join("worker")).spawn();
+    let spec = server_spec(&env, "64MiB");
+    let mut server = spec.data(&disk.path.join("server")).spawn();
+    let follower = env.join(&server, &[]);
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 100_000];
     for number in 0..50 {
-        worker.put(format!("early {number}"), value(number));
+        server.put(format!("early {number}"), value(number));
     }
-    let assert_early_values = |worker: &Node| {
-        let mut session = Session::new(worker.port);
+    let assert_early_values = |server: &Node| {
+        let mut session = Session::new(server.port);
         for number in 0..50 {
             let reply = session.request("GET", &kv(format!("early {number}")), &[], None).assert_status(200);
             assert!(reply.body == value(number), "early {number} has the wrong value");
         }
     };
 
-    worker.put("probe", "a small value");
+    server.put("probe", "a small value");
     let ballast = disk.path.join("ballast");
-    let error = fill_until_rejected(&ballast, &worker);
+    let error = fill_until_rejected(&ballast, &server);
     println!("rejected with: {error}");
-    assert_early_values(&worker);
-    master.request("PUT", &kv("A"), &[], Some(b"x")).assert_problem(507, "disk_full");
-    worker.get("/put/A/x").assert_problem(507, "disk_full");
-    let rejected = env.run_at(&master, &["put", "A", "x"]);
+    assert_early_values(&server);
+    follower.request("PUT", &kv("A"), &[], Some(b"x")).assert_problem(507, "disk_full");
+    server.get("/put/A/x").assert_problem(507, "disk_full");
+    let rejected = env.run_at(&server, &["put", "A", "x"]);
     assert!(matches!(rejected.code, 1 | 4), "exit {}: {}", rejected.code, rejected.stderr);
     assert!(rejected.stderr.contains("disk"), "{}", rejected.stderr);
-    assert_eq!(worker.value("A"), None);
+    assert_eq!(server.value("A"), None);
     // Deletes must still work, because they free space.
-    worker.request("DELETE", &kv("probe"), &[], None).assert_status(204);
-    assert_eq!(worker.value("probe"), None);
+    server.request("DELETE", &kv("probe"), &[], None).assert_status(204);
+    assert_eq!(server.value("probe"), None);
     // A restart on the full disk loses nothing.
-    worker.stop();
-    worker.restart();
-    assert_early_values(&worker);
+    server.stop();
+    server.restart();
+    assert_early_values(&server);
 
     std::fs::remove_file(&ballast).unwrap();
     wait_up_to(Duration::from_secs(15), "writes succeed again", || {
-        let reply = worker.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
+        let reply = server.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
         (reply.status == 201).then_some(())
     });
-    assert_early_values(&worker);
+    assert_early_values(&server);
 
     // Fill the disk by writing values. Acknowledged values must be present and the rejected one absent.
-    let mut session = Session::new(worker.port);
+    let mut session = Session::new(server.port);
     // Values must be distinct, because identical chunks are deduplicated.
     let large = |number: usize| {
         let mut value = vec![b'A' + (number % 26) as u8; 1 << 20];
@@ -99,23 +99,23 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
         assert!(stored < 150, "stored 150 MiB on a 120 MiB disk");
     }
     println!("stored {stored} values of 1 MiB");
-    let check = |worker: &Node| {
-        let mut session = Session::new(worker.port);
+    let check = |server: &Node| {
+        let mut session = Session::new(server.port);
         for number in 0..stored {
             let reply = session.request("GET", &kv(format!("late {number}")), &[], None).assert_status(200);
             assert!(reply.body == large(number), "late {number} has the wrong value");
         }
         session.request("GET", &kv(format!("late {stored}")), &[], None).assert_status(404);
-        assert_early_values(worker);
+        assert_early_values(server);
     };
-    check(&worker);
-    worker.kill();
-    worker.restart();
-    check(&worker);
+    check(&server);
+    server.kill();
+    server.restart();
+    check(&server);
     // `clear` works on a full disk and releases the space.
-    worker.get("/clear/0").assert_status(200);
+    server.get("/clear/0").assert_status(200);
     wait_up_to(Duration::from_secs(30), "clear has freed space", || {
-        let reply = worker.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
+        let reply = server.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
         matches!(reply.status, 200 | 201).then_some(())
     });
 }
@@ -126,16 +126,15 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
 fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=480m") else { return };
-    let master = env.master();
-    let spec = worker_spec(&env, &master, "256MiB");
-    let mut worker = spec.data(&disk.path.join("worker")).spawn();
+    let spec = server_spec(&env, "256MiB");
+    let mut server = spec.data(&disk.path.join("server")).spawn();
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 60_000];
     // Almost fill a memtable.
     for number in 0..272 {
-        worker.put(format!("key {number}"), value(number));
+        server.put(format!("key {number}"), value(number));
     }
     let sets: Vec<String> = (0..2000).map(|number| format!("SET small{number} x")).collect();
-    catstore_harness::redis_client::Redis::connect(worker.port).unwrap().pipeline(&sets);
+    catstore_harness::redis_client::Redis::connect(server.port).unwrap().pipeline(&sets);
     let mut deleted = 0;
     let path = disk.path.join("ballast");
     let mut ballast = File::create(&path).expect("create the ballast file");
@@ -146,7 +145,7 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(3) {
             deleted += 1;
-            let reply = worker.request("DELETE", &kv(format!("small{deleted}")), &[], None);
+            let reply = server.request("DELETE", &kv(format!("small{deleted}")), &[], None);
             if reply.status == 507 {
                 return true;
             }
@@ -157,11 +156,11 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
     });
     println!("deletes are rejected with {rejected:?} MiB free");
     assert!(rejected.is_some(), "deletes are still accepted with only 12 MiB free");
-    worker.kill();
-    worker.restart();
+    server.kill();
+    server.restart();
     for number in 0..272 {
         assert!(
-            worker.value(format!("key {number}")).is_some_and(|actual| actual == value(number)),
+            server.value(format!("key {number}")).is_some_and(|actual| actual == value(number)),
             "key {number}"
         );
     }
@@ -172,16 +171,17 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
 fn inode_exhaustion_is_reported_as_disk_full() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=1g,nr_inodes=500") else { return };
-    let master = env.master();
-    let mut worker = worker_spec(&env, &master, "64MiB").data(&disk.path.join("worker")).spawn();
+    let mut server = server_spec(&env, "64MiB").data(&disk.path.join("server")).spawn();
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 60_000];
-    worker.put("0", value(0));
-    worker.put("gone", "x");
+    server.put("0", value(0));
+    server.put("gone", "x");
+    // Each half releases spare inodes. With those of both, writes would continue for gigabytes.
+    std::fs::remove_dir_all(server.data.join("master/spare")).unwrap();
     let filler_dir = disk.path.join("others");
     std::fs::create_dir(&filler_dir).expect("create the filler directory");
     let files = (0..).take_while(|number| File::create(filler_dir.join(number.to_string())).is_ok()).count();
     assert!(files < 500);
-    let mut session = Session::new(worker.port);
+    let mut session = Session::new(server.port);
     let stored = (1..3000)
         .find(|number| {
             let reply = session.request("PUT", &kv(number.to_string()), &[], Some(&value(*number)));
@@ -195,22 +195,22 @@ fn inode_exhaustion_is_reported_as_disk_full() {
         .expect("a put is eventually rejected");
     println!("{files} filler files, {stored} values");
     for shutdown in ["stopped", "killed"] {
-        let assert_values = |worker: &Node| {
-            (0..stored).for_each(|number| assert!(worker.value(number.to_string()) == Some(value(number))))
+        let assert_values = |server: &Node| {
+            (0..stored).for_each(|number| assert!(server.value(number.to_string()) == Some(value(number))))
         };
-        assert_values(&worker);
-        worker.request("DELETE", &kv("gone"), &[], None);
-        assert_eq!(worker.value("gone"), None);
+        assert_values(&server);
+        server.request("DELETE", &kv("gone"), &[], None);
+        assert_eq!(server.value("gone"), None);
         if shutdown == "stopped" {
-            worker.stop()
+            server.stop()
         } else {
-            worker.kill()
+            server.kill()
         }
-        worker.restart();
-        assert_values(&worker);
+        server.restart();
+        assert_values(&server);
     }
     std::fs::remove_dir_all(&filler_dir).expect("remove the filler files");
     wait_up_to(Duration::from_secs(15), "writes succeed again", || {
-        (worker.request("PUT", &kv("late"), &[], Some(b"x")).status < 300).then_some(())
+        (server.request("PUT", &kv("late"), &[], Some(b"x")).status < 300).then_some(())
     });
 }

@@ -5,7 +5,7 @@
 use catstore_harness::node_process::kv;
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Node, free_port, wait_up_to};
+use catstore_harness::{Fleet, Links, Node, free_port, wait_up_to};
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Starts a three-member group with worker 1 on a small tmpfs. Returns `None` if this user cannot mount one.
 fn fleet_with_small_disk() -> Option<(Fleet, Tmpfs)> {
-    let mut fleet = Fleet::new(1, 1);
+    let mut fleet = Fleet::split(1, 1, Links::Direct);
     let disk = Tmpfs::mount(fleet.env.path("disk"), "size=200m")?;
     let master = fleet.master_list();
     let spec = fleet.env.node_spec(
@@ -21,7 +21,7 @@ fn fleet_with_small_disk() -> Option<(Fleet, Tmpfs)> {
         free_port(),
         &["--master", &master, "--clone", "0", "--reserve", "64MiB"],
     );
-    fleet.workers.push(spec.data(&disk.path.join("worker")).spawn());
+    fleet.members.push(spec.data(&disk.path.join("worker")).spawn());
     fleet.add_worker();
     fleet.wait_for_voters(3);
     Some((fleet, disk))
@@ -40,7 +40,7 @@ fn fill(disk: &Tmpfs, left: usize) -> PathBuf {
 fn make_leader(fleet: &Fleet, index: usize) {
     while fleet.leader() != index {
         let leader = fleet.leader();
-        let node = &fleet.workers[leader];
+        let node = &fleet.members[leader];
         node.signal(rustix::process::Signal::STOP);
         catstore_harness::wait_until("another member is the leader", || {
             fleet.try_leader().filter(|current| *current != leader)
@@ -60,7 +60,7 @@ fn force_restart(node: &mut Node) {
 }
 
 fn recover_and_check(mut fleet: Fleet, workload: Workload) {
-    force_restart(&mut fleet.workers[1]);
+    force_restart(&mut fleet.members[1]);
     fleet.wait_for_catch_up();
     workload.set_ports(&fleet.ports());
     workload.wait_for_progress(30);
@@ -73,13 +73,13 @@ fn group_stays_writable_when_a_follower_disk_is_full() {
     let Some((fleet, disk)) = fleet_with_small_disk() else { return };
     make_leader(&fleet, 0);
     let workload =
-        Workload::start(&[fleet.workers[0].port, fleet.workers[2].port], WorkloadConfig::default());
+        Workload::start(&[fleet.members[0].port, fleet.members[2].port], WorkloadConfig::default());
     workload.wait_for_progress(30);
     // Fill the disk completely, so that the follower cannot append to its log.
     let ballast = fill(&disk, 0);
     let value = vec![b'x'; 1 << 20];
     for number in 0..40 {
-        let reply = fleet.workers[0].request("PUT", &kv(format!("large/{number}")), &[], Some(&value));
+        let reply = fleet.members[0].request("PUT", &kv(format!("large/{number}")), &[], Some(&value));
         assert!(matches!(reply.status, 200 | 201), "{} {}", reply.status, reply.text());
     }
     workload.wait_for_progress(50);
@@ -94,11 +94,11 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
     make_leader(&fleet, 1);
     let workload = Workload::start(&fleet.ports(), WorkloadConfig::default());
     workload.wait_for_progress(30);
-    fleet.workers[1].put("A", "happy");
+    fleet.members[1].put("A", "happy");
     let ballast = fill(&disk, 10 << 20);
     // The leader must reject writes with `disk_full` or transfer leadership to a member with free space.
     wait_up_to(Duration::from_secs(30), "writes are rejected or the leader changes", || {
-        let reply = fleet.workers[1].request("PUT", &kv("B"), &[], Some(b"x"));
+        let reply = fleet.members[1].request("PUT", &kv("B"), &[], Some(b"x"));
         match reply.status {
             200 | 201 if fleet.try_leader() != Some(1) => Some(()),
             200 | 201 => None,
@@ -110,7 +110,7 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
         }
     });
     // Existing data stays readable through every member.
-    for worker in &fleet.workers {
+    for worker in &fleet.members {
         assert_eq!(worker.value("A").as_deref(), Some(b"happy".as_slice()));
     }
     std::fs::remove_file(ballast).expect("remove the ballast file");

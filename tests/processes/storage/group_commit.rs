@@ -8,14 +8,14 @@ use catstore_harness::{Cluster, Session, counter};
 fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
     let cluster = Cluster::start();
     let fsyncs = || {
-        counter(&cluster.worker.get("/metrics").assert_status(200).text(), "catstore_raft_log_fsyncs_total")
+        counter(&cluster.server.get("/metrics").assert_status(200).text(), "catstore_raft_log_fsyncs_total")
     };
     for number in 0..20 {
         let before = fsyncs();
-        cluster.worker.put("A", number.to_string());
+        cluster.server.put("A", number.to_string());
         assert!(fsyncs() > before, "write {number} was acknowledged without an fsync");
     }
-    let (before, port) = (fsyncs(), cluster.worker.port);
+    let (before, port) = (fsyncs(), cluster.server.port);
     std::thread::scope(|scope| {
         for writer in 0..32 {
             scope.spawn(move || {
@@ -35,8 +35,8 @@ fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
 #[test]
 fn transactions_and_messages_in_a_pipeline_share_fsyncs() {
     let cluster = Cluster::start();
-    let fsyncs = || counter(&cluster.worker.get("/metrics").text(), "catstore_raft_log_fsyncs_total");
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let fsyncs = || counter(&cluster.server.get("/metrics").text(), "catstore_raft_log_fsyncs_total");
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     for commands in [&["MULTI", "INCR a", "INCR b", "EXEC"][..], &["INCR c", "PUBLISH news hello"]] {
         let before = fsyncs();
         let replies = redis.pipeline(&commands.repeat(500));

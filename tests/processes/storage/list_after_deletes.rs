@@ -19,8 +19,8 @@ fn list_latency(session: &mut Session, prefix: &str) -> Duration {
 fn list_latency_recovers_after_mass_deletion() {
     let cluster = Cluster::start();
     // Keep a live key after the deleted range, as a real store would have.
-    cluster.worker.put("~", "last");
-    let mut session = Session::new(cluster.worker.port);
+    cluster.server.put("~", "last");
+    let mut session = Session::new(cluster.server.port);
     for op in ["put", "delete"] {
         for batch in 0..50 {
             let keys = (0..1000).map(|number| format!("{{old}}{batch:02}{number:03}"));

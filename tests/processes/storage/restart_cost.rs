@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 /// Returns the newest log segment, and whether a spare file is waiting to be recycled.
 fn segments(node: &Node) -> (PathBuf, bool) {
-    let mut files = list_files(&node.data.join("log"));
+    let mut files = list_files(&node.worker_dir().join("log"));
     let has_spare = files.iter().any(|file| file.ends_with("spare-0") || file.ends_with("spare-1"));
     files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
     (files.pop().expect("a segment"), has_spare)
@@ -19,7 +19,7 @@ fn bytes_read(node: &Node) -> u64 {
 #[test]
 fn stale_values_that_look_like_frame_headers_are_read_once() {
     let mut cluster = Cluster::start();
-    let worker = &mut cluster.worker;
+    let worker = &mut cluster.server;
     // At any alignment, these bytes decode to a plausible frame length: 65,793 bytes or about 16 MiB.
     let value: Vec<u8> = [1, 1, 1, 0].repeat(1 << 18);
     let mut session = Session::new(worker.port);
@@ -32,7 +32,8 @@ fn stale_values_that_look_like_frame_headers_are_read_once() {
     assert!(recycled, "no segment was recycled");
     worker.stop();
 
-    let on_disk: u64 = list_files(&worker.data).iter().map(|file| file.metadata().unwrap().len()).sum();
+    let on_disk: u64 =
+        list_files(&worker.worker_dir()).iter().map(|file| file.metadata().unwrap().len()).sum();
     worker.restart();
     worker.assert_value("key", &value);
     let read = bytes_read(worker);

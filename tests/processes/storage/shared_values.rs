@@ -9,7 +9,7 @@ const MIB: usize = 1 << 20;
 #[test]
 fn shared_value_is_counted_and_relocated_once() {
     let cluster = Cluster::start_with(&["--watch-history", "2s"]);
-    let worker = &cluster.worker;
+    let worker = &cluster.server;
     let mut redis = Redis::connect(worker.port).unwrap();
     let (shared, garbage) = ("s".repeat(MIB), "g".repeat(MIB));
     assert_eq!(redis.call(&["SET", "shared", &shared]), Value::ok());
@@ -24,7 +24,7 @@ fn shared_value_is_counted_and_relocated_once() {
     redis.pipeline(&(0..200).map(|number| format!("DEL garbage{number}")).collect::<Vec<_>>());
     wait_until("the garbage is collected", || {
         // Up to two empty log segments are kept for reuse.
-        let mut files = list_files(&worker.data);
+        let mut files = list_files(&worker.worker_dir());
         files.retain(|file| !file.file_name().unwrap().to_string_lossy().starts_with("spare-"));
         let size: u64 = files.iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum();
         (size < 150 * MIB as u64).then_some(())

@@ -15,7 +15,10 @@ const SHORT_HISTORY: [&str; 2] = ["--watch-history", "2s"];
 
 /// Returns the size in bytes of a subdirectory of the node's data directory.
 fn size(node: &Node, directory: &str) -> u64 {
-    list_files(&node.data.join(directory)).iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+    list_files(&node.worker_dir().join(directory))
+        .iter()
+        .filter_map(|file| Some(file.metadata().ok()?.len()))
+        .sum()
 }
 
 /// Runs `command KEY arguments...` for `count` keys. The keys are long, so that even a small number of
@@ -38,7 +41,7 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 fn followers_reclaim_deleted_values_of_all_sizes() {
     let mut group = Group::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();
-    let (node, chunked) = (&group.workers[leader], Rng::new(2).bytes(12 << 20));
+    let (node, chunked) = (&group.servers[leader], Rng::new(2).bytes(12 << 20));
     node.put("kept", &chunked[..1000]);
     node.put("chunked", &chunked);
     run_on_keys(node, 30_000, "SET", &[&[b'v'; 250]]);
@@ -50,26 +53,26 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
         node.request("DELETE", &kv(key), &[], None).assert_status(204);
     }
     group.wait_stable();
-    group.workers[(leader + 1) % 3].kill_and_restart();
+    group.servers[(leader + 1) % 3].kill_and_restart();
 
     // Check only the followers: the leader retains the snapshots that it sent to them for a minute, and cannot
     // delete its files until then.
     let wait_for_followers = |directory: &str, limit: u64| {
         wait_up_to(2 * WAIT_TIMEOUT, &format!("{directory}/ has shrunk on both followers"), || {
-            (group.workers.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
+            (group.servers.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
         });
     };
     wait_for_followers("state", 5 * MIB);
-    group.master.assert_value("kept", &chunked[..1000]);
+    group.gateway().assert_value("kept", &chunked[..1000]);
     // A single live value may keep its whole segment on disk, because the value log tolerates that much garbage.
-    group.master.request("DELETE", "/kv/kept", &[], None).assert_status(204);
+    group.gateway().request("DELETE", "/kv/kept", &[], None).assert_status(204);
     wait_for_followers("log", 8 * MIB);
 }
 
 #[test]
 fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
     let mut cluster = Cluster::start_with(&SHORT_HISTORY);
-    let worker = &mut cluster.worker;
+    let worker = &mut cluster.server;
     run_on_keys(worker, 40_000, "SET", &[&[b'v'; 250]]);
     run_on_keys(worker, 40_000, "EXPIRE", &[b"3"]);
     worker.stop();
@@ -80,12 +83,12 @@ fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
 #[test]
 fn expired_keys_of_every_type_are_reclaimed() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     for key in create_samples(&mut redis) {
         assert_eq!(redis.call(&["PEXPIRE", key, "200"]), Value::Integer(1));
     }
     wait_until("no data is left", || {
-        let status = worker_status(&cluster.worker);
+        let status = worker_status(&cluster.server);
         (status["keys"] == 0 && status["bytes"] == 0 && status["unreferenced_bytes"] == 0).then_some(())
     });
 }
@@ -94,16 +97,15 @@ fn expired_keys_of_every_type_are_reclaimed() {
 fn full_disk_accepts_writes_again_after_its_keys_expire() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=256m") else { return };
-    let master = env.master();
-    let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
-    let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
-    run_on_keys(&worker, 40_000, "SET", &[&[b'v'; 250]]);
+    let arguments = ["--reserve", "128MiB"];
+    let server = env.node_spec("server", free_port(), &arguments).data(&disk.path.join("server")).spawn();
+    run_on_keys(&server, 40_000, "SET", &[&[b'v'; 250]]);
     // Fill the disk so that writes can resume only after the node's files have shrunk to 8 MiB.
-    let ballast = free_bytes(&disk.path) as u64 + size(&worker, "") - (128 + 8) * MIB;
+    let ballast = free_bytes(&disk.path) as u64 + size(&server, "") - (128 + 8) * MIB;
     std::fs::write(disk.path.join("ballast"), vec![0; ballast as usize]).unwrap();
-    let put = || worker.request("PUT", "/kv/probe", &[], Some(b"x")).status;
+    let put = || server.request("PUT", "/kv/probe", &[], Some(b"x")).status;
     wait_until("writes are rejected", || (put() == 507).then_some(()));
 
-    run_on_keys(&worker, 40_000, "EXPIRE", &[b"1"]);
+    run_on_keys(&server, 40_000, "EXPIRE", &[b"1"]);
     wait_until("writes are accepted again", || (put() < 300).then_some(()));
 }

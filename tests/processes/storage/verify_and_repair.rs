@@ -21,10 +21,10 @@ fn start_group() -> (Group, Vec<u8>) {
     let group = Group::start(3, &[]);
     let mut rng = Rng::from_env();
     for number in 0..50 {
-        group.workers[0].put(format!("small/{number}"), rng.bytes(if number == 7 { 2000 } else { 200 }));
+        group.servers[0].put(format!("small/{number}"), rng.bytes(if number == 7 { 2000 } else { 200 }));
     }
     let large = rng.bytes(3 * CHUNK_SIZE + 17);
-    group.workers[0].put("large", &large);
+    group.servers[0].put("large", &large);
     group.wait_stable();
     (group, large)
 }
@@ -34,51 +34,54 @@ fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
     let (mut group, large) = start_group();
     let leader = group.wait_stable();
     let follower = (leader + 1) % 3;
-    let small = group.workers[0].value("small/7").unwrap();
+    let small = group.servers[0].value("small/7").unwrap();
     for (index, bytes) in
         [(leader, &large[..CHUNK_SIZE]), (follower, &large[CHUNK_SIZE..2 * CHUNK_SIZE]), (follower, &small)]
     {
-        assert!(corrupt_bytes(&group.workers[index].data, bytes) > 0);
+        assert!(corrupt_bytes(&group.servers[index].worker_dir(), bytes) > 0);
     }
     // Reads return correct data even before `verify` runs.
-    group.nodes().iter().for_each(|(_, node)| node.assert_value("small/7", &small));
-    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    group.servers.iter().for_each(|node| node.assert_value("small/7", &small));
+    let output = group.run(&["verify"]).assert_exit(0).text();
     assert!(
         output.lines().count() == 3
             && (output.contains(" corrupt value repaired") || output.contains(" corrupt values repaired")),
         "{output}"
     );
-    let second_run = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    let second_run = group.run(&["verify"]).assert_exit(0).text();
     assert_eq!(second_run.matches(": 51 keys, ").count(), 3, "{second_run}");
     assert_eq!(second_run.matches(": intact").count(), 3, "{second_run}");
-    group.nodes().iter().for_each(|(_, node)| node.assert_value("large", &large));
+    group.servers.iter().for_each(|node| node.assert_value("large", &large));
     // If every replica is corrupt, `verify` reports the key, and its value is never served.
-    group.workers.iter().for_each(|node| assert!(corrupt_bytes(&node.data, &large[..CHUNK_SIZE]) > 0));
-    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5).stderr;
+    group
+        .servers
+        .iter()
+        .for_each(|node| assert!(corrupt_bytes(&node.worker_dir(), &large[..CHUNK_SIZE]) > 0));
+    let output = group.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("1 key is corrupt and could not be repaired: large;"), "{output}");
-    for (_, node) in group.nodes() {
+    for node in &group.servers {
         let reply = node.get("/kv/large").assert_problem(503, "value_unrecoverable");
         assert!(reply.text().contains("the value of large"), "{}", reply.text());
         node.assert_value("small/7", &small);
     }
-    assert!(group.env.run_at(&group.master, &["get", "large"]).assert_exit(5).stdout.is_empty());
+    assert!(group.run(&["get", "large"]).assert_exit(5).stdout.is_empty());
     // The data directory of a stopped worker can be verified offline.
-    group.workers[follower].stop();
-    let dir = group.workers[follower].data.display().to_string();
+    group.servers[follower].stop();
+    let dir = group.servers[follower].worker_dir().display().to_string();
     let output = group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr;
     assert!(output.contains("large"), "{output}");
-    group.workers[follower].restart();
+    group.servers[follower].restart();
     // Overwriting the key fixes it.
-    group.workers[0].put("large", &large);
+    group.servers[0].put("large", &large);
     group.wait_stable();
-    group.env.run_at(&group.master, &["verify"]).assert_exit(0);
+    group.run(&["verify"]).assert_exit(0);
 }
 
 #[test]
 fn elements_of_collections_are_verified_and_repaired() {
     let mut group = Group::start(3, &[]);
     let leader = group.wait_stable();
-    let mut redis = Redis::connect(group.workers[leader].port).unwrap();
+    let mut redis = Redis::connect(group.servers[leader].port).unwrap();
     let keys = create_samples(&mut redis).len();
     // Only these types have elements in the value log.
     let elements = [1, 2, 3].map(|seed| Rng::new(seed).bytes(2000));
@@ -86,17 +89,19 @@ fn elements_of_collections_are_verified_and_repaired() {
     redis.call(&[&b"RPUSH"[..], b"large-list", &elements[1]]);
     redis.call(&[&b"XADD"[..], b"large-stream", b"*", b"field", &elements[2]]);
     let follower = (group.wait_stable() + 1) % 3;
-    elements.iter().for_each(|element| assert!(corrupt_bytes(&group.workers[follower].data, element) > 0));
-    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    elements
+        .iter()
+        .for_each(|element| assert!(corrupt_bytes(&group.servers[follower].worker_dir(), element) > 0));
+    let output = group.run(&["verify"]).assert_exit(0).text();
     assert_eq!(output.matches(&format!(": {keys} keys, ")).count(), 3, "{output}");
     assert!(output.contains("3 corrupt values repaired"), "{output}");
 
-    group.workers.iter().for_each(|node| assert!(corrupt_bytes(&node.data, &elements[1]) > 0));
-    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5).stderr;
+    group.servers.iter().for_each(|node| assert!(corrupt_bytes(&node.worker_dir(), &elements[1]) > 0));
+    let output = group.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("1 key is corrupt and could not be repaired: large-list;"), "{output}");
     assert!(matches!(redis.query("LINDEX large-list -1").unwrap(), Value::Error(_)));
-    group.workers[follower].stop();
-    let dir = group.workers[follower].data.display().to_string();
+    group.servers[follower].stop();
+    let dir = group.servers[follower].worker_dir().display().to_string();
     assert!(group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr.contains("large-list"));
 }
 
@@ -106,11 +111,11 @@ fn corrupt_table_in_the_middle_of_a_set_is_detected() {
     let mut cluster = Cluster::start();
     let members: Vec<_> = (0..2000).map(|seed| Rng::new(seed).bytes(100)).collect();
     let command = [&[b"SADD".to_vec(), b"set".to_vec()], &members[..]].concat();
-    assert_eq!(Redis::connect(cluster.worker.port).unwrap().call(&command), Value::Integer(2000));
-    cluster.worker.stop();
-    cluster.worker.restart();
+    assert_eq!(Redis::connect(cluster.server.port).unwrap().call(&command), Value::Integer(2000));
+    cluster.server.stop();
+    cluster.server.restart();
     cluster.run(&["verify"]).assert_exit(0);
-    assert!(corrupt_bytes(&cluster.worker.data.join("state"), &members[0]) > 0);
+    assert!(corrupt_bytes(&cluster.server.worker_dir().join("state"), &members[0]) > 0);
     cluster.run(&["verify"]).assert_exit(5);
 }
 
@@ -118,7 +123,7 @@ fn corrupt_table_in_the_middle_of_a_set_is_detected() {
 fn corrupt_table(node: &mut Node) {
     node.stop();
     node.restart();
-    let tables = list_files(&node.data)
+    let tables = list_files(&node.worker_dir())
         .into_iter()
         .filter(|file| file.extension().is_some_and(|extension| extension == "ldb"));
     let table = tables.max_by_key(|file| fs::metadata(file).map_or(0, |meta| meta.len())).expect("a table");
@@ -132,28 +137,26 @@ fn corrupt_table(node: &mut Node) {
 #[test]
 fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     let (mut group, large) = start_group();
-    corrupt_table(&mut group.workers[1]);
+    corrupt_table(&mut group.servers[1]);
     group.wait_stable();
-    let output = group.env.run_at(&group.master, &["verify", "1"]).assert_exit(5).stderr;
+    let output = group.run(&["verify", "1"]).assert_exit(5).stderr;
     assert!(output.contains("worker 1 stopped because its store is corrupt"), "{output}");
-    let mut corrupt_worker = group.workers.remove(1);
+    let mut corrupt_worker = group.servers.remove(1);
     assert_eq!(corrupt_worker.wait(WAIT_TIMEOUT), 5, "{}", corrupt_worker.log());
-    let master = group.master.port.to_string();
-    let spec = group.env.node_spec("worker", free_port(), &["--master", &master, "--replace", "1"]);
-    // The replacement is rejected until the masters detect that the worker is down.
-    group.workers.push(wait_until("the replacement is accepted", || spec.try_spawn().ok()));
+    let peers = group.servers[0].spec.peers();
+    let spec = group.env.node_spec("server", free_port(), &["--peers", &peers, "--replace", "1"]);
+    group.servers.push(spec.spawn());
     group.wait_stable();
-    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(0).text();
+    let output = group.run(&["verify"]).assert_exit(0).text();
     assert_eq!(output.matches(": intact").count(), 3, "{output}");
-    group.workers.iter().for_each(|node| node.assert_value("large", &large));
+    group.servers.iter().for_each(|node| node.assert_value("large", &large));
 }
 
 /// Adds a sorted set of 200 members, one of which is named `lost`.
-fn add_ranking(node: &Node) -> Redis {
+fn add_ranking(node: &Node) {
     let members: String = (1..200).map(|number| format!(" {number} member{number}")).collect();
     let mut redis = Redis::connect(node.port).expect("connect");
     assert_eq!(redis.query(&format!("ZADD ranking 0 lost{members}")).ok(), Some(Value::Integer(200)));
-    redis
 }
 
 /// Deletes the key or the member that is named `lost`.
@@ -169,7 +172,7 @@ fn delete_row(node: &mut Node, matches: fn(&[u8]) -> bool) {
 /// Writes the change that `choose` returns, given the keys of all rows, directly to a worker's index.
 fn change_row(node: &mut Node, choose: impl Fn(Vec<Vec<u8>>) -> (Vec<u8>, Option<Vec<u8>>)) {
     node.stop();
-    let mut dir = DataDir::open(&node.data, NodeKind::Worker).expect("open the data directory");
+    let mut dir = DataDir::open(&node.worker_dir(), NodeKind::Worker).expect("open the data directory");
     let stores = dir.open_stores(1 << 20).expect("open the stores");
     let rows = stores.state.live().scan_keys(keys::ALL.0, keys::ALL.1, usize::MAX).expect("list the rows");
     stores.state.live().write(&WriteBatch { changes: vec![choose(rows)] }).expect("change the row");
@@ -181,53 +184,54 @@ fn change_row(node: &mut Node, choose: impl Fn(Vec<Vec<u8>>) -> (Vec<u8>, Option
 #[test]
 fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     let mut group = Group::start(3, &[]);
-    let mut redis = add_ranking(&group.master);
+    add_ranking(&group.servers[0]);
     group.wait_stable();
-    lose_row(&mut group.workers[0]);
+    lose_row(&mut group.servers[0]);
     wait_until("the damaged worker is the leader", || {
         let leader = group.wait_stable();
         if leader != 0 {
-            group.workers[leader].stop();
-            group.workers[leader].restart();
+            group.servers[leader].stop();
+            group.servers[leader].restart();
         }
         (leader == 0).then_some(())
     });
 
-    group.workers[2].stop();
-    let output = group.env.run_at(&group.master, &["verify", "1"]).assert_exit(5);
+    group.servers[2].stop();
+    let output = group.run(&["verify", "1"]).assert_exit(5);
     assert!(
         output.text().contains("intact; differs from worker 0; not compared with worker 2"),
         "{output:?}"
     );
-    let output = group.env.run_at(&group.master, &["verify", "0"]).assert_exit(5);
+    let output = group.run(&["verify", "0"]).assert_exit(5);
     assert!(output.text().contains("1 key unrecoverable; differs from worker 1"), "{output:?}");
-    group.master.put("one against one", "still available");
+    group.servers[1].put("one against one", "still available");
 
-    group.workers[2].restart();
+    group.servers[2].restart();
     group.wait_stable();
-    let output = group.env.run_at(&group.master, &["verify"]).assert_exit(5);
+    let output = group.run(&["verify"]).assert_exit(5);
     assert!(output.stderr.contains("worker 0 stopped because its store is corrupt"), "{output:?}");
     assert_eq!(output.text().matches(": intact; matches worker").count(), 2, "{output:?}");
-    assert_eq!(group.workers[0].wait(WAIT_TIMEOUT), 5);
-    group.master.put("two against one", "still available");
+    assert_eq!(group.servers[0].wait(WAIT_TIMEOUT), 5);
+    group.servers[1].put("two against one", "still available");
+    let mut redis = Redis::connect(group.servers[1].port).unwrap();
     assert!(
         matches!(redis.query("ZRANGE ranking 0 -1").unwrap(), Value::Array(members) if members.len() == 200)
     );
-    group.workers[0].spec.expect_failure().assert_exit(5);
+    group.servers[0].spec.expect_failure().assert_exit(5);
 }
 
 /// A replica that is copied from a damaged one has the same damage.
 #[test]
 fn intact_replica_is_not_outvoted_by_damaged_ones() {
     let mut group = Group::start(3, &[]);
-    add_ranking(&group.master);
+    add_ranking(&group.servers[0]);
     group.wait_stable();
     for index in [0, 1] {
-        lose_row(&mut group.workers[index]);
+        lose_row(&mut group.servers[index]);
         group.wait_stable();
     }
     for arguments in [&["verify", "2"][..], &["verify"]] {
-        let output = group.env.run_at(&group.master, arguments).assert_exit(5);
+        let output = group.run(arguments).assert_exit(5);
         assert!(output.text().contains("intact; differs from workers 0, 1"), "{output:?}");
     }
 }
@@ -235,8 +239,8 @@ fn intact_replica_is_not_outvoted_by_damaged_ones() {
 #[test]
 fn key_that_has_disappeared_is_reported() {
     let mut cluster = Cluster::start();
-    ["kept", "lost"].iter().for_each(|key| drop(cluster.worker.put(key, "value")));
-    lose_row(&mut cluster.worker);
+    ["kept", "lost"].iter().for_each(|key| drop(cluster.server.put(key, "value")));
+    lose_row(&mut cluster.server);
     assert!(cluster.run(&["verify"]).assert_exit(5).text().contains("1 key missing"));
 }
 
@@ -244,13 +248,13 @@ fn key_that_has_disappeared_is_reported() {
 #[test]
 fn collection_that_does_not_match_its_header_is_reported() {
     let mut cluster = Cluster::start();
-    add_ranking(&cluster.worker);
-    delete_row(&mut cluster.worker, |row| keys::kind_of(row).is_some_and(|kind| kind.name == "page"));
+    add_ranking(&cluster.server);
+    delete_row(&mut cluster.server, |row| keys::kind_of(row).is_some_and(|kind| kind.name == "page"));
     let output = cluster.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("could not be repaired: ranking;"), "{output}");
-    cluster.worker.stop();
-    cluster.run(&["verify", "--data", &cluster.worker.data.display().to_string()]).assert_exit(5);
-    cluster.worker.restart();
+    cluster.server.stop();
+    cluster.run(&["verify", "--data", &cluster.server.worker_dir().display().to_string()]).assert_exit(5);
+    cluster.server.restart();
     cluster.run(&["delete", "ranking"]).assert_exit(0);
     cluster.run(&["verify"]).assert_exit(0);
 }
@@ -258,23 +262,22 @@ fn collection_that_does_not_match_its_header_is_reported() {
 #[test]
 fn rows_without_a_collection_are_reported() {
     let mut cluster = Cluster::start();
-    change_row(&mut cluster.worker, |_| (keys::page(1, 2, 3).to_vec(), Some(vec![0; 3])));
+    change_row(&mut cluster.server, |_| (keys::page(1, 2, 3).to_vec(), Some(vec![0; 3])));
     assert!(cluster.run(&["verify"]).assert_exit(5).text().contains("without a key"));
 }
 
 #[test]
 fn values_that_are_being_migrated_are_not_reported() {
     let env = TestEnv::new();
-    let master = env.node_spec("master", free_port(), &["--move-rate", "1MB", "--no-rebalance"]).spawn();
-    let source = env.worker_with(&master, &[]);
+    let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
     let value = Rng::new(1).bytes(2 * CHUNK_SIZE);
     (0..12).for_each(|number| drop(source.put(format!("large{number}"), &value)));
-    let mut target = env.worker_with(&master, &[]);
+    let mut target = env.join_new_group(&source, &[]);
     wait_until("the migration starts", || {
-        env.run_at(&master, &["rebalance", "--no-wait"]);
+        env.run_at(&source, &["rebalance", "--no-wait"]);
         (worker_status(&target)["bytes"].as_u64() > Some(0)).then_some(())
     });
-    env.run_at(&master, &["verify"]).assert_exit(0);
+    env.run_at(&source, &["verify"]).assert_exit(0);
     target.stop();
     env.run(&["verify", "--data", &target.data.display().to_string()]).assert_exit(0);
 }

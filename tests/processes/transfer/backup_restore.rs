@@ -27,18 +27,16 @@ fn write_pairs(port: u16, stop: &AtomicBool) {
 }
 
 /// Restores `archive` into a new single-worker cluster.
-fn restore_into_new_cluster(env: &TestEnv, archive: &str) -> (Node, Node) {
-    let master = env.master();
-    let worker = env.worker(&master);
-    env.run_at(&master, &["restore", archive]).assert_exit(0);
-    (master, worker)
+fn restore_into_new_cluster(env: &TestEnv, archive: &str) -> Node {
+    let server = env.server(&[]);
+    env.run_at(&server, &["restore", archive]).assert_exit(0);
+    server
 }
 
 #[test]
 fn backup_during_migration_restores_into_a_new_cluster() {
     let env = TestEnv::new();
-    let master = env.start("master", &["--move-rate", "1000000"]);
-    let first = env.worker(&master);
+    let first = env.server(&["--move-rate", "1000000"]);
     fill(&first, KEYS / 100, 300);
     let large_value = Rng::from_env().bytes((3 << 20) + 5);
     first.put("film", &large_value);
@@ -55,29 +53,29 @@ fn backup_during_migration_restores_into_a_new_cluster() {
     std::thread::scope(|scope| {
         scope.spawn(|| write_pairs(first.port, &stop));
         // Half of the slots migrate to a second group during the backups.
-        let second = env.worker(&master);
-        while slot_counts(master.port) != (vec![(0, 8192), (1, 8192)], 0) {
-            env.run_at(&master, &["backup", &archive]).assert_exit(0);
+        let second = env.join_new_group(&first, &[]);
+        while slot_counts(first.port) != (vec![(0, 8192), (1, 8192)], 0) {
+            env.run_at(&first, &["backup", &archive]).assert_exit(0);
             let dry_run = env.run(&["restore", &archive, "--dry-run"]).assert_exit(0);
             assert!(dry_run.text().contains(": verified "), "{}", dry_run.text());
         }
         env.run_at(&second, &["backup", &archive]).assert_exit(0);
         stop.store(true, Ordering::Relaxed);
-        let (_master, worker) = restore_into_new_cluster(&env, &archive);
-        assert_eq!(keys_with_prefix("%7Btag", worker.port).len(), KEYS);
+        let server = restore_into_new_cluster(&env, &archive);
+        assert_eq!(keys_with_prefix("%7Btag", server.port).len(), KEYS);
         for (key, value) in [("film", large_value.as_slice()), ("a/b %\n", b"awkward key"), ("..", b"dots")] {
-            worker.assert_value(key, value);
+            server.assert_value(key, value);
         }
-        worker.assert_value("x".repeat(300), "long key");
-        assert_eq!(worker.value("gone"), None);
+        server.assert_value("x".repeat(300), "long key");
+        assert_eq!(server.value("gone"), None);
         for number in 0..50 {
-            let [a, b] = ["a", "b"].map(|suffix| worker.value(format!("{{pair{number}}}{suffix}")));
+            let [a, b] = ["a", "b"].map(|suffix| server.value(format!("{{pair{number}}}{suffix}")));
             assert_eq!(a, b, "pair {number} is inconsistent");
         }
-        let style = worker.get("/kv/style").assert_status(200);
+        let style = server.get("/kv/style").assert_status(200);
         let header = |name| style.header(name).unwrap();
         assert_eq!((header("content-type"), header("content-encoding")), ("text/css", "gzip"));
-        let mut redis = Redis::connect(worker.port).unwrap();
+        let mut redis = Redis::connect(server.port).unwrap();
         let Ok(Value::Integer(ttl_ms)) = redis.query("PTTL style") else { panic!("PTTL failed") };
         assert!((3_000_000..=3_600_000).contains(&ttl_ms), "unexpected TTL: {ttl_ms} ms");
         let hidden = redis.query("SELECT 3").and_then(|_| redis.query("GET hidden")).unwrap();
@@ -106,12 +104,12 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
     let large_value = Rng::from_env().bytes(60 << 20);
     let input_file = group.env.path("film");
     std::fs::write(&input_file, &large_value).unwrap();
-    group.env.run_at(&group.master, &["put-file", "film", &input_file.display().to_string()]).assert_exit(0);
-    group.master.put("A", "happy");
+    group.run(&["put-file", "film", &input_file.display().to_string()]).assert_exit(0);
+    group.gateway().put("A", "happy");
     let (leader, streamed) = (group.wait_stable(), group.env.path("streamed.tar"));
     let backups = targets.iter().map(|target| {
         let mut command = group.env.command(binary());
-        command.arg("backup").arg(target).env("CATSTORE_MASTER", group.master.port.to_string());
+        command.arg("backup").arg(target).env("CATSTORE_MASTER", group.addresses());
         ChildGuard(command.stdout(std::fs::File::create(&streamed).unwrap()).spawn().unwrap())
     });
     let mut backups: Vec<ChildGuard> = backups.collect();
@@ -122,12 +120,12 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
             sizes.any(|size| size > 5 << 20).then_some(())
         });
     }
-    group.workers[leader].kill();
+    group.servers[leader].kill();
     for (ChildGuard(backup), target) in backups.iter_mut().zip(targets) {
         let archive = if *target == "-" { streamed.clone() } else { group.env.path("cwd").join(target) };
         assert!(wait_until("the backup has ended", || backup.try_wait().unwrap()).success(), "{archive:?}");
         let env = TestEnv::new();
-        let (_master, worker) = restore_into_new_cluster(&env, &archive.display().to_string());
+        let worker = restore_into_new_cluster(&env, &archive.display().to_string());
         worker.assert_value("film", &large_value);
         worker.assert_value("A", "happy");
     }
@@ -136,39 +134,38 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
 #[test]
 fn restore_rejects_a_corrupt_archive_and_reports_progress() {
     let env = TestEnv::new();
-    let master = env.master();
-    let worker = env.worker(&master);
-    ["a", "b", "c"].iter().for_each(|key| drop(worker.put(key, format!("value of {key}"))));
-    let intact = env.run_at(&master, &["backup"]).assert_exit(0).stdout;
+    let server = env.server(&[]);
+    ["a", "b", "c"].iter().for_each(|key| drop(server.put(key, format!("value of {key}"))));
+    let intact = env.run_at(&server, &["backup"]).assert_exit(0).stdout;
     // Run more backups than the concurrency limit to check that each one releases its resources.
-    (0..10).for_each(|_| drop(env.run_at(&master, &["backup"]).assert_exit(0)));
+    (0..10).for_each(|_| drop(env.run_at(&server, &["backup"]).assert_exit(0)));
     let offset =
         intact.windows(10).position(|bytes| bytes == b"value of b").expect("the archive contains the value");
     let mut corrupt = intact.clone();
     corrupt[offset + 9] ^= 1;
-    let stderr = env.run_with_input(&master, &["restore", "--into", "copy/"], &corrupt).assert_exit(5).stderr;
+    let stderr = env.run_with_input(&server, &["restore", "--into", "copy/"], &corrupt).assert_exit(5).stderr;
     assert!(stderr.contains("b does not match its checksum; 1 key was restored: a"), "{stderr}");
-    assert_eq!((worker.value("copy/a"), worker.value("copy/b")), (Some(b"value of a".to_vec()), None));
-    let stderr = env.run_with_input(&master, &["restore"], &intact[..offset + 512]).assert_exit(5).stderr;
+    assert_eq!((server.value("copy/a"), server.value("copy/b")), (Some(b"value of a".to_vec()), None));
+    let stderr = env.run_with_input(&server, &["restore"], &intact[..offset + 512]).assert_exit(5).stderr;
     assert!(stderr.contains("the archive is corrupt: it is truncated"), "{stderr}");
-    env.run_with_input(&master, &["restore", "--into", "copy/"], &intact).assert_exit(0);
-    assert_eq!(worker.get(&kv("copy/c")).assert_status(200).text(), "value of c");
+    env.run_with_input(&server, &["restore", "--into", "copy/"], &intact).assert_exit(0);
+    assert_eq!(server.get(&kv("copy/c")).assert_status(200).text(), "value of c");
     // A key in another database, with a longer TTL than the HTTP API allows.
-    let mut redis = Redis::connect(worker.port).unwrap();
+    let mut redis = Redis::connect(server.port).unwrap();
     redis.query("SELECT 3").and_then(|_| redis.query("SET copy/b cat EX 9999999999")).unwrap();
-    let partial = env.run_at(&master, &["backup", "--prefix", "copy/b"]).assert_exit(0).stdout;
-    let dry_run = env.run_with_input(&master, &["restore", "--dry-run"], &partial).assert_exit(0);
+    let partial = env.run_at(&server, &["backup", "--prefix", "copy/b"]).assert_exit(0).stdout;
+    let dry_run = env.run_with_input(&server, &["restore", "--dry-run"], &partial).assert_exit(0);
     assert!(dry_run.text().starts_with("standard input: verified "), "{}", dry_run.text());
-    env.run_at(&master, &["clear", "0", "--yes"]).assert_exit(0);
-    env.run_with_input(&master, &["restore"], &partial).assert_exit(0);
-    assert_eq!(keys_with_prefix("", worker.port).into_iter().collect::<Vec<_>>(), ["copy/b"]);
+    env.run_at(&server, &["clear", "0", "--yes"]).assert_exit(0);
+    env.run_with_input(&server, &["restore"], &partial).assert_exit(0);
+    assert_eq!(keys_with_prefix("", server.port).into_iter().collect::<Vec<_>>(), ["copy/b"]);
     assert_eq!(redis.query("GET copy/b").unwrap(), Value::Bulk("cat".into()));
 }
 
 #[test]
 fn collections_are_restored_with_their_ttls_and_consumer_groups() {
     let cluster = Cluster::start();
-    let mut source = Redis::connect(cluster.worker.port).unwrap();
+    let mut source = Redis::connect(cluster.server.port).unwrap();
     let keys = create_samples(&mut source);
     // Add more keys than a backup fetches in a single request.
     let many: Vec<String> = (0..1500).map(|n| format!("SADD many{n} {n}")).collect();
@@ -179,11 +176,11 @@ fn collections_are_restored_with_their_ttls_and_consumer_groups() {
     cluster.run(&["restore", &archive, "--dry-run"]).assert_exit(0);
 
     let env = TestEnv::new();
-    let (master, worker) = restore_into_new_cluster(&env, &archive);
+    let worker = restore_into_new_cluster(&env, &archive);
     let mut target = Redis::connect(worker.port).unwrap();
     // A second restore replaces the keys.
     target.pipeline(&["RPUSH list extra", "SADD large-set extra"]);
-    env.run_at(&master, &["restore", &archive]).assert_exit(0);
+    env.run_at(&worker, &["restore", &archive]).assert_exit(0);
     assert_same_keys(&mut source, &mut target, &[&keys[..], &["many0", "many1499"]].concat());
     assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(keys.len() as i64 + 1500));
 
@@ -194,13 +191,13 @@ fn collections_are_restored_with_their_ttls_and_consumer_groups() {
     );
 
     let partial = cluster.run(&["backup", "--prefix", "list"]).assert_exit(0).stdout;
-    env.run_with_input(&master, &["restore", "--into", "copy/"], &partial).assert_exit(0);
+    env.run_with_input(&worker, &["restore", "--into", "copy/"], &partial).assert_exit(0);
     let lengths = target.pipeline(&["LLEN copy/list", "SELECT 3", "LLEN copy/list", "SELECT 0"]);
     assert_eq!((&lengths[0], &lengths[2]), (&Value::Integer(4), &Value::Integer(1)));
 
     // If the archive is truncated within a collection, no part of that collection is restored.
     let list = cluster.run(&["backup", "--prefix", "large-list"]).assert_exit(0).stdout;
-    env.run_with_input(&master, &["restore", "--into", "cut/"], &list[..list.len() * 3 / 4]).assert_exit(5);
+    env.run_with_input(&worker, &["restore", "--into", "cut/"], &list[..list.len() * 3 / 4]).assert_exit(5);
     assert!(keys_with_prefix("cut/", worker.port).is_empty());
 
     let mut tar = env.command("tar");
@@ -217,7 +214,7 @@ fn collections_are_restored_with_their_ttls_and_consumer_groups() {
 #[test]
 fn backup_is_a_consistent_snapshot_of_collections() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let elements: Vec<String> = (0..3000).map(|n| format!("{n:01000}")).collect();
     elements.chunks(100).for_each(|chunk| drop(redis.query(&format!("RPUSH a {}", chunk.join(" ")))));
     let (archive, stop) = (cluster.env.path("all.tar").display().to_string(), AtomicBool::new(false));
@@ -242,32 +239,32 @@ fn backup_is_a_consistent_snapshot_of_collections() {
 #[test]
 fn keys_with_extreme_expiry_times_and_counters_are_restored() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let (max, elements) = (i64::MAX, "x ".repeat(3000));
     cluster
-        .worker
+        .server
         .request("PUT", "/kv/typed", &[("Content-Type", "text/css")], Some(b"x"))
         .assert_status(201);
-    cluster.worker.put("chunked", vec![7; 2 << 20]);
+    cluster.server.put("chunked", vec![7; 2 << 20]);
     redis.pipeline(&["SET string x", "RPUSH list x", "SETBIT blocks 20000000 1", "XADD stream 1-1 f v"]);
     redis.pipeline(&[format!("RPUSH large {elements}x"), format!("XSETID stream 1-1 ENTRIESADDED {max}")]);
     redis.query("XADD stream * f v").unwrap();
     let keys = ["typed", "chunked", "string", "list", "blocks", "stream", "large"];
     redis.pipeline(&keys.map(|key| format!("PEXPIREAT {key} {max}")));
     let archive = cluster.run(&["backup"]).assert_exit(0).stdout;
-    cluster.env.run_with_input(&cluster.master, &["restore", "--into", "copy/"], &archive).assert_exit(0);
+    cluster.env.run_with_input(&cluster.server, &["restore", "--into", "copy/"], &archive).assert_exit(0);
     for key in keys {
         let expiry = redis.query(&format!("PEXPIRETIME copy/{key}")).unwrap();
         assert!(matches!(expiry, Value::Integer(at) if at > max - 60_000), "{key}: {expiry:?}");
     }
-    assert_eq!(cluster.worker.get("/kv/copy/typed").header("content-type"), Some("text/css"));
+    assert_eq!(cluster.server.get("/kv/copy/typed").header("content-type"), Some("text/css"));
     assert_eq!(redis.query("DBSIZE").unwrap(), Value::Integer(14));
 }
 
 #[test]
 fn key_that_cannot_be_restored_is_left_as_it_was() {
     let source = Cluster::start();
-    let (mut redis, too_long) = (Redis::connect(source.worker.port).unwrap(), "x".repeat(5000));
+    let (mut redis, too_long) = (Redis::connect(source.server.port).unwrap(), "x".repeat(5000));
     let commands = ["SET string", "RPUSH list a", "HSET hash a b c", "XADD stream * f"].map(str::to_owned);
     let commands = commands.into_iter().chain([format!("RPUSH large {}a", "a ".repeat(3000))]);
     redis.pipeline(&commands.map(|command| format!("{command} {too_long}")).collect::<Vec<_>>());
@@ -276,11 +273,11 @@ fn key_that_cannot_be_restored_is_left_as_it_was() {
 
     let target = Cluster::start_with(&["--max-value", "4000"]);
     let keys = ["string", "list", "hash", "stream", "large"];
-    keys.iter().for_each(|key| drop(target.worker.put(key, "old")));
-    let stderr = target.env.run_with_input(&target.master, &["restore"], &archive).assert_exit(4).stderr;
+    keys.iter().for_each(|key| drop(target.server.put(key, "old")));
+    let stderr = target.env.run_with_input(&target.server, &["restore"], &archive).assert_exit(4).stderr;
     assert!(stderr.contains("rejected 5 keys"), "{stderr}");
-    keys.iter().for_each(|key| target.worker.assert_value(key, "old"));
-    let replies = Redis::connect(target.worker.port).unwrap().pipeline(&["LLEN good", "DBSIZE"]);
+    keys.iter().for_each(|key| target.server.assert_value(key, "old"));
+    let replies = Redis::connect(target.server.port).unwrap().pipeline(&["LLEN good", "DBSIZE"]);
     assert_eq!(replies, [Value::Integer(1), Value::Integer(6)]);
 }
 
@@ -288,20 +285,20 @@ fn key_that_cannot_be_restored_is_left_as_it_was() {
 fn restore_survives_the_failure_of_the_node_that_it_was_given() {
     let mut group = Group::start(3, &[]);
     let leader = group.wait_stable();
-    let mut redis = Redis::connect(group.workers[(leader + 1) % 3].port).unwrap();
+    let mut redis = Redis::connect(group.servers[(leader + 1) % 3].port).unwrap();
     let push =
         |start: usize| (start..start + 1000).fold("RPUSH queue".to_owned(), |text, n| format!("{text} {n}"));
     (0..20_000).step_by(1000).for_each(|start| drop(redis.query(&push(start))));
     let archive = group.env.path("all.tar").display().to_string();
-    group.env.run_at(&group.master, &["backup", &archive]).assert_exit(0);
+    group.run(&["backup", &archive]).assert_exit(0);
     let mut restore = group.env.command(binary());
-    restore.args(["restore", &archive, "--into", "copy/", "--master", &group.workers[leader].address()]);
+    restore.args(["restore", &archive, "--into", "copy/", "--master", &group.servers[leader].address()]);
     std::thread::scope(|scope| {
         let restore = scope.spawn(|| run_command(restore, b""));
         wait_until("the restore has begun", || {
             (redis.query("DBSIZE").ok()? == Value::Integer(2)).then_some(())
         });
-        group.workers[leader].kill();
+        group.servers[leader].kill();
         restore.join().unwrap().assert_exit(0);
     });
     let replies = redis.pipeline(&["LRANGE queue 0 -1", "LRANGE copy/queue 0 -1", "DBSIZE"]);
@@ -311,20 +308,20 @@ fn restore_survives_the_failure_of_the_node_that_it_was_given() {
 #[test]
 fn compressed_archive_is_an_ordinary_one_that_names_its_cluster() {
     let cluster = Cluster::start();
-    fill(&cluster.worker, KEYS / 100, 10);
+    fill(&cluster.server, KEYS / 100, 10);
     cluster.run(&["backup", "keys.tar.gz"]).assert_exit(0);
     let mut archive = std::fs::read(cluster.env.path("cwd/keys.tar.gz")).unwrap();
     assert!(archive.len() < KEYS * 200, "{} bytes", archive.len());
     let mut tar = cluster.env.command("tar");
     tar.args(["-xzOf", "keys.tar.gz", "%backup.json"]);
     let id = &run_command(tar, b"").assert_exit(0).json()["cluster"];
-    assert_eq!(*id, cluster.master.get("/cluster").json()["cluster"]);
+    assert_eq!(*id, cluster.server.get("/cluster").json()["cluster"]);
 
     let restore =
-        |input: &[u8]| cluster.env.run_with_input(&cluster.master, &["restore", "--into", "copy/"], input);
+        |input: &[u8]| cluster.env.run_with_input(&cluster.server, &["restore", "--into", "copy/"], input);
     let stderr = restore(&archive).assert_exit(0).stderr;
     assert!(stderr.contains(&format!("backup of cluster {} at 20", id.as_str().unwrap())), "{stderr}");
-    assert_eq!(keys_with_prefix("copy/", cluster.worker.port).len(), KEYS);
+    assert_eq!(keys_with_prefix("copy/", cluster.server.port).len(), KEYS);
     let length = archive.len();
     // This byte is part of the last gzip checksum.
     archive[length - 6] ^= 1;

@@ -55,10 +55,10 @@ fn names_and_keys_cannot_inject_terminal_escape_sequences() {
     malformed[148] = b'x';
     for archive in [&archive(NAME, EntryType::Regular, 0)[..], &malformed] {
         assert_printable(
-            &cluster.env.run_with_input(&cluster.master, &["restore"], archive).assert_exit(5).stderr,
+            &cluster.env.run_with_input(&cluster.server, &["restore"], archive).assert_exit(5).stderr,
         );
     }
-    cluster.worker.put(NAME, "x");
+    cluster.server.put(NAME, "x");
     assert_printable(&cluster.run(&["list"]).assert_exit(0).text());
     let listing = cluster.run(&["list", "--json"]).assert_exit(0);
     assert_printable(&listing.text());

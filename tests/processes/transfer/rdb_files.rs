@@ -23,11 +23,10 @@ fn start_server(env: &TestEnv, program: &str, file: &Path) -> (ChildGuard, Redis
 #[test]
 fn every_type_survives_a_round_trip_through_two_groups() {
     let env = TestEnv::new();
-    let master = env.start("master", &[]);
-    let cluster = Cluster { worker: env.worker(&master), master, env };
-    let _second = cluster.env.worker(&cluster.master);
+    let cluster = Cluster::of(env.server(&[]), env);
+    let _second = cluster.add_group();
     wait_until("the slots are balanced", || {
-        (slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
     for program in programs() {
         let dir = tempfile::tempdir().unwrap();
@@ -42,7 +41,7 @@ fn every_type_survives_a_round_trip_through_two_groups() {
         ]);
         source.pipeline(&["SELECT 7", "SET string seven", "SELECT 0", "SAVE"]);
 
-        let mut target = Redis::connect(cluster.master.port).unwrap();
+        let mut target = Redis::connect(cluster.server.port).unwrap();
         target.pipeline(&["FLUSHALL", "RPUSH string old"]);
         let printed = cluster.run(&["import", saved.to_str().unwrap()]).assert_exit(0).text();
         assert!(printed.starts_with(&format!("imported {} keys", keys.len() + 1)), "{printed}");
@@ -82,7 +81,7 @@ fn dumps_are_restored_in_both_directions() {
     for program in programs() {
         let [(_first, mut source), (_second, mut back)] =
             [(); 2].map(|()| start_server(&cluster.env, &program, &dir.path().join("none.rdb")));
-        let (keys, mut target) = (create_samples(&mut source), Redis::connect(cluster.worker.port).unwrap());
+        let (keys, mut target) = (create_samples(&mut source), Redis::connect(cluster.server.port).unwrap());
         for key in &keys {
             copy(&mut source, &mut target, key);
             copy(&mut target, &mut back, key);
@@ -96,7 +95,7 @@ fn dumps_are_restored_in_both_directions() {
 #[test]
 fn unsupported_keys_are_named_and_a_damaged_file_changes_nothing() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
-    let mut target = Redis::connect(cluster.worker.port).unwrap();
+    let mut target = Redis::connect(cluster.server.port).unwrap();
     for sample in ["redis-8", "valkey-9"] {
         let (path, damaged) = (
             format!("{}/tests/golden/{sample}.rdb", env!("CARGO_MANIFEST_DIR")),
@@ -128,7 +127,7 @@ fn import_from_a_server_names_the_hashes_with_field_ttls() {
     let cluster = Cluster::start();
     for program in programs() {
         let (_server, port) = start_redis_server(&cluster.env, &program, &[]);
-        let [mut source, mut target] = [port, cluster.worker.port].map(|port| Redis::connect(port).unwrap());
+        let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
         source.pipeline(
             &(0..5000).map(|field| format!("HSET large {field} {field:01000}")).collect::<Vec<_>>(),
         );
@@ -156,6 +155,6 @@ fn set_that_repeats_a_member_is_rejected() {
     std::fs::write(&file, parts.concat()).unwrap();
     let stderr = cluster.run(&["import", file.path().to_str().unwrap()]).assert_exit(4).stderr;
     assert!(stderr.contains("\"bad\"") && stderr.contains("is repeated"), "{stderr}");
-    let lengths = Redis::connect(cluster.worker.port).unwrap().pipeline(&["SCARD bad", "SCARD good"]);
+    let lengths = Redis::connect(cluster.server.port).unwrap().pipeline(&["SCARD bad", "SCARD good"]);
     assert_eq!(lengths, [0, 2].map(Value::Integer));
 }

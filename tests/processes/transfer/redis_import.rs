@@ -25,16 +25,15 @@ fn url(address: &str) -> String {
 #[test]
 fn imports_every_type_into_two_groups() {
     let env = TestEnv::new();
-    let master = env.start("master", &[]);
-    let cluster = Cluster { worker: env.worker(&master), master, env };
-    let _second = cluster.env.worker(&cluster.master);
+    let cluster = Cluster::of(env.server(&[]), env);
+    let _second = cluster.add_group();
     let (_server, address, mut source) = start_redis(&cluster.env);
     let keys = create_samples(&mut source);
     source.pipeline(&(0..3000).map(|n| format!("SET small{n} {n}")).collect::<Vec<_>>());
     wait_until("the slots are balanced", || {
-        (slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let mut target = Redis::connect(cluster.master.port).unwrap();
+    let mut target = Redis::connect(cluster.server.port).unwrap();
     target.pipeline(&["HSET hash old 1", "RPUSH string old", "SADD large-set old", "EXPIRE large-set 100"]);
 
     let total = keys.len() + 3000;
@@ -67,11 +66,11 @@ fn reports_keys_that_cannot_be_imported() {
     source.call(&["SET", &too_long[..5000], "long name"]);
     source.call(&["SADD", "bad-set", "a", &too_long[..300 << 10]]);
     source.call(&[&["RPUSH".to_owned(), "bad-list".to_owned()], &small[..], &[too_long]].concat());
-    let mut target = Redis::connect(cluster.worker.port).unwrap();
+    let mut target = Redis::connect(cluster.server.port).unwrap();
     target.pipeline(&["SELECT 2", "SET bad-list old", "SET bad-set old"]);
 
     let mut import = cluster.env.command(binary());
-    import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.master.address()]);
+    import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.server.address()]);
     import.env("REDISCLI_AUTH", PASSWORD);
     let output = run_command(import, b"").assert_exit(4);
     assert!(output.text().starts_with("imported 2 keys into database 2"), "{}", output.text());
@@ -102,15 +101,15 @@ fn large_list_survives_a_leader_failure() {
         |start: usize| (start..start + 1000).fold("RPUSH queue".to_owned(), |text, n| format!("{text} {n}"));
     source.pipeline(&(0..40_000).step_by(1000).map(push).collect::<Vec<_>>());
     let leader = group.wait_stable();
-    let mut target = Redis::connect(group.master.port).unwrap();
+    let mut target = Redis::connect(group.gateway().port).unwrap();
     let mut import = group.env.command(binary());
-    import.args(["import", &url(&address), "--master", &group.master.address()]);
+    import.args(["import", &url(&address), "--master", &group.addresses()]);
     std::thread::scope(|scope| {
         let import = scope.spawn(|| run_command(import, b""));
         wait_until("the import has begun", || {
             (target.query("DBSIZE").ok()? == Value::Integer(1)).then_some(())
         });
-        group.workers[leader].kill();
+        group.servers[leader].kill();
         import.join().unwrap().assert_exit(0);
     });
     wait_until("the group has a leader", || {
@@ -185,7 +184,7 @@ fn start_fake_redis(replies: Vec<(&'static str, &'static str)>) -> String {
 #[test]
 fn hostile_source_cannot_harm_existing_keys_or_run_forever() {
     let cluster = Cluster::start();
-    ["admin", "jobs:1"].iter().for_each(|key| drop(cluster.worker.put(key, "good")));
+    ["admin", "jobs:1"].iter().for_each(|key| drop(cluster.server.put(key, "good")));
     let common = [("PING", "+PONG"), ("PTTL", ":-1"), ("SCARD", ":1"), ("SCAN", "*2|$1|0|*1|$6|jobs:1")];
     let cases: [(&[_], i32, &str); 7] = [
         (
@@ -204,6 +203,6 @@ fn hostile_source_cannot_harm_existing_keys_or_run_forever() {
         let url = start_fake_redis([replies, &common].concat());
         let stderr = cluster.run(&["import", &url, "--match", "jobs:*"]).assert_exit(code).stderr;
         assert!(stderr.contains(text) && !stderr.contains('\x1b'), "{text}: {stderr}");
-        ["admin", "jobs:1"].iter().for_each(|key| cluster.worker.assert_value(key, "good"));
+        ["admin", "jobs:1"].iter().for_each(|key| cluster.server.assert_value(key, "good"));
     }
 }

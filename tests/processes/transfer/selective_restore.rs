@@ -17,7 +17,7 @@ fn run(cluster: &Cluster, line: &str, exit_code: i32) -> String {
 #[test]
 fn deleted_sessions_return_and_no_other_key_changes() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     redis.pipeline(&["SET session/elsewhere old", "SELECT 1", "RPUSH jobs finished", "SET lock held"]);
     let sessions: Vec<String> = (0..SESSIONS).map(|number| format!("session/{number:04}")).collect();
     redis.query(&format!("MSET {} old", sessions.join(" old "))).unwrap();
@@ -25,7 +25,7 @@ fn deleted_sessions_return_and_no_other_key_changes() {
     redis.pipeline(&["LPOP jobs", "RPUSH jobs newer", "DEL lock"]);
     run(&cluster, "delete session/elsewhere", 0);
     run(&cluster, "delete --db 1 --prefix session/ --yes", 0);
-    let client = Client::connect(&cluster.master.address()).unwrap();
+    let client = Client::connect(&cluster.server.address()).unwrap();
     let others = || {
         let keys =
             |database| client.database(database).unwrap().scan("").map(Result::unwrap).collect::<Vec<_>>();
@@ -76,12 +76,12 @@ fn deleted_sessions_return_and_no_other_key_changes() {
 fn if_absent_restores_every_type_once() {
     let (source, target) = (Cluster::start(), Cluster::start());
     let [mut original, mut copy] =
-        [&source, &target].map(|cluster| Redis::connect(cluster.worker.port).unwrap());
+        [&source, &target].map(|cluster| Redis::connect(cluster.server.port).unwrap());
     let keys = create_samples(&mut original);
-    source.worker.put("film", vec![7; 2 << 20]);
+    source.server.put("film", vec![7; 2 << 20]);
     let (archive, count) = (source.run(&["backup"]).assert_exit(0).stdout, keys.len() + 1);
     for summary in [format!("restored {count} keys"), format!("restored 0 keys; skipped {count} existing")] {
-        let output = target.env.run_with_input(&target.master, &["restore", "--if-absent"], &archive);
+        let output = target.env.run_with_input(&target.server, &["restore", "--if-absent"], &archive);
         assert_eq!(output.assert_exit(0).text(), format!("standard input: {summary}\n"));
         assert_eq!(copy.query("DBSIZE").unwrap(), Value::Integer(count as i64));
     }
@@ -91,14 +91,14 @@ fn if_absent_restores_every_type_once() {
 #[test]
 fn key_that_is_created_while_its_backup_is_staged_is_kept() {
     let cluster = Cluster::start();
-    let mut redis = Redis::connect(cluster.worker.port).unwrap();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
     let push = format!("RPUSH queue{}", format!(" {:01000}", 0).repeat(100));
     (0..40).for_each(|_| drop(redis.query(&push).unwrap()));
     let archive = cluster.run(&["backup"]).assert_exit(0).stdout;
     redis.query("DEL queue").unwrap();
 
     let mut command = cluster.env.command(binary());
-    command.args(["restore", "--if-absent", "--master", &cluster.master.address()]);
+    command.args(["restore", "--if-absent", "--master", &cluster.server.address()]);
     let ChildGuard(restore) =
         &mut ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     let (mut input, (start, end)) = (restore.stdin.take().unwrap(), archive.split_at(archive.len() * 3 / 4));
@@ -111,5 +111,5 @@ fn key_that_is_created_while_its_backup_is_staged_is_kept() {
     let summary = std::io::read_to_string(restore.stdout.take().unwrap()).unwrap();
     assert_eq!(summary, "standard input: restored 0 keys; skipped 1 existing\n");
     assert_eq!(run(&cluster, "get queue", 0), "newer\n");
-    assert_eq!(keys_with_prefix("", cluster.worker.port).len(), 1);
+    assert_eq!(keys_with_prefix("", cluster.server.port).len(), 1);
 }

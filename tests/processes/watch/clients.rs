@@ -7,7 +7,9 @@ use catstore_harness::redis_client::Redis;
 use catstore_harness::tenants::{ADMIN, PREFIX_READER, TenantCluster};
 use catstore_harness::test_env::CapturedPipe;
 use catstore_harness::watcher::EventStream;
-use catstore_harness::{ChildGuard, Cluster, Fleet, Node, TestEnv, WAIT_TIMEOUT, binary, wait_until};
+use catstore_harness::{
+    ChildGuard, Cluster, Fleet, Links, Node, SplitCluster, TestEnv, WAIT_TIMEOUT, binary, wait_until,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::ops::ControlFlow;
@@ -57,7 +59,7 @@ impl WatchProcess {
 
 #[test]
 fn cli_resumes_through_other_nodes_and_after_an_outage() {
-    let Cluster { master, worker, env } = &mut Cluster::start();
+    let SplitCluster { master, worker, env } = &mut SplitCluster::start();
     let version = worker.put("a/\t", "one\n").version();
     let mut watch = WatchProcess::start(env, master, &["--prefix", "a/", "--initial", "--values"]);
     assert_eq!(watch.line(), format!("put\ta/\\t\t{version}\tstring\tone\\n"));
@@ -73,7 +75,7 @@ fn cli_resumes_through_other_nodes_and_after_an_outage() {
 
 #[test]
 fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
-    let Cluster { master, worker, env } = &Cluster::start();
+    let SplitCluster { master, worker, env } = &SplitCluster::start();
     let mut watch = WatchProcess::start(env, master, &["--key", "a", "--initial"]);
     assert_eq!(watch.line(), "synced");
     master.signal(Signal::STOP);
@@ -88,14 +90,14 @@ fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
 
 #[test]
 fn watchers_leave_nodes_that_are_cut_off() {
-    let fleet = Fleet::with_proxies(1, 3);
+    let fleet = Fleet::split(1, 3, Links::Proxied);
     let (leader, net) = (fleet.leader(), fleet.net.as_ref().unwrap());
-    let majority: Vec<u16> = fleet.followers(leader).iter().map(|index| fleet.workers[*index].port).collect();
+    let majority: Vec<u16> = fleet.followers(leader).iter().map(|index| fleet.members[*index].port).collect();
     // The client starts on the master. The first worker, which it tries next, normally leads and is cut off too.
-    let minority = [fleet.masters[0].port, fleet.workers[leader].port];
+    let minority = [fleet.masters[0].port, fleet.members[leader].port];
     let mut watch = WatchProcess::start(&fleet.env, &fleet.masters[0], &["--key", "a", "--initial"]);
     assert_eq!(watch.line(), "synced");
-    let mut on_leader = EventStream::open(fleet.workers[leader].port, "key=a");
+    let mut on_leader = EventStream::open(fleet.members[leader].port, "key=a");
     assert_eq!(on_leader.read().unwrap().name, "progress");
     for (inside, outside) in
         minority.iter().flat_map(|inside| majority.iter().map(move |port| (inside, port)))
@@ -104,7 +106,7 @@ fn watchers_leave_nodes_that_are_cut_off() {
         net.set(*outside, *inside, LinkState::Stalled);
     }
     fleet.wait_for_writes(&majority);
-    let version = fleet.workers[fleet.followers(leader)[0]].put("a", "x").version();
+    let version = fleet.members[fleet.followers(leader)[0]].put("a", "x").version();
     wait_until("the deposed leader ends its stream", || on_leader.read().err());
     assert_eq!(watch.line(), format!("put\ta\t{version}\tstring"));
 }
@@ -112,14 +114,14 @@ fn watchers_leave_nodes_that_are_cut_off() {
 #[test]
 fn cli_prints_cursors_and_reports_a_reset() {
     let cluster = Cluster::start();
-    let Cluster { master, env, .. } = &cluster;
-    let mut plain = WatchProcess::start(env, master, &["--json", "--progress"]);
+    let Cluster { server, env, .. } = &cluster;
+    let mut plain = WatchProcess::start(env, server, &["--json", "--progress"]);
     let start = plain.json();
     assert_eq!(start["event"], "progress");
-    let version = master.put(b"\xff", "x").version();
+    let version = server.put(b"\xff", "x").version();
     let mut resumed = WatchProcess::start(
         env,
-        master,
+        server,
         &["--json", "--initial", "--since", start["cursor"].as_str().unwrap()],
     );
     let event = resumed.json();
@@ -130,7 +132,7 @@ fn cli_prints_cursors_and_reports_a_reset() {
         json!({"event": "put", "cursor": cursor, "key": key, "type": "string", "version": version, "size": 1})
     );
 
-    master.get("/clear/0").assert_status(200);
+    server.get("/clear/0").assert_status(200);
     assert_eq!([&resumed.json()["event"], &resumed.json()["event"]], ["reset", "synced"]);
     assert_eq!(plain.exit_code(), Some(4));
     let reset =
@@ -139,7 +141,7 @@ fn cli_prints_cursors_and_reports_a_reset() {
     let expired = reset["cursor"].as_str().unwrap();
     let missed = cluster.run(&["watch", "--since", expired]);
     assert!(missed.code == 4 && missed.stderr.contains("run again with --initial"), "{}", missed.stderr);
-    let mut relisted = WatchProcess::start(env, master, &["--initial", "--since", expired]);
+    let mut relisted = WatchProcess::start(env, server, &["--initial", "--since", expired]);
     assert_eq!([relisted.line(), relisted.line()], ["reset\tcursor_expired", "synced"]);
     let garbled = cluster.run(&["watch", "--since", "garbled"]);
     assert!(garbled.code == 2 && garbled.stderr.contains("not a version"), "{}", garbled.stderr);
@@ -148,9 +150,11 @@ fn cli_prints_cursors_and_reports_a_reset() {
 
 #[test]
 fn library_watch_ends_with_an_error_when_its_token_is_revoked() {
-    let TenantCluster { master, env, .. } = &TenantCluster::start(1);
+    let cluster = TenantCluster::start(1);
+    let gateway = cluster.gateway();
+    let env = &cluster.env;
     let client =
-        Client::builder(&master.address()).token(Some(PREFIX_READER.secret.into())).connect().unwrap();
+        Client::builder(&gateway.address()).token(Some(PREFIX_READER.secret.into())).connect().unwrap();
     assert_eq!(client.watch("b/").err().map(|error| error.code()), Some(ErrorCode::Forbidden));
     // Progress events keep the iterator from blocking forever if the test fails.
     let watch = client.watch_with("t/", WatchOptions { progress: true, ..WatchOptions::default() }).unwrap();
@@ -158,7 +162,7 @@ fn library_watch_ends_with_an_error_when_its_token_is_revoked() {
         .take(8)
         .map(|event| event.map(|event| event.kind).map_err(|error| error.code()))
         .filter(|event| *event != Ok(WatchEventKind::Progress));
-    let version = ADMIN.put(master, "/kv/t/1", b"x").version();
+    let version = ADMIN.put(gateway, "/kv/t/1", b"x").version();
     assert!(matches!(events.next(), Some(Ok(WatchEventKind::Put(change))) if change.version == version));
     std::fs::write(env.path("cwd/tokens"), format!("admin {}\n", ADMIN.secret)).unwrap();
     assert_eq!(events.collect::<Vec<_>>(), [Err(ErrorCode::Unauthorized)]);
@@ -166,10 +170,10 @@ fn library_watch_ends_with_an_error_when_its_token_is_revoked() {
 
 #[test]
 fn config_reload_example_follows_changes_and_resets() {
-    let Cluster { master, .. } = &Cluster::start();
-    master.put("config/color", "red").assert_status(201);
-    master.put("config/size", "1").assert_status(201);
-    let (client, (sender, configs)) = (Client::connect(&master.address()).unwrap(), mpsc::channel());
+    let Cluster { server, .. } = &Cluster::start();
+    server.put("config/color", "red").assert_status(201);
+    server.put("config/size", "1").assert_status(201);
+    let (client, (sender, configs)) = (Client::connect(&server.address()).unwrap(), mpsc::channel());
     let follower = thread::spawn(move || {
         config::follow(&client, "config/", |config| {
             sender.send(config.values().cloned().collect::<Vec<_>>().join(" ")).unwrap();
@@ -178,19 +182,19 @@ fn config_reload_example_follows_changes_and_resets() {
     });
     let expect = |values: &str| assert_eq!(configs.recv_timeout(WAIT_TIMEOUT).unwrap(), values);
     expect("red 1");
-    master.put("config/color", "blue").assert_status(200);
+    server.put("config/color", "blue").assert_status(200);
     expect("blue 1");
-    master.get("/delete/config%2Fsize").assert_status(200);
+    server.get("/delete/config%2Fsize").assert_status(200);
     expect("blue");
-    master.get("/clear/0").assert_status(200);
+    server.get("/clear/0").assert_status(200);
     expect("");
     follower.join().unwrap().unwrap();
 }
 
 #[test]
 fn leader_election_example_fences_a_leader_that_stops_renewing() {
-    let Cluster { master, .. } = &Cluster::start();
-    let connect = || Client::connect(&master.address()).unwrap();
+    let Cluster { server, .. } = &Cluster::start();
+    let connect = || Client::connect(&server.address()).unwrap();
     let (alice, bob, (sender, elected)) = (connect(), connect(), mpsc::channel());
     let mut leadership = election::Leadership::campaign(&alice, "leader", "alice", WAIT_TIMEOUT).unwrap();
     thread::spawn(move || {
@@ -201,8 +205,8 @@ fn leader_election_example_fences_a_leader_that_stops_renewing() {
     assert!(leadership.renew().unwrap());
 
     // Let the TTL run out early.
-    Redis::connect(master.port).unwrap().query("PEXPIRE leader 100").unwrap();
+    Redis::connect(server.port).unwrap().query("PEXPIRE leader 100").unwrap();
     assert!(elected.recv_timeout(WAIT_TIMEOUT).unwrap() > leadership.fencing_token);
     assert!(!leadership.renew().unwrap());
-    master.assert_value("leader", "bob");
+    server.assert_value("leader", "bob");
 }

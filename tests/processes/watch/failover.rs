@@ -3,11 +3,13 @@
 
 use catstore_harness::sharded_cluster::ShardedCluster;
 use catstore_harness::watch_workload::WatchWorkload;
-use catstore_harness::{Fleet, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until, wait_up_to};
+use catstore_harness::{
+    Fleet, Links, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until, wait_up_to,
+};
 
 #[test]
 fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
-    let mut fleet = Fleet::new(1, 3);
+    let mut fleet = Fleet::start(3, Links::Direct, &[]);
     let ports = fleet.ports();
     let mut workload = WatchWorkload::start(&ports);
     workload.wait_for_progress(30);
@@ -16,10 +18,10 @@ fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
     workload.add_watcher(&ports, 7);
     for _ in 0..2 {
         let leader = fleet.leader();
-        fleet.workers[leader].kill();
+        fleet.members[leader].kill();
         workload.add_watcher(&ports, 50);
-        fleet.wait_for_writes(&[fleet.masters[0].port]);
-        fleet.workers[leader].restart();
+        fleet.wait_for_writes(&[ports[(leader + 1) % 3]]);
+        fleet.members[leader].restart();
         workload.wait_for_progress(30);
     }
     fleet.nodes().for_each(|node| node.kill());
@@ -31,23 +33,24 @@ fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
 #[test]
 fn watchers_survive_adding_and_draining_a_group() {
     let env = TestEnv::new();
-    let master = env.start("master", &["--move-rate", "300000"]);
-    let first = env.worker(&master);
+    let first = env.server(&["--move-rate", "300000"]);
     fill(&first, 10, 300);
+    // A third node, which takes no part in the migrations.
+    let master = env.start("master", &["--join", &first.address()]);
     let ports = [master.port, first.port];
     let mut workload = WatchWorkload::start(&ports);
     workload.wait_for_progress(50);
     workload.add_watcher(&ports, 11);
 
-    let mut second = env.worker(&master);
+    let mut second = env.join_new_group(&first, &[]);
     workload.add_watcher(&[second.port, first.port], usize::MAX);
     wait_for_slots(&mut workload, &ports, &[(0, 8192), (1, 8192)]);
-    env.run_at(&master, &["drain", "--group", "1", "--no-wait"]).assert_exit(0);
+    env.run_at(&first, &["drain", "--group", "1", "--no-wait"]).assert_exit(0);
     wait_for_slots(&mut workload, &ports, &[(0, 16384)]);
     assert_eq!(second.wait(WAIT_TIMEOUT), 0, "{}", second.log());
 
     workload.wait_for_progress(50);
-    workload.finish_and_check(master.port);
+    workload.finish_and_check(first.port);
 }
 
 /// Waits until the slot counts equal `expected`, starting watchers at different stages of the migrations.
@@ -67,7 +70,7 @@ fn wait_for_slots(workload: &mut WatchWorkload, ports: &[u16], expected: &[(u64,
 #[test]
 fn watchers_survive_leader_crashes_during_a_migration() {
     let mut cluster = ShardedCluster::start(&["--move-rate", "150000"]);
-    fill(&cluster.workers[0], 10, 500);
+    fill(&cluster.servers[0], 10, 500);
     let mut workload = WatchWorkload::start(&cluster.ports());
     workload.wait_for_progress(30);
     cluster.add_group();

@@ -33,29 +33,31 @@ fn metric(node: &Node, name: &str) -> f64 {
 
 #[test]
 fn events_describe_changes_made_through_either_protocol() {
-    let Cluster { master, worker, .. } = &Cluster::start();
-    let old = master.put("a/old", "1").version();
-    master.put("b", "outside").assert_status(201);
-    let mut stream = EventStream::open(master.port, "prefix=a/&initial=true&values=true");
+    let cluster = Cluster::start();
+    let server = &cluster.server;
+    let gateway = cluster.gateway();
+    let old = gateway.put("a/old", "1").version();
+    gateway.put("b", "outside").assert_status(201);
+    let mut stream = EventStream::open(gateway.port, "prefix=a/&initial=true&values=true");
     let data = json!({"key": "a/old", "type": "string", "version": old, "size": 1, "value": "1"});
     assert_eq!(next(&mut stream), ("put".into(), data));
     assert_eq!(next(&mut stream), ("synced".into(), json!({})));
-    let mut single = EventStream::open(worker.port, "key=a/old");
+    let mut single = EventStream::open(server.port, "key=a/old");
 
-    master.put(b"a/\xff", b"\xff\0").assert_status(201);
+    gateway.put(b"a/\xff", b"\xff\0").assert_status(201);
     let (_, data) = next(&mut stream);
     assert_eq!((&data["key"], &data["value"]), (&json!({"base64": "YS//"}), &json!({"base64": "/wA="})));
     // JSON escaping makes the last value six times as long.
     for text in ["\r\n\nevent: reset\ndata: {}\n\n".to_owned(), "\0".repeat(1 << 20)] {
-        master.put("a/old\n\n", &text);
+        gateway.put("a/old\n\n", &text);
         let (_, data) = next(&mut stream);
         assert!(data["key"] == "a/old\n\n" && data["value"] == text);
     }
-    master.put("a/large", vec![b'x'; (1 << 20) + 1]).assert_status(201);
+    gateway.put("a/large", vec![b'x'; (1 << 20) + 1]).assert_status(201);
     let (_, data) = next(&mut stream);
     assert_eq!((&data["size"], data.get("value")), (&json!((1 << 20) + 1), None));
 
-    let mut redis = Redis::connect(worker.port).unwrap();
+    let mut redis = Redis::connect(server.port).unwrap();
     redis.pipeline(&["HSET a/hash f v", "DEL a/old", "SET a/brief x PX 200"]);
     for expected in ["put a/hash hash", "delete a/old string", "put a/brief string", "expire a/brief string"]
     {
@@ -64,42 +66,44 @@ fn events_describe_changes_made_through_either_protocol() {
     }
     let (name, data) = next(&mut single);
     assert!(name == "delete" && data["key"] == "a/old" && data["version"].as_u64() > Some(old), "{data}");
-    assert_eq!(metric(master, "catstore_watch_events_total"), 9.0);
+    assert_eq!(metric(gateway, "catstore_watch_events_total"), 9.0);
 }
 
 #[test]
 fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
-    let Cluster { master, worker, .. } = &Cluster::start();
-    let mut stream = EventStream::open(master.port, "prefix=");
+    let cluster = Cluster::start();
+    let server = &cluster.server;
+    let gateway = cluster.gateway();
+    let mut stream = EventStream::open(gateway.port, "prefix=");
     let cursors = ["1", "2", "3"].map(|key| {
-        master.put(key, "x").assert_status(201);
+        gateway.put(key, "x").assert_status(201);
         stream.next_event().id.unwrap()
     });
     let query = format!("initial=true&since={}", cursors[0]);
-    assert_eq!(EventStream::open(worker.port, &query).next_event().key(), Some("2"));
+    assert_eq!(EventStream::open(server.port, &query).next_event().key(), Some("2"));
     // When an `EventSource` reconnects, it reuses its original URL and adds the `Last-Event-ID` header.
-    let resumed = EventStream::try_open(worker.port, &query, &[("Last-Event-ID", &cursors[1])]);
+    let resumed = EventStream::try_open(server.port, &query, &[("Last-Event-ID", &cursors[1])]);
     assert_eq!(resumed.unwrap().unwrap().next_event().key(), Some("3"));
 
     let cursor = &cursors[0];
     let altered = format!("{}{}{}", &cursor[..4], if &cursor[4..5] == "A" { "B" } else { "A" }, &cursor[5..]);
     for garbled in ["x", &cursor[1..], &cursor[..cursor.len() - 2], &altered, &"A".repeat(50_000)] {
-        worker.get(&format!("/watch?since={garbled}")).assert_problem(400, "bad_request");
-        worker
+        server.get(&format!("/watch?since={garbled}")).assert_problem(400, "bad_request");
+        server
             .request("GET", "/watch", &[("Last-Event-ID", garbled)], None)
             .assert_problem(400, "bad_request");
     }
     for query in ["prefix=a&key=a", "key=", "since=", "initial=1", &format!("prefix={}", "k".repeat(5000))] {
-        worker.get(&format!("/watch?{query}")).assert_status(400);
+        server.get(&format!("/watch?{query}")).assert_status(400);
     }
-    worker.request("GET", "/watch", &[("Host", "evil.example")], None).assert_problem(403, "forbidden");
+    server.request("GET", "/watch", &[("Host", "evil.example")], None).assert_problem(403, "forbidden");
 
-    master.get("/clear/0").assert_status(200);
+    gateway.get("/clear/0").assert_status(200);
     let reset = stream.next_event();
     assert!(reset.name == "reset" && reset.data["reason"].is_string(), "{reset:?}");
     assert_ends(&mut stream);
-    assert_eq!(metric(master, "catstore_watch_resets_total"), 1.0);
-    worker.get(&format!("/watch?since={}", reset.id.unwrap())).assert_problem(410, "cursor_expired");
+    assert_eq!(metric(gateway, "catstore_watch_resets_total"), 1.0);
+    server.get(&format!("/watch?since={}", reset.id.unwrap())).assert_problem(410, "cursor_expired");
 }
 
 #[test]
@@ -147,15 +151,17 @@ fn forged_cursor_is_rejected_and_the_secret_is_never_exposed() {
 
 #[test]
 fn token_sees_only_its_prefix_and_only_while_it_is_valid() {
-    let TenantCluster { master, env, .. } = &TenantCluster::start(1);
+    let cluster = TenantCluster::start(1);
+    let gateway = cluster.gateway();
+    let env = &cluster.env;
     let open = |token: Token, query| {
-        EventStream::try_open(master.port, query, &[("Authorization", &token.bearer())]).unwrap().unwrap()
+        EventStream::try_open(gateway.port, query, &[("Authorization", &token.bearer())]).unwrap().unwrap()
     };
     let put =
-        |keys: &[&str]| keys.iter().for_each(|key| drop(ADMIN.put(master, &format!("/kv/{key}"), b"x")));
-    master.get("/watch").assert_problem(401, "unauthorized");
+        |keys: &[&str]| keys.iter().for_each(|key| drop(ADMIN.put(gateway, &format!("/kv/{key}"), b"x")));
+    gateway.get("/watch").assert_problem(401, "unauthorized");
     for query in ["prefix=b/", "key=t", "key=b/1"] {
-        PREFIX_READER.get(master, &format!("/watch?{query}")).assert_problem(403, "forbidden");
+        PREFIX_READER.get(gateway, &format!("/watch?{query}")).assert_problem(403, "forbidden");
     }
     let (mut unrestricted, mut admin) = (open(READER, ""), open(ADMIN, "prefix=b/"));
     let since = format!("since={}", unrestricted.read().unwrap().id.unwrap());
@@ -183,7 +189,7 @@ fn token_sees_only_its_prefix_and_only_while_it_is_valid() {
 #[test]
 fn streams_end_on_disconnect_or_shutdown_and_do_not_count_as_in_flight() {
     let mut cluster = Cluster::start();
-    let worker = &mut cluster.worker;
+    let worker = &mut cluster.server;
     let mut streams: Vec<_> = (0..20).map(|_| EventStream::open(worker.port, "prefix=a")).collect();
     // Drain the input, so that closing sends a FIN rather than a RST, which would be easier to detect.
     streams.iter_mut().for_each(|stream| assert_eq!(stream.read().unwrap().name, "progress"));

@@ -13,12 +13,12 @@ const DEADLINE: Duration = Duration::from_secs(9);
 #[test]
 fn synced_event_does_not_wait_for_the_progress_timer_while_other_keys_change() {
     let cluster = Cluster::start();
-    let (master, worker) = (cluster.master.port, cluster.worker.port);
+    let (gateway, worker) = (cluster.gateway().port, cluster.server.port);
     // Keeps the feed running.
-    let _idle = EventStream::open(master, "prefix=idle");
+    let _idle = EventStream::open(gateway, "prefix=idle");
     let watchers = thread::spawn(move || {
         for _ in 0..100 {
-            let mut stream = EventStream::open(master, "prefix=config/&initial=true");
+            let mut stream = EventStream::open(gateway, "prefix=config/&initial=true");
             let start = Instant::now();
             assert_eq!(stream.next_event().name, "synced");
             assert!(start.elapsed() < DEADLINE, "the watcher was not woken");
@@ -40,26 +40,26 @@ fn synced_event_does_not_wait_for_the_progress_timer_while_other_keys_change() {
 #[test]
 fn unresponsive_group_does_not_delay_the_other_groups() {
     let cluster = Cluster::start();
-    let second = cluster.env.worker(&cluster.master);
+    let second = cluster.add_group();
     wait_until("the slots are rebalanced", || {
         cluster.run(&["rebalance"]).text().contains("8192 slots").then_some(())
     });
     wait_until("the slots have moved", || {
-        (slot_counts(cluster.master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+        (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let view = cluster.master.get("/cluster").json();
+    let view = cluster.gateway().get("/cluster").json();
     let range = view["slots"].as_array().unwrap().iter().find(|range| range["group"] == 0).unwrap();
     let slots = range["first"].as_u64().unwrap()..=range["last"].as_u64().unwrap();
     let mut keys = (0..100_000).map(|number| format!("k{number}"));
     let key = keys.find(|key| slots.contains(&u64::from(slot(key.as_bytes())))).unwrap();
-    let cursor = EventStream::open(cluster.worker.port, "prefix=k").read().unwrap().id.unwrap();
+    let cursor = EventStream::open(cluster.server.port, "prefix=k").read().unwrap().id.unwrap();
 
-    // The master has no feed yet, so its watcher has to query the paused group directly.
+    // The gateway has no feed yet, so its watcher has to query the paused group directly.
     second.signal(Signal::STOP);
-    let mut stream = EventStream::open(cluster.master.port, &format!("prefix=k&since={cursor}"));
+    let mut stream = EventStream::open(cluster.gateway().port, &format!("prefix=k&since={cursor}"));
     let mut waited = Duration::ZERO;
     for _ in 0..15 {
-        let version = cluster.worker.put(&key, "x").version();
+        let version = cluster.server.put(&key, "x").version();
         let start = Instant::now();
         assert_eq!(stream.next_event().data["version"], version);
         waited += start.elapsed();
@@ -67,7 +67,7 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
     }
     // The changes of the other group do not hide that one is out of reach.
     wait_until("the stream ends", || {
-        cluster.worker.put(&key, "x");
+        cluster.server.put(&key, "x");
         stream.read().err()
     });
 }
@@ -75,16 +75,16 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
 #[test]
 fn cursor_of_an_idle_watch_keeps_up_with_writes_to_other_keys() {
     let cluster = Cluster::start();
-    let mut stream = EventStream::open(cluster.master.port, "prefix=config/");
+    let mut stream = EventStream::open(cluster.gateway().port, "prefix=config/");
     let (first, start) = (stream.read().unwrap(), Instant::now());
     // The history holds 256 MiB, and the timer alone would allow one progress event every ten seconds.
-    cluster.worker.put("config/a", "x");
+    cluster.server.put("config/a", "x");
     assert_eq!(stream.read().unwrap().name, "put");
     for _ in 0..3 {
-        cluster.worker.put("film", vec![7; 17 << 20]);
+        cluster.server.put("film", vec![7; 17 << 20]);
     }
     let timer_events = start.elapsed().as_secs() / 10;
-    cluster.worker.put("config/a", "y");
+    cluster.server.put("config/a", "y");
     let events: Vec<_> =
         (0..).map(|_| stream.read().unwrap()).take_while(|event| event.name != "put").collect();
     assert!(events.len() as u64 > timer_events + 1 && events[0].id != first.id, "{events:?}");

@@ -2,7 +2,7 @@
 //! cursor fails with 410.
 
 use catstore_harness::watcher::{Event, EventStream};
-use catstore_harness::{Cluster, Node, WAIT_TIMEOUT, slot_counts, wait_until};
+use catstore_harness::{Cluster, Node, SplitCluster, WAIT_TIMEOUT, slot_counts, wait_until};
 
 /// Opens a stream, writes a key, and returns the stream and the cursor of that change.
 fn watch_one_change(node: &Node) -> (EventStream, String) {
@@ -37,19 +37,19 @@ fn assert_expired(node: &Node, cursor: &str) {
 #[test]
 fn clearing_a_group_resets_watchers() {
     let cluster = Cluster::start();
-    let (mut stream, cursor) = watch_one_change(&cluster.master);
-    cluster.master.request("POST", "/clear/0", &[], None).assert_status(200);
-    cluster.master.put("after", "x");
+    let (mut stream, cursor) = watch_one_change(cluster.gateway());
+    cluster.server.request("POST", "/clear/0", &[], None).assert_status(200);
+    cluster.server.put("after", "x");
     let reset = assert_reset(&mut stream);
-    assert_expired(&cluster.worker, &cursor);
+    assert_expired(cluster.gateway(), &cursor);
     // An `EventSource` reconnects with the ID of the last event that had one.
-    assert_expired(&cluster.master, &reset.id.unwrap_or(cursor));
-    watch_one_change(&cluster.master);
+    assert_expired(cluster.gateway(), &reset.id.unwrap_or(cursor));
+    watch_one_change(cluster.gateway());
 }
 
 #[test]
 fn forced_promotion_resets_watchers_even_if_the_log_grows_past_the_cursor() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     let mut learner = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
     wait_until("the clone is a learner", || {
         (cluster.env.status(&cluster.master)["groups"][0]["learners"] == serde_json::json!([1])).then_some(())
@@ -72,7 +72,7 @@ fn forced_promotion_resets_watchers_even_if_the_log_grows_past_the_cursor() {
 
 #[test]
 fn cursor_expires_when_the_last_replica_with_its_history_is_removed() {
-    let mut cluster = Cluster::start();
+    let mut cluster = SplitCluster::start();
     let (_, cursor) = watch_one_change(&cluster.worker);
     cluster.worker.put("missed", "x");
     // The clone starts from a snapshot, so it has to get earlier changes from the other member.
@@ -89,7 +89,7 @@ fn cursor_expires_when_the_last_replica_with_its_history_is_removed() {
 
 #[test]
 fn draining_a_group_expires_only_cursors_that_missed_its_changes() {
-    let cluster = Cluster::start();
+    let cluster = SplitCluster::start();
     let mut second = cluster.env.worker(&cluster.master);
     let wait_for_slots = |expected: &[(u64, u64)]| {
         let is_settled = || slot_counts(cluster.master.port) == (expected.to_vec(), 0);
@@ -124,17 +124,19 @@ fn draining_a_group_expires_only_cursors_that_missed_its_changes() {
 
 #[test]
 fn value_truncated_from_the_log_is_omitted_instead_of_causing_a_reset() {
-    let Cluster { master, worker, .. } = &Cluster::start_with(&["--watch-history", "500ms"]);
-    let mut stalled = EventStream::open(master.port, "key=k&values=true");
-    let mut active = EventStream::open(master.port, "key=k");
+    let cluster = Cluster::start_with(&["--watch-history", "500ms"]);
+    let server = &cluster.server;
+    let gateway = cluster.gateway();
+    let mut stalled = EventStream::open(gateway.port, "key=k&values=true");
+    let mut active = EventStream::open(gateway.port, "key=k");
     let value = vec![b'x'; 900_000];
-    let mut write = || (worker.put("k", &value).version(), active.next_event().id.unwrap());
+    let mut write = || (server.put("k", &value).version(), active.next_event().id.unwrap());
     // These values do not fit into the socket buffers.
     let changes: Vec<_> = (0..16).map(|_| write()).collect();
     let query = format!("key=k&since={}", changes[15].1);
     wait_until("the log is truncated", || {
         (0..4).for_each(|_| drop(write()));
-        EventStream::try_open(worker.port, &query, &[]).unwrap().err().filter(|reply| reply.status == 410)
+        EventStream::try_open(server.port, &query, &[]).unwrap().err().filter(|reply| reply.status == 410)
     });
     for (version, _) in changes {
         let event = stalled.next_event();

@@ -54,16 +54,16 @@ fn catches_up(node: &Node, mut stream: EventStream, versions: &[u64]) -> bool {
 fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watchers() {
     const STALLED: usize = 10;
     let cluster = Cluster::start();
-    let nodes = [&cluster.worker, &cluster.master];
+    let nodes = [&cluster.server, cluster.gateway()];
     let stall = |node: &Node| (0..STALLED).map(|_| EventStream::open(node.port, QUERY)).collect::<Vec<_>>();
     let stalled = nodes.map(stall);
     let active = nodes.map(|node| Watcher::start(&[node.port], "prefix=hot", usize::MAX));
     active.iter().for_each(Watcher::wait_until_synced);
 
     // These values fill the socket buffers and the node's internal buffers.
-    let mut versions = overwrite(&cluster.worker, "hot", 200, 200_000);
+    let mut versions = overwrite(&cluster.server, "hot", 200, 200_000);
     let before = nodes.map(|node| anon_rss_bytes(node.pid()));
-    versions.extend(overwrite(&cluster.worker, "hot", 600, 200_000));
+    versions.extend(overwrite(&cluster.server, "hot", 600, 200_000));
     let changes: Vec<Change> = versions.iter().copied().map(Change::Put).collect();
     for watcher in &active {
         wait_until("the other watchers have received every change", || {
@@ -81,14 +81,13 @@ fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watch
     }
 }
 
-/// Starts a cluster whose worker has a dedicated disk and rejects writes when less than 128 MiB is free.
+/// Starts a cluster whose server has a dedicated disk and rejects writes when less than 128 MiB is free.
 fn start_on_disk(size: &str) -> Option<(Cluster, Tmpfs)> {
     let env = TestEnv::new();
     let disk = Tmpfs::mount(env.path("disk"), &format!("size={size}"))?;
-    let master = env.master();
-    let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB"];
-    let worker = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
-    Some((Cluster { worker, master, env }, disk))
+    let arguments = ["--reserve", "128MiB"];
+    let server = env.node_spec("server", free_port(), &arguments).data(&disk.path.join("server")).spawn();
+    Some((Cluster::of(server, env), disk))
 }
 
 /// Overwrites one key until `megabytes` MB have been written, and returns the versions.
@@ -111,32 +110,32 @@ fn fill(disk: &Tmpfs, free: u64) {
 #[test]
 fn history_neither_fills_a_small_disk_nor_causes_a_rejected_write() {
     let Some((cluster, _disk)) = start_on_disk("576m") else { return };
-    let stalled = EventStream::open(cluster.worker.port, QUERY);
-    let versions = churn(&cluster.worker, 600);
-    assert!(!catches_up(&cluster.worker, stalled, &versions), "the disk cannot hold this history");
+    let stalled = EventStream::open(cluster.server.port, QUERY);
+    let versions = churn(&cluster.server, 600);
+    assert!(!catches_up(&cluster.server, stalled, &versions), "the disk cannot hold this history");
 }
 
 #[test]
 fn history_is_released_when_other_files_fill_the_disk() {
     let Some((cluster, disk)) = start_on_disk("1500m") else { return };
-    let [early, late] = [(); 2].map(|()| EventStream::open(cluster.worker.port, QUERY));
-    let mut versions = churn(&cluster.worker, 200);
-    assert!(catches_up(&cluster.worker, early, &versions), "the history should be retained");
+    let [early, late] = [(); 2].map(|()| EventStream::open(cluster.server.port, QUERY));
+    let mut versions = churn(&cluster.server, 200);
+    assert!(catches_up(&cluster.server, early, &versions), "the history should be retained");
 
     // Free space stays below the reserve until the history has been released.
     fill(&disk, 100 * MIB);
-    versions.extend(churn(&cluster.worker, 100));
-    assert!(!catches_up(&cluster.worker, late, &versions), "the disk cannot hold this history");
+    versions.extend(churn(&cluster.server, 100));
+    assert!(!catches_up(&cluster.server, late, &versions), "the disk cannot hold this history");
 }
 
 #[test]
 fn follower_releases_its_history_before_its_log_runs_out_of_space() {
-    let Cluster { master, worker, env } = &Cluster::start();
+    let Cluster { server, env, .. } = &Cluster::start();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=1500m") else { return };
-    let arguments = ["--master", &master.port.to_string(), "--reserve", "128MiB", "--clone", "0"];
-    let follower = env.node_spec("worker", free_port(), &arguments).data(&disk.path.join("worker")).spawn();
+    let arguments = ["--peers", &server.address(), "--reserve", "128MiB"];
+    let follower = env.node_spec("server", free_port(), &arguments).data(&disk.path.join("server")).spawn();
     let replicate = |count| {
-        let version = overwrite(worker, "hot", count, 500_000).pop();
+        let version = overwrite(server, "hot", count, 500_000).pop();
         wait_until("the follower has caught up", || {
             (follower.get("/worker").json()["version"].as_u64() >= version).then_some(())
         });

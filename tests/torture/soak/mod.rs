@@ -1,8 +1,8 @@
-//! A soak test of three masters and three replicas under a mixed load. Run it with `make soak`.
+//! A soak test of three servers under a mixed load. Run it with `make soak`.
 //!
 //! The group's leader, a follower and the masters' leader are killed in turn. No acknowledged write may be lost,
 //! watchers must converge to the store's contents, `catstore verify` must pass, and resource use must level off.
-//! One worker and one master are never killed, so that restarts cannot hide a leak.
+//! One server is never killed, so that restarts cannot hide a leak.
 //!
 //! | Variable | Default | Meaning |
 //! |---|---|---|
@@ -15,10 +15,10 @@ mod resources;
 mod workloads;
 
 use crate::measure::{StopOnDrop, cpu_seconds, describe_latencies, setting};
-use catstore_harness::fleet::{FleetConfig, try_get};
+use catstore_harness::fleet::try_get;
 use catstore_harness::watch_workload::list_versions;
 use catstore_harness::watcher::Watcher;
-use catstore_harness::{Fleet, Node, Rng, sleep_ms, wait_until};
+use catstore_harness::{Fleet, Links, Node, Rng, sleep_ms, wait_until};
 use client::{Client, Load, Timing};
 use parking_lot::Mutex;
 use resources::{Monitor, Series};
@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use workloads::{Queue, QueueKind, expire_keys, overwrite_values, run_scripts};
 
-/// The index of the worker and of the master that are never killed.
+/// The index of the server that is never killed.
 const SURVIVOR: usize = 1;
 /// The time between kills. Short runs use a shorter interval so that each kind of node is killed at least once.
 const KILL_INTERVAL: Duration = Duration::from_secs(180);
@@ -48,16 +48,11 @@ fn nothing_is_lost_and_resources_level_off() {
         std::env::var_os("SOAK_CSV").unwrap_or(concat!(env!("CARGO_TARGET_TMPDIR"), "/soak.csv").into());
     let csv = PathBuf::from(csv);
     // A cache of the default size would not fill up before the test ends.
-    let worker_args = &["--cache", "8MiB"];
-    let mut fleet = Fleet::start(FleetConfig { masters: 3, workers: 3, proxied: false, worker_args });
+    let mut fleet = Fleet::start(3, Links::Direct, &["--cache", "8MiB"]);
     let load = Load { ports: fleet.ports(), ..Load::default() };
-    let series =
-        [("master", &fleet.masters), ("worker", &fleet.workers)].into_iter().flat_map(|(role, nodes)| {
-            let series = move |(index, node): (usize, &Node)| {
-                Series::new(format!("{role} {index}"), node.port, &node.data, index == SURVIVOR)
-            };
-            nodes.iter().enumerate().map(series)
-        });
+    let series = fleet.members.iter().enumerate().map(|(index, node)| {
+        Series::new(format!("server {index}"), node.port, &node.data, index == SURVIVOR)
+    });
     let monitor = Mutex::new(Monitor::new(series.collect(), &csv));
     // One watcher keeps its stream for as long as possible, and the other keeps moving between the nodes.
     let watchers =
@@ -66,7 +61,7 @@ fn nothing_is_lost_and_resources_level_off() {
 
     let kills = run_load(&mut fleet, &load, &monitor, &watchers, duration);
 
-    let port = fleet.workers[SURVIVOR].port;
+    let port = fleet.members[SURVIVOR].port;
     wait_until("the keys with a TTL have expired", || {
         list_versions(port, &format!("{WATCHED}lease/")).is_empty().then_some(())
     });
@@ -78,7 +73,7 @@ fn nothing_is_lost_and_resources_level_off() {
     }
     println!("the watchers agree with the store on {} keys", stored.len());
     fleet.wait_for_catch_up();
-    print!("{}", fleet.env.run_at(&fleet.masters[SURVIVOR], &["verify"]).assert_exit(0).text());
+    print!("{}", fleet.env.run_at(&fleet.members[SURVIVOR], &["verify"]).assert_exit(0).text());
     fleet.assert_running();
 
     let timings = load.timings.lock();
@@ -169,10 +164,11 @@ fn run_load(
 
 /// Kills the node selected by `turn`, restarts it, and waits until it has caught up.
 fn kill_and_recover(fleet: &mut Fleet, turn: u32) {
-    let (name, nodes, status_path, kills_leader) = match turn % 3 {
-        0 => ("the leader, worker", &mut fleet.workers, "/worker", true),
-        1 => ("a follower, worker", &mut fleet.workers, "/worker", false),
-        _ => ("the leader, master", &mut fleet.masters, "/master", true),
+    let nodes = &mut fleet.members;
+    let (name, status_path, kills_leader) = match turn % 3 {
+        0 => ("the leader, server", "/worker", true),
+        1 => ("a follower, server", "/worker", false),
+        _ => ("the leader of the masters, server", "/master", true),
     };
     let is_leader = |node: &Node| {
         try_get(node.port, status_path)

@@ -97,8 +97,9 @@ fn extreme_requests_do_not_disturb_the_group() {
     // If cgroups are unavailable, peak memory usage is still checked below.
     let cgroups = [(); 3].map(|()| Cgroup::new("memory"));
     cgroups.iter().flatten().for_each(|cgroup| cgroup.set_limit(&MEMORY_LIMIT.to_string()));
-    let mut cluster = TenantCluster::start_with(3, |index, spec| {
-        let cgroup_procs = cgroups[index].as_ref().map(Cgroup::procs_file);
+    let mut unused = cgroups.iter().flatten();
+    let cluster = TenantCluster::start_with(3, |spec| {
+        let cgroup_procs = unused.next().map(Cgroup::procs_file);
         // Return freed memory to the system, as the allocator of a release build does.
         NodeSpec { cgroup_procs, ..spec }.env("MALLOC_MMAP_THRESHOLD_", "131072")
     });
@@ -115,13 +116,11 @@ fn extreme_requests_do_not_disturb_the_group() {
         println!("{rounds} bystander rounds; attacks: {:?}", attackers.map(|thread| thread.join().unwrap()));
     });
 
-    for node in cluster.workers.iter_mut().chain([&mut cluster.master]) {
-        assert_eq!(node.exit_code(), None, "a node stopped:\n{}", node.log());
+    for node in cluster.nodes() {
+        BYSTANDER.get(node, "/health").assert_status(200);
         let peak = peak_rss_bytes(node.pid());
         println!("port {}: peak memory {} MiB", node.port, peak >> 20);
         assert!(peak < MEMORY_LIMIT);
-        // A replica can fail while its process keeps running.
-        BYSTANDER.get(node, "/health").assert_status(200);
         assert_eq!(BYSTANDER.put(node, "/kv/b/last", b"x").status / 100, 2);
     }
     cluster.assert_no_election(&terms_before);
