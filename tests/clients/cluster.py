@@ -4,10 +4,10 @@
 Usage: CATSTORE_BIN=PATH tests/clients/cluster.py SETUP COMMAND [ARG...]
 
 Setups:
-  worker     One worker; clients connect to it
-  master     One worker; clients connect to the master
-  follower   Three replicas; clients connect to a follower
-  migrating  Two groups; clients connect to the master and use database 1, which is migrated repeatedly
+  single     One server
+  follower   Three servers; clients connect to a follower
+  master     A master and a worker; clients connect to the master
+  migrating  Clients use database 1, which is migrated repeatedly from one group to the next
 
 The server's address is passed to the command in REDIS_URL. In the `migrating` setup, MIGRATION_LOG is the path of
 a file that gets a new line each time database 1 moves.
@@ -15,6 +15,7 @@ a file that gets a new line each time database 1 moves.
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -94,35 +95,38 @@ class Servers:
 
 
 class Cluster(Servers):
-    """A catstore cluster with one master. Workers are listed in the order of their indices."""
+    """A catstore cluster. `entry` is a node that stays in it."""
 
     def start(self, replicas):
-        """Starts the master and one group."""
-        self.binary, self.workers = os.environ["CATSTORE_BIN"], []
-        self.master = self._start_node("master", "--no-rebalance")
-        self.add_worker()
-        for _ in range(replicas - 1):
-            self.add_worker("--clone", 0)
-        wait_until("all replicas are voters", lambda: len(self.status()["groups"][0]["voters"]) == replicas)
+        """Starts a group of servers."""
+        ports = [free_port() for _ in range(replicas)]
+        peers = ",".join(map(str, ports))
+        nodes = [self._launch("server", port, "--peers", peers, "--no-rebalance") for port in ports]
+        for node in nodes:
+            self._await_ready(node)
+        self.entry = nodes[0]
 
-    def add_worker(self, *options):
-        self.workers.append(self._start_node("worker", "--master", self.master.port, *options))
-
-    def _start_node(self, role, *options):
-        port = free_port()
-        options = ["--data", self.directory / str(port), "--cache", "64MiB", *options]
-        node = self.spawn(port, [self.binary, role, port, *options])
-        wait_until(f"the {role} is ready", lambda: b"ready " + role.encode() in node.log.read_bytes())
+    def add(self, role, *options):
+        node = self._launch(role, free_port(), *options)
+        self._await_ready(node)
         return node
+
+    def _launch(self, role, port, *options):
+        options = ["--data", self.directory / str(port), "--cache", "64MiB", *options]
+        return self.spawn(port, [os.environ["CATSTORE_BIN"], role, port, *options])
+
+    def _await_ready(self, node):
+        line = wait_until("a node is ready", lambda: re.search(rb"^ready \w+ (\d*)", node.log.read_bytes(), re.M))
+        node.index = int(line[1] or 0)
 
     def status(self):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://127.0.0.1:{self.master.port}/master", timeout=10) as response:
+        with opener.open(f"http://127.0.0.1:{self.entry.port}/master", timeout=10) as response:
             return json.load(response)
 
     def run(self, *arguments):
         """Runs a client command of the catstore binary."""
-        command = [self.binary, *map(str, arguments), "--master", str(self.master.port)]
+        command = [os.environ["CATSTORE_BIN"], *map(str, arguments), "--master", str(self.entry.port)]
         result = subprocess.run(command, capture_output=True, text=True, timeout=120)
         if result.returncode != 0:
             raise RuntimeError(f"catstore {arguments[0]} failed: {result.stderr}")
@@ -133,8 +137,8 @@ class Cluster(Servers):
 
     def move_database_1(self):
         """Adds a group and moves all slots to it, because there is no command to move a specific slot."""
-        source, target = self.owner(DATABASE_1_SLOT), len(self.workers)
-        self.add_worker()
+        source = self.owner(DATABASE_1_SLOT)
+        target = self.add("server", "--peers", self.entry.port, "--group", f"after-{source}").index
         has_leader = lambda group: group["group"] == target and group["leader"] is not None
         wait_until("the new group has a leader", lambda: any(map(has_leader, self.status()["groups"])))
         self.run("rebalance")
@@ -143,9 +147,11 @@ class Cluster(Servers):
 
 
 def run_while_migrating(cluster, command):
+    # Every server is drained in its turn, so the clients connect to a master.
+    cluster.entry = cluster.add("master", "--join", cluster.entry.port)
     log = cluster.directory / "migrations"
     log.touch()
-    url = f"redis://127.0.0.1:{cluster.master.port}/1"
+    url = f"redis://127.0.0.1:{cluster.entry.port}/1"
     child = subprocess.Popen(command, env={**os.environ, "REDIS_URL": url, "MIGRATION_LOG": str(log)})
     try:
         while child.poll() is None:
@@ -160,14 +166,19 @@ def run_while_migrating(cluster, command):
 def main(setup, *command):
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with Cluster() as cluster:
-        cluster.start(replicas=3 if setup == "follower" else 1)
+        if setup == "master":
+            cluster.entry = cluster.add("master")
+            cluster.add("worker", "--master", cluster.entry.port)
+        else:
+            cluster.start(replicas=3 if setup == "follower" else 1)
         if setup == "migrating":
             status = run_while_migrating(cluster, command)
         else:
-            node = cluster.master if setup == "master" else cluster.workers[0]
+            node = cluster.entry
             if setup == "follower":
+                wait_until("there is a leader", lambda: cluster.status()["groups"][0]["leader"] is not None)
                 leader = cluster.status()["groups"][0]["leader"]
-                node = next(worker for index, worker in enumerate(cluster.workers) if index != leader)
+                node = next(server for server in cluster.servers if server.index != leader)
             status = subprocess.call(command, env={**os.environ, "REDIS_URL": f"redis://127.0.0.1:{node.port}/0"})
         if status != 0:
             cluster.print_logs()
@@ -175,6 +186,6 @@ def main(setup, *command):
 
 
 if __name__ == "__main__":
-    if len(sys.argv) < 3 or sys.argv[1] not in ("worker", "master", "follower", "migrating"):
+    if len(sys.argv) < 3 or sys.argv[1] not in ("single", "master", "follower", "migrating"):
         sys.exit(__doc__)
     sys.exit(main(*sys.argv[1:]))

@@ -31,14 +31,14 @@ def redis_cli(server, *command):
 
 
 class Catstore(Cluster):
-    """Three replicas in their default configuration."""
+    """Three servers in their default configuration."""
 
     def start(self):
         super().start(replicas=3)
-        return ["nodes", *(worker.port for worker in self.workers)]
+        return ["nodes", *(server.port for server in self.servers)]
 
     def leader(self):
-        return next((worker for worker in self.workers if "raft_role:leader" in redis_cli(worker, "INFO")), None)
+        return next((server for server in self.servers if "raft_role:leader" in redis_cli(server, "INFO")), None)
 
     def fail_over(self):
         leader = wait_until("there is a leader", self.leader)
