@@ -69,7 +69,7 @@ def connections(runner):
 
 
 def replicas(runner):
-    """Three replicas, accessed through the leader, a follower or a master."""
+    """Three replicas, accessed through the leader or a follower."""
     catstore, etcd = runner.start(Catstore, replicas=3), runner.start(Etcd, members=3)
     singles = [runner.start(kind) for kind in REDIS_SERVERS]
     data = Dataset(runner.settings.keys, 100)
@@ -77,7 +77,6 @@ def replicas(runner):
     routes = {
         "3 replicas": [catstore, etcd],
         "3 replicas, through a follower": [catstore.view(role="follower"), etcd.view(role="follower")],
-        "3 replicas, through a master": [catstore.view(role="master")],
     }
     for route, servers in routes.items():
         for name, cause in ("GET", "reads"), ("SET", "replication"):

@@ -168,7 +168,7 @@ class Server:
 
 
 class Catstore(Server):
-    """A master with either `groups` groups or one group of `replicas` workers. Worker N runs in `cgroups[N]`."""
+    """Either `groups` groups of one server, or one group of `replicas` servers. Server N runs in `cgroups[N]`."""
 
     name = label = "catstore"
     options = ""
@@ -176,23 +176,23 @@ class Catstore(Server):
     def __init__(self, directory, replicas=1, groups=1, cgroups=()):
         super().__init__(directory)
         self.replicas, self.groups, self.cgroups = replicas, groups, dict(enumerate(cgroups))
-        self.master_port = free_port()
-        self.worker_ports = [free_port() for _ in range(max(replicas, groups))]
+        self.ports = [free_port() for _ in range(max(replicas, groups))]
 
     def start(self):
-        self.spawn([CATSTORE, "master", self.master_port, "--data", self.directory / "master"])
-        self.wait_until("the master is ready", lambda: resp.call(self.master_port, "PING"))
-        for index, port in enumerate(self.worker_ports):
-            options = ["--master", self.master_port, "--data", self.directory / f"worker-{index}"]
-            clone = ["--clone", 0] if 0 < index < self.replicas else []
-            self.spawn([CATSTORE, "worker", port, *options, *clone], self.cgroups.get(index))
-            self.wait_until("the worker is ready", lambda: resp.call(port, "GET", "absent") is None)
-        self.wait_until("all workers are voters", lambda: self._voters() == len(self.worker_ports))
+        peers = ",".join(map(str, self.ports[: self.replicas]))
+        for index, port in enumerate(self.ports):
+            options = ["--peers", peers, "--data", self.directory / f"server-{index}"]
+            group = ["--group", f"group-{index}"] if index >= self.replicas else []
+            self.spawn([CATSTORE, "server", port, *options, *group], self.cgroups.get(index))
+            # The founders start together. The others join one at a time, so that server N creates group N.
+            if index + 1 >= self.replicas:
+                self.wait_until("the server is ready", lambda: resp.call(port, "GET", "absent") is None)
+        self.wait_until("all servers are voters", lambda: self._voters() == len(self.ports))
         if self.groups > 1:
             self.cli("rebalance")
 
     def cli(self, *arguments):
-        return run(CATSTORE, *arguments, "--master", self.master_port)
+        return run(CATSTORE, *arguments, "--master", self.ports[0])
 
     def status(self):
         return json.loads(self.cli("status", "--json"))
@@ -202,24 +202,22 @@ class Catstore(Server):
 
     @property
     def port(self):
-        if self.role == "master":
-            return self.master_port
         if self.replicas == 1:
-            return self.worker_ports[0]
+            return self.ports[0]
         line = f"raft_role:{self.role}".encode()
         ports = self.wait_until(
             f"there is a {self.role}",
-            lambda: [port for port in self.worker_ports if line in resp.call(port, "INFO", "replication")],
+            lambda: [port for port in self.ports if line in resp.call(port, "INFO", "replication")],
         )
         return ports[0]
 
     def hash_tags(self):
-        """Returns a dictionary that maps each worker's port to a hash tag owned by that worker's group."""
+        """Returns a dictionary that maps each server's port to a hash tag owned by that server's group."""
         ranges, tags = self.status()["slots"], {}
         for tag in (f"{{{number}}}" for number in range(1000)):
-            slot = resp.call(self.master_port, "CLUSTER", "KEYSLOT", tag)
+            slot = resp.call(self.ports[0], "CLUSTER", "KEYSLOT", tag)
             group = next(owned["group"] for owned in ranges if owned["first"] <= slot <= owned["last"])
-            tags.setdefault(self.worker_ports[group], tag)
+            tags.setdefault(self.ports[group], tag)
             if len(tags) == self.groups:
                 return tags
         raise Failure("a group owns no slots")
