@@ -80,12 +80,12 @@ demo: setup
 	@$(CARGO) build --locked
 	@scripts/run-in-foreground $(CARGO) run --locked --quiet -- demo
 
-# Many tests spend their time waiting for timeouts, so run six at a time even on a small machine.
-# `extreme_requests` runs alone: it fails on any election or timeout, which other tests can cause by starving it of CPU.
 test: setup
 	@scripts/setup test
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-6} $(CARGO) test --locked -- --skip extreme_requests::
-	$(CARGO) test --locked --test processes extreme_requests::
+	@scripts/test
+
+test-random:
+	@$(MAKE) --no-print-directory test SEED="$${SEED:-$$(date +%s)}"
 
 # The second run of clippy sees the crate without `internals`, and so reports code that only tests use.
 check: setup

@@ -29,5 +29,8 @@ jobs:
       # Without cargo-deny, `make check` skips the license check.
       - name: Install cargo-deny
         run: command -v cargo-deny || cargo install cargo-deny --locked
+      # The tests of full and hung disks, memory limits and network namespaces need root.
       - name: Run checks and tests
-        run: .ci/run
+        run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" .ci/run
+      - name: Hand the build back for caching
+        run: sudo chown -R "$USER" target "$HOME/.cargo"

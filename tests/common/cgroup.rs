@@ -10,8 +10,8 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Creates a cgroup with the given controller (`pids` or `memory`). If that is not permitted, prints the
-    /// reason and returns `None`.
+    /// Creates a cgroup with the given controller (`pids` or `memory`). If that is not permitted, skips the
+    /// test and returns `None`.
     pub fn new(controller: &str) -> Option<Cgroup> {
         let v1_root = Path::new("/sys/fs/cgroup").join(controller);
         let root = if v1_root.is_dir() { v1_root } else { PathBuf::from("/sys/fs/cgroup") };
@@ -26,7 +26,8 @@ impl Cgroup {
         if created.is_ok() && limit_files.iter().any(|file| cgroup.dir.join(file).exists()) {
             return Some(cgroup);
         }
-        println!("skipped: cannot create a {controller} cgroup: {created:?}");
+        let cause = created.map_or_else(|error| error.to_string(), |()| "no such controller".to_owned());
+        crate::skip(&format!("cannot create a {controller} cgroup: {cause}"));
         None
     }
 

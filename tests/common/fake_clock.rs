@@ -11,12 +11,12 @@ pub struct FakeClock {
 }
 
 impl FakeClock {
-    /// Creates a clock with no offset. If libfaketime is not installed, prints a notice and returns `None`.
+    /// Creates a clock with no offset. If libfaketime is not installed, skips the test and returns `None`.
     pub fn new(env: &TestEnv) -> Option<FakeClock> {
         let dirs = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
         let mut libraries = dirs.map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"));
         let Some(library) = libraries.find(|library| library.exists()) else {
-            println!("skipped: no libfaketime under /usr/lib; scripts/setup test installs it");
+            crate::skip("no libfaketime under /usr/lib; scripts/setup test installs it");
             return None;
         };
         let clock = FakeClock { library, offset_file: env.path("clock-offset") };

@@ -42,6 +42,7 @@ pub use test_env::{ChildGuard, CmdOutput, TestEnv, binary, free_port, run_comman
 
 use serde_json::Value;
 use std::fs;
+use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -64,6 +65,25 @@ pub fn wait_up_to<T>(limit: Duration, description: &str, mut probe: impl FnMut()
         assert!(start.elapsed() < limit, "timed out after {limit:?} waiting until {description}");
         sleep_ms(10);
     }
+}
+
+/// Reports that the current test, or a part of it, cannot run on this machine. `make test` and `make qualify` list such
+/// tests, from the file that `CATSTORE_SKIPPED_TESTS` names. Panics if `CI` is set.
+pub fn skip(reason: &str) {
+    let reason = reason.lines().next().unwrap_or_default();
+    assert!(
+        std::env::var_os("CI").is_none_or(|value| value.is_empty()),
+        "CI is set, and this test cannot run: {reason}"
+    );
+    let line = format!("skipped {}: {reason}\n", std::thread::current().name().unwrap_or_default());
+    match std::env::var_os("CATSTORE_SKIPPED_TESTS") {
+        Some(path) => {
+            fs::File::options().create(true).append(true).open(path).unwrap().write_all(line.as_bytes())
+        }
+        // Unlike `eprintln!`, this is not captured.
+        None => std::io::stderr().write_all(line.as_bytes()),
+    }
+    .expect("report the skipped test");
 }
 
 /// Blocks the current thread. To wait for a condition, use [`wait_until`] instead.

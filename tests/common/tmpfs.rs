@@ -10,18 +10,18 @@ pub struct Tmpfs {
 }
 
 impl Tmpfs {
-    /// Mounts a tmpfs at `path`. If that is not permitted, prints the reason and returns `None`.
+    /// Mounts a tmpfs at `path`. If that is not permitted, skips the test and returns `None`.
     pub fn mount(path: PathBuf, options: &str) -> Option<Tmpfs> {
         std::fs::create_dir_all(&path).expect("create the mount point");
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&path).output();
         match mount {
             Ok(output) if output.status.success() => Some(Tmpfs { path }),
             Ok(output) => {
-                println!("skipped: mount failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+                crate::skip(&format!("mount failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
                 None
             }
             Err(error) => {
-                println!("skipped: mount: {error}");
+                crate::skip(&format!("mount: {error}"));
                 None
             }
         }

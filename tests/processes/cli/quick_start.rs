@@ -120,7 +120,7 @@ fn legacy_commands_work_as_typed() {
     // The legacy examples use `--X`, which curl accepts as an abbreviation of `--xattr`.
     let curl = |path: &str| shell(&env, &cwd, &format!("curl -sS --X http://localhost:{worker_port}/{path}"));
     if !curl("health").0 {
-        println!("skipped the rest: this curl does not support the abbreviation --X");
+        catstore_harness::skip("this curl does not support the abbreviation --X");
         return;
     }
     assert!(curl("put/'A'/'happy'").0);

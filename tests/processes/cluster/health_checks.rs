@@ -37,7 +37,10 @@ impl FreezableDisk {
             "truncate -s 3G disk.img && mkfs.ext4 -q disk.img && mkdir disk && mount -o loop disk.img disk";
         let output = Command::new("sh").args(["-c", script]).current_dir(env.path("")).output().unwrap();
         if !output.status.success() {
-            println!("skipped: {}", String::from_utf8_lossy(&output.stderr).trim());
+            catstore_harness::skip(&format!(
+                "cannot mount a loop device: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            ));
             return None;
         }
         Some(FreezableDisk(env.path("disk")))

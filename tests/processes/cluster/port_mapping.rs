@@ -47,7 +47,7 @@ fn cli_works_through_a_mapped_port() {
     let (sender, started) = channel();
     std::thread::spawn(move || {
         if let Err(error) = enter_network_namespace() {
-            return println!("skipped: cannot create a network namespace: {error}");
+            return catstore_harness::skip(&format!("cannot create a network namespace: {error}"));
         }
         let env = TestEnv::new();
         // Nothing listens on this address outside the namespace.
