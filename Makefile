@@ -90,10 +90,10 @@ test-random:
 # The second run of clippy sees the crate without `internals`, and so reports code that only tests use.
 check: setup
 	$(CARGO) fmt --all --check
+	$(CARGO) test --locked --quiet --package catstore-lints
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	$(CARGO) clippy --locked --lib -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --no-deps --document-private-items
-	$(CARGO) test --locked --quiet --test layering
 	@$(MAKE) --no-print-directory deny
 
 # Checking advisories requires network access. Run `cargo deny check advisories` separately.

@@ -92,7 +92,7 @@ const NONDETERMINISTIC_PATHS: &[&str] = &[
 ];
 
 fn sources() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
     let mut files = Vec::new();
     collect_sources(&root, &root, &mut files);
     assert!(files.len() > 20, "found only {} files in src", files.len());
@@ -161,7 +161,7 @@ fn checker_detects_violations() {
 /// A test file without a `mod` declaration would be skipped silently.
 #[test]
 fn every_process_test_file_is_declared() {
-    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/processes"), Vec::new());
+    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../processes"), Vec::new());
     collect_sources(&root, &root, &mut files);
     for (name, _) in files.iter().filter(|(name, _)| name != "main.rs") {
         let module = module_of(name);
