@@ -2,7 +2,7 @@
 
 PREFIX ?= $(HOME)/.local
 CARGO ?= cargo
-SEEDS ?= 1000
+SEEDS ?= $(if $(SEED),1,1000)
 SECONDS ?= 600
 TORTURE_MINUTES ?= 15
 SOAK_MINUTES ?= 60
@@ -10,17 +10,20 @@ OVERWRITE_GIB ?= 10
 GROUP_COUNT ?= 1000
 MEMBERS ?= 10000000
 DATA_DIR = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
-TEST_BIN = $(CURDIR)/target/debug/catstore
 
 # The build target that `install` and `deb` depend on, and the binary that it produces.
 RELEASE_BUILD = $(if $(filter 1,$(PGO)),build-pgo,build)
 CARGO_TARGET = $$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
 RELEASE_BIN = $(if $(filter 1,$(PGO)),target/pgo/catstore,$(CARGO_TARGET)/release/catstore)
 
+# All long suites share one build. Some measure memory, so it has the allocator of the release binary.
+CHECKED_TEST = $(CARGO) test --locked --profile checked --features jemalloc
+CHECKED_BIN = $(or $(CATSTORE_BIN),$(CARGO_TARGET)/checked/catstore)
+
 # Find a toolchain that scripts/setup has just installed.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help setup demo test check deny fix build build-pgo build-test-binary install uninstall deb \
+.PHONY: help setup demo test check deny fix build build-pgo build-checked install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
     test-deb test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-monitoring test-rdb test-upgrade test-web-ui
@@ -117,8 +120,8 @@ build-pgo: setup
 	@echo 'built target/pgo/catstore'
 
 # `cargo build` would enable different features in some dependencies than `cargo test`, and rebuild them.
-build-test-binary: setup
-	@$(CARGO) test --locked --quiet --no-run --test processes
+build-checked: setup
+	@[ -n '$(CATSTORE_BIN)' ] || $(CHECKED_TEST) --no-run --test torture
 
 install: $(RELEASE_BUILD)
 	@packaging/install "$(RELEASE_BIN)" '$(DESTDIR)$(PREFIX)'
@@ -141,36 +144,37 @@ deb: $(RELEASE_BUILD)
 	@scripts/setup deb
 	@packaging/build-deb "$(RELEASE_BIN)"
 
-# A release build simulates about ten times as many seeds per second.
 simulate: setup
-	SEEDS='$(SEEDS)' $(CARGO) test --locked --release --test simulation -- --nocapture
+	SEEDS='$(SEEDS)' $(CHECKED_TEST) --test simulation -- --nocapture
+
+test-injected-bugs: setup
+	$(CHECKED_TEST) --test simulation injected_bugs:: -- --ignored --nocapture
 
 # CATSTORE_TEST_SEED=N reproduces the random choices of a run, but not its timing.
 torture: setup
 	TORTURE_MINUTES='$(TORTURE_MINUTES)' \
-	    $(CARGO) test --locked --release --test torture under_random_faults -- --ignored --nocapture
+	    $(CHECKED_TEST) --test torture under_random_faults -- --ignored --nocapture
 
-# The next three targets measure resource usage, so they use the same allocator as the release binary.
 soak: setup
 	SOAK_MINUTES='$(SOAK_MINUTES)' \
-	    $(CARGO) test --locked --release --features jemalloc --test torture soak:: -- --ignored --nocapture
+	    $(CHECKED_TEST) --test torture soak:: -- --ignored --nocapture
 
 test-many-groups: setup
 	GROUP_COUNT='$(GROUP_COUNT)' \
-	    $(CARGO) test --locked --release --features jemalloc --test torture many_groups:: -- --ignored --nocapture
+	    $(CHECKED_TEST) --test torture many_groups:: -- --ignored --nocapture
 
 test-overwrite: setup
 	OVERWRITE_GIB='$(OVERWRITE_GIB)' \
-	    $(CARGO) test --locked --release --features jemalloc --test torture overwrite:: -- --ignored --nocapture
+	    $(CHECKED_TEST) --test torture overwrite:: -- --ignored --nocapture
 
 fuzz: setup
 	@scripts/fuzz '$(SECONDS)' $(TARGETS)
 
-redis-tests: setup
-	@scripts/redis-tests
+redis-tests: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/redis-tests
 
-clients: setup
-	@scripts/test-clients
+clients: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients
 
 test-deb: deb
 	@packaging/test-deb "$$(ls -t target/catstore_*.deb | head -n 1)"
@@ -178,45 +182,45 @@ test-deb: deb
 test-rdb: setup
 	@scripts/setup rdb
 	CATSTORE_TEST_SERVERS='redis-server $(CURDIR)/target/redis-8/bin/redis-server $(CURDIR)/target/valkey/bin/valkey-server' \
-	    $(CARGO) test --locked --test processes rdb_files::
+	    $(CHECKED_TEST) --test processes rdb_files::
 
 test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \
-	    $(CARGO) test --locked --release --features jemalloc --test processes huge_collections:: -- \
+	    $(CHECKED_TEST) --test processes huge_collections:: -- \
 	    --ignored --nocapture --test-threads 1
 
-test-job-loss: setup
-	@scripts/test-clients job-loss
+test-job-loss: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients job-loss
 
 test-million-keys: setup
-	$(CARGO) test --locked --release --test processes migration::failover:: -- --ignored --nocapture
+	$(CHECKED_TEST) --test processes migration::failover:: -- --ignored --nocapture
 
-test-multi-host: build-test-binary
+test-multi-host: build-checked
 	@scripts/setup multi-host
-	@tests/machines/guide.sh '$(TEST_BIN)'
-	@tests/machines/servers.py '$(TEST_BIN)'
+	@tests/machines/guide.sh "$(CHECKED_BIN)"
+	@tests/machines/servers.py "$(CHECKED_BIN)"
 
-test-helm: build-test-binary
+test-helm: build-checked
 	@scripts/setup multi-host
-	@tests/machines/helm.py '$(TEST_BIN)'
+	@tests/machines/helm.py "$(CHECKED_BIN)"
 
-test-sentinel: setup
+test-sentinel: build-checked
 	@scripts/setup multi-host
-	@scripts/test-clients sentinel
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients sentinel
 
-test-monitoring: build-test-binary
+test-monitoring: build-checked
 	@scripts/setup monitoring
-	@tests/monitoring/monitoring.py '$(TEST_BIN)'
+	@tests/monitoring/monitoring.py "$(CHECKED_BIN)"
 
-test-openapi: build-test-binary
-	@CATSTORE_BIN='$(TEST_BIN)' scripts/test-openapi
+test-openapi: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-openapi
 
 test-upgrade: setup
 	@scripts/test-upgrade $(FROM_REV)
 
-test-web-ui: build-test-binary
+test-web-ui: build-checked
 	@scripts/setup web-ui
-	@"$$(scripts/install-python-tool playwright==1.66.1)/python" tests/page/page.py '$(TEST_BIN)' $(SCREENSHOT_DIR)
+	@"$$(scripts/install-python-tool playwright==1.66.1)/python" tests/page/page.py "$(CHECKED_BIN)" $(SCREENSHOT_DIR)
 
 # Set CATSTORE_BIN to use an existing binary instead of building one. The report is written even if a benchmark
 # fails.

@@ -152,6 +152,7 @@ const BUGS: [(Bug, &str); 45] = [
 const MAX_SEEDS: usize = 1000;
 
 #[test]
+#[ignore = "takes minutes; use `make test-injected-bugs`"]
 fn every_injected_bug_is_detected() {
     runner::on_all_cores(0..BUGS.len() as u64, |number| {
         let (bug, profile_name) = BUGS[number as usize];

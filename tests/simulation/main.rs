@@ -5,10 +5,9 @@
 //! replayed.
 //!
 //! ```text
-//! cargo test --test simulation                                  # a few new seeds
-//! SEEDS=10000 cargo test --release --test simulation invariants # many new seeds
-//! SEED=1234 cargo test --release --test simulation invariants   # replay one seed
-//! BUG=ExpireImported cargo test --test simulation injected_bugs # one injected bug
+//! make simulate SEEDS=10000                    # many new seeds
+//! make simulate SEED=1234                      # replay one seed
+//! make test-injected-bugs BUG=ExpireImported   # one injected bug
 //! ```
 //!
 //! - `system` holds the event queue. An event is a closure that receives the `world`.

@@ -170,9 +170,7 @@ fn invariants_hold_under_random_faults() {
         (counts.into_inner().expect("lock poisoned"), failed.into_inner().expect("lock poisoned"));
     println!("{counts:#?}");
     if let Some((seed, reason)) = failed.first() {
-        panic!(
-            "seed {seed} failed: {reason}\nreplay it with SEED={seed} cargo test --test simulation invariants"
-        );
+        panic!("seed {seed} failed: {reason}\nreplay it with `make simulate SEED={seed}`");
     }
     let missing: Vec<&str> =
         REQUIRED_EVENTS.iter().copied().filter(|event| !counts.contains_key(event)).collect();
