@@ -3,7 +3,7 @@
 PREFIX ?= $(HOME)/.local
 CARGO ?= cargo
 SEEDS ?= $(if $(SEED),1,1000)
-SECONDS ?= 600
+FUZZ_SECONDS ?= 600
 TORTURE_MINUTES ?= 15
 SOAK_MINUTES ?= 60
 OVERWRITE_GIB ?= 10
@@ -26,7 +26,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 .PHONY: help setup demo test check deny fix build build-pgo build-checked install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
     test-deb test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
-    test-monitoring test-rdb test-upgrade test-web-ui
+    test-monitoring test-rdb test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
 	@echo 'Development:'
@@ -42,11 +42,14 @@ help:
 	@echo '  make uninstall          Remove the installed files and keep the data'
 	@echo '  make deb                Build a Debian package in target/; PGO=1 uses the PGO build'
 	@echo
-	@echo 'Extended tests:'
+	@echo 'Long suites:'
+	@echo '  make qualify            Run all of them (hours), or those in SUITES; continues after an interruption'
+	@echo '  make test-random        Run `make test` with a new seed; `make test SEED=N` replays it'
 	@echo '  make simulate           Simulate SEEDS=$(SEEDS) random seeds; SEED=N replays one'
+	@echo '  make test-injected-bugs Check that the simulator detects each injected bug, or the one in BUG'
 	@echo '  make torture            Kill, pause and partition nodes for TORTURE_MINUTES=$(TORTURE_MINUTES)'
 	@echo '  make soak               Check for leaks and lost writes under a mixed load for SOAK_MINUTES=$(SOAK_MINUTES)'
-	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for SECONDS=$(SECONDS)'
+	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for FUZZ_SECONDS=$(FUZZ_SECONDS)'
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
 	@echo '  make clients            Test with Redis client libraries and applications'
 	@echo '  make test-deb           Install, run and purge the Debian package (needs root)'
@@ -64,6 +67,9 @@ help:
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
+	@echo '  make test-bench         Check that the benchmarks run'
+	@echo
+	@echo 'Benchmarks:'
 	@echo '  make bench              Compare with Redis, Valkey, Kvrocks and etcd, and update docs/performance.md'
 	@echo '                          (about 25 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
 	@echo '  make bench-scale        Add results for 30 million keys and 8 groups'
@@ -99,7 +105,7 @@ check: setup
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --no-deps --document-private-items
 	@$(MAKE) --no-print-directory deny
 
-# Checking advisories requires network access. Run `cargo deny check advisories` separately.
+# Checking advisories requires network access. The nightly workflow runs `cargo deny check advisories`.
 deny:
 	@if $(CARGO) deny --version >/dev/null 2>&1; then \
 	    $(CARGO) deny --locked check bans licenses sources; \
@@ -144,6 +150,9 @@ deb: $(RELEASE_BUILD)
 	@scripts/setup deb
 	@packaging/build-deb "$(RELEASE_BIN)"
 
+qualify: setup
+	@scripts/qualify $(SUITES)
+
 simulate: setup
 	SEEDS='$(SEEDS)' $(CHECKED_TEST) --test simulation -- --nocapture
 
@@ -168,7 +177,7 @@ test-overwrite: setup
 	    $(CHECKED_TEST) --test torture overwrite:: -- --ignored --nocapture
 
 fuzz: setup
-	@scripts/fuzz '$(SECONDS)' $(TARGETS)
+	@scripts/fuzz '$(FUZZ_SECONDS)' $(TARGETS)
 
 redis-tests: build-checked
 	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/redis-tests
@@ -202,7 +211,8 @@ test-multi-host: build-checked
 
 test-helm: build-checked
 	@scripts/setup multi-host
-	@tests/machines/helm.py "$(CHECKED_BIN)"
+	@scripts/setup helm
+	@PATH="$$PATH:$(CURDIR)/target/helm/bin:$(CURDIR)/target/kubernetes/bin" tests/machines/helm.py "$(CHECKED_BIN)"
 
 test-sentinel: build-checked
 	@scripts/setup multi-host
@@ -230,6 +240,9 @@ bench: $(if $(CATSTORE_BIN),,build)
 	@CATSTORE_BIN="$${CATSTORE_BIN:-$${CARGO_TARGET_DIR:-target}/release/catstore}" \
 	    python3 -m benches.compare measure $(if $(QUICK),--quick) $(SECTIONS); \
 	status=$$?; [ $$status -gt 1 ] || $(MAKE) --no-print-directory bench-report || exit; exit $$status
+
+test-bench: build-checked
+	@$(MAKE) --no-print-directory bench QUICK=1 CATSTORE_BIN="$(CHECKED_BIN)"
 
 bench-scale:
 	@$(MAKE) --no-print-directory bench SECTIONS='$(or $(SECTIONS),keys groups)'

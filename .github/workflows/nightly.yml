@@ -9,29 +9,55 @@ permissions:
   contents: read
 
 jobs:
-  extended:
-    name: make ${{ matrix.target }}
+  list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [simulate, torture, fuzz SECONDS=300, clients, redis-tests]
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Install Rust
-        run: |
-          rustup toolchain install stable --profile minimal
-          rustup default stable
-      - uses: Swatinem/rust-cache@v2
+      - id: list
+        run: echo "suites=$(scripts/qualify --list | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  qualify:
+    name: ${{ matrix.suite }}
+    needs: list
+    runs-on: ubuntu-24.04
+    # The suites need Debian's packages, and root for mounts, cgroups and network namespaces.
+    container:
+      image: rust:bookworm
+      options: --privileged --cgroupns=host --init --volume /dev:/dev
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: ${{ fromJSON(needs.list.outputs.suites) }}
+    steps:
+      - uses: actions/checkout@v5
         with:
-          key: ${{ matrix.target }}
-      - run: make ${{ matrix.target }}
-      - name: Keep the inputs that failed
-        if: failure() && startsWith(matrix.target, 'fuzz')
+          persist-credentials: false
+          # test-upgrade builds an earlier revision.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD"
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: Swatinem/rust-cache@v2
+      # A runner has 14 GB of disk space.
+      - run: make qualify SUITES=${{ matrix.suite }} AGAIN=1 OVERWRITE_GIB=2
+      - name: Keep the log, and any input that failed
+        if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: fuzz-artifacts
-          path: fuzz/artifacts
+          name: ${{ matrix.suite }}
+          path: |
+            target/qualify
+            fuzz/artifacts
+
+  advisories:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: cargo install cargo-deny --locked
+      - run: cargo deny --locked check advisories

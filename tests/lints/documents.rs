@@ -76,6 +76,19 @@ fn make_targets_exist() {
 }
 
 #[test]
+fn qualify_runs_every_long_suite() {
+    let makefile = read("Makefile");
+    let script = read("scripts/qualify");
+    let listed = script.split_once("all=(").unwrap().1.split_once(')').unwrap().0;
+    let help = makefile.split_once("make qualify").unwrap().1.split_once("'Benchmarks:'").unwrap().0;
+    let suites = names_after(help, "'  make ");
+    assert_eq!(listed.split_whitespace().collect::<BTreeSet<_>>(), suites);
+    for name in names_after(&makefile, "\ntest-") {
+        assert!(suites.contains(&*format!("test-{name}")), "`make help` does not list test-{name}");
+    }
+}
+
+#[test]
 fn operations_guide_lists_every_metric() {
     let (source, guide) = (read("src/node/monitoring/metrics.rs"), read("docs/operations/monitor.md"));
     let (source, _tests) = source.split_once("#[cfg(test)]").unwrap();
