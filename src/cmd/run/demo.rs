@@ -1,36 +1,54 @@
-//! `catstore demo`: runs a cluster in a temporary directory and stores two sample values. The nodes are child
-//! processes that exit with the demo.
+//! `catstore demo`: runs servers in a temporary directory, with sample data of every type. The servers are child
+//! processes that exit with the demo, and one that the user kills is started again.
 
+use crate::api::MasterStatus;
 use crate::backoff::Backoff;
 use crate::client::{Client, PutOptions};
 use crate::cmd::admin::status;
 use crate::cmd::terminal::{output, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shell_quote;
-use crate::text;
-use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
-use std::io::{self, BufRead, BufReader};
+use crate::transfer::redis::connection::{Connection, error_text};
+use rustix::process::{Signal, set_parent_process_death_signal};
+use std::fs::{self, File};
+use std::io;
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 /// The value of key `B`.
 const SAMPLE_IMAGE: &[u8] = include_bytes!("../../../examples/cat.jpg");
+/// The commands that create the other samples, one key each.
+const SAMPLE_COMMANDS: [&str; 10] = [
+    "INCRBY visits 41",
+    "SET session:felix signed-in EX 86400",
+    "HSET cat:felix name Felix color black lives 9",
+    "RPUSH chores feed brush play",
+    "SADD toys ball box string",
+    "ZADD naps 16 Felix 14 Luna 19 Garfield",
+    "XADD sightings * cat Luna place garden",
+    "SETBIT fed 6 1",
+    "PFADD visitors Felix Luna Garfield",
+    "GEOADD homes 13.405 52.52 Felix 2.352 48.857 Luna",
+];
+/// How long a server that was killed stays down.
+const RESTART_DELAY: Duration = Duration::from_secs(20);
 /// The environment variable that makes a node exit when its parent process exits.
 const EXIT_WITH_PARENT_ENV: &str = "CATSTORE_EXIT_WITH_PARENT";
 /// Maximum time to wait for heartbeats to report the voters and keys to the master.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arguments of `catstore demo`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Number of workers, all in one replica group
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
-    workers: u16,
+    /// Number of servers, all in one replica group
+    #[arg(long, alias = "workers", value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    servers: u16,
     /// Exit after the demonstration instead of waiting for Ctrl-C
     #[arg(long)]
     exit: bool,
@@ -53,57 +71,120 @@ impl Args {
             .prefix("catstore-demo-")
             .tempdir()
             .map_err(|error| Error::new(ErrorCode::Io, "cannot create a temporary directory").cause(error))?;
-        let mut nodes = Vec::new();
-        let result = self.start_cluster(dir.path(), &mut nodes);
-        while result.is_ok() && !self.exit && !stop.load(Ordering::Relaxed) {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        // Stop the nodes in reverse order, so that the master is still up while the workers shut down.
-        while nodes.pop().is_some() {}
-        result
-    }
-
-    fn start_cluster(&self, dir: &Path, nodes: &mut Vec<DemoNode>) -> Result<()> {
-        let ports = free_ports(1 + self.workers)?;
-        let master = ports[0].to_string();
-        output::write(format!("Starting a cluster in {}\n", dir.display()).as_bytes())?;
-        nodes.push(DemoNode::start(&["master", &master], dir)?);
-        for port in &ports[1..] {
-            let port = port.to_string();
-            // Keep the cache small, because many workers may share this machine.
-            let mut arguments = vec!["worker", &port, "--master", &master, "--cache", "64MiB"];
-            if nodes.len() > 1 {
-                arguments.extend(["--clone", "0"]);
+        output::write(format!("Starting a cluster in {}\n", dir.path().display()).as_bytes())?;
+        let ports = free_ports(self.servers)?;
+        // Two servers cannot found a cluster, so the second one joins the first.
+        let peers = join_ports(if ports.len() < 3 { &ports[..1] } else { &ports });
+        let start = |port: &u16| DemoServer::start(*port, &peers, dir.path());
+        let mut servers = ports.iter().map(start).collect::<Result<Vec<_>>>()?;
+        while servers.iter().any(|server| server.state != State::Ready) {
+            if !supervise(&mut servers, &stop)? {
+                return Ok(());
             }
-            nodes.push(DemoNode::start(&arguments, dir)?);
+            if servers.iter().any(|server| matches!(server.state, State::DownSince(_))) {
+                return Err(Error::new(ErrorCode::Io, "a server exited during startup"));
+            }
         }
-        let client = Client::connect(&master)?;
-        put_and_get(&client, "A", b"happy", "text/plain; charset=utf-8")?;
-        put_and_get(&client, "B", SAMPLE_IMAGE, "image/jpeg")?;
-        // Wait for the next heartbeats to report the voters and key counts to the master.
-        let mut backoff = Backoff::up_to(POLL_INTERVAL).within(STATUS_TIMEOUT);
-        let (voters, mut status) = (usize::from((self.workers - 1) / 2 * 2 + 1), status::fetch(&client)?);
-        while !status.groups.iter().all(|group| group.voters.len() >= voters && group.keys >= Some(2))
-            && backoff.sleep()
-        {
-            status = status::fetch(&client)?;
+
+        let nodes = join_ports(&ports);
+        let client = Client::connect(&nodes)?;
+        store_samples(&client, ports[0])?;
+        print_status(&client, servers.len())?;
+        if !self.exit {
+            print_invitation(&client, &servers, &nodes)?;
+            while supervise(&mut servers, &stop)? {}
         }
-        output::write(format!("\n{}", status::render(&status)).as_bytes())?;
-        if self.exit {
-            return Ok(());
-        }
-        let program = program();
-        let text = format!(
-            "\nThe cluster runs until you press Ctrl-C. Web UI: http://127.0.0.1:{master}/\n\
-             In another terminal, try:\n  \
-             export CATSTORE_MASTER={master}\n  \
-             {program} get A\n  \
-             {program} get B -o cat.jpg\n  \
-             {program} status --watch\n  \
-             curl http://127.0.0.1:{master}/kv/A\n"
-        );
-        output::write(text.as_bytes())
+        Ok(())
     }
+}
+
+fn join_ports(ports: &[u16]) -> String {
+    ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Waits briefly, and attends to the servers. Returns `false` if the demo should end.
+fn supervise(servers: &mut [DemoServer], stop: &AtomicBool) -> Result<bool> {
+    std::thread::sleep(POLL_INTERVAL);
+    if stop.load(Ordering::Relaxed) {
+        return Ok(false);
+    }
+    servers.iter_mut().try_for_each(DemoServer::poll)?;
+    Ok(true)
+}
+
+fn store_samples(client: &Client, port: u16) -> Result<()> {
+    for (key, value, content_type) in
+        [("A", &b"happy"[..], "text/plain; charset=utf-8"), ("B", SAMPLE_IMAGE, "image/jpeg")]
+    {
+        client.put_with(
+            key,
+            value,
+            PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() },
+        )?;
+    }
+    let failed = |error| Error::new(ErrorCode::Io, "cannot store the sample data").cause(error);
+    let mut connection = Connection::open(&format!("127.0.0.1:{port}"), None).map_err(failed)?;
+    for line in SAMPLE_COMMANDS {
+        let words: Vec<&str> = line.split(' ').collect();
+        let reply = connection.call(redis::Cmd::new().arg(words)).map_err(failed)?;
+        if let Some(text) = error_text(&reply) {
+            return Err(failed(io::Error::other(text)));
+        }
+    }
+    Ok(())
+}
+
+/// Prints the status once the heartbeats have reported the voters and the samples.
+fn print_status(client: &Client, servers: usize) -> Result<()> {
+    let voters = (servers - 1) / 2 * 2 + 1;
+    let keys = Some(2 + SAMPLE_COMMANDS.len() as u64);
+    let mut backoff = Backoff::up_to(POLL_INTERVAL).within(STATUS_TIMEOUT);
+    let mut status = status::fetch(client)?;
+    let is_complete = |status: &MasterStatus| {
+        status.groups.iter().all(|group| group.voters.len() >= voters)
+            && status
+                .workers
+                .iter()
+                .all(|worker| worker.report.as_ref().is_some_and(|report| report.keys >= keys))
+    };
+    while !is_complete(&status) && backoff.sleep() {
+        status = status::fetch(client)?;
+    }
+    output::write(format!("\n{}", status::render(&status)).as_bytes())
+}
+
+fn print_invitation(client: &Client, servers: &[DemoServer], nodes: &str) -> Result<()> {
+    let view = client.cluster()?;
+    let leader = view
+        .groups
+        .first()
+        .and_then(|group| group.members.iter().find(|member| Some(member.index) == group.leader));
+    let leads = |server: &DemoServer| {
+        leader.is_some_and(|leader| leader.address.ends_with(&format!(":{}", server.port)))
+    };
+    let victim = servers.iter().position(leads).unwrap_or(0);
+    // The web UI must outlive the victim.
+    let port = servers[(victim + 1) % servers.len()].port;
+    let program = program();
+    let mut text = format!(
+        "\nThe cluster runs until you press Ctrl-C. Web UI: http://127.0.0.1:{port}/\n\
+         In another terminal, try:\n  \
+         export CATSTORE_MASTER={nodes}\n  \
+         {program} list\n  \
+         {program} get cat:felix\n  \
+         curl http://127.0.0.1:{port}/kv/A\n"
+    );
+    if servers.len() >= 3 {
+        text += &format!(
+            "Then kill the leader, and see that nothing is lost:\n  \
+             {program} put C safe\n  \
+             kill -9 {}\n  \
+             {program} get C\n  \
+             {program} status --watch\n",
+            servers[victim].child.id()
+        );
+    }
+    output::write(text.as_bytes())
 }
 
 /// Returns a shell-quoted command that runs this program from any directory.
@@ -116,68 +197,99 @@ fn program() -> String {
     }
 }
 
-fn put_and_get(client: &Client, key: &str, value: &[u8], content_type: &str) -> Result<()> {
-    let options = PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() };
-    let stored = client.put_with(key, value, options)?;
-    if client.get(key)?.is_none_or(|read| read.bytes != value) {
-        return Err(Error::new(
-            ErrorCode::Corrupt,
-            format!("the value read from {key} differs from the value written"),
-        ));
-    }
-    let (size, version) = (text::format_bytes(value.len() as u64), stored.version);
-    output::write(format!("{key}: wrote {size} as version {version} and read it back\n").as_bytes())
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Starting,
+    Ready,
+    DownSince(Instant),
 }
 
-/// A node running as a child process. Dropping it stops the node.
-struct DemoNode {
+/// A server running as a child process. Dropping it stops the server.
+struct DemoServer {
+    port: u16,
+    command: Command,
     child: Child,
-    /// Kept open so that the node's writes to standard output do not fail.
-    output: BufReader<ChildStdout>,
+    /// The file that receives its standard output. It inherits standard error.
+    output: PathBuf,
+    state: State,
 }
 
-impl DemoNode {
-    /// Starts a node with its data under `dir` and waits until it is ready. The node inherits standard error.
-    fn start(arguments: &[&str], dir: &Path) -> Result<DemoNode> {
-        let name = format!("{}-{}", arguments[0], arguments[1]);
-        let spawn_error = |error| Error::new(ErrorCode::Io, format!("cannot start {name}")).cause(error);
-        let data = dir.join(&name).display().to_string();
-        let arguments = [arguments, &["--data", &data]].concat();
+impl DemoServer {
+    /// Starts a server with its data under `dir`.
+    fn start(port: u16, peers: &str, dir: &Path) -> Result<DemoServer> {
+        let data = dir.join(format!("server-{port}"));
+        // Keep the cache small, because many servers may share this machine.
+        let arguments = [
+            "server",
+            &port.to_string(),
+            "--peers",
+            peers,
+            "--cache",
+            "64MiB",
+            "--data",
+            &data.to_string_lossy(),
+        ];
         output::write(format!("$ {} {}\n", program(), arguments.join(" ")).as_bytes())?;
-        let mut child = Command::new(std::env::current_exe().map_err(spawn_error)?)
+        let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
+        command
             .args(arguments)
-            // The user's `CATSTORE_*` variables must not affect the demo, except for the number of threads.
+            // The user's `CATSTORE_*` variables must not affect the demo.
             .env_clear()
             .env(EXIT_WITH_PARENT_ENV, "1")
-            .env("RUST_LOG", "error")
-            .envs(std::env::var_os("CATSTORE_THREADS").map(|threads| ("CATSTORE_THREADS", threads)))
+            .env("RUST_LOG", "error,audit=off")
             .current_dir(dir)
             .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            // Keep Ctrl-C from reaching the nodes, so that the demo can stop them in order.
-            .process_group(0)
-            .spawn()
-            .map_err(spawn_error)?;
-        let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
-        let mut node = DemoNode { child, output };
-        let mut line = String::new();
-        while !line.starts_with("ready ") {
-            line.clear();
-            if node.output.read_line(&mut line).map_err(spawn_error)? == 0 {
-                return Err(Error::new(ErrorCode::Io, format!("{name} exited during startup")));
+            // Ctrl-C is for the demo, which stops the servers itself.
+            .process_group(0);
+        let output = data.with_extension("out");
+        let child = spawn(&mut command, &output)?;
+        Ok(DemoServer { port, command, child, output, state: State::Starting })
+    }
+
+    /// Reports that the server has become ready or has stopped, and starts it again when that is due.
+    fn poll(&mut self) -> Result<()> {
+        let port = self.port;
+        match (self.state, self.child.try_wait().map_err(spawn_error)?) {
+            (State::DownSince(since), _) => {
+                // The user may have started it by hand.
+                if since.elapsed() >= RESTART_DELAY && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+                    self.child = spawn(&mut self.command, &self.output)?;
+                    self.state = State::Starting;
+                }
             }
+            (State::Starting | State::Ready, Some(_)) => {
+                self.state = State::DownSince(Instant::now());
+                let delay = RESTART_DELAY.as_secs();
+                output::write(
+                    format!("\nThe server on port {port} has stopped. It starts again in {delay} seconds.\n")
+                        .as_bytes(),
+                )?;
+            }
+            (State::Starting, None) => {
+                let printed = fs::read_to_string(&self.output).map_err(spawn_error)?;
+                if let Some(line) = printed.lines().find(|line| line.starts_with("ready ")) {
+                    self.state = State::Ready;
+                    output::write(format!("{line} (process {})\n", self.child.id()).as_bytes())?;
+                }
+            }
+            (State::Ready, None) => {}
         }
-        output::write(line.as_bytes())?;
-        Ok(node)
+        Ok(())
     }
 }
 
-impl Drop for DemoNode {
+fn spawn(command: &mut Command, output: &Path) -> Result<Child> {
+    File::create(output).and_then(|file| command.stdout(file).spawn()).map_err(spawn_error)
+}
+
+fn spawn_error(error: io::Error) -> Error {
+    Error::new(ErrorCode::Io, "cannot start a server").cause(error)
+}
+
+impl Drop for DemoServer {
     fn drop(&mut self) {
-        // A child's PID cannot be reused until it is reaped, so this cannot signal another process.
-        if let (Ok(None), Some(pid)) = (self.child.try_wait(), Pid::from_raw(self.child.id().cast_signed())) {
-            let _ = kill_process(pid, Signal::TERM);
-        }
+        // Its data is about to be deleted, so a handover would only take time.
+        let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }

@@ -324,7 +324,6 @@ impl MasterArgs {
             recover: self.recover,
             ..self.settings.options(self.node.node_options("master", self.port)?)?
         };
-        demo::exit_with_parent();
         if !options.recover.is_empty() {
             let recovered = recover_topology(&options)?;
             if self.yes { show_recovery(&recovered) } else { confirm_recovery(&recovered) }?;
@@ -355,7 +354,6 @@ impl WorkerArgs {
             self.clone = Some(parse_legacy_clone(&legacy_clone)?);
         }
         let options = self.options(std::env::var("MASTER").ok())?;
-        demo::exit_with_parent();
         finish(run_worker(options, listen, SCRIPT_HANDLER)?)
     }
 

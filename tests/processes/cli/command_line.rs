@@ -182,22 +182,24 @@ fn demo_prints_working_commands_and_cleans_up() {
     let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
     let mut command = env.command(binary());
-    command.args(["demo", "--workers", "3"]).stdout(Stdio::piped());
+    command.arg("demo").stdout(Stdio::piped());
     let mut demo = ChildGuard(command.spawn().unwrap());
     let printed = CapturedPipe::from(demo.0.stdout.take().unwrap());
     let lines = wait_until("the demo prints its example commands", || {
         let text = printed.text();
         let (_, lines) = text.split_once("In another terminal, try:\n")?;
-        let lines = lines.lines().map_while(|line| line.strip_prefix("  ")).map(str::to_owned);
-        text.contains("curl ").then(|| lines.collect::<Vec<_>>())
+        let (lines, _) = lines.split_once(" --watch")?;
+        Some(lines.lines().filter_map(|line| line.strip_prefix("  ")).collect::<Vec<_>>().join("\n"))
     });
-    assert!(lines.len() > 4, "{lines:?}");
-    for line in lines.iter().filter(|line| !line.contains("--watch")) {
-        let mut shell = env.command("/bin/sh");
-        shell.args(["-c", line]).env("PATH", "/usr/bin:/bin").current_dir(env.path("home"));
-        let output = run_command(shell, &[]).assert_exit(0);
-        assert!(!line.contains("get A") || output.text().starts_with("happy"), "{line}: {output:?}");
+    let mut shell = env.command("/bin/sh");
+    shell.args(["-ec", &lines]).env("PATH", "/usr/bin:/bin").current_dir(env.path("home"));
+    let output = run_command(shell, &[]).assert_exit(0).text();
+    for expected in ["string", "hash", "list", "set", "zset", "stream", "Felix", "happy", "safe"] {
+        assert!(output.contains(expected), "no {expected} in:\n{output}");
     }
+    wait_until("the killed server is back", || {
+        (printed.text().matches("ready server").count() == 4).then_some(())
+    });
     kill_process(Pid::from_child(&demo.0), Signal::INT).unwrap();
     assert!(demo.0.wait().unwrap().success());
     for dir in ["tmp", "cwd", "data"] {

@@ -154,7 +154,7 @@ fn demo_prints_commands_that_work_in_any_directory() {
     command.args(["demo", "--exit"]);
     let text = run_command(command, &[]).assert_exit(0).text();
     let program = env.path("cwd").canonicalize().unwrap().join("catstore");
-    assert!(text.contains(&format!("$ {} master", program.display())), "{text}");
+    assert!(text.contains(&format!("$ {} server", program.display())), "{text}");
 }
 
 #[test]
