@@ -30,7 +30,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 help:
 	@echo 'Development:'
-	@echo '  make demo               Build and run a temporary local cluster until Ctrl-C'
+	@echo '  make demo               Build and run three temporary servers until Ctrl-C'
 	@echo '  make test               Run the unit, integration and documentation tests'
 	@echo '  make check              Check formatting, lints, documentation, layering and licenses'
 	@echo '  make fix                Apply clippy suggestions and format the code'
@@ -79,15 +79,10 @@ help:
 setup:
 	@scripts/setup
 
-# Optimization, debug information and debug assertions are off to keep the first build short.
-demo: export CARGO_PROFILE_DEV_OPT_LEVEL = 0
-demo: export CARGO_PROFILE_DEV_DEBUG = false
-demo: export CARGO_PROFILE_DEV_DEBUG_ASSERTIONS = false
-demo: export CARGO_INCREMENTAL = 0
 demo: setup
 	@echo 'Building catstore. The first build takes a few minutes.'
-	@$(CARGO) build --locked
-	@scripts/run-in-foreground $(CARGO) run --locked --quiet -- demo
+	@$(CARGO) build --locked --profile demo
+	@scripts/run-in-foreground "$(CARGO_TARGET)/demo/catstore" demo
 
 test: setup
 	@scripts/setup test
