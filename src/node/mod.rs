@@ -72,10 +72,6 @@ use worker::Worker;
 /// The version of catstore.
 pub const SOFTWARE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
-/// memtables and the files that they overlap before it deletes anything.
-const MASTER_DISK_RESERVE: u64 = 192 << 20;
-
 /// Runs a master until SIGINT or SIGTERM. Prints the ready line on standard output.
 ///
 /// # Errors
@@ -303,7 +299,7 @@ impl Node {
             cache: options.node.cache,
             transport: peers.clone(),
             quorum_reads: false,
-            reserve: MASTER_DISK_RESERVE,
+            reserve: options.reserve,
             history: replica::HistoryLimits::NONE,
         };
         let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));

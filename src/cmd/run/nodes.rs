@@ -22,6 +22,9 @@ use std::time::Duration;
 
 /// Lower bound of `--dead-after`. Detecting a failure takes several missed heartbeats.
 const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
+/// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
+/// memtables and the files that they overlap before it deletes anything.
+const MASTER_DISK_RESERVE: u64 = 192 << 20;
 /// The row cache of a server's master, which stores only the topology.
 const MASTER_HALF_CACHE: usize = 8 << 20;
 
@@ -250,7 +253,10 @@ impl ServerArgs {
             data,
             peers,
             recover: self.recover.then_some(if self.yes { show_recovery } else { confirm_recovery }),
-            master: self.settings.options(master)?,
+            master: MasterOptions {
+                reserve: worker.reserve.min(MASTER_DISK_RESERVE),
+                ..self.settings.options(master)?
+            },
             worker: WorkerOptions {
                 replace: self.replace,
                 accept_data_loss: self.accept_data_loss,
@@ -274,6 +280,7 @@ impl SettingsArgs {
         }
         Ok(MasterOptions {
             node,
+            reserve: MASTER_DISK_RESERVE,
             join: Vec::new(),
             known_nodes: Vec::new(),
             replace: None,

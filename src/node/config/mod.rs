@@ -83,6 +83,8 @@ pub struct ServerOptions {
 pub struct MasterOptions {
     /// The options common to all nodes.
     pub node: NodeOptions,
+    /// The free disk space, in bytes, below which changes are rejected.
+    pub reserve: u64,
     /// The masters to join, as `host:port`. They have no effect on an initialized data directory.
     pub join: Vec<String>,
     /// Nodes, as `host:port`, that a master with an empty data directory and no `join` asks before it creates a

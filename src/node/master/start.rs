@@ -172,6 +172,8 @@ fn await_registration(node: &Node, master: &Master, control: &mut ControlLoop) -
             match control.register(master, &replica) {
                 Ok(()) => is_registered = true,
                 Err(error) if is_rejection(&error) => return Err(error),
+                // Keys must be deleted to make room, so the node has to serve. The control loop registers later.
+                Err(error) if error.code() == ErrorCode::DiskFull && !is_joining => return Ok(()),
                 Err(error) => log::debug!("registration failed: {error}"),
             }
         }
