@@ -174,6 +174,8 @@ struct RoutingState {
     role: NodeRole,
     info: OnceLock<NodeInfo>,
     view: RwLock<Arc<ClusterView>>,
+    /// Set on the worker half of a server.
+    master_half: Option<Arc<RwLock<Arc<Node>>>>,
     /// Set together with the first view, but stored separately because clients can read the view.
     cursor_key: OnceLock<CursorKey>,
     /// A copy of [`ClusterView::forming`], which every request checks.
@@ -210,6 +212,12 @@ impl RoutingState {
 impl router::Host for RoutingState {
     fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.read())
+    }
+
+    fn newest_view(&self) -> Arc<ClusterView> {
+        let own = self.view();
+        let of_master = self.master_half.as_ref().map(|master| master.read().view());
+        of_master.filter(|view| view.version() > own.version()).unwrap_or(own)
     }
 
     fn cursor_key(&self) -> Option<CursorKey> {
@@ -354,6 +362,7 @@ impl Node {
             role,
             info: OnceLock::new(),
             view: RwLock::default(),
+            master_half: server.as_ref().map(|server| Arc::clone(&server.master)),
             cursor_key: OnceLock::new(),
             is_forming: AtomicBool::new(false),
             notify_flags,

@@ -79,6 +79,8 @@ const STRICT_REPLY_BYTES: usize = 64 << 20;
 pub trait Host: Send + Sync + 'static {
     /// Returns the latest routing table.
     fn view(&self) -> Arc<ClusterView>;
+    /// Like [`Host::view`], but on a server it includes what the master has yet to tell the worker.
+    fn newest_view(&self) -> Arc<ClusterView>;
     /// Returns the key that authenticates watch cursors. `None` until the node has a routing table.
     fn cursor_key(&self) -> Option<CursorKey>;
     /// Returns the worker's replica, or an error if it is unavailable. Returns `None` on a master.

@@ -30,7 +30,7 @@ const CONTACT_LIFETIME: Duration = Duration::from_secs(5);
 pub struct Server {
     options: ServerOptions,
     /// Replaced if the cluster rejects the master.
-    master: RwLock<Arc<Node>>,
+    pub(super) master: Arc<RwLock<Arc<Node>>>,
     instance_id: u64,
     /// `masters` and `is_quiet` are filled in when the state is announced.
     state: Mutex<DirectoryState>,
@@ -42,7 +42,7 @@ pub struct Server {
 impl Server {
     pub fn new(options: ServerOptions) -> Result<Server> {
         Ok(Server {
-            master: RwLock::new(Node::new_master(&options.master)?),
+            master: Arc::new(RwLock::new(Node::new_master(&options.master)?)),
             options,
             instance_id: random_u64()?,
             state: Mutex::new(DirectoryState::Unknown),

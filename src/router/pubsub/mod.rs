@@ -324,7 +324,7 @@ impl Router {
         request: rpc::RpcRequest,
         deadline: Instant,
     ) -> Result<rpc::RpcReply> {
-        let (request, view) = (request.decode::<Broadcast>()?, self.host.view());
+        let (request, view) = (request.decode::<Broadcast>()?, self.host.newest_view());
         let turn = match request.operation {
             PubSubOperation::Publish(_) => Some(Arc::clone(&self.pubsub.arrival_order).lock_owned().await),
             _ => None,
@@ -420,7 +420,7 @@ impl Router {
 
     /// Runs `operation` on every node, and returns the answers of those that replied.
     async fn broadcast(&self, operation: PubSubOperation) -> Vec<Result<Answer>> {
-        let view = self.host.view();
+        let view = self.host.newest_view();
         let mut answers = vec![self.answer(&operation, None, Instant::now() + PEER_TIMEOUT).await];
         let mut asked = BTreeSet::from([self.host.address().to_owned()]);
         let mut addresses: Vec<String> = nodes_of(&view).cloned().collect();
