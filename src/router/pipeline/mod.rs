@@ -121,7 +121,7 @@ impl Router {
 
     /// Returns the group that `transaction` would be sent to now.
     pub fn group_of(&self, transaction: &Transaction) -> Option<u32> {
-        self.host.view().slots.owner(transaction.slots().next().unwrap_or(0))
+        self.with_routes(&self.host.view(), |routes, _| routes.owner(transaction.slots().next().unwrap_or(0)))
     }
 
     /// Performs the leader's checks that do not depend on stored data, so that an invalid transaction is rejected
