@@ -178,8 +178,9 @@ fn unread_replies_of_one_token_leave_memory_for_others() {
         // Replies have started to arrive, or the connection was closed.
         let _ = redis.0.get_ref().peek(&mut [0]);
         greedy.push(redis);
-        let held = counter(&metrics(), r#"catstore_pool_used{pool="requests"}"#);
-        assert!(held < f64::from(180 << 20), "one token holds {held} bytes");
+        let held = counter(&metrics(), r#"catstore_pool_used{pool="replies"}"#);
+        // A tenant's share is three quarters.
+        assert!(held <= f64::from(192 << 20), "one token holds {held} bytes");
     }
     request_as(server, "modest-token", "PUT", "/kv/other", &vec![b'x'; 3 << 20]).assert_status(201);
 }
