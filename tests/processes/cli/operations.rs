@@ -181,7 +181,7 @@ fn closed_worker_can_be_verified_but_not_taken_over() {
     assert!(second.stderr.contains("in use by process"), "{}", second.stderr);
 
     // Simulate a running verification by taking its lock.
-    let verification = File::open(&cluster.server.worker_dir()).unwrap();
+    let verification = File::open(cluster.server.worker_dir()).unwrap();
     verification.try_lock_shared().unwrap();
     let rejected = cluster.run(&["open", "0"]);
     assert!(rejected.code != 0 && rejected.stderr.contains("verify --data"), "{}", rejected.stderr);
