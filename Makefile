@@ -79,7 +79,15 @@ help:
 setup:
 	@scripts/setup
 
-demo: setup
+# Half of Luau's files take longer to parse the standard headers than their own code, so those are precompiled.
+target/headers/standard.h: | setup
+	@mkdir -p $(@D)
+	@printf '#include <%s>\n' algorithm functional memory optional string unordered_map vector >$@
+	@c++ -std=c++17 -fPIC -x c++-header $@
+
+demo: export LUAU_CXXFLAGS = -include standard.h
+demo: export LUAU_INCLUDE_DIRS = $(CURDIR)/target/headers
+demo: setup target/headers/standard.h
 	@echo 'Building catstore. The first build takes a few minutes.'
 	@$(CARGO) build --locked --profile demo
 	@scripts/run-in-foreground "$(CARGO_TARGET)/demo/catstore" demo
