@@ -41,7 +41,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=120m") else { return };
     let spec = server_spec(&env, "64MiB");
     let mut server = spec.data(&disk.path.join("server")).spawn();
-    let follower = env.join(&server, &[]);
+    let master = env.start("master", &["--join", &server.address()]);
     let value = |number: usize| vec![b'a' + (number % 26) as u8; 100_000];
     for number in 0..50 {
         server.put(format!("early {number}"), value(number));
@@ -59,7 +59,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     let error = fill_until_rejected(&ballast, &server);
     println!("rejected with: {error}");
     assert_early_values(&server);
-    follower.request("PUT", &kv("A"), &[], Some(b"x")).assert_problem(507, "disk_full");
+    master.request("PUT", &kv("A"), &[], Some(b"x")).assert_problem(507, "disk_full");
     server.get("/put/A/x").assert_problem(507, "disk_full");
     let rejected = env.run_at(&server, &["put", "A", "x"]);
     assert!(matches!(rejected.code, 1 | 4), "exit {}: {}", rejected.code, rejected.stderr);

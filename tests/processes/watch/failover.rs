@@ -84,7 +84,7 @@ fn watchers_survive_leader_crashes_during_a_migration() {
             return Some(());
         }
         if turn < 4 && cluster.restart_leader(turn % 2, 300) {
-            workload.add_watcher(&ports[3 + turn..], 40);
+            workload.add_watcher(&ports[turn..], 40);
             turn += 1;
         }
         sleep_ms(700);
