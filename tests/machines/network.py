@@ -117,7 +117,7 @@ class Site(contextlib.AbstractContextManager):
     def __exit__(self, error_type, *_):
         for machine in self.machines:
             if error_type and machine.log.exists():
-                print(f"--- {machine.name}", *machine.log.read_text().splitlines()[-15:], sep="\n", file=sys.stderr)
+                print(f"--- {machine.name}", *machine.log.read_text().splitlines()[-25:], sep="\n", file=sys.stderr)
             machine.kill()
         self._directory.cleanup()
 

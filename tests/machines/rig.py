@@ -1,0 +1,257 @@
+"""What the fleet test runs on: servers with volumes of their own, a name server, and a checked workload."""
+
+import http.client
+import itertools
+import json
+import random
+import shutil
+import signal
+import socket
+import ssl
+import struct
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+from network import sh, wait_until
+
+DOMAIN = "fleet.test"
+BRIDGE = "10.9.0.1"
+# These sets are in different quarters of the slots, so that every group stores some of them.
+KEYS = ["a", "b", "c", "d"]
+SLOW_SYNC = """
+#include <sys/syscall.h>
+#include <unistd.h>
+int fdatasync(int file) {
+    if (access("slow", F_OK) == 0) usleep(150000);
+    return syscall(SYS_fdatasync, file);
+}
+"""
+
+
+class NameServer:
+    """Resolves `names`. While `is_down` is set, it answers only the test itself."""
+
+    def __init__(self):
+        self.names, self.is_down = {}, False
+        self.socket = socket.socket(type=socket.SOCK_DGRAM)
+        self.socket.bind((BRIDGE, 53))
+        Path("/etc/resolv.conf").write_text(f"nameserver {BRIDGE}\n")
+        threading.Thread(target=self.serve, daemon=True).start()
+
+    def serve(self):
+        while True:
+            query, sender = self.socket.recvfrom(512)
+            at, labels = 12, []
+            while query[at]:
+                labels.append(query[at + 1 : at + 1 + query[at]].decode())
+                at += 1 + query[at]
+            ip = self.names.get(".".join(labels))
+            record = b""
+            if ip and query[at + 2] == 1:
+                record = b"\xc0\x0c" + struct.pack(">HHIH", 1, 1, 30, 4) + socket.inet_aton(ip)
+            header = query[:2] + struct.pack(">5H", 0x8580 if ip else 0x8583, 1, bool(record), 0, 0)
+            if not self.is_down or sender[0] == BRIDGE:
+                self.socket.sendto(header + query[12 : at + 5] + record, sender)
+
+
+class Rig:
+    """The binary, its credentials and the network."""
+
+    def __init__(self, site, binary):
+        self.site, self.binary, self.dns = site, binary, NameServer()
+        self.numbers = itertools.count()
+        self.servers = []
+        files = site.directory
+        sh(binary, "token", "--tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
+        sh("cc", "-shared", "-fPIC", "-xc", "-o", files / "slow.so", "-", input=SLOW_SYNC)
+        self.token = (files / "catstore-token").read_text().split()[-1]
+        self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.tls.load_verify_locations(files / "catstore-ca.pem")
+        self.tls.check_hostname = False
+        self.env = {
+            "CATSTORE_TOKEN_FILE": files / "catstore-token",
+            "CATSTORE_CA": files / "catstore-ca.pem",
+            "CATSTORE_TLS_CERT": files / f"{DOMAIN}.pem",
+            "CATSTORE_TLS_KEY": files / f"{DOMAIN}.key",
+            "LD_PRELOAD": files / "slow.so",
+        }
+
+    def run(self, servers, *words):
+        """Runs a client command, and returns its exit status and its output."""
+        addresses = ",".join(f"{server.host}:3000" for server in servers if server.is_running())
+        env = {**self.env, "CATSTORE_MASTER": addresses}
+        options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": 120}
+        result = subprocess.run([self.binary, *map(str, words)], env=env, **options)
+        return result.returncode, result.stdout + result.stderr
+
+    def must(self, servers, *words):
+        code, output = self.run(servers, *words)
+        if code != 0:
+            raise OSError(f"catstore {' '.join(map(str, words))}: status {code}: {output}")
+        return output
+
+
+class Server:
+    """A machine with a volume, on which `catstore server` can run."""
+
+    def __init__(self, rig, group="default"):
+        self.rig, self.group, self.options, self.process = rig, group, [], None
+        self.name = f"s{next(rig.numbers)}"
+        self.machine = rig.site.add(self.name, publish=False)
+        self.volume = self.machine.home / "volume"
+        self.volume.mkdir()
+        sh("mount", "-t", "tmpfs", "-o", "size=300m", "none", self.volume)
+        rig.dns.names[self.host] = self.machine.ip
+        rig.servers.append(self)
+
+    def __repr__(self):
+        return self.name
+
+    @property
+    def host(self):
+        return f"{self.name}.{DOMAIN}"
+
+    def start(self, peers):
+        self.log_start = self.machine.log.stat().st_size if self.machine.log.exists() else 0
+        names = ["--advertise", self.host, "--peers", ",".join(peer.host for peer in peers), "--group", self.group]
+        options = ["--data", self.volume, "--cache", "16MiB", "--sentinel-port", 26379, *self.options]
+        self.process = self.machine.start(self.rig.binary, "server", *names, *options, env=self.rig.env)
+
+    def is_running(self):
+        return self.process is not None and self.process.poll() is None
+
+    def stop(self, how=signal.SIGKILL):
+        if self.is_running():
+            self.process.send_signal(how)
+            self.process.wait(10)
+
+    def log(self):
+        """Returns the output of the latest start."""
+        return self.machine.log.read_bytes()[self.log_start :].decode()
+
+    def snapshot(self):
+        """Copies the volume as it is at one moment."""
+        copy = self.machine.home / "snapshot"
+        shutil.rmtree(copy, ignore_errors=True)
+        if self.is_running():
+            self.process.send_signal(signal.SIGSTOP)
+            time.sleep(0.05)
+        sh("cp", "-a", self.volume, copy)
+        if self.is_running():
+            self.process.send_signal(signal.SIGCONT)
+        return copy
+
+    def restore(self, snapshot):
+        """Kills the server, and replaces the contents of its volume. `None` leaves it empty."""
+        self.stop()
+        sh("find", self.volume, "-mindepth", "1", "-delete")
+        if snapshot:
+            sh("cp", "-a", f"{snapshot}/.", self.volume)
+
+    def route(self, action, others):
+        """Adds or deletes rules that drop all packets to `others`."""
+        for other in others:
+            sh("ip", "-n", self.machine.namespace, "route", action, "blackhole", other.machine.ip)
+
+    def get(self, path):
+        connection = http.client.HTTPSConnection(self.machine.ip, 3000, timeout=3, context=self.rig.tls)
+        try:
+            connection.request("GET", path, headers={"Authorization": f"Bearer {self.rig.token}"})
+            response = connection.getresponse()
+            return response.status, response.read()
+        except (OSError, http.client.HTTPException):
+            return 0, b""
+        finally:
+            connection.close()
+
+    def is_ready(self):
+        return self.get("/readyz")[0] == 200
+
+    def report(self):
+        status, body = self.get("/worker")
+        return json.loads(body) if status == 200 else {}
+
+    def remove(self):
+        self.stop()
+        assert "panicked at" not in self.machine.log.read_text(), f"{self} has panicked"
+        if self.rig.dns.names.get(self.host) == self.machine.ip:
+            del self.rig.dns.names[self.host]
+        sh("umount", "-l", self.volume)
+        sh("ip", "netns", "delete", self.machine.namespace)
+        shutil.rmtree(self.machine.home)
+        self.rig.servers.remove(self)
+
+
+class Redis:
+    """A connection. An error reply raises `OSError`, and the end of the stream `ConnectionError`."""
+
+    def __init__(self, server, port=3000, timeout=3):
+        plain = socket.create_connection((server.machine.ip, port), timeout)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket = server.rig.tls.wrap_socket(plain)
+        self.input = self.socket.makefile("rb")
+        self("AUTH", server.rig.token)
+
+    def __call__(self, *words):
+        self.send(*words)
+        return self.read()
+
+    def send(self, *words):
+        self.socket.sendall(f"{' '.join(map(str, words))}\r\n".encode())
+
+    def read(self):
+        line = self.input.readline().decode()
+        kind, text = line[:1], line[1:-2]
+        if not kind:
+            raise ConnectionError("the connection was closed")
+        if kind in "-H":
+            raise OSError(text)
+        if kind == "$":
+            return self.input.read(int(text) + 2)[:-2].decode()
+        if kind == "*":
+            return [self.read() for _ in range(int(text))]
+        return int(text) if kind == ":" else text
+
+
+def stored(server):
+    """Returns the numbers that `server` serves."""
+
+    def read():
+        connection = Redis(server)
+        return [{int(number) for key in KEYS for number in connection("SMEMBERS", key)}]
+
+    return wait_until(f"{server} serves reads", read, 30)[0]
+
+
+class Workload:
+    """Adds numbers to sets through any of `servers()`, ready or not, and reads each one back through another."""
+
+    def __init__(self, servers):
+        self.servers, self.numbers = servers, itertools.count()
+        self.acknowledged, self.missing = set(), set()
+        # Held during each write and its read.
+        self.pause = threading.Lock()
+        threading.Thread(target=self.run, daemon=True).start()
+
+    def write(self, connection):
+        number = next(self.numbers)
+        connection("SADD", KEYS[number % len(KEYS)], number)
+        self.acknowledged.add(number)
+        return number
+
+    def run(self):
+        connections = {}
+        while True:
+            time.sleep(0.05)
+            writer, reader = random.choices(self.servers(), k=2)
+            with self.pause:
+                try:
+                    for server in {writer, reader} - connections.keys():
+                        connections[server] = Redis(server, timeout=1)
+                    number = self.write(connections[writer])
+                    if not connections[reader]("SISMEMBER", KEYS[number % len(KEYS)], number):
+                        self.missing.add(number)
+                except OSError:
+                    connections.clear()
