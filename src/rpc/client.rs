@@ -3,7 +3,7 @@
 use super::connect::connect;
 use super::connection::{Completion, Connection, Observer};
 use super::endpoint::{CallError, Channel, Endpoint};
-use super::handshake::Hello;
+use super::handshake::{Hello, TokenKey};
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::CaBundle;
@@ -271,13 +271,15 @@ impl Client {
         let Identity { cluster, address: own_address } = self.shared.identity.lock().clone();
         let hello = Hello {
             channel: key.channel,
-            token: (self.shared.token)(),
             cluster: cluster.filter(|_| key.sends_cluster),
             address: own_address,
+            recipient: address.to_owned(),
+            nonce: Default::default(),
         };
+        let token_key = (self.shared.token)().as_deref().map(TokenKey::new);
         let connection = Connection::new(address, key.channel);
         let (address, tls) = (address.to_owned(), self.shared.tls.clone());
-        let connecting = async move { connect(&address, tls.as_ref(), &hello).await };
+        let connecting = async move { connect(&address, tls.as_ref(), hello, token_key).await };
         let task = Arc::clone(&connection).run(started - now, connecting);
         match placement {
             Placement::CallingThread => tokio::spawn(task),

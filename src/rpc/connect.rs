@@ -1,11 +1,12 @@
 //! Establishes an outgoing connection: name resolution, TCP, TLS and the handshake.
 
 use super::frame::{Frame, Kind, malformed, unreachable};
-use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION};
+use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, nonce};
 use super::wire::Wire;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::handshake_error;
+use bytes::Bytes;
 use rustix::net::{RecvFlags, recv};
 use std::io;
 use std::io::ErrorKind::{HostUnreachable, NotFound, TimedOut};
@@ -31,13 +32,18 @@ const UNAVAILABLE: &[u8] = b"HTTP/1.1 503";
 
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Connects to the node at `address`.
+/// Connects to the node at `address`. The nonce of `hello` is replaced.
 ///
 /// # Errors
 ///
 /// Returns the node's error if it rejected the handshake, and otherwise [`ErrorCode::Unreachable`]. Its
 /// cause is of the kind [`TimedOut`] only if something has accepted the connection.
-pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -> Result<Wire<Stream>> {
+pub async fn connect(
+    address: &str,
+    tls: Option<&TlsConnector>,
+    hello: Hello,
+    key: Option<TokenKey>,
+) -> Result<Wire<Stream>> {
     let failed = |error: io::Error| match error.downcast::<rustls::Error>() {
         Ok(error) => handshake_error(&error).context(address),
         Err(error) => unreachable(address, error),
@@ -48,7 +54,7 @@ pub async fn connect(address: &str, tls: Option<&TlsConnector>, hello: &Hello) -
             Some(tls) => Either::Right(Box::new(connect_tls(tls, address, tcp).await?)),
             None => Either::Left(tcp),
         };
-        perform_handshake(address, stream, hello).await
+        perform_handshake(address, stream, hello, key).await
     };
     with_timeout(HANDSHAKE_TIMEOUT, (TimedOut, "the handshake timed out"), handshake).await.map_err(failed)?
 }
@@ -95,28 +101,54 @@ async fn connect_tls(tls: &TlsConnector, address: &str, tcp: TcpStream) -> io::R
     tls.connect(name, tcp).await
 }
 
-/// Performs the handshake. The inner error means that the server rejected it.
-async fn perform_handshake(address: &str, stream: Stream, hello: &Hello) -> io::Result<Result<Wire<Stream>>> {
+/// Performs the handshake. The inner error means that one side has rejected the other.
+async fn perform_handshake(
+    address: &str,
+    stream: Stream,
+    hello: Hello,
+    key: Option<TokenKey>,
+) -> io::Result<Result<Wire<Stream>>> {
+    let channel = hello.channel;
+    let hello = Bytes::from(codec::encode(&Hello { nonce: nonce()?, ..hello }).map_err(io::Error::other)?);
     let mut wire = Wire::new(stream, MAX_HANDSHAKE_BYTES);
     wire.push_raw(PREAMBLE);
-    wire.push(Frame::new(
-        Kind::Hello,
-        PROTOCOL_VERSION,
-        codec::encode(hello).map_err(io::Error::other)?.into(),
-    ));
+    wire.push(Frame::new(Kind::Hello, PROTOCOL_VERSION, hello.clone()));
     wire.flush().await?;
 
     if let Err(error) = read_preamble(address, wire.stream()).await? {
         return Ok(Err(error));
     }
-    let frame = wire.read_frame().await?;
+    let mut frame = wire.read_frame().await?;
+    let mut challenge = Bytes::new();
+    if frame.kind == Kind::Challenge {
+        challenge = frame.body;
+        let proof = key.map(|key| key.prove(Prover::Client, &hello, &challenge).as_bytes().to_vec());
+        wire.push(Frame::new(Kind::Proof, 0, proof.unwrap_or_default().into()));
+        wire.flush().await?;
+        frame = wire.read_frame().await?;
+    }
     match frame.kind {
+        Kind::Welcome
+            if key.is_some_and(|key| key.prove(Prover::Server, &hello, &challenge) != *frame.body) =>
+        {
+            let detail = format!("the node at {address} does not know this node's admin token");
+            Ok(Err(Error::new(ErrorCode::Unauthorized, detail).hint("give every node the same --token-file")))
+        }
         Kind::Welcome => {
-            wire.set_max_body_bytes(hello.channel.max_reply_bytes());
+            wire.set_max_body_bytes(channel.max_reply_bytes());
             Ok(Ok(wire))
         }
-        Kind::Goodbye => Ok(Err(frame.error()?.context(&format!("error from {address}")))),
+        Kind::Goodbye => Ok(Err(distrust(frame.error()?).context(&format!("error from {address}")))),
         _ => Err(malformed("expected the end of the handshake")),
+    }
+}
+
+/// Limits the rejection of a server that has proved nothing to codes that do not make a node stop.
+fn distrust(error: Error) -> Error {
+    use ErrorCode::{Closed, Overloaded, Unauthorized, Unreachable, WrongCluster};
+    match error.code() {
+        Closed | Overloaded | Unauthorized | Unreachable | WrongCluster => error,
+        _ => Error::new(ErrorCode::Forbidden, error.to_string()),
     }
 }
 

@@ -22,9 +22,9 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 /// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The client's first frame. `id` is its protocol version, and the body holds its credentials.
+    /// The client's first frame. `id` is its protocol version, and the body says who it is.
     Hello,
-    /// The server has accepted the connection.
+    /// The server has accepted the connection. The body is its proof, if it has sent a challenge.
     Welcome,
     /// The server ignores all calls after `id`, and closes the connection once it has answered the earlier ones.
     /// The body is the reason, an [`Error`].
@@ -43,10 +43,14 @@ pub enum Kind {
     Failure,
     /// Call `id` may have been executed, but there is no response. The body is the reason, an [`Error`].
     Abandoned,
+    /// The server requires a token. The body is a nonce.
+    Challenge,
+    /// The client's answer to a challenge. The body is empty if it has no token.
+    Proof,
 }
 
 impl Kind {
-    const ALL: [Kind; 10] = [
+    const ALL: [Kind; 12] = [
         Kind::Hello,
         Kind::Welcome,
         Kind::Goodbye,
@@ -57,6 +61,8 @@ impl Kind {
         Kind::Reply,
         Kind::Failure,
         Kind::Abandoned,
+        Kind::Challenge,
+        Kind::Proof,
     ];
 }
 

@@ -1,15 +1,21 @@
 //! The handshake that precedes the first request on a connection.
 //!
-//! The client sends [`PREAMBLE`] and a `Hello` frame, and waits. The server replies with [`PREAMBLE`] and either
-//! `Welcome` or `Goodbye`. Later protocol versions must preserve this exchange, so that a version mismatch can be
-//! reported.
+//! 1. The client sends [`PREAMBLE`] and a `Hello` frame with a nonce.
+//! 2. The server sends [`PREAMBLE`]. If it has tokens, it sends a `Challenge` with a nonce of its own, and the client
+//!    answers with a `Proof`.
+//! 3. The server sends `Welcome` with its own proof, or `Goodbye`.
+//!
+//! A proof is a BLAKE3 hash of the `Hello` and the challenge, keyed with an admin token. It reveals no token, and is
+//! useless on another connection. Later protocol versions must preserve `Hello` and `Goodbye`, so that a version mismatch
+//! can be reported.
 
 use super::endpoint::Channel;
 use serde::{Deserialize, Serialize};
+use std::io;
 
 /// The version of the node-to-node protocol. Increment it when nodes of two releases would interpret a message or a
 /// log entry differently.
-pub const PROTOCOL_VERSION: u64 = 9;
+pub const PROTOCOL_VERSION: u64 = 10;
 
 /// The bytes that each side sends first. No HTTP, RESP or TLS connection starts with the same byte. The trailing
 /// blank line makes a text-based server reply instead of waiting for more input.
@@ -27,8 +33,39 @@ pub fn is_rpc(first_bytes: &[u8]) -> bool {
 #[derive(Serialize, Deserialize)]
 pub struct Hello {
     pub channel: Channel,
-    pub token: Option<String>,
     pub cluster: Option<String>,
     /// The address that the client's node advertises.
     pub address: Option<String>,
+    /// The address that the client has connected to.
+    pub recipient: String,
+    pub nonce: [u8; 16],
+}
+
+/// The side of a connection that gives a proof.
+#[derive(Clone, Copy)]
+pub enum Prover {
+    Client,
+    Server,
+}
+
+/// The key that a token stands for. Keys and proofs are compared in constant time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct TokenKey(blake3::Hash);
+
+impl TokenKey {
+    pub fn new(token: &str) -> TokenKey {
+        TokenKey(blake3::derive_key("catstore node handshake", token.as_bytes()).into())
+    }
+
+    /// Returns the proof for the handshake with these bodies of `Hello` and `Challenge`.
+    pub fn prove(&self, prover: Prover, hello: &[u8], challenge: &[u8]) -> blake3::Hash {
+        let mut hasher = blake3::Hasher::new_keyed(self.0.as_bytes());
+        hasher.update(&[prover as u8]).update(blake3::hash(hello).as_bytes()).update(challenge).finalize()
+    }
+}
+
+pub fn nonce() -> io::Result<[u8; 16]> {
+    let mut nonce = [0; 16];
+    getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(nonce)
 }

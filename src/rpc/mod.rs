@@ -32,14 +32,14 @@ mod connect;
 mod connection;
 mod endpoint;
 pub mod frame;
-mod handshake;
+pub mod handshake;
 mod serve;
 mod wire;
 
 pub use client::Client;
 pub use connection::Observer;
 pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
-pub use handshake::{PROTOCOL_VERSION, is_rpc};
+pub use handshake::{PROTOCOL_VERSION, TokenKey, is_rpc};
 pub use serve::{Accepted, Peer, RpcReply, RpcRequest, Service, accept};
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::endpoint::{Channel, Endpoint, Method};
 use super::frame::{Frame, Kind, malformed, unreachable};
-use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION};
+use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, nonce};
 use super::wire::Wire;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -18,7 +18,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, timeout, timeout_at};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to close the connection after the server's last frame.
@@ -56,6 +56,8 @@ pub struct Peer {
     pub address: Option<String>,
     /// The client's cluster ID, if it sent one.
     pub cluster: Option<String>,
+    /// The address that the client has connected to.
+    pub recipient: String,
 }
 
 /// Answers the requests of other nodes.
@@ -64,13 +66,9 @@ pub trait Service {
     /// as soon as this returns an ID.
     fn cluster(&self) -> Option<String>;
 
-    /// Checks that `token` is authorized for node-to-node requests. Called every second, so that revoking a token
-    /// closes its connections.
-    ///
-    /// # Errors
-    ///
-    /// The reason for the rejection, which is sent to the client.
-    fn authenticate(&self, token: Option<&str>) -> Result<()>;
+    /// Returns the keys of the tokens that other nodes may use, or `None` if they need no token. Called every second, so
+    /// that revoking a token closes its connections.
+    fn keys(&self) -> Option<Vec<TokenKey>>;
 
     /// Completes when connections on `channel` should stop taking requests.
     fn stopping(&self, channel: Channel) -> impl Future<Output = ()>;
@@ -167,7 +165,7 @@ impl RpcReply {
 pub struct Accepted<T> {
     wire: Wire<T>,
     peer: Peer,
-    token: Option<String>,
+    token: Option<TokenKey>,
 }
 
 fn failed(error: io::Error) -> Error {
@@ -187,12 +185,24 @@ pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
     service: &impl Service,
     admit: impl FnOnce(&Peer) -> Result<()>,
 ) -> Result<Accepted<T>> {
-    let opening = timeout(HANDSHAKE_TIMEOUT, read_hello(stream)).await;
+    let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).into();
+    let opening = timeout_at(deadline, read_hello(stream)).await;
     let (mut wire, hello) = opening.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(failed)?;
     wire.push_raw(PREAMBLE);
-    let accepted =
-        check_hello(service, &hello).and_then(|(peer, token)| admit(&peer).map(|()| (peer, token)));
-    let (peer, token) = match accepted {
+    let checks = async {
+        let peer = decode_hello(&hello)?;
+        let credentials = match service.keys() {
+            Some(keys) => Some(authenticate(&mut wire, &hello.body, keys).await?),
+            None => None,
+        };
+        check_cluster(service, &peer)?;
+        if service.stopping(peer.channel).now_or_never().is_some() {
+            return Err(stopping_error());
+        }
+        admit(&peer).map(|()| (peer, credentials.unzip()))
+    };
+    let accepted = timeout_at(deadline, checks).await.unwrap_or_else(|elapsed| Err(failed(elapsed.into())));
+    let (peer, (token, proof)) = match accepted {
         Ok(accepted) => accepted,
         Err(error) => {
             wire.push(Frame::with_error(Kind::Goodbye, 0, &error));
@@ -200,7 +210,7 @@ pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
             return Err(error);
         }
     };
-    wire.push(Frame::new(Kind::Welcome, 0, Bytes::new()));
+    wire.push(Frame::new(Kind::Welcome, 0, proof.unwrap_or_default()));
     wire.set_max_body_bytes(peer.channel.max_request_bytes());
     Ok(Accepted { wire, peer, token })
 }
@@ -258,8 +268,7 @@ async fn read_hello<T: AsyncRead + AsyncWrite + Unpin>(mut stream: T) -> io::Res
     Ok((wire, frame))
 }
 
-/// Checks a `Hello` frame. Returns the client and its token.
-fn check_hello(service: &impl Service, frame: &Frame) -> Result<(Peer, Option<String>)> {
+fn decode_hello(frame: &Frame) -> Result<Peer> {
     if frame.id != PROTOCOL_VERSION {
         // The client is not authenticated, so the error does not reveal the release.
         let detail = format!("this node uses node protocol {PROTOCOL_VERSION}, not {}", frame.id);
@@ -267,15 +276,34 @@ fn check_hello(service: &impl Service, frame: &Frame) -> Result<(Peer, Option<St
             Error::new(ErrorCode::Conflict, detail).hint("see the changelog for upgrade instructions")
         );
     }
-    let Hello { channel, token, cluster, address } = codec::decode(&frame.body)
+    let Hello { channel, cluster, address, recipient, .. } = codec::decode(&frame.body)
         .map_err(|error| Error::new(ErrorCode::BadRequest, "malformed handshake").cause(error))?;
-    let peer = Peer { channel, address, cluster };
-    service.authenticate(token.as_deref())?;
-    check_cluster(service, &peer)?;
-    if service.stopping(channel).now_or_never().is_some() {
-        return Err(stopping_error());
+    Ok(Peer { channel, address, cluster, recipient })
+}
+
+/// Challenges the client. Returns the one of `keys` that it knows, and the proof that the server knows it too.
+async fn authenticate<T: AsyncRead + AsyncWrite + Unpin>(
+    wire: &mut Wire<T>,
+    hello: &[u8],
+    keys: Vec<TokenKey>,
+) -> Result<(TokenKey, Bytes)> {
+    let challenge = nonce().map_err(failed)?;
+    wire.push(Frame::new(Kind::Challenge, 0, Bytes::copy_from_slice(&challenge)));
+    wire.flush().await.map_err(failed)?;
+    let proof = wire.read_frame().await.map_err(failed)?;
+    if proof.kind != Kind::Proof || proof.body.is_empty() {
+        return Err(
+            Error::new(ErrorCode::Unauthorized, "this node requires a token").hint("pass --token-file FILE")
+        );
     }
-    Ok((peer, token))
+    let is_proved = |key: &TokenKey| key.prove(Prover::Client, hello, &challenge) == *proof.body;
+    let key = keys.into_iter().find(is_proved).ok_or_else(invalid_token)?;
+    Ok((key, Bytes::copy_from_slice(key.prove(Prover::Server, hello, &challenge).as_bytes())))
+}
+
+fn invalid_token() -> Error {
+    Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
+        .hint("use an admin token from the node's token file")
 }
 
 /// Checks the client's cluster ID. Returns `false` if the client sent one but this node does not know its own yet.
@@ -340,7 +368,7 @@ struct PeerSession<'a, T, S, H, F> {
     wire: Wire<T>,
     service: &'a S,
     peer: &'a Peer,
-    token: Option<String>,
+    token: Option<TokenKey>,
     /// [`Service::handle`], whose future type cannot be named otherwise.
     handle: H,
     handlers: FuturesUnordered<Abortable<Handler<F>>>,
@@ -366,7 +394,7 @@ where
     H: Fn(RpcRequest) -> F,
     F: Future<Output = Result<RpcReply>>,
 {
-    fn new(wire: Wire<T>, service: &'a S, peer: &'a Peer, token: Option<String>, handle: H) -> Self {
+    fn new(wire: Wire<T>, service: &'a S, peer: &'a Peer, token: Option<TokenKey>, handle: H) -> Self {
         PeerSession {
             wire,
             service,
@@ -503,7 +531,9 @@ where
 
     /// Repeats the handshake checks whose outcome can change over time.
     fn recheck(&mut self) {
-        let authenticated = self.service.authenticate(self.token.as_deref());
+        let is_revoked =
+            self.token.is_some_and(|key| !self.service.keys().unwrap_or_default().contains(&key));
+        let authenticated = if is_revoked { Err(invalid_token()) } else { Ok(()) };
         match authenticated.and_then(|()| check_cluster(self.service, self.peer)) {
             Ok(checked) => self.cluster_checked = checked,
             Err(error) => self.send_goodbye(&error),

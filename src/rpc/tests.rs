@@ -57,9 +57,8 @@ impl Service for Server {
         self.cluster.borrow().clone()
     }
 
-    fn authenticate(&self, token: Option<&str>) -> Result<()> {
-        let is_valid = token == Some("secret") && !self.revoked.get();
-        is_valid.then_some(()).ok_or_else(|| Error::new(ErrorCode::Unauthorized, "invalid token"))
+    fn keys(&self) -> Option<Vec<TokenKey>> {
+        Some(vec![TokenKey::new(if self.revoked.get() { "other" } else { "secret" })])
     }
 
     async fn stopping(&self, _: Channel) {
@@ -142,16 +141,28 @@ fn not_sent(result: Result<Blob, CallError>) -> Error {
     error
 }
 
-/// Connects and performs the handshake manually. Returns the connection and the server's first frame.
+/// Connects and performs the handshake manually. Returns the connection and the server's verdict.
 async fn raw_connect(address: &str, version: u64) -> (Wire<TcpStream>, Frame) {
     let mut wire = Wire::new(TcpStream::connect(address).await.unwrap(), 80 << 20);
-    let hello =
-        Hello { channel: Channel::Forward, token: Some("secret".into()), cluster: None, address: None };
+    let hello = Hello {
+        channel: Channel::Forward,
+        cluster: None,
+        address: None,
+        recipient: address.into(),
+        nonce: [0; 16],
+    };
+    let hello = codec::encode(&hello).unwrap();
     wire.push_raw(PREAMBLE);
-    wire.push(Frame::new(Kind::Hello, version, codec::encode(&hello).unwrap().into()));
+    wire.push(Frame::new(Kind::Hello, version, hello.clone().into()));
     wire.flush().await.unwrap();
     wire.stream().read_exact(&mut [0; PREAMBLE.len()]).await.unwrap();
-    let frame = wire.read_frame().await.unwrap();
+    let mut frame = wire.read_frame().await.unwrap();
+    if frame.kind == Kind::Challenge {
+        let proof = TokenKey::new("secret").prove(handshake::Prover::Client, &hello, &frame.body);
+        wire.push(Frame::new(Kind::Proof, 0, proof.as_bytes().to_vec().into()));
+        wire.flush().await.unwrap();
+        frame = wire.read_frame().await.unwrap();
+    }
     (wire, frame)
 }
 
@@ -159,9 +170,11 @@ async fn raw_connect(address: &str, version: u64) -> (Wire<TcpStream>, Frame) {
 async fn welcome(listener: &TcpListener) -> Wire<TcpStream> {
     let mut wire = Wire::new(listener.accept().await.unwrap().0, 12 << 20);
     wire.stream().read_exact(&mut [0; PREAMBLE.len()]).await.unwrap();
-    wire.read_frame().await.unwrap();
+    let hello = wire.read_frame().await.unwrap().body;
+    assert!(!String::from_utf8_lossy(&hello).contains("secret"));
+    let proof = TokenKey::new("secret").prove(handshake::Prover::Server, &hello, &[]);
     wire.push_raw(PREAMBLE);
-    wire.push(Frame::new(Kind::Welcome, 0, Default::default()));
+    wire.push(Frame::new(Kind::Welcome, 0, proof.as_bytes().to_vec().into()));
     wire.flush().await.unwrap();
     wire
 }
@@ -260,6 +273,16 @@ fn the_handshake_checks_the_token_the_cluster_and_the_version() {
         server.revoked.set(true);
         until(|| server.connections.borrow().iter().all(JoinHandle::is_finished)).await;
         assert_eq!(not_sent(ping(&anonymous, &server.address).await).code(), ErrorCode::Unauthorized);
+    });
+}
+
+#[test]
+fn request_is_not_sent_to_a_server_that_lacks_the_token() {
+    run(async |_, _| {
+        let (listener, address) = listen().await;
+        let client = Client::new(None, || Some("another secret".to_owned())).unwrap();
+        let (result, _wire) = tokio::join!(ping(&client, &address), welcome(&listener));
+        assert_eq!(not_sent(result).code(), ErrorCode::Unauthorized);
     });
 }
 

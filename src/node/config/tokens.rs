@@ -8,6 +8,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::percent;
 use crate::reload::Reloadable;
+use crate::rpc::TokenKey;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,8 +25,10 @@ pub const DATABASES_FIELD: &str = "db=";
 pub struct Tokens {
     /// Keyed by hash, so that the lookup time reveals nothing about a token.
     callers: HashMap<blake3::Hash, Caller>,
-    /// The token to send to other nodes: the first one with the highest role.
+    /// The token to authenticate with: the first one with the highest role.
     pub own: String,
+    /// The keys of the admin tokens, with which other nodes authenticate.
+    pub admin_keys: Vec<TokenKey>,
 }
 
 /// A node's token file, which is reloaded when it changes.
@@ -39,19 +42,25 @@ impl Tokens {
     /// Returns [`ErrorCode::Usage`] with the line number. The line itself is never included.
     pub fn parse(text: &str) -> Result<Tokens> {
         let (mut callers, mut own) = (HashMap::new(), None);
+        let mut admin_keys = Vec::new();
         let mut prefix_may_follow = false;
         for (number, line) in entries(text) {
             let TokenEntry { token, role, prefix, databases } = parse_line(line, prefix_may_follow)
                 .map_err(|reason| syntax_error(format!("invalid token on line {number}: {reason}")))?;
             prefix_may_follow = role < Role::Admin && prefix.is_empty();
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
+            admin_keys.extend((role == Role::Admin).then(|| TokenKey::new(token)));
             let hash = blake3::hash(token.as_bytes());
             let caller = Caller::new(role, Blob::from(prefix)).in_databases(databases);
             if callers.insert(hash, caller).is_some() {
                 return Err(syntax_error(format!("duplicate token on line {number}")));
             }
         }
-        Ok(Tokens { callers, own: own.ok_or_else(|| syntax_error("no token found"))?.1.to_owned() })
+        Ok(Tokens {
+            callers,
+            admin_keys,
+            own: own.ok_or_else(|| syntax_error("no token found"))?.1.to_owned(),
+        })
     }
 
     /// Returns the token that a client sends. A client's token file does not grant any permissions, so it may also
@@ -93,7 +102,7 @@ impl Tokens {
     }
 
     fn has_admin(&self) -> bool {
-        self.callers.values().any(|caller| caller.role == Role::Admin)
+        !self.admin_keys.is_empty()
     }
 
     /// Returns the permissions of `token`, or `None` if it is unknown.

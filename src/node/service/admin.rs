@@ -164,7 +164,7 @@ async fn relay(
     deadline: Instant,
 ) -> Result<AdminResponse> {
     node.check_routes()?;
-    // The call carries this node's admin token, so it must never go to an address chosen by the client.
+    // The call has this node's authority, so it must never go to an address chosen by the client.
     let view = node.current_view();
     let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
     if !view.masters.iter().chain(workers).any(|address| address == target) {

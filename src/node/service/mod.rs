@@ -13,12 +13,11 @@ use super::peers::endpoints::{
 use super::storage::has_current_state;
 use super::worker::{migration, verify};
 use super::{Node, server};
-use crate::access::Role;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
 use crate::limits::{GaugeGuard, blocking, offload};
-use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest};
+use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest, TokenKey};
 use crate::store::identity::NodeKind;
 use std::io;
 use std::net::SocketAddr;
@@ -41,6 +40,7 @@ impl Node {
     ) {
         let mut draining = None;
         let admit = |peer: &Peer| {
+            check_recipient(self, peer)?;
             draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
             admit(peer)
         };
@@ -80,6 +80,22 @@ impl Node {
     }
 }
 
+/// Rejects a connection that was meant for another member. Its IP address may have passed to this node, or whoever has
+/// that address may be relaying the handshake in order to take over the connection.
+fn check_recipient(node: &Node, peer: &Peer) -> Result<()> {
+    let view = node.view();
+    let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
+    if peer.recipient == node.address()
+        || !view.masters.iter().chain(workers).any(|other| *other == peer.recipient)
+    {
+        return Ok(());
+    }
+    Err(Error::new(
+        ErrorCode::Unreachable,
+        format!("this node is {}, not {}", node.address(), peer.recipient),
+    ))
+}
+
 /// Returns whether shutdown closes the connections of `channel` gracefully and waits for their requests. The
 /// other channels stay open until the listener stops, because completing the in-flight requests may require Raft
 /// traffic.
@@ -96,14 +112,8 @@ impl rpc::Service for Service<'_> {
             .find_map(|kind| Some(self.0.half(kind).peers.cluster()?.to_owned()))
     }
 
-    fn authenticate(&self, token: Option<&str>) -> Result<()> {
-        match self.0.authenticate(token.unwrap_or_default().as_bytes()) {
-            Some(caller) => caller.check_role(Role::Admin),
-            None if token.is_none() => Err(Error::new(ErrorCode::Unauthorized, "this node requires a token")
-                .hint("pass --token-file FILE")),
-            None => Err(Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
-                .hint("use a token from the node's token file")),
-        }
+    fn keys(&self) -> Option<Vec<TokenKey>> {
+        self.0.tokens.as_ref().map(|tokens| tokens.get().admin_keys.clone())
     }
 
     async fn stopping(&self, channel: Channel) {
@@ -160,8 +170,8 @@ impl rpc::Service for RaftService<'_> {
         self.0.cluster()
     }
 
-    fn authenticate(&self, token: Option<&str>) -> Result<()> {
-        self.0.authenticate(token)
+    fn keys(&self) -> Option<Vec<TokenKey>> {
+        self.0.keys()
     }
 
     async fn stopping(&self, channel: Channel) {

@@ -5,11 +5,12 @@ use catstore::internals::access::Caller;
 use catstore::internals::codec;
 use catstore::internals::kv::{Key, Request, Set, StringCommand, Transaction};
 use catstore::internals::rpc::frame::{Frame, FrameDecoder, HEADER_BYTES, Kind};
+use catstore::internals::rpc::handshake::{Hello, Prover, TokenKey};
 use catstore::internals::rpc::{Channel, Method, PROTOCOL_VERSION};
 use catstore_client::error::{Error, ErrorCode};
 use catstore_harness::http_client::connect;
 use catstore_harness::tenants::{ADMIN, TenantCluster, WRITER};
-use catstore_harness::{Node, Rng};
+use catstore_harness::{Node, Rng, wait_until};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use tokio_util::codec::Decoder as _;
@@ -21,9 +22,16 @@ fn frame(kind: Kind, method: u8, id: u64, body: Vec<u8>) -> Vec<u8> {
     [&frame.header()[..], &frame.body].concat()
 }
 
-fn hello(version: u64, token: Option<&str>, cluster: &str) -> Vec<u8> {
-    let body = codec::encode(&(Channel::Forward, token, Some(cluster), None::<&str>)).unwrap();
-    [PREAMBLE, &frame(Kind::Hello, 0, version, body)].concat()
+fn hello(cluster: &str, recipient: &str) -> Vec<u8> {
+    let cluster = Some(cluster.to_owned());
+    let hello = Hello {
+        channel: Channel::Forward,
+        cluster,
+        address: None,
+        recipient: recipient.into(),
+        nonce: [0; 16],
+    };
+    codec::encode(&hello).unwrap()
 }
 
 /// Encodes a call from an admin that stores `value` under the key `A` in group 0.
@@ -48,8 +56,17 @@ impl Peer {
         Peer { stream, input: BytesMut::new() }
     }
 
+    fn prove(node: &Node, hello: &[u8], token: &str) -> Peer {
+        let mut peer =
+            Peer::open(node, &[PREAMBLE, &frame(Kind::Hello, 0, PROTOCOL_VERSION, hello.to_vec())].concat());
+        let proof =
+            TokenKey::new(token).prove(Prover::Client, hello, &peer.next().expect("a challenge").body);
+        peer.stream.write_all(&frame(Kind::Proof, 0, 0, proof.as_bytes().to_vec())).unwrap();
+        peer
+    }
+
     fn authenticated(node: &Node, cluster: &str) -> Peer {
-        let mut peer = Peer::open(node, &hello(PROTOCOL_VERSION, Some(ADMIN.secret), cluster));
+        let mut peer = Peer::prove(node, &hello(cluster, &node.address()), ADMIN.secret);
         assert_eq!(peer.next().expect("a handshake").kind, Kind::Welcome);
         peer
     }
@@ -92,16 +109,21 @@ fn invalid_peer_frames_close_only_their_connection() {
     let forged = set_call(1, "forged");
 
     for node in [worker, cluster.gateway()] {
-        for (opening, code) in [
-            (hello(PROTOCOL_VERSION, None, id), ErrorCode::Unauthorized),
-            (hello(PROTOCOL_VERSION, Some("guessed-0123456789abcdef"), id), ErrorCode::Unauthorized),
-            (hello(PROTOCOL_VERSION, Some(WRITER.secret), id), ErrorCode::Forbidden),
-            (hello(PROTOCOL_VERSION, Some(ADMIN.secret), "another"), ErrorCode::WrongCluster),
-            (hello(PROTOCOL_VERSION - 1, Some(ADMIN.secret), id), ErrorCode::Conflict),
+        let other_member = if node.port == worker.port { cluster.gateway() } else { worker }.address();
+        for (hello, token, code) in [
+            (hello(id, ""), "guessed-0123456789abcdef", ErrorCode::Unauthorized),
+            (hello(id, ""), WRITER.secret, ErrorCode::Unauthorized),
+            (hello("another", ""), ADMIN.secret, ErrorCode::WrongCluster),
+            (hello(id, &other_member), ADMIN.secret, ErrorCode::Unreachable),
         ] {
-            let reason = Peer::open(node, &[opening, forged.clone()].concat()).assert_closed();
-            assert_eq!(reason.map(|error| error.code()), Some(code));
+            let knows_member = || ADMIN.get(node, "/cluster").text().contains(&other_member).then_some(());
+            wait_until("the node knows the other member", knows_member);
+            let mut peer = Peer::prove(node, &hello, token);
+            peer.stream.write_all(&forged).unwrap();
+            assert_eq!(peer.assert_closed().map(|error| error.code()), Some(code));
         }
+        let older = [PREAMBLE, &frame(Kind::Hello, 0, PROTOCOL_VERSION - 1, hello(id, "")), &forged].concat();
+        assert_eq!(Peer::open(node, &older).assert_closed().unwrap().code(), ErrorCode::Conflict);
         let garbled_hello = frame(Kind::Hello, 0, PROTOCOL_VERSION, vec![0xff; 40]);
         for opening in [Vec::new(), garbled_hello, Rng::from_env().bytes(100)] {
             Peer::open(node, &[PREAMBLE, &opening, &forged].concat()).assert_closed();
