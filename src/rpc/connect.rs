@@ -2,6 +2,7 @@
 
 use super::frame::{Frame, Kind, malformed, unreachable};
 use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, nonce};
+use super::resolver::resolve;
 use super::wire::Wire;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -12,19 +13,16 @@ use std::io;
 use std::io::ErrorKind::{HostUnreachable, NotFound, TimedOut};
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The TCP connect timeout for each IP address. A new attempt detects a healed partition sooner than the kernel's
 /// SYN retransmissions, whose interval doubles from one second.
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of IP addresses that are tried for one name.
-const MAX_ADDRESSES: usize = 16;
 /// The start of the reply that a node sends to a plaintext connection if it requires TLS.
 const TLS_REQUIRED: &[u8] = b"-ERR this node r";
 /// The start of the reply that a stopping node sends to reject a connection before detecting its protocol.
@@ -77,10 +75,8 @@ async fn with_timeout<T>(
 }
 
 async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    let resolved =
-        with_timeout(RESOLVE_TIMEOUT, (NotFound, "name resolution timed out"), lookup_host(address)).await?;
     let mut last_error = io::Error::new(NotFound, "the name has no IP address");
-    for candidate in resolved.take(MAX_ADDRESSES) {
+    for candidate in resolve(address).await? {
         match with_timeout(
             TCP_TIMEOUT,
             (HostUnreachable, "connecting timed out"),

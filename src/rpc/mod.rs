@@ -33,6 +33,7 @@ mod connection;
 mod endpoint;
 pub mod frame;
 pub mod handshake;
+pub mod resolver;
 mod serve;
 mod wire;
 

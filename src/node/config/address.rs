@@ -59,7 +59,7 @@ fn resolves_to_loopback(address: &str) -> Option<bool> {
 }
 
 /// Returns the local address of the route to `peer`. No packet is sent.
-pub(super) fn local_ip_for(peer: &str) -> Option<IpAddr> {
+pub(in crate::node) fn local_ip_for(peer: impl ToSocketAddrs) -> Option<IpAddr> {
     let peer = peer.to_socket_addrs().ok()?.next()?;
     let any = if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).ok()?;

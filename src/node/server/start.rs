@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::master::recovery::rebuild_topology;
 use crate::node::master::start::initialize_recovered;
 use crate::node::peers::endpoints::Standing;
+use crate::node::peers::known_addresses;
 use crate::node::peers::registration::{Waiter, union};
 use crate::node::storage::bootstrap::{bootstrap_master, is_creating_cluster, read_topology};
 use crate::node::storage::has_current_state;
@@ -49,6 +50,7 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
         opened => opened,
     };
     *server.state.lock() = directory_state(&options.data, &worker_dir, master_dir.as_ref().ok())?;
+    known_addresses::load(worker_dir.path());
     let cached = read_topology(worker_dir.path()).unwrap_or_default();
     let previous = worker_dir.identity().index.and_then(|index| cached.workers.get(&index));
     let address = find_own_address(node, server, port, previous.map(|entry| &*entry.address))?;

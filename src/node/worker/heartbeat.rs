@@ -6,6 +6,7 @@ use crate::api::ClusterView;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::peers::known_addresses::{self, KnownAddresses};
 use crate::node::peers::registration::{excluded_master_error, is_rejection, register, union};
 use crate::node::storage::bootstrap::{read_topology, save_topology};
 use crate::node::{Exit, Node, spawn_thread};
@@ -57,6 +58,7 @@ impl Heartbeat {
         *self.registered.lock() = registered.then_some(request.start_count);
         let run = move || {
             let Some(worker) = node.as_worker() else { return };
+            let mut saved = KnownAddresses::new();
             while !node.is_stopping() {
                 // The view is applied every round, because the replica may have been reopened, or may have been too
                 // busy to accept it.
@@ -65,6 +67,7 @@ impl Heartbeat {
                 if let Err(error) = worker.heartbeat.round(&node, worker, &mut request) {
                     return node.fail(error);
                 }
+                known_addresses::save(&node, worker.configured_masters(), &mut saved);
                 std::thread::sleep(MIN_INTERVAL);
                 if !node.view().forming {
                     worker.heartbeat.wakeup.wait(INTERVAL.saturating_sub(start.elapsed()));

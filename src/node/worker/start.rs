@@ -13,6 +13,7 @@ use crate::node::Node;
 use crate::node::config::WorkerOptions;
 use crate::node::config::address::check_same_scope;
 use crate::node::peers::endpoints::Standing;
+use crate::node::peers::known_addresses;
 use crate::node::peers::registration::{
     check_not_a_copy, is_rejection, register, register_new, register_request,
 };
@@ -33,6 +34,7 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     options.masters.iter().try_for_each(|master| check_same_scope(&address, master))?;
     node.check_certificate(&address, 0)?;
     let dir = DataDir::open(&options.node.data, NodeKind::Worker)?;
+    known_addresses::load(dir.path());
     node.set_info(&address, &dir, random_u64()?, Standing::Joining);
     // A worker starts once per process.
     let _ = node.worker()?.masters.set(options.masters.clone());
