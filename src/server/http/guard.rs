@@ -17,12 +17,14 @@ use actix_web::http::header::{
     UPGRADE_INSECURE_REQUESTS, USER_AGENT,
 };
 use std::net::IpAddr;
+use std::sync::OnceLock;
 
 /// Checks where a request comes from, and under which host name it reached this node.
 #[derive(Debug, Clone)]
 pub struct Guard {
     requires_token: bool,
     names: Vec<String>,
+    advertised: OnceLock<String>,
 }
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -41,7 +43,14 @@ impl Guard {
     /// Creates a guard for a node with the given `names`, each a host name or `host:port`.
     pub fn new(requires_token: bool, names: impl IntoIterator<Item = String>) -> Guard {
         let names = names.into_iter().map(|name| host_of(&name).to_ascii_lowercase()).collect();
-        Guard { requires_token, names }
+        Guard { requires_token, names, advertised: OnceLock::new() }
+    }
+
+    /// Also accepts the address that the node advertises, which is empty until the node has found it.
+    pub fn allow_advertised(&self, address: &str) {
+        if !address.is_empty() {
+            self.advertised.get_or_init(|| host_of(address).to_owned());
+        }
     }
 
     /// Rejects a read that uses an unknown host name, which a malicious page could have rebound to this node's
@@ -96,7 +105,8 @@ impl Guard {
         if let Ok(address) = name.parse::<IpAddr>() {
             return !address.is_unspecified() && address == address.to_canonical();
         }
-        name.eq_ignore_ascii_case("localhost") || self.names.iter().any(|own| own.eq_ignore_ascii_case(name))
+        name.eq_ignore_ascii_case("localhost")
+            || self.names.iter().chain(self.advertised.get()).any(|own| own.eq_ignore_ascii_case(name))
     }
 }
 

@@ -86,6 +86,7 @@ impl Handler {
             // The connection's task drops this future.
             return std::future::pending().await;
         }
+        self.guard.allow_advertised(node.address());
         connection.set_busy(true);
         let serving = read_ahead.begin_request(content_length(&request).unwrap_or(0) as usize);
 
