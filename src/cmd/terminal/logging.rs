@@ -27,7 +27,8 @@ impl LogFormat {
     /// reported in that format.
     pub fn from_raw_args() -> LogFormat {
         let args: Vec<_> = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-        let is_node = args.get(1).is_some_and(|command| command == "master" || command == "worker");
+        let is_node =
+            args.get(1).is_some_and(|command| ["server", "master", "worker"].contains(&command.as_str()));
         let option = args.iter().enumerate().find_map(|(position, arg)| match arg.as_str() {
             "--log-format" => args.get(position + 1).cloned(),
             arg => arg.strip_prefix("--log-format=").map(str::to_owned),
