@@ -16,7 +16,7 @@ use crate::stderr;
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
 /// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
 /// memtables and the files that they overlap before it deletes anything.
 const MASTER_DISK_RESERVE: u64 = 192 << 20;
+const MAX_DEFAULT_RESERVE: u64 = 1 << 30;
 /// The row cache of a server's master, which stores only the topology.
 const MASTER_HALF_CACHE: usize = 8 << 20;
 
@@ -159,10 +160,9 @@ struct StoreArgs {
     #[arg(long, value_name = "BYTES", env = "CATSTORE_MAX_VALUE", default_value = "1TiB")]
     #[arg(value_parser = parse_size)]
     max_value: usize,
-    /// Reject new data when free disk space falls below this size
-    #[arg(long, value_name = "BYTES", env = "CATSTORE_RESERVE", default_value = "1GiB")]
-    #[arg(value_parser = parse_size)]
-    reserve: usize,
+    /// Reject new data when free disk space falls below this size [default: 1GiB, or a fifth of the volume if that is less]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_RESERVE", value_parser = parse_size)]
+    reserve: Option<usize>,
     /// Retain changes for this long, so that watchers can resume
     #[arg(long, value_name = "DURATION", env = "CATSTORE_WATCH_HISTORY", default_value = "5m")]
     #[arg(value_parser = parse_duration)]
@@ -214,6 +214,14 @@ fn parse_peers(peers: &[String], port: u16) -> Result<Vec<String>> {
         ),
         _ => Ok(peers),
     }
+}
+
+/// Returns the default of `--reserve` for the directory `data`, which need not exist.
+fn default_reserve(data: &Path) -> u64 {
+    let volume = data.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statvfs(path).ok());
+    volume
+        .map_or(u64::MAX, |volume| volume.f_blocks.saturating_mul(volume.f_frsize) / 5)
+        .min(MAX_DEFAULT_RESERVE)
 }
 
 fn is_local(peer: &str) -> bool {
@@ -279,8 +287,8 @@ impl SettingsArgs {
             );
         }
         Ok(MasterOptions {
+            reserve: default_reserve(&node.data).min(MASTER_DISK_RESERVE),
             node,
-            reserve: MASTER_DISK_RESERVE,
             join: Vec::new(),
             known_nodes: Vec::new(),
             replace: None,
@@ -305,6 +313,7 @@ impl StoreArgs {
         }
         let sentinel = self.sentinel_port.map(|port| SentinelOptions { port, names: self.sentinel_name });
         Ok(WorkerOptions {
+            reserve: self.reserve.map_or_else(|| default_reserve(&node.data), |reserve| reserve as u64),
             node: NodeOptions { sentinel, ..node },
             masters: Vec::new(),
             clone: None,
@@ -312,7 +321,6 @@ impl StoreArgs {
             accept_data_loss: false,
             files: self.files,
             max_value: self.max_value as u64,
-            reserve: self.reserve as u64,
             watch_history: self.watch_history,
             quorum_reads: self.reads == "quorum",
         })
