@@ -2,7 +2,7 @@
 
 use crate::api::{
     BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, Plan, PromoteReply, PromoteRequest,
-    RebalanceRequest, SlowLog, Top, Verification, WorkerReport,
+    RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -179,6 +179,19 @@ impl Client {
     pub fn promote(&self, index: u32, accept_data_loss: bool) -> Result<PromoteReply> {
         let request = PromoteRequest { index, accept_data_loss };
         self.change_topology("/admin/promote", &request, !accept_data_loss)
+    }
+
+    /// Rebuilds the topology on the server of worker `index`, and fences all other masters. Returns the findings, one
+    /// line each.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Conflict`] if the masters have a quorum, or the reports of the workers are inconsistent.
+    pub fn recover_masters(&self, index: u32, request: RecoverRequest) -> Result<Vec<String>> {
+        let json = encode_json(&request)?;
+        let request = NodeRequest::write(Method::POST, "/admin/recover", &[]).body("application/json", &json);
+        let sent = self.send_to_node(&self.worker_address(index)?, &request, MAX_ATTEMPT_TIMEOUT);
+        parse_json(sent.map_err(|failure| failure.error)?)
     }
 
     /// Starts migrating slots so that every group owns its share, and returns the plan. A dry run only

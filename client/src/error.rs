@@ -98,6 +98,10 @@ pub enum ErrorCode {
     DataDirInUse,
     /// A node tried to register with a master, but its data directory belongs to a different cluster.
     ClusterMismatch,
+    /// The node's data directory is older than a state that the cluster has seen, so it must not vote again.
+    Outdated,
+    /// The node has committed writes that its group lacks. An operator must choose between the two histories.
+    Diverged,
     /// The node did not reply, or none of the nodes that were tried replied.
     Unreachable,
     /// The command line or configuration is invalid.
@@ -106,7 +110,7 @@ pub enum ErrorCode {
     Io,
     /// A watch cannot be continued from its cursor. The watcher must list the keys again.
     CursorExpired,
-    /// `catstore status --check` has found the cluster available, but a voter down.
+    /// `catstore status --check` has found the cluster available, but less redundant than it should be.
     Degraded,
 }
 
@@ -125,7 +129,7 @@ pub enum RetryAdvice {
 
 impl ErrorCode {
     /// All error codes, in declaration order.
-    pub const ALL: [ErrorCode; 44] = [
+    pub const ALL: [ErrorCode; 46] = [
         ErrorCode::NotFound,
         ErrorCode::ConditionFailed,
         ErrorCode::BadRequest,
@@ -165,6 +169,8 @@ impl ErrorCode {
         ErrorCode::IncompatibleDataDir,
         ErrorCode::DataDirInUse,
         ErrorCode::ClusterMismatch,
+        ErrorCode::Outdated,
+        ErrorCode::Diverged,
         ErrorCode::Unreachable,
         ErrorCode::Usage,
         ErrorCode::Io,
@@ -214,6 +220,8 @@ impl ErrorCode {
             ErrorCode::IncompatibleDataDir => "incompatible_data_dir",
             ErrorCode::DataDirInUse => "data_dir_in_use",
             ErrorCode::ClusterMismatch => "cluster_mismatch",
+            ErrorCode::Outdated => "outdated",
+            ErrorCode::Diverged => "diverged",
             ErrorCode::Unreachable => "unreachable",
             ErrorCode::Degraded => "degraded",
             ErrorCode::Usage => "usage",
@@ -267,7 +275,10 @@ impl ErrorCode {
 
     /// Returns `true` if the node itself has failed, because of its disk or a bug.
     pub fn is_node_failure(self) -> bool {
-        matches!(self, ErrorCode::StorageFailure | ErrorCode::Internal)
+        matches!(
+            self,
+            ErrorCode::StorageFailure | ErrorCode::Internal | ErrorCode::Outdated | ErrorCode::Diverged
+        )
     }
 
     /// Returns `true` if a node cannot use the data directory that it was given.

@@ -1,15 +1,17 @@
-//! Decides whether a server with an empty data directory joins a cluster, creates one, or waits.
+//! Decides whether a server or master with an empty data directory joins a cluster, creates one, or waits.
 //!
 //! The server repeatedly asks its peers for their [`Announcement`]s, and passes each round of answers to [`decide`].
 //!
 //! 1. If any peer belongs to a cluster, the server joins it.
 //! 2. If every listed peer has opened its directory and found it empty, the server *promises* itself to a new cluster,
 //!    whose ID is derived from the UUIDs of all those directories. A server promises only between its attempts to join.
-//! 3. The first peer in the list creates that cluster once every peer has made the same promise.
+//! 3. The first peer in the list creates that cluster once every peer has made the same promise. If the cluster is to be a
+//!    copy of another one, the peer with the newest topology of the original does.
 //!
 //! A peer that does not answer never counts as empty. Neither does one that a member of a cluster has contacted
 //! recently, which covers the members that are not in the list. See `docs/decisions/bootstrap.md`.
 
+use crate::error::{Error, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 /// What a node tells a starting server about itself.
@@ -25,24 +27,30 @@ pub struct Announcement {
 /// What a node has found in its data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryState {
-    /// The node has not read its directory yet, or is not a server and has no cluster.
+    /// The node has not read its directory yet, or is looking for a particular cluster.
     Unknown,
+    /// The node has no cluster, and will join the one that the others create.
+    Joining,
     Empty {
         uuid: String,
         /// The ID of the cluster that the server has agreed to create.
         promise: Option<String>,
         /// Whether the server has listened for long enough to have heard from any member of a cluster, and has not.
         is_quiet: bool,
+        /// The cluster to make a copy of, and the version of its topology that the server has, or (0, 0).
+        copy_of: Option<(String, (u64, u64))>,
     },
     Member {
         cluster: String,
         /// The addresses of the cluster's masters, as far as they are known.
         masters: Vec<String>,
+        /// The cluster of which this one is a copy.
+        origin: Option<String>,
     },
 }
 
 /// An address, and the answer from it or the reason why there was none.
-pub type Answer = (String, Result<Announcement, String>);
+pub type Answer = (String, Result<Announcement, Error>);
 
 /// What a server does after a round of answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +63,7 @@ pub enum Decision {
     Create(String),
     /// Ask again, for this reason.
     Wait(String),
-    /// This server's list of peers is in the minority, for this reason.
+    /// The command line is wrong, for this reason.
     Refuse(String),
 }
 
@@ -74,10 +82,21 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
     if let Some(decision) = compare_lists(peers, listed()).filter(|_| peers.len() > 1) {
         return decision;
     }
-    let (mut id, mut promises) = (blake3::Hasher::new(), Vec::new());
+    let errors = answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().err()?)));
+    let mut locked =
+        errors.filter(|(_, error)| matches!(error.code(), ErrorCode::Unauthorized | ErrorCode::Forbidden));
+    if let Some((address, error)) = locked.find(|(address, _)| !peers.contains(address)) {
+        return Decision::Refuse(format!(
+            "not creating a cluster, because {address} may belong to one: {error}"
+        ));
+    }
+    let mut id = blake3::Hasher::new();
+    let mut promises = Vec::new();
+    let mut copies = Vec::new();
     for (address, answer) in listed() {
         let reason = match answer.as_ref().map(|announcement| &announcement.state) {
-            Ok(DirectoryState::Empty { uuid, promise, is_quiet: true }) => {
+            Ok(DirectoryState::Empty { uuid, promise, is_quiet: true, copy_of }) => {
+                copies.push((address, copy_of.as_ref()));
                 id.update(uuid.as_bytes());
                 promises.push((address, promise));
                 continue;
@@ -85,26 +104,44 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
             Ok(DirectoryState::Empty { .. }) => {
                 format!("{address} is listening for members of an existing cluster")
             }
-            Ok(_) => format!("{address} is starting, or is not a server"),
-            Err(error) => error.clone(),
+            Ok(DirectoryState::Joining) => continue,
+            Ok(DirectoryState::Unknown | DirectoryState::Member { .. }) => {
+                format!("{address} is starting, or has a --cluster-id")
+            }
+            Err(error) => error.to_string(),
         };
         return Decision::Wait(format!("a new cluster needs every peer, and {reason}"));
+    }
+    let Some(&(creator, newest)) = copies.iter().rev().max_by_key(|(_, copy_of)| *copy_of) else {
+        return Decision::Wait("no peer may create a cluster".to_owned());
+    };
+    if let Some((original, version)) = newest {
+        if let Some((address, _)) =
+            copies.iter().find(|(_, copy_of)| copy_of.is_none_or(|(cluster, _)| cluster != original))
+        {
+            return Decision::Wait(format!(
+                "{creator} has --from-cluster {original}, and {address} needs the same option"
+            ));
+        }
+        if *version == (0, 0) {
+            return Decision::Wait(format!("none of the peers has a data directory of cluster {original}"));
+        }
     }
     let id = id.finalize().to_hex()[..32].to_owned();
     let pending: Vec<_> = promises.iter().filter(|(_, promise)| promise.as_ref() != Some(&id)).collect();
     match pending.first() {
         _ if pending.iter().any(|(address, _)| *address == own_address) => Decision::Promise(id),
         Some((address, _)) => Decision::Wait(format!("{address} has not reached all of its peers yet")),
-        None if peers[0] == own_address => Decision::Create(id),
-        None => Decision::Wait(format!("{} is creating the cluster", peers[0])),
+        None if creator == own_address => Decision::Create(id),
+        None => Decision::Wait(format!("{creator} is creating the cluster")),
     }
 }
 
 /// Returns the address, the cluster and the masters of each member among `answers`.
 pub fn members(answers: &[Answer]) -> impl Iterator<Item = (&String, &String, &Vec<String>)> + Clone {
     answers.iter().filter_map(|(address, answer)| match &answer.as_ref().ok()?.state {
-        DirectoryState::Member { cluster, masters } => Some((address, cluster, masters)),
-        DirectoryState::Unknown | DirectoryState::Empty { .. } => None,
+        DirectoryState::Member { cluster, masters, .. } => Some((address, cluster, masters)),
+        DirectoryState::Unknown | DirectoryState::Joining | DirectoryState::Empty { .. } => None,
     })
 }
 
@@ -125,11 +162,13 @@ fn find_cluster(answers: &[Answer]) -> Option<Decision> {
 /// Returns a decision if a server among `answers` has other peers than `peers`.
 fn compare_lists<'a>(peers: &[String], answers: impl Iterator<Item = &'a Answer>) -> Option<Decision> {
     let announcements = answers.filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
-    let servers = announcements.filter(|(_, other)| other.state != DirectoryState::Unknown);
+    let servers = announcements.filter(|(_, other)| matches!(other.state, DirectoryState::Empty { .. }));
     let (same, different): (Vec<_>, Vec<_>) = servers.partition(|(_, other)| other.peers == peers);
     let (address, other) = different.first()?;
     let theirs = if other.peers.is_empty() { "no --peers".to_owned() } else { other.peers.join(",") };
-    let reason =
-        format!("the lists of peers differ: this server has {}, but {address} has {theirs}", peers.join(","));
+    let reason = format!(
+        "the lists of peers differ: this node has {}, but {address} has {theirs}; give every node the same list",
+        peers.join(",")
+    );
     Some(if same.len() > different.len() { Decision::Wait(reason) } else { Decision::Refuse(reason) })
 }

@@ -2,7 +2,7 @@
 
 use super::topology::{Topology, TopologyDelta};
 use crate::api::slots::SlotRange;
-use crate::api::{Location, WorkerReport};
+use crate::api::{Location, Quarantine, WorkerReport};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +42,12 @@ pub struct RegisterRequest {
     pub server_group: Option<String>,
     /// The port on which a worker answers Sentinel commands.
     pub sentinel_port: Option<u16>,
+    /// The [`Announcement::instance_id`](super::founding::Announcement::instance_id) of this process.
+    pub instance_id: u64,
+    /// Like `replace`, if the operator has given a name.
+    pub replace_name: Option<String>,
+    /// Why the worker takes no part in its group. It registers only so that it can be told what to do.
+    pub quarantine: Option<Quarantine>,
 }
 
 /// The master leader's reply to a [`RegisterRequest`].
@@ -102,7 +108,8 @@ pub struct HeartbeatReply {
     /// Whether each worker is running. Workers about which this master cannot tell are omitted.
     #[serde(default)]
     pub alive: BTreeMap<u32, bool>,
-    /// Set if the worker was permanently removed. The worker reports this reason and exits.
+    /// Set if the worker must give up its replica, to the reason. A server joins again unless it was drained, and
+    /// any other worker exits.
     pub rejection: Option<String>,
     /// Whether the worker was removed in order to move to another group. It then starts again with an empty directory.
     #[serde(default)]

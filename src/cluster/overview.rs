@@ -1,51 +1,29 @@
 //! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
-use super::reports::{confirmed_leader, latest_config_report};
-use crate::api::{GroupStatus, GroupView, Location, MasterStatus, WorkerReport, WorkerStatus};
+use super::membership::round_down_to_odd;
+use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries};
+use crate::api::{
+    GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, WorkerReport, WorkerStatus,
+};
 use std::collections::BTreeSet;
-
-/// Returns the report of a worker that is alive and has a replica.
-fn serving(status: &MasterStatus, index: u32) -> Option<&WorkerReport> {
-    worker(status, index)?.live_report().filter(|report| report.has_replica())
-}
-
-fn worker(status: &MasterStatus, index: u32) -> Option<&WorkerStatus> {
-    status.workers.get(status.workers.binary_search_by_key(&index, |worker| worker.index).ok()?)
-}
-
-/// Returns whether the group's leader and a quorum of its voters are serving, according to their heartbeats.
-pub fn is_available(status: &MasterStatus, group: &GroupStatus) -> bool {
-    let has_quorum =
-        |voters: &[u32]| voters.iter().filter_map(|index| serving(status, *index)).count() > voters.len() / 2;
-    // A joint configuration needs a quorum of the outgoing voters as well.
-    group.leader.and_then(|leader| serving(status, leader)).is_some_and(|leader| {
-        has_quorum(&group.voters)
-            && (leader.outgoing_voters.is_empty() || has_quorum(&leader.outgoing_voters))
-    })
-}
-
-/// Returns the voters of `group` that are not known to be serving.
-pub fn missing_voters(status: &MasterStatus, group: &GroupStatus) -> Vec<u32> {
-    group.voters.iter().copied().filter(|index| serving(status, *index).is_none()).collect()
-}
 
 /// Counts the groups that own slots by their state.
 pub fn count_groups(status: &MasterStatus) -> [(&'static str, u64); 4] {
-    let [mut healthy, mut degraded, mut unavailable, mut unknown] = [0; 4];
-    for group in status.groups.iter().filter(|group| group.slots > 0) {
-        let is_unknown = |index: &u32| worker(status, *index).is_some_and(|worker| worker.alive.is_none());
-        *match is_available(status, group) {
-            true if missing_voters(status, group).is_empty() => &mut healthy,
-            _ if group.members.iter().any(is_unknown) => &mut unknown,
-            true => &mut degraded,
-            false => &mut unavailable,
-        } += 1;
-    }
-    [("healthy", healthy), ("degraded", degraded), ("unavailable", unavailable), ("unknown", unknown)]
+    use GroupState::{Degraded, Healthy, Unavailable, Unknown};
+    let count =
+        |state| status.groups.iter().filter(|group| group.slots > 0 && group.state == state).count() as u64;
+    [("healthy", Healthy), ("degraded", Degraded), ("unavailable", Unavailable), ("unknown", Unknown)]
+        .map(|(name, state)| (name, count(state)))
 }
 
-/// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index.
-pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> GroupStatus {
+/// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index. `settled_epoch` is the
+/// epoch of the topology, unless the group takes part in a migration.
+pub fn group_status(
+    group: &GroupView,
+    slots: u16,
+    settled_epoch: Option<u64>,
+    workers: &[WorkerStatus],
+) -> GroupStatus {
     let find = |index| workers.get(workers.binary_search_by_key(&index, |worker| worker.index).ok()?);
     let members: Vec<&WorkerStatus> = group.members.iter().filter_map(|member| find(member.index)).collect();
     let reports = |live_only: bool| {
@@ -62,10 +40,27 @@ pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> 
     };
     let with_size = reports(true).filter(|report| report.keys.is_some());
     let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
-    let live_voters =
-        members.iter().filter(|member| voters.contains(&member.index) && has_live_replica(member));
-    let critical_domains =
-        critical_domains(live_voters.map(|member| &member.entry.location).collect(), voters.len());
+    let leader_report = reports(true).find(|report| Some(report.index) == leader);
+    let assessment = Assessment {
+        group: group.group,
+        members: &members,
+        voters: &voters,
+        outgoing_voters: latest.map_or(&[], |report| &report.outgoing_voters),
+        leader: leader_report,
+    };
+    let critical_domains = assessment.critical_domains();
+    let has_other_slots = leader_report.is_some_and(|report| {
+        Some(report.epoch) == settled_epoch && !report.awaiting_slots && report.slots.count() != slots
+    });
+    let (state, fault_tolerance) = match assessment.verdict() {
+        _ if has_other_slots => (
+            GroupState::Unavailable,
+            "unavailable: its data and the topology are from either side of a migration; restore a backup"
+                .to_owned(),
+        ),
+        (state, _) if slots == 0 => (state, "no slots assigned".to_owned()),
+        verdict => verdict,
+    };
     GroupStatus {
         group: group.group,
         slots,
@@ -74,20 +69,9 @@ pub fn group_status(group: &GroupView, slots: u16, workers: &[WorkerStatus]) -> 
         leader,
         learners: latest.map(|report| sorted(&report.learners)).unwrap_or_default(),
         incarnation: group.incarnation,
-        fault_tolerance: match slots {
-            0 => "no slots assigned".to_owned(),
-            _ => {
-                let is_joint = latest.is_some_and(|report| !report.outgoing_voters.is_empty());
-                describe_fault_tolerance(
-                    group.group,
-                    &members,
-                    &voters,
-                    is_joint,
-                    leader.is_some(),
-                    &critical_domains,
-                )
-            }
-        },
+        state,
+        fault_tolerance,
+        advice: assessment.advice(),
         critical_domains,
         name: None,
         voters,
@@ -126,91 +110,226 @@ fn last_entry(worker: &WorkerStatus) -> (u64, u64) {
     worker.report.as_ref().map(|report| (report.last_term, report.last_index)).unwrap_or_default()
 }
 
-/// Describes why the worker has no live replica, such as `worker 1 is down`.
-fn describe_problem(worker: &WorkerStatus) -> String {
-    let problem = match worker.report.as_ref().map(|report| report.state.as_str()) {
-        _ if worker.alive == Some(false) => "is down",
-        _ if worker.live_report().is_none() => "has not reported",
-        Some("open") => "is receiving a snapshot",
-        Some("closed") => "is closed",
-        Some("stalled") => "is stalled; check its disk",
-        _ => "is not serving; check its log",
-    };
-    format!("worker {} {problem}", worker.index)
-}
-
 fn sorted(indices: &[u32]) -> Vec<u32> {
     let mut sorted = indices.to_vec();
     sorted.sort_unstable();
     sorted
 }
 
-/// Describes the failures that `group` can survive and any problems with its members.
-///
-/// `members` excludes removed workers. `voters` is empty if the configuration is unknown.
-fn describe_fault_tolerance(
+/// What the reports say about one group. A voter counts only if its leader replicates to it.
+struct Assessment<'a> {
     group: u32,
-    members: &[&WorkerStatus],
-    voters: &[u32],
-    is_joint: bool,
-    has_leader: bool,
-    critical_domains: &[String],
-) -> String {
-    let except = describe_critical_domains(critical_domains);
-    let is_live =
-        |index: &&u32| members.iter().any(|member| member.index == **index && has_live_replica(member));
-    let live_voters = voters.iter().filter(is_live).count();
-    let spare_voters = live_voters.checked_sub(voters.len() / 2 + 1);
-    let promotable = members.iter().filter(|member| has_live_replica(member) && voters != [member.index]);
-    let candidate = promotable.max_by_key(|member| last_entry(member)).map(|member| member.index);
-    let unhealthy = members.iter().filter(|member| !has_live_replica(member));
-    let problems = unhealthy.map(|member| describe_problem(member)).collect::<Vec<_>>().join(", ");
+    /// Without the removed workers.
+    members: &'a [&'a WorkerStatus],
+    /// Empty if the configuration is unknown.
+    voters: &'a [u32],
+    outgoing_voters: &'a [u32],
+    leader: Option<&'a WorkerReport>,
+}
 
-    let summary = match (spare_voters, voters, candidate) {
-        _ if members.iter().any(|member| member.alive.is_none()) => "unknown".to_owned(),
-        (Some(_), _, _) if !has_leader => "unavailable: no leader".to_owned(),
-        (Some(_), _, _) if is_joint => {
-            "membership change in progress; a failure may make the group unavailable".to_owned()
+impl Assessment<'_> {
+    fn replica_problem(&self, worker: &WorkerStatus) -> Option<&'static str> {
+        let lags = |leader: &WorkerReport| {
+            leader.index != worker.index && !leader.keeping_up.contains(&worker.index)
+        };
+        Some(match (worker.entry.quarantine, worker.live_report()) {
+            (Some(Quarantine::Diverged), _) => "has diverged",
+            _ if worker.entry.address.is_empty() => "has not started in this cluster",
+            _ if worker.alive == Some(false) => "is down",
+            (Some(Quarantine::Outdated), _) => "has an outdated data directory",
+            (None, None) => "has not reported",
+            (None, Some(report)) => match report.state.as_str() {
+                "open" if report.disk_full => "has a full disk",
+                "open" if !report.has_replica() => "is receiving a snapshot",
+                "open" if self.leader.is_some_and(lags) => "does not keep up with its leader",
+                "open" => return None,
+                "closed" => "is closed",
+                "stalled" => "is stalled; check its disk",
+                _ => "is not serving; check its log",
+            },
+        })
+    }
+
+    /// Describes why the group cannot rely on `worker`, such as `alpha is down`. Two followers that cannot reach each
+    /// other could not elect a leader, so only one of them counts.
+    fn problem(&self, worker: &WorkerStatus) -> Option<String> {
+        if let Some(problem) = self.replica_problem(worker) {
+            return Some(format!("{} {problem}", worker.label()));
         }
-        (None, [], _) if members.iter().any(|member| has_live_replica(member)) => {
-            "unknown: voters not reported yet".to_owned()
+        let follows = |member: &WorkerStatus| {
+            self.voters.contains(&member.index)
+                && self.leader.is_some_and(|leader| leader.index != member.index)
+                && self.replica_problem(member).is_none()
+        };
+        let hears = |member: &WorkerStatus, other: &WorkerStatus| {
+            member.live_report().is_some_and(|report| report.in_contact.contains(&other.index))
+        };
+        let mut earlier = self
+            .members
+            .iter()
+            .filter(|other| other.index < worker.index && follows(worker) && follows(other));
+        let other = earlier.find(|other| !hears(worker, other) || !hears(other, worker))?;
+        Some(format!("{} cannot reach {}", worker.label(), other.label()))
+    }
+
+    fn sound_voters(&self) -> impl Iterator<Item = &WorkerStatus> {
+        self.members
+            .iter()
+            .copied()
+            .filter(|member| self.voters.contains(&member.index) && self.problem(member).is_none())
+    }
+
+    fn critical_domains(&self) -> Vec<String> {
+        critical_domains(
+            self.sound_voters().map(|member| &member.entry.location).collect(),
+            self.voters.len(),
+        )
+    }
+
+    /// Returns whether the live replicas that satisfy `counts` form a quorum.
+    fn has_quorum(&self, counts: impl Fn(&WorkerReport) -> bool) -> bool {
+        let live = self.members.iter().filter_map(|member| member.live_report());
+        let has_majority = |voters: &[u32]| {
+            let counted = live
+                .clone()
+                .filter(|report| voters.contains(&report.index) && report.has_replica() && counts(report));
+            2 * counted.count() > voters.len()
+        };
+        has_majority(self.voters)
+            && (self.outgoing_voters.is_empty() || has_majority(self.outgoing_voters))
+            && !voters_lack_entries(self.voters, live)
+    }
+
+    /// Returns the best member to continue from, other than a sole voter.
+    fn candidate(&self) -> Option<&WorkerStatus> {
+        let promotable =
+            self.members.iter().filter(|member| has_live_replica(member) && self.voters != [member.index]);
+        promotable.max_by_key(|member| last_entry(member)).copied()
+    }
+
+    fn diverged(&self) -> impl Iterator<Item = &WorkerStatus> {
+        self.members.iter().copied().filter(|member| member.entry.quarantine == Some(Quarantine::Diverged))
+    }
+
+    /// Returns the state, and describes the failures that the group can survive and any problems of its members.
+    fn verdict(&self) -> (GroupState, String) {
+        use GroupState::{Degraded, Healthy, Unavailable, Unknown};
+        let problems =
+            self.members.iter().filter_map(|member| self.problem(member)).collect::<Vec<_>>().join(", ");
+        let sound = self.sound_voters().count();
+        let is_complete = sound == self.voters.len()
+            && sound >= round_down_to_odd(self.members.len()).min(3)
+            && self.diverged().next().is_none();
+        let available = if is_complete { Healthy } else { Degraded };
+        let except = describe_critical_domains(&self.critical_domains());
+        let label = |index: u32| {
+            self.members
+                .iter()
+                .find(|member| member.index == index)
+                .map(|member| member.label())
+                .unwrap_or_default()
+        };
+        let (state, summary) = match (sound.saturating_sub(self.voters.len() / 2 + 1), self.voters) {
+            _ if self.members.iter().any(|member| member.alive.is_none()) => (Unknown, "unknown".to_owned()),
+            (_, []) if self.candidate().is_some() => (Unknown, "unknown: voters not reported yet".to_owned()),
+            _ if !self.has_quorum(|_| true) => (Unavailable, "unavailable: no quorum".to_owned()),
+            _ if self.leader.is_none() => (Unavailable, "unavailable: no leader".to_owned()),
+            _ if self.leader.is_some_and(|leader| leader.disk_full)
+                || !self.has_quorum(|report| !report.disk_full) =>
+            {
+                (Unavailable, "unavailable for new data; delete keys or free some space".to_owned())
+            }
+            _ if !self.outgoing_voters.is_empty() => (
+                Degraded,
+                "membership change in progress; a failure may make the group unavailable".to_owned(),
+            ),
+            (_, [only]) => match self.candidate().map(WorkerStatus::argument) {
+                Some(other) => (
+                    available,
+                    format!(
+                        "single voter: if {} fails, writes stop until it returns or you run `catstore promote {other}`",
+                        label(*only)
+                    ),
+                ),
+                None => (available, format!("not replicated: {} holds the only replica", label(*only))),
+            },
+            (0, _) => {
+                let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
+                return (
+                    Degraded,
+                    format!("degraded: {cause}one more failure makes group {} unavailable", self.group),
+                );
+            }
+            (1, _) => (available, format!("tolerates 1 failure among {sound} voters{except}")),
+            (spare, _) => (available, format!("tolerates {spare} failures among {sound} voters{except}")),
+        };
+        (state, if problems.is_empty() { summary } else { format!("{summary} ({problems})") })
+    }
+
+    /// Returns the commands that would end a state from which the group does not recover by itself.
+    fn advice(&self) -> Vec<String> {
+        let promote =
+            |member: &WorkerStatus| format!("catstore promote {} --accept-data-loss", member.argument());
+        let best = self
+            .members
+            .iter()
+            .copied()
+            .filter(|member| has_live_replica(member))
+            .max_by_key(|member| last_entry(member));
+        let mut advice = Vec::new();
+        for member in self.diverged() {
+            advice.push(format!(
+                "{} has writes that the others lack, because their disks were rolled back",
+                member.label()
+            ));
+            advice.extend(best.map(|best| format!("  to discard those writes: {}", promote(best))));
+            advice.push(format!(
+                "  to keep them, and discard what the others have written since: {}",
+                promote(member)
+            ));
         }
-        (None, _, Some(candidate)) => {
-            format!("unavailable: no quorum; restart the other members or run `catstore promote {candidate}`")
+        let outdated = self
+            .members
+            .iter()
+            .copied()
+            .find(|member| member.entry.quarantine.is_some() && member.alive == Some(true));
+        let has_lost_quorum =
+            !self.has_quorum(|_| true) && self.members.iter().all(|member| member.alive.is_some());
+        if let Some(survivor) = best.or(outdated).filter(|_| advice.is_empty() && has_lost_quorum) {
+            advice.push(format!(
+                "group {} has no quorum: start its other members with their current data",
+                self.group
+            ));
+            advice.push(format!("  if that is lost for good: {}", promote(survivor)));
         }
-        (None, _, None) => "unavailable: no quorum".to_owned(),
-        (Some(_), [only], Some(candidate)) => format!(
-            "single voter: if worker {only} fails, writes stop until it returns or you run \
-             `catstore promote {candidate}`"
-        ),
-        (Some(_), [only], None) => format!("not replicated: worker {only} holds the only replica"),
-        (Some(0), _, _) => {
-            let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
-            return format!("degraded: {cause}one more failure makes group {group} unavailable");
-        }
-        (Some(1), _, _) => format!("tolerates 1 failure among {live_voters} voters{except}"),
-        (Some(spare), _, _) => format!("tolerates {spare} failures among {live_voters} voters{except}"),
-    };
-    if problems.is_empty() { summary } else { format!("{summary} ({problems})") }
+        advice
+    }
 }
 
 /// Describes the writes that may be lost if worker `index` is promoted. `members` are the current members of
 /// its group.
 pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
-    let promoted = members.iter().find(|member| member.index == index);
-    let (_, last_index) = promoted.map(last_entry).unwrap_or_default();
+    let Some(promoted) = members.iter().find(|member| member.index == index) else { return String::new() };
+    let label = promoted.label();
+    if promoted.entry.quarantine.is_some()
+        || members.iter().any(|member| member.entry.quarantine == Some(Quarantine::Diverged))
+    {
+        return format!(
+            "other members have acknowledged writes that {label} lacks; those writes will be lost"
+        );
+    }
+    let (_, last_index) = last_entry(promoted);
     let reported = members.iter().filter(|member| member.index != index && member.report.is_some());
     let others = match reported.max_by_key(|member| last_entry(member)) {
         None => "no other member has reported since this master started".to_owned(),
         Some(other) => {
             let age_secs = other.heartbeat_age_ms.unwrap_or_default() / 1000;
             let (_, other_last_index) = last_entry(other);
-            format!("worker {} last reported entry {other_last_index}, {age_secs} s ago", other.index)
+            format!("{} last reported entry {other_last_index}, {age_secs} s ago", other.label())
         }
     };
     format!(
-        "worker {index}'s log ends at entry {last_index}; {others}; any writes after entry {last_index} \
-         will be lost"
+        "{label}'s log ends at entry {last_index}; {others}; any writes after entry {last_index} will be lost"
     )
 }
 
@@ -220,10 +339,14 @@ mod tests {
     use crate::api::NodeEntry;
     use crate::api::{MemberView, SnapshotProgress};
 
-    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`, `copying` or a
+    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`, `copying`, `full`, `deaf` or a
     /// worker state such as `closed`.
     fn member(index: u32, condition: &str, last_index: u64) -> WorkerStatus {
-        let state = if ["copying", "new", "down", "up"].contains(&condition) { "open" } else { condition };
+        let state = if ["copying", "new", "down", "up", "full", "deaf"].contains(&condition) {
+            "open"
+        } else {
+            condition
+        };
         let snapshot = (condition == "copying").then(SnapshotProgress::default);
         let voters = if condition == "new" { Vec::new() } else { vec![0] };
         let report = WorkerReport {
@@ -232,11 +355,16 @@ mod tests {
             snapshot,
             last_index,
             voters,
+            keeping_up: (0..5).collect(),
+            in_contact: (0..5).filter(|_| condition != "deaf").collect(),
+            disk_full: condition == "full",
             ..WorkerReport::default()
         };
         WorkerStatus {
             index,
+            name: None,
             entry: NodeEntry {
+                address: format!("h{index}:1"),
                 location: Location { zone: None, host: format!("h{index}") },
                 ..NodeEntry::default()
             },
@@ -264,12 +392,7 @@ mod tests {
                 &[0],
                 "not replicated: worker 0 holds the only replica (worker 1 is receiving a snapshot)",
             ),
-            (
-                &["down", "up"],
-                &[0],
-                "unavailable: no quorum; restart the other members or run `catstore promote 1` \
-                 (worker 0 is down)",
-            ),
+            (&["down", "up"], &[0], "unavailable: no quorum (worker 0 is down)"),
             (&["up", "silent", "up"], &[0, 1, 2], "unknown (worker 1 has not reported)"),
             (&["up", "up", "up"], &[], "unknown: voters not reported yet"),
             (&["up", "up", "up"], &[0, 1, 2], "tolerates 1 failure among 3 voters"),
@@ -290,6 +413,21 @@ mod tests {
                 &[0, 1, 2, 3, 4],
                 "tolerates 1 failure among 4 voters (worker 3 is down)",
             ),
+            (
+                &["up", "deaf", "up"],
+                &[0, 1, 2],
+                "degraded: worker 2 cannot reach worker 1; one more failure makes group 0 unavailable",
+            ),
+            (
+                &["up", "full", "up"],
+                &[0, 1, 2],
+                "degraded: worker 1 has a full disk; one more failure makes group 0 unavailable",
+            ),
+            (
+                &["full"],
+                &[0],
+                "unavailable for new data; delete keys or free some space (worker 0 has a full disk)",
+            ),
             // Worker 9 was removed but is still a voter.
             (&["up", "up"], &[0, 1, 9], "degraded: one more failure makes group 0 unavailable"),
         ];
@@ -299,11 +437,9 @@ mod tests {
                 .map(|(index, condition)| member(index, condition, 10 + u64::from(index)))
                 .collect();
             let members: Vec<&WorkerStatus> = members.iter().collect();
-            assert_eq!(
-                describe_fault_tolerance(0, &members, voters, false, true, &[]),
-                *expected,
-                "{conditions:?}"
-            );
+            let leader = members.iter().find_map(|member| member.live_report());
+            let assessment = Assessment { group: 0, members: &members, voters, outgoing_voters: &[], leader };
+            assert_eq!(assessment.verdict().1, *expected, "{conditions:?}");
         }
     }
 
@@ -325,27 +461,27 @@ mod tests {
         workers[3].report.as_mut().unwrap().incarnation = 7;
         let view = |index| MemberView { index, ..MemberView::default() };
         let group = GroupView::new(0, None, (0..4).map(view).collect());
-        let status = group_status(&group, 16384, &workers);
+        let status = group_status(&group, 16384, None, &workers);
         assert_eq!((status.leader, status.keys), (Some(1), Some(9)));
         assert_eq!((status.voters.as_slice(), status.learners.as_slice()), (&[0, 1, 2][..], &[3][..]));
         assert_eq!(status.fault_tolerance, "tolerates 1 failure among 3 voters");
         let mut crowded = workers.clone();
         crowded[2].entry.location.host = "h0".into();
-        let describe = |workers: &[WorkerStatus]| group_status(&group, 16384, workers).fault_tolerance;
+        let describe = |workers: &[WorkerStatus]| group_status(&group, 16384, None, workers).fault_tolerance;
         assert_eq!(describe(&crowded), "tolerates 1 failure among 3 voters, but not the loss of host h0");
         crowded.iter_mut().for_each(|worker| worker.entry.location.zone = Some("a".into()));
         assert!(describe(&crowded).ends_with("but not the loss of zone a"));
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
-        assert!(group_status(&group, 16384, &workers).fault_tolerance.starts_with("membership change"));
+        assert!(group_status(&group, 16384, None, &workers).fault_tolerance.starts_with("membership change"));
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();
         // After the leader fails, a follower still reports it as the leader, and the last configuration that the
         // failed leader reported is still the most recent one.
         workers[1].alive = Some(false);
-        let status = group_status(&group, 16384, &workers);
+        let status = group_status(&group, 16384, None, &workers);
         assert_eq!((status.leader, status.voters.len(), status.keys), (None, 3, Some(8)));
         assert!(status.fault_tolerance.starts_with("unavailable: no leader"));
         workers.iter_mut().for_each(|worker| worker.alive = Some(false));
-        assert_eq!(group_status(&group, 16384, &workers).keys, None);
+        assert_eq!(group_status(&group, 16384, None, &workers).keys, None);
     }
 
     #[test]

@@ -184,7 +184,10 @@ pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>)
         commands.push(TopologyCommand::Rebalance(None));
     }
     commands.extend(starts);
-    commands.extend(drained_members(topology, reports).map(|index| TopologyCommand::DrainMember { index }));
+    commands.extend(
+        drained_members(topology, reports)
+            .map(|index| TopologyCommand::DrainMember { index, accept_fewer_copies: true }),
+    );
     commands
 }
 
@@ -197,9 +200,15 @@ pub fn has_formed(topology: &Topology, reports: &BTreeMap<u32, GroupReports>, ma
         leader(reports, *group)
             .is_some_and(|leader| leader.voters.len() >= voters && leader.outgoing_voters.is_empty())
     };
-    sizes.values().sum::<usize>() >= founders
-        && master_voters >= founders.min(3)
-        && sizes.iter().all(is_complete)
+    let has_worker = |address: &String| {
+        topology.workers.values().any(|worker| worker.address == *address && worker.removal_reason.is_none())
+    };
+    // A copy has workers from the start, so their number says nothing.
+    let have_joined = match topology.origin {
+        Some(_) => topology.masters.len() >= founders && topology.masters.iter().all(has_worker),
+        None => sizes.values().sum::<usize>() >= founders,
+    };
+    have_joined && master_voters >= founders.min(3) && sizes.iter().all(is_complete)
 }
 
 /// Returns the command that records a migration's progress, if the topology is behind. If the target reports that

@@ -102,6 +102,8 @@ fn exit_code(code: ErrorCode) -> u8 {
         | ErrorCode::ValueUnrecoverable
         | ErrorCode::IncompatibleDataDir
         | ErrorCode::DataDirInUse
+        | ErrorCode::Outdated
+        | ErrorCode::Diverged
         | ErrorCode::ClusterMismatch => 5,
         ErrorCode::UnknownOutcome => 6,
         ErrorCode::Degraded => 7,

@@ -96,7 +96,7 @@ pub enum CliCommand {
     Close(maintenance::CloseArgs),
     /// Reopen a closed node
     Open(maintenance::CloseArgs),
-    /// Show the state of nodes, groups and migrations
+    /// Show the state of servers, groups and migrations
     Status(status::Args),
     /// Show the busiest commands, keys and clients of the cluster
     ///
@@ -109,14 +109,14 @@ pub enum CliCommand {
     /// followers. QUEUE is the rest: other requests, the network or an election. A request that hits a limit is
     /// recorded however fast it is.
     Slowlog(activity::SlowLogArgs),
-    /// Recover a group that has permanently lost its quorum
+    /// Continue with the data of one server, after a majority was lost or rolled back
     ///
-    /// Restarts the group from the replica on one worker, which may lose acknowledged writes. Without
-    /// --accept-data-loss, only reports what may be lost.
+    /// Restarts its group from that replica, which may lose acknowledged writes. If the masters have lost their quorum
+    /// too, the server replaces them. Without --accept-data-loss, only reports what may be lost.
     Promote(maintenance::PromoteArgs),
     /// Distribute slots evenly across groups
     Rebalance(rebalance::Args),
-    /// Remove a worker from its group, or a group from the cluster
+    /// Remove a server or worker from its group, or a group from the cluster
     Drain(rebalance::DrainArgs),
     /// Check stored data and repair it from other replicas
     Verify(verify::Args),

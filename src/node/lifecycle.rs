@@ -12,10 +12,13 @@ use super::config::address::host_of;
 use super::monitoring::health;
 use super::monitoring::metrics::resident_bytes;
 use super::server::Server;
+use super::worker::awaits_orders;
 use super::{Event, Node, spawn_thread};
+use crate::api::Quarantine;
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
+use crate::store::data_dir::quarantine;
 use crate::store::disk::sync_latencies;
 use crate::{stderr, system};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -51,6 +54,8 @@ pub enum Exit {
     Done,
     /// It executes its command line again, because the worker has given up its place and needs a new one.
     StartAgain,
+    /// Likewise, but the worker's directory is kept under another name.
+    SetAside,
 }
 
 /// A running network listener.
@@ -60,6 +65,8 @@ pub trait Listener {
     /// Called after the token file was reloaded, so that connections with revoked tokens release their connection
     /// slots.
     fn tokens_changed(&self);
+    /// Called every second while the node [is cut off](Node::is_cut_off), so that long-lived clients go elsewhere.
+    fn dismiss_clients(&self);
     /// Stops accepting connections. Those that are already open are still served.
     fn stop_accepting(&mut self);
     /// Closes all connections and stops the network threads.
@@ -90,6 +97,11 @@ pub(super) fn run(
         Err(error) => starting.fail(error),
     })?;
     let outcome = supervise(node, &*listener);
+    if let (Some(reason), Some(info)) = (outcome.as_ref().err().and_then(Quarantine::of), node.info())
+        && let Err(error) = quarantine(&info.data, reason)
+    {
+        log::error!("do not start this node again with its data directory: {error}");
+    }
     shut_down(node, listener);
     outcome
 }
@@ -98,7 +110,9 @@ pub(super) fn run(
 fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
     let mut next_warning = Instant::now();
     let mut next_router_tick = Instant::now();
+    let mut next_contact = Instant::now();
     let mut was_stalled = false;
+    let mut observer = health::Observer::default();
     loop {
         match node.next_event(POLL_INTERVAL) {
             Some(Event::Fatal(error)) => return Err(error),
@@ -113,9 +127,19 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
         }
         system::retry_pending_spawns();
         node.failed_logins.tick();
+        observer.poll(node);
+        if let Some(worker) =
+            node.as_worker().filter(|worker| worker.assignment().is_some() && Instant::now() >= next_contact)
+        {
+            next_contact = Instant::now() + node.founding.contact_interval();
+            worker.configured_masters().iter().for_each(|address| node.peers.keep_in_contact(address));
+        }
         if Instant::now() >= next_router_tick {
             next_router_tick = Instant::now() + ROUTER_TICK_INTERVAL;
             node.router.tick();
+            if node.is_cut_off() {
+                listener.dismiss_clients();
+            }
             node.activity.tick(
                 sync_latencies(),
                 node.metrics.connections.load(Ordering::Relaxed),
@@ -151,6 +175,9 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             log::error!("the store stopped: {failure}");
             if failure.code() == ErrorCode::Corrupt {
                 node.as_worker().into_iter().for_each(super::worker::verify::linger);
+                return Err(failure);
+            }
+            if Quarantine::of(&failure).is_some() && !awaits_orders(node, &failure) {
                 return Err(failure);
             }
         }

@@ -10,6 +10,7 @@
 //! | `config` | Options, addresses, tokens and certificates |
 //! | `storage` | The data directory, and a replica that can be closed and reopened |
 //! | `peers` | The node-to-node protocol and its client, and registration with the masters |
+//! | `founding` | Finds the cluster of an empty data directory |
 //! | `worker`, `master` | The two roles and their background threads |
 //! | `monitoring` | Health, metrics and reports |
 //! | `server` | Both roles in one process |
@@ -17,6 +18,7 @@
 //! | `lifecycle` | Startup, supervision and graceful shutdown |
 
 mod config;
+mod founding;
 mod lifecycle;
 mod master;
 mod monitoring;
@@ -28,9 +30,7 @@ mod worker;
 
 pub use config::tls::NodeTls;
 pub use config::tokens::{TokenFile, Tokens};
-pub use config::{
-    ConfirmRecovery, MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, shell_quote,
-};
+pub use config::{MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, shell_quote};
 pub use config::{address, tokens};
 pub use lifecycle::{Exit, Listen, Listener, wait_until};
 pub use master::recovery::recover_topology;
@@ -49,12 +49,12 @@ use crate::kv::changes::CursorKey;
 use crate::kv::{self, Keyspace};
 use crate::replica::{self, Replica, ReplicaStats};
 use crate::router::{self, Router, WorkerIdentity};
-use crate::store::data_dir::DataDir;
+use crate::store::data_dir::{DataDir, set_aside};
 use crate::store::identity::NodeKind;
+use founding::Founding;
 use master::Master;
 use parking_lot::{Mutex, RwLock};
 use peers::Peers;
-use peers::endpoints::Standing;
 use serde::{Deserialize, Serialize};
 use server::Server;
 use std::borrow::Cow;
@@ -102,10 +102,12 @@ pub fn run_worker(options: WorkerOptions, listen: Listen, handler: kv::ScriptHan
     finish(&node, lifecycle::run(&options.node, &node, listen, start)?)
 }
 
-/// Discards the replica of a worker that will start again.
+/// Disposes of the replica of a worker that will start again.
 fn finish(node: &Node, exit: Exit) -> Result<Exit> {
-    if exit == Exit::StartAgain {
-        node.worker()?.store.discard()?;
+    match (exit, node.info()) {
+        (Exit::StartAgain, _) => node.worker()?.store.discard()?,
+        (Exit::SetAside, Some(info)) => set_aside(&info.data)?,
+        (Exit::SetAside | Exit::Done, _) => {}
     }
     Ok(exit)
 }
@@ -289,7 +291,9 @@ pub struct Node {
     draining_connections: AtomicU64,
     /// When an upstream node was last found healthy. `None` before the probes start.
     upstream_seen: Mutex<Option<Instant>>,
-    standing: Mutex<Standing>,
+    /// See [`Node::is_cut_off`].
+    is_cut_off: AtomicBool,
+    founding: Founding,
     zone: Option<String>,
     /// See [`NodeOptions::server_group`].
     server_group: Option<String>,
@@ -311,7 +315,7 @@ impl Node {
             history: replica::HistoryLimits::NONE,
         };
         let role = NodeRole::Master(Box::new(Master::new(Store::new("master", replica, |_| ()))));
-        Ok(Node::new(&options.node, role, peers, None, Arc::default(), Arc::default()))
+        Ok(Node::new(&options.node, &options.known_nodes, role, peers, None, Arc::default(), Arc::default()))
     }
 
     fn new_worker(
@@ -345,11 +349,13 @@ impl Node {
             ..shared.clone()
         };
         let role = NodeRole::Worker(Box::new(Worker::new(options, Store::new("worker", replica, config))?));
-        Ok(Node::new(&options.node, role, peers, server, notify_flags, cursors))
+        let listed = server.as_ref().map(|server| server.options.peers.clone()).unwrap_or_default();
+        Ok(Node::new(&options.node, &listed, role, peers, server, notify_flags, cursors))
     }
 
     fn new(
         options: &NodeOptions,
+        listed: &[String],
         role: NodeRole,
         peers: Arc<Peers>,
         server: Option<Server>,
@@ -396,7 +402,8 @@ impl Node {
             peers,
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
-            standing: Mutex::new(Standing::Opening),
+            is_cut_off: AtomicBool::new(false),
+            founding: Founding::new(&options.host, listed),
             zone: options.zone.clone(),
             server_group: options.server_group.clone(),
             server,
@@ -546,7 +553,13 @@ impl Node {
         monitoring::health::check(self)
     }
 
-    /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.
+    /// Returns whether this node has been unable to serve for longer than an election takes, so that its clients should
+    /// look for another.
+    pub fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
+    }
+
+    /// Returns `starting`, `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
     pub fn store_state(&self) -> &'static str {
         self.store().state()
     }
@@ -608,12 +621,11 @@ impl Node {
         self.state.store()
     }
 
-    /// Publishes the identity of this process. `if_empty` is its standing if `dir` has not been initialized.
-    fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64, if_empty: Standing) {
+    /// Publishes the identity of this process.
+    fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64) {
         let (data, uuid) = (dir.path().to_owned(), dir.identity().uuid.clone());
         // A node starts once per process.
         let _ = self.state.info.set(NodeInfo { address: address.to_owned(), data, uuid, instance_id });
-        *self.standing.lock() = if dir.is_bootstrapped() { Standing::Member } else { if_empty };
     }
 
     /// Returns the path of the data directory, or an empty string before it has been opened.

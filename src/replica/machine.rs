@@ -26,12 +26,19 @@ const PAYLOAD_HEADER_BYTES: usize = 9;
 pub type Ticket = u64;
 
 /// The position of an entry in the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Position {
     /// The log index.
     pub index: u64,
     /// The term in which the entry was proposed.
     pub term: u64,
+}
+
+impl Position {
+    /// Returns whether a log that ends here is less up to date than one that ends at `other`.
+    pub fn is_behind(self, other: Position) -> bool {
+        (self.term, self.index) < (other.term, other.index)
+    }
 }
 
 /// The data of a log entry.

@@ -86,6 +86,7 @@ pub use raft::clock::GroupTime;
 pub use raft::core::RaftRole;
 pub use raft::history::HistoryLimits;
 pub use raft::member::BUSY_GRACE_MS;
+pub use raft::outputs::Probation;
 pub use raft::space::DiskAdmission;
 pub use runtime::digest::{self, Digest};
 pub use runtime::handle::{Leader, Replica, ReplicaOptions};

@@ -197,6 +197,11 @@ impl Client {
         }
     }
 
+    /// Starts to connect to `address`, unless `channel` has a connection to it.
+    pub fn keep_connected(&self, address: &str, channel: Channel) {
+        self.connection(Placement::Background, address, channel);
+    }
+
     async fn call_on<E: Endpoint>(
         &self,
         placement: Placement,

@@ -1,7 +1,7 @@
 //! Tests that run a client and a server over loopback TCP.
 
 use super::frame::{Frame, Kind};
-use super::handshake::{Hello, PREAMBLE, PROTOCOL_VERSION};
+use super::handshake::{self, Hello, PREAMBLE, PROTOCOL_VERSION, TokenKey};
 use super::wire::Wire;
 use super::{
     CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, RpcReply, RpcRequest, Service, accept,

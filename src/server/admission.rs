@@ -99,6 +99,10 @@ pub struct OpenConnection {
     busy: AtomicBool,
     /// Whether there was an HTTP request since the last idle check.
     used: AtomicBool,
+    /// Whether the client keeps the connection for as long as it stays open, as Redis clients and watchers do.
+    is_long_lived: AtomicBool,
+    /// The number of calls to [`Admission::dismiss_clients`] that the connection has seen.
+    dismissals: AtomicU32,
     input_closed: AtomicBool,
     aborted: AtomicBool,
     /// The task that serves the connection; registered by [`OpenConnection::aborted`].
@@ -147,6 +151,8 @@ impl Admission {
             is_http: AtomicBool::new(false),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
+            is_long_lived: AtomicBool::new(false),
+            dismissals: AtomicU32::new(0),
             input_closed: AtomicBool::new(false),
             aborted: AtomicBool::new(false),
             task: AtomicWaker::new(),
@@ -186,6 +192,20 @@ impl Admission {
             let token = connection.token.lock();
             if !is_valid(&token) {
                 connection.demote();
+            }
+        }
+    }
+
+    /// Ends long-lived connections, if it is called every second. Each is first left alone for a second, so that tools
+    /// can ask what is wrong, and then has three to finish the requests that have arrived.
+    pub fn dismiss_clients(&self) {
+        let table = self.table.lock();
+        let connections = table.entries.values().map(|(connection, _)| connection);
+        for connection in connections.filter(|connection| connection.is_long_lived.load(Relaxed)) {
+            match connection.dismissals.fetch_add(1, Relaxed) {
+                0 => {}
+                1..4 => connection.close_input(),
+                4.. => connection.abort(),
             }
         }
     }
@@ -418,9 +438,18 @@ impl OpenConnection {
     pub fn close_if_idle(&self, force: bool) {
         let is_idle = force || (self.is_http.load(Relaxed) && !self.used.swap(false, Relaxed));
         if is_idle && !self.busy.load(Relaxed) {
-            self.input_closed.store(true, Relaxed);
-            self.task.wake();
+            self.close_input();
         }
+    }
+
+    fn close_input(&self) {
+        self.input_closed.store(true, Relaxed);
+        self.task.wake();
+    }
+
+    /// Subjects the connection to [`Admission::dismiss_clients`].
+    pub fn set_long_lived(&self) {
+        self.is_long_lived.store(true, Relaxed);
     }
 
     /// Returns `true` if reads must report the end of the stream instead of waiting.

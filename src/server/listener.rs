@@ -127,6 +127,7 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let handle = server.handle();
     let thread = spawn_thread("http", {
         let (node, admission) = (Arc::clone(node), Arc::clone(&admission));
+        let sentinel_admission = Arc::clone(&sentinel_admission);
         move || {
             let system = System::new();
             system.runtime().spawn(admission.enforce());
@@ -138,7 +139,16 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
         }
     })?;
     let (node, port) = (Arc::clone(node), address.map_or(*port, |address| address.port()));
-    Ok(Box::new(Listener { node, port, handle, thread, sockets, admission, rejected: Vec::new() }))
+    Ok(Box::new(Listener {
+        node,
+        port,
+        handle,
+        thread,
+        sockets,
+        admission,
+        sentinel_admission,
+        rejected: Vec::new(),
+    }))
 }
 
 /// Binds every address that `host` resolves to. Fails only if none can be bound.
@@ -174,6 +184,7 @@ struct Listener {
     /// Duplicates of the sockets that actix accepts from.
     sockets: Vec<TcpListener>,
     admission: Arc<Admission>,
+    sentinel_admission: Arc<Admission>,
     /// Connections that were rejected at shutdown. Closing them with unread input could discard the response.
     rejected: Vec<net::TcpStream>,
 }
@@ -185,6 +196,11 @@ impl node::Listener for Listener {
 
     fn tokens_changed(&self) {
         self.admission.demote_revoked(|token| self.node.authenticate(token).is_some());
+    }
+
+    fn dismiss_clients(&self) {
+        self.admission.dismiss_clients();
+        self.sentinel_admission.dismiss_clients();
     }
 
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
@@ -319,7 +335,10 @@ where
         }
         match protocol {
             Protocol::Http => self.http.call((socket.with_backpressure(), Some(connection.address))).await?,
-            Protocol::Resp => Box::pin(resp::serve(Arc::clone(&self.node), socket)).await,
+            Protocol::Resp => {
+                connection.set_long_lived();
+                Box::pin(resp::serve(Arc::clone(&self.node), socket)).await
+            }
             Protocol::Rpc => {
                 // Shutdown waits for the client connections in this gauge. Peer connections are excluded, because
                 // the node drains them separately.
@@ -342,6 +361,7 @@ async fn serve_sentinel(
     let _registration = Registration { connection: &connection, idle_tracked: &IdleTracked::default() };
     let serve = async {
         configure(&tcp)?;
+        connection.set_long_lived();
         match negotiate(&node, &connection, tcp).await? {
             (stream, Protocol::Resp) => {
                 sentinel::serve(&sentinel, Socket::new(stream, Arc::clone(&connection))).await

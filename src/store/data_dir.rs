@@ -13,6 +13,7 @@ use super::leveldb::LevelDbContext;
 use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog, check_matches_state};
 use super::state::{Generations, WriteBatch};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
+use crate::api::Quarantine;
 use crate::clock::{now_ms, wall_clock_ms};
 use crate::error::{Error, ErrorCode, Result};
 use raft::eraftpb::ConfState;
@@ -180,7 +181,7 @@ impl DataDir {
     }
 
     /// Makes member `id` the only voter and starts `incarnation` of the group from this replica. The data is
-    /// not modified.
+    /// not modified, and a quarantine is lifted.
     ///
     /// A crash during this call can leave [`Identity::pending_promotion`] set, in which case the node must repeat
     /// the promotion before it serves requests. A partial promotion would produce a single voter without fencing
@@ -195,6 +196,9 @@ impl DataDir {
             promoted_incarnation: Some(incarnation),
             ..self.identity.clone()
         })?;
+        while let Some(marker) = self.quarantine().map(|reason| marker(&self.path, reason)) {
+            fs::remove_file(&marker).map_err(|cause| io_error("remove", &marker, cause))?;
+        }
         self.force_single_voter(id)?;
         self.set_incarnation(incarnation)?;
         self.save_identity(Identity { pending_promotion: None, ..self.identity.clone() })
@@ -207,6 +211,28 @@ impl DataDir {
     /// [`ErrorCode::Io`] if the directory cannot be written.
     pub fn mark_damaged(&self, reason: &str) -> Result<()> {
         fs_util::write_checksummed(&self.path, DAMAGED_FILE, &format!("{reason}\n"))
+    }
+
+    /// Returns the reason that was recorded with [`quarantine`], if any.
+    pub fn quarantine(&self) -> Option<Quarantine> {
+        Quarantine::ALL.into_iter().find(|reason| marker(&self.path, *reason).exists())
+    }
+
+    /// Fails with the code of the directory's [`Quarantine`], if it has one.
+    pub fn check_not_quarantined(&self) -> Result<()> {
+        let Some(reason) = self.quarantine() else { return Ok(()) };
+        let (problem, hint) = match reason {
+            Quarantine::Outdated => (
+                "is an old copy, or its member was removed",
+                "start with the current directory or an empty one; a server does the latter by itself once its group has \
+                 a quorum (see `catstore status`)",
+            ),
+            Quarantine::Diverged => (
+                "has writes that its group lacks",
+                "`catstore status` says how to choose between the two histories",
+            ),
+        };
+        Err(Error::new(reason.code(), format!("{} {problem}", self.path.display())).hint(hint))
     }
 
     /// Returns true once [`DataDir::bootstrap`] has completed.
@@ -288,6 +314,7 @@ impl DataDir {
             return Err(Error::new(ErrorCode::Conflict, detail));
         }
         check_not_damaged(&self.path)?;
+        self.check_not_quarantined()?;
         let (log_dir, state_dir) = (self.path.join(LOG_DIR), self.path.join(STATE_DIR));
         for dir in [&log_dir, &state_dir] {
             if !dir.is_dir() {
@@ -357,6 +384,40 @@ impl DataDir {
         stores.log.write(LogWrite { membership, ..LogWrite::default() })?;
         self.close_stores(stores)
     }
+}
+
+/// Durably records that the stores in the directory at `path` must not be opened again. The record is an empty file, so
+/// it fits on a full disk.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the directory cannot be written.
+pub fn quarantine(path: &Path, reason: Quarantine) -> Result<()> {
+    let marker = marker(path, reason);
+    File::create(&marker).map_err(|cause| io_error("create", &marker, cause))?;
+    fs_util::sync_dir(path)
+}
+
+/// Returns where [`set_aside`] moves the directory at `path`.
+pub fn aside_path(path: &Path) -> PathBuf {
+    path.with_extension("old")
+}
+
+/// Renames a directory that is not in use, in place of the one that was set aside before.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if either cannot be changed.
+pub fn set_aside(path: &Path) -> Result<()> {
+    let aside = aside_path(path);
+    if aside.exists() {
+        fs::remove_dir_all(&aside).map_err(|cause| io_error("remove", &aside, cause))?;
+    }
+    fs::rename(path, &aside).map_err(|cause| io_error("set aside", path, cause))
+}
+
+fn marker(path: &Path, reason: Quarantine) -> PathBuf {
+    path.join(reason.as_str().to_ascii_uppercase())
 }
 
 /// Fails with [`ErrorCode::Corrupt`] if the directory at `path` was [marked as damaged](DataDir::mark_damaged).

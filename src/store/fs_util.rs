@@ -199,7 +199,7 @@ pub fn write_checksummed(dir: &Path, name: &str, content: &str) -> Result<()> {
 ///
 /// - [`ErrorCode::Corrupt`] if the checksum does not match.
 /// - [`ErrorCode::Io`] if the file cannot be read.
-pub(super) fn read_checksummed(path: &Path) -> Result<Option<String>> {
+pub fn read_checksummed(path: &Path) -> Result<Option<String>> {
     match fs::read(path) {
         Ok(bytes) => match verify_checksummed(&bytes) {
             Some(content) => Ok(Some(content.to_owned())),

@@ -7,6 +7,7 @@
 //! | counters | `01 63` ("c") | the state machine's counters |
 //! | topology | `01 64` ("d") | the cluster topology, on masters |
 //! | key count | `01 6b` ("k"), slot u16, database u8 | number of keys, and of keys with a TTL |
+//! | lineage | `01 6c` ("l") | the index and the term of the first entry of each recent term |
 //! | flush marker | `01 6d` ("m") | empty; local to this replica |
 //! | session count | `01 72` ("r"), tenant u64 | number of sessions, u64 little-endian |
 //! | owned slots | `01 73` ("s") | slot ranges |
@@ -61,6 +62,8 @@ pub const COUNTERS_ROW: [u8; 2] = [META, b'c'];
 pub const SLOTS_ROW: [u8; 2] = [META, b's'];
 /// The row that holds the topology.
 pub const TOPOLOGY_ROW: [u8; 2] = [META, b'd'];
+/// The row that holds the terms of the applied entries.
+pub const LINEAGE_ROW: [u8; 2] = [META, b'l'];
 /// The row that holds the group's migrations.
 pub const MIGRATIONS_ROW: [u8; 2] = [META, b'v'];
 /// An empty row that always exists in a keyspace.
@@ -158,10 +161,11 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 22] = [
+pub static ROW_KINDS: [RowKind; 23] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
+    RowKind { kept_on_clear: true, ..RowKind::group("lineage", prefixed!(META, LINEAGE_ROW[1])) },
     RowKind { local: true, ..RowKind::group("flush marker", prefixed!(META, FLUSH_ROW[1])) },
     RowKind { kept_on_clear: true, ..RowKind::group("session count", prefixed!(META, SESSION_COUNT)) },
     RowKind::group("owned slots", prefixed!(META, SLOTS_ROW[1])),
@@ -555,6 +559,7 @@ mod tests {
             COUNTERS_ROW.to_vec(),
             TOPOLOGY_ROW.to_vec(),
             key_count(259, 3),
+            LINEAGE_ROW.to_vec(),
             FLUSH_ROW.to_vec(),
             session_count(1),
             SLOTS_ROW.to_vec(),

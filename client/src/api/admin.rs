@@ -60,6 +60,8 @@ pub struct DrainRequest {
     pub dry_run: bool,
     /// Stops draining the group, which keeps its remaining slots.
     pub undo: bool,
+    /// Allows the group to be left with a single voter.
+    pub accept_fewer_copies: bool,
 }
 
 /// The reply to a [`DrainRequest`].
@@ -84,6 +86,14 @@ pub struct PromoteRequest {
     pub index: u32,
     /// If false, the master only reports which writes may be lost.
     pub accept_data_loss: bool,
+}
+
+/// The body of `POST /admin/recover`, which makes one server the only master after the others have lost their quorum. The
+/// reply is a list of findings for the operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoverRequest {
+    /// Reports the findings without changing anything.
+    pub dry_run: bool,
 }
 
 /// The reply to a [`PromoteRequest`].

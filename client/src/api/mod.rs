@@ -9,6 +9,8 @@ mod deletion;
 mod items;
 mod json;
 mod location;
+mod names;
+mod quarantine;
 mod slot_migration;
 pub mod slots;
 mod status;
@@ -18,7 +20,7 @@ mod view;
 pub use activity::{Cause, Load, Phases, Sender, SlowLog, SlowRequest, Subject, Top, TopRow};
 pub use admin::{
     BackupView, DrainReply, DrainRequest, Plan, PlannedMigration, PromoteReply, PromoteRequest,
-    RebalanceRequest,
+    RebalanceRequest, RecoverRequest,
 };
 pub use changed_key::{ChangedKey, WatchReset};
 pub use deletion::DeletedKeys;
@@ -27,11 +29,14 @@ pub use json::{
     BatchBody, BatchOp, BatchReply, Condition, JsonBytes, ListPage, ListedKey, MAX_BATCH_OPERATIONS, Problem,
 };
 pub use location::Location;
+pub use names::{is_name_of, short_name};
+pub use quarantine::Quarantine;
 pub use slot_migration::{
     MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
 };
 pub use status::{
-    GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
+    GroupState, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport,
+    WorkerStatus,
 };
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};

@@ -1,8 +1,8 @@
 //! The status of workers, groups and masters.
 
-use super::Location;
 use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
+use super::{Location, Quarantine};
 use serde::{Deserialize, Serialize};
 
 /// A worker's status, as returned by `GET /worker` and sent in heartbeats.
@@ -22,7 +22,7 @@ pub struct WorkerReport {
     pub address: String,
     /// The path of the data directory.
     pub data: String,
-    /// `open`, `stalled`, `closed` or `failed`.
+    /// `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
     pub state: String,
     /// `leader`, `follower`, `candidate` or `learner`. Empty if the worker is not open.
     pub role: String,
@@ -73,6 +73,18 @@ pub struct WorkerReport {
     pub repaired_values: u64,
     /// The number of corrupt values that no member could supply.
     pub unrecoverable_values: u64,
+    /// On a leader, the members that answer it and apply what it sends.
+    pub keeping_up: Vec<u32>,
+    /// The members of its group that the worker hears from.
+    pub in_contact: Vec<u32>,
+    /// The free space on the worker's disk in bytes, if it is known.
+    pub free_bytes: Option<u64>,
+    /// Whether that disk has no room for new data.
+    pub disk_full: bool,
+    /// The epoch of the worker's topology.
+    pub epoch: u64,
+    /// An earlier data directory that the server has set aside, and that still takes up space.
+    pub set_aside: Option<String>,
 }
 
 impl WorkerReport {
@@ -107,8 +119,10 @@ pub struct SnapshotProgress {
 }
 
 /// A worker's topology entry and latest heartbeat.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
+    /// The name of the server that the worker is part of. See [`short_name`](super::short_name).
+    pub name: Option<String>,
     /// The worker's index.
     pub index: u32,
     /// The worker's entry in the topology.
@@ -126,15 +140,44 @@ pub struct WorkerStatus {
 }
 
 impl WorkerStatus {
+    /// Returns how messages refer to the worker, such as `alpha` or `worker 1`.
+    pub fn label(&self) -> String {
+        self.name.clone().unwrap_or_else(|| format!("worker {}", self.index))
+    }
+
+    /// Returns how commands refer to the worker, such as `alpha` or `1`.
+    pub fn argument(&self) -> String {
+        self.name.clone().unwrap_or_else(|| self.index.to_string())
+    }
+
     /// Returns the report from the last heartbeat, if that is recent.
     pub fn live_report(&self) -> Option<&WorkerReport> {
         self.report.as_ref().filter(|_| self.alive == Some(true))
     }
 }
 
+/// The verdict on a group, which `catstore status`, the metrics and the web UI share.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GroupState {
+    /// It accepts writes, and every voter replicates them.
+    Healthy,
+    /// It accepts writes, but needs attention.
+    Degraded,
+    /// It does not accept writes.
+    Unavailable,
+    /// The master has just started, or is cut off.
+    #[default]
+    Unknown,
+}
+
 /// The status of a group, as seen by a master.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
+    /// The verdict. `fault_tolerance` gives the reasons.
+    pub state: GroupState,
+    /// What an operator must decide before the group can recover, one line each.
+    pub advice: Vec<String>,
     /// The group ID.
     pub group: u32,
     /// The indices of the members.
@@ -238,6 +281,10 @@ pub struct MasterStatusEntry {
     /// Whether the master has responded recently, or `None` if unknown. Only the leader is in contact with
     /// all masters.
     pub alive: Option<bool>,
+    /// Whether the master applies what its leader sends, or `None` if unknown.
+    pub keeps_up: Option<bool>,
+    /// Whether the master is one half of a `catstore server`.
+    pub server: bool,
     /// Whether the master has been down for too long to vote.
     pub dead: bool,
     /// The command that restarts the master, if it is or may be down.
@@ -258,7 +305,7 @@ pub struct NodeEntry {
     pub uuid: String,
     /// The group of a worker; 0 for a master.
     pub group: u32,
-    /// The node's address (`host:port`).
+    /// The node's address (`host:port`). In a copy of a cluster, it is empty until the node has started there.
     pub address: String,
     /// The path of the node's data directory.
     pub data: String,
@@ -282,4 +329,6 @@ pub struct NodeEntry {
     pub movable: bool,
     /// Whether the worker will move to another group, because a worker in a better location has joined its group.
     pub displaced: bool,
+    /// Why the worker takes no part in its group.
+    pub quarantine: Option<Quarantine>,
 }

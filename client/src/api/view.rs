@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub struct ClusterView {
     /// The cluster ID: 32 hexadecimal digits.
     pub cluster: String,
-    /// The incarnation of the masters, which increases with each `--recover`. A value of 0 is treated as 1.
+    /// The incarnation of the masters, which increases each time they are recovered. A value of 0 is treated as 1.
     pub incarnation: u64,
     /// Increases with every topology change. Within an incarnation, a higher epoch supersedes a lower one.
     pub epoch: u64,
@@ -75,7 +75,7 @@ pub struct MemberView {
     /// Whether the worker is running, or `None` if the node that supplied the view does not know.
     #[serde(default)]
     pub alive: Option<bool>,
-    /// False if the member has been down for longer than `--dead-after`.
+    /// False if the member has been down for longer than `--dead-after`, or is in quarantine.
     pub vote_eligible: bool,
     /// The path of the worker's data directory on its host.
     pub data: String,
@@ -85,6 +85,9 @@ pub struct MemberView {
     /// The port on which the worker answers Sentinel commands.
     #[serde(default)]
     pub sentinel_port: Option<u16>,
+    /// Whether the worker is one half of a `catstore server`.
+    #[serde(default)]
+    pub server: bool,
 }
 
 impl ClusterView {

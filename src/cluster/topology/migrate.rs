@@ -20,6 +20,12 @@ impl Topology {
         self.migrations.values().find(|task| task.from == group || task.to == group)
     }
 
+    /// Returns whether `group` may hold acknowledged writes.
+    pub(super) fn has_data(&self, group: u32) -> bool {
+        let has_served = self.forming.is_none() || self.origin.is_some();
+        has_served && (self.slots.count(group) > 0 || self.migration_of(group).is_some())
+    }
+
     pub(super) fn start_migration(&mut self, from: u32, to: u32, slots: &SlotSet) -> CommandResult {
         self.check_group(from)?;
         self.check_group(to)?;
@@ -101,23 +107,31 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    pub(super) fn drain_member(&mut self, index: u32) -> CommandResult {
+    pub(super) fn drain_member(&mut self, index: u32, accept_fewer_copies: bool) -> CommandResult {
         let worker = self.require_worker(index, "drain")?;
         let group = worker.group;
         if worker.removal_reason.is_some() {
+            self.remove_master_half(index);
             return Ok(TopologyReply::Done);
+        }
+        let label = self.label(index);
+        if self.members(group).count() == 3 && self.has_data(group) && !accept_fewer_copies {
+            return reject(format!(
+                "without {label}, group {group} would have a single voter, and acknowledge writes from one disk; \
+                 add another member first, or pass --accept-fewer-copies"
+            ));
         }
         let mut entry = self.group(group);
         if self.members(group).count() == 1 {
             if !entry.draining {
                 return reject(format!(
-                    "worker {index} is the last member of group {group}; run `catstore drain --group \
+                    "{label} is the last member of group {group}; run `catstore drain --group \
                      {group}` to migrate its slots first"
                 ));
             }
             if self.slots.count(group) > 0 || self.migration_of(group).is_some() {
                 return reject(format!(
-                    "worker {index} is the last member of group {group}, which is still migrating its slots"
+                    "{label} is the last member of group {group}, which is still migrating its slots"
                 ));
             }
             entry.dissolved = true;

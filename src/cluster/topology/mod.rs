@@ -1,7 +1,7 @@
 //! The topology: the deterministic state machine that the masters replicate with Raft.
 //!
 //! The submodules implement node registration (`register`), the choice of a group (`placement`), replacement and forced
-//! promotion (`promote`), slot migration and draining (`migrate`), and recovery after the loss of all masters
+//! promotion (`promote`), slot migration and draining (`migrate`), copies of a cluster (`copy`), and recovery after the loss of all masters
 //! (`recover`). Inputs that are not part of the topology, such as which nodes are alive, are carried in the command (see
 //! [`GroupHealth`]). Every worker stores the latest topology that it has received.
 //!
@@ -17,6 +17,7 @@
 //! The topology does not record voters or leaders. Each group chooses these itself (see [`super::membership`]) and
 //! reports them in heartbeats.
 
+mod copy;
 mod delta;
 mod migrate;
 mod placement;
@@ -26,13 +27,14 @@ mod register;
 #[cfg(test)]
 mod tests;
 
+pub use copy::Origin;
 pub use delta::{DeltaSource, TopologyDelta};
 pub use promote::GroupHealth;
 pub use recover::{RecoveredTopology, recover};
 
 use super::messages::RegisterRequest;
 use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
-use crate::api::{ClusterView, GroupView, MemberView, MigrationTask, NodeEntry, SlotSet};
+use crate::api::{ClusterView, GroupView, MemberView, MigrationTask, NodeEntry, SlotSet, short_name};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -203,6 +205,8 @@ pub enum TopologyCommand {
     DrainMember {
         /// The worker's index.
         index: u32,
+        /// Allows the group to be left with a single voter.
+        accept_fewer_copies: bool,
     },
     /// Requests a rebalance, even if automatic rebalancing is disabled. `None` marks it as finished.
     Rebalance(Option<RebalanceOptions>),
@@ -244,6 +248,11 @@ pub enum TopologyReply {
         detail: String,
         /// A suggestion for resolving it.
         hint: Option<String>,
+    },
+    /// A registration was rejected, because the cluster has continued without the node's data directory.
+    Outdated {
+        /// The reason, and what to do.
+        detail: String,
     },
     /// A migration was scheduled.
     MigrationStarted {
@@ -319,6 +328,8 @@ pub struct Topology {
     /// The number of servers that created the cluster, until they vote. Until then, the cluster serves no requests, so
     /// that no acknowledged write depends on a single disk.
     pub forming: Option<usize>,
+    /// Set if the cluster was started from the data directories of another one.
+    pub origin: Option<Origin>,
 }
 
 impl Topology {
@@ -339,7 +350,9 @@ impl Topology {
             TopologyCommand::MigrationDone { id, aborted } => self.migration_done(*id, *aborted),
             TopologyCommand::CancelMigration { id } => self.cancel_migration(*id),
             TopologyCommand::DrainGroup { group, undo } => self.drain_group(*group, *undo),
-            TopologyCommand::DrainMember { index } => self.drain_member(*index),
+            TopologyCommand::DrainMember { index, accept_fewer_copies } => {
+                self.drain_member(*index, *accept_fewer_copies)
+            }
             TopologyCommand::Rebalance(options) => self.rebalance(*options),
             TopologyCommand::FinishForming => {
                 self.epoch += u64::from(self.forming.take().is_some());
@@ -463,6 +476,25 @@ impl Topology {
             .map(|(index, _)| *index)
     }
 
+    /// Returns the name of the server that worker `index` is part of.
+    pub fn server_name(&self, index: u32) -> Option<String> {
+        let worker = self.workers.get(&index).filter(|worker| worker.server && !worker.address.is_empty())?;
+        let current = self.workers.values().filter(|other| other.removal_reason.is_none());
+        Some(short_name(&worker.address, current.map(|other| other.address.as_str())).to_owned())
+    }
+
+    /// Returns how messages refer to worker `index`, such as `alpha` or `worker 1`.
+    pub fn label(&self, index: u32) -> String {
+        self.server_name(index).unwrap_or_else(|| format!("worker {index}"))
+    }
+
+    /// Returns how commands refer to the workers `indices`, such as `alpha, beta` or `0, 1`.
+    pub fn arguments(&self, indices: impl IntoIterator<Item = u32>) -> String {
+        let argument = |index| self.server_name(index).unwrap_or_else(|| index.to_string());
+        let arguments: Vec<String> = indices.into_iter().map(argument).collect();
+        if arguments.is_empty() { "none".into() } else { arguments.join(", ") }
+    }
+
     fn set_dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
         let nodes = if role == MASTER { &mut self.master_nodes } else { &mut self.workers };
         let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
@@ -492,10 +524,18 @@ impl Topology {
     /// Removes the master half of a server whose worker has left for good, unless it is the last master.
     fn remove_master_half(&mut self, worker: u32) {
         let Some(worker) = self.workers.get(&worker).filter(|worker| worker.server) else { return };
+        if self
+            .workers
+            .values()
+            .any(|other| other.address == worker.address && other.removal_reason.is_none())
+        {
+            return;
+        }
         let is_half = |index: &u32| self.master_nodes[index].address == worker.address;
         let half = self.master_indices().find(is_half).filter(|_| self.master_indices().count() > 1);
         if let Some(master) = half.and_then(|index| self.master_nodes.get_mut(&index)) {
             master.removal_reason = Some("its server has left the cluster".into());
+            self.epoch += 1;
             self.update_master_addresses();
         }
     }
@@ -518,10 +558,11 @@ impl Topology {
                 address: worker.address.clone(),
                 voter: false,
                 alive: None,
-                vote_eligible: !worker.dead,
+                vote_eligible: !worker.dead && worker.quarantine.is_none(),
                 data: worker.data.clone(),
                 location: worker.location.clone(),
                 sentinel_port: worker.sentinel_port,
+                server: worker.server,
             };
             match worker.removal_reason.as_deref() {
                 None => group.members.push(member),
@@ -557,7 +598,7 @@ impl Topology {
     }
 }
 
-/// The outcome of a command. The error is always [`TopologyReply::Rejected`].
+/// The outcome of a command. The error is [`TopologyReply::Rejected`] or [`TopologyReply::Outdated`].
 type CommandResult = Result<TopologyReply, TopologyReply>;
 
 /// Builds a rejection. `message` is split at the first `"; "` into the detail and the hint.

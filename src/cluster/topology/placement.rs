@@ -77,7 +77,7 @@ mod tests {
     fn move_one(topology: &mut Topology) -> bool {
         let report = WorkerReport { state: "open".into(), voters: vec![0], ..WorkerReport::default() };
         let Some(&index) = topology.dispensable_workers(|_| Some(&report)).first() else { return false };
-        topology.apply(&TopologyCommand::DrainMember { index });
+        topology.apply(&TopologyCommand::DrainMember { index, accept_fewer_copies: true });
         register(topology, topology.workers[&index].location.clone());
         true
     }

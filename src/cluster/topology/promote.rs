@@ -15,11 +15,11 @@
 //! Otherwise, a crash midway could leave the worker as an unfenced sole voter of the old incarnation.
 
 use super::register::GroupAssignment;
-use super::{CommandResult, GroupEntry, Topology, TopologyReply, format_ids, reject};
-use crate::api::WorkerReport;
+use super::{CommandResult, GroupEntry, Topology, TopologyReply, reject};
+use crate::api::{Quarantine, WorkerReport};
 use crate::cluster::membership::round_down_to_odd;
 use crate::cluster::messages::RegisterRequest;
-use crate::cluster::reports::latest_config_report;
+use crate::cluster::reports::{latest_config_report, voters_lack_entries};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -46,6 +46,10 @@ pub struct GroupHealth {
     pub empty: Vec<u32>,
     /// The term and index of the last log entry of each live, open member that holds a replica.
     pub last_entries: BTreeMap<u32, (u64, u64)>,
+    /// The members that are alive, but in quarantine.
+    pub quarantined: Vec<u32>,
+    /// Whether only a learner has some committed entries.
+    pub voters_lack_entries: bool,
 }
 
 impl GroupHealth {
@@ -68,7 +72,15 @@ impl Topology {
     ) -> GroupHealth {
         let incarnation = self.group(group).incarnation;
         let in_group = |report: &WorkerReport| report.group == group && self.is_member(report);
-        let heartbeats: Vec<_> = heartbeats.into_iter().filter(|(report, _)| in_group(report)).collect();
+        let mut heartbeats: Vec<_> = heartbeats.into_iter().collect();
+        let is_alive =
+            |index: &u32| heartbeats.iter().any(|(report, alive)| *alive && report.index == *index);
+        let quarantined = self
+            .members(group)
+            .filter(|index| self.workers[index].quarantine.is_some())
+            .filter(is_alive)
+            .collect();
+        heartbeats.retain(|(report, _)| in_group(report));
         let live = || heartbeats.iter().filter(|(_, alive)| *alive).map(|(report, _)| *report);
         let configuration = latest_config_report(heartbeats.iter().map(|(report, _)| *report));
         let closed: Vec<u32> =
@@ -80,6 +92,9 @@ impl Topology {
         let replicas = live().filter(|report| report.has_replica() && report.last_index > 0);
         GroupHealth {
             incarnation,
+            quarantined,
+            voters_lack_entries: configuration
+                .is_some_and(|report| voters_lack_entries(&report.voters, live())),
             voters: configuration.map(|report| report.voters.clone()).unwrap_or_default(),
             outgoing_voters: configuration.map(|report| report.outgoing_voters.clone()).unwrap_or_default(),
             available: open.chain(closed.iter().copied()).collect(),
@@ -124,13 +139,15 @@ impl Topology {
         }
         let majority =
             |voters: &[u32]| 2 * voters.iter().filter(|index| is_available(index)).count() > voters.len();
-        majority(&health.voters) && (health.outgoing_voters.is_empty() || majority(&health.outgoing_voters))
+        !health.voters_lack_entries
+            && majority(&health.voters)
+            && (health.outgoing_voters.is_empty() || majority(&health.outgoing_voters))
     }
 
     /// Assigns a group to the worker that replaces `lost`.
     ///
     /// If the group has a quorum, the new worker simply joins it. Otherwise the group is reset, but only if
-    /// no replica survives, all other members are dead or empty, and the request accepts data loss.
+    /// it has no data, or if no replica survives, all other members are dead or empty, and the request accepts data loss.
     pub(super) fn replacement_assignment(
         &self,
         lost: u32,
@@ -139,8 +156,9 @@ impl Topology {
         health: &GroupHealth,
     ) -> Result<GroupAssignment, TopologyReply> {
         let group = self.require_member_group(lost, "replace")?;
+        let label = self.label(lost);
         if alive.contains(&lost) {
-            return reject(format!("worker {lost} is alive; stop it and retry in 5 seconds"));
+            return reject(format!("{label} is alive; stop it and retry in 5 seconds"));
         }
         if let Some(source) =
             request.clone.filter(|source| self.workers.get(source).map(|worker| worker.group) != Some(group))
@@ -153,39 +171,47 @@ impl Topology {
         let assignment = GroupAssignment { group: Some(group), ..GroupAssignment::default() };
         let health = &self.discard_stale_health(group, health);
         if self.has_majority(group, health, Some(lost)) {
-            let note = format!("this node replaces worker {lost}, which was lost");
+            let note = format!("this node replaces {label}, which was lost");
             return Ok(GroupAssignment { note: Some(note), ..assignment });
+        }
+        if !self.has_data(group) {
+            return Ok(GroupAssignment { resets_group: true, ..assignment });
         }
         let data = &self.require_worker(lost, "replace")?.data;
         let others = || self.members(group).filter(|index| *index != lost);
-        let survivor = health.most_up_to_date(Some(lost));
+        let survivor = health.most_up_to_date(Some(lost)).or(health
+            .quarantined
+            .iter()
+            .copied()
+            .find(|index| *index != lost));
+        let survivor = survivor.map(|index| self.arguments([index]));
         if survivor.is_some() || !request.accept_data_loss {
             let alternative = match survivor {
                 Some(survivor) if request.server_group.is_some() => {
                     return reject(format!(
-                        "group {group} has no quorum without worker {lost}, whose data this server has lost; \
+                        "group {group} has no quorum without {label}, whose data this server has lost; \
                          start the other members ({}), or, if a majority of them has lost its data too, run \
                          `catstore promote {survivor} --accept-data-loss`",
-                        format_ids(others())
+                        self.arguments(others())
                     ));
                 }
                 Some(survivor) => format!("run `catstore promote {survivor}`, then use --clone {survivor}"),
                 None => "add --accept-data-loss to reset the group, which loses ALL of its keys".into(),
             };
             return reject(format!(
-                "group {group} has no quorum without worker {lost}; restart worker {lost} with \
+                "group {group} has no quorum without {label}; restart {label} with \
                  --data {data}, start the other members ({}), or {alternative}",
-                format_ids(others())
+                self.arguments(others())
             ));
         }
-        check_closed(health)?;
+        self.check_closed(health)?;
         let may_return: Vec<u32> =
             others().filter(|index| !self.workers[index].dead && !health.empty.contains(index)).collect();
         if !may_return.is_empty() {
             return reject(format!(
                 "cannot reset group {group} and lose all of its keys while other members ({}) may return; \
                  start them, or wait until they have been down for {} s (the masters' --dead-after)",
-                format_ids(may_return),
+                self.arguments(may_return),
                 self.settings.dead_after_ms / 1000
             ));
         }
@@ -194,12 +220,29 @@ impl Topology {
     }
 
     /// Restarts a group from the replica of worker `index` and fences all other members. Idempotent.
+    ///
+    /// If the group runs on that history already, this only discards the members that have diverged from it.
     pub(super) fn promote(&mut self, index: u32, health: &GroupHealth) -> CommandResult {
         let group = self.require_member_group(index, "promote")?;
         let removed: Vec<u32> = self.members(group).filter(|member| *member != index).collect();
-        if self.group(group).promoted != Some(index) || !removed.is_empty() {
-            self.check_promotion(index, group, &self.discard_stale_health(group, health))?;
-            let reason = format!("excluded by the promotion of worker {index}");
+        let health = &self.discard_stale_health(group, health);
+        let quarantine = self.workers[&index].quarantine;
+        let has_diverged = |member: &u32| self.workers[member].quarantine == Some(Quarantine::Diverged);
+        let diverged: Vec<u32> = removed.iter().copied().filter(has_diverged).collect();
+        if quarantine.is_none() && !diverged.is_empty() && self.has_majority(group, health, None) {
+            for (_, worker) in self.workers.iter_mut().filter(|(member, _)| diverged.contains(member)) {
+                worker.quarantine = Some(Quarantine::Outdated);
+            }
+            self.epoch += 1;
+            return Ok(TopologyReply::Promoted {
+                group,
+                incarnation: self.group(group).incarnation,
+                removed: diverged,
+            });
+        }
+        if self.group(group).promoted != Some(index) || !removed.is_empty() || quarantine.is_some() {
+            self.check_promotion(index, group, health)?;
+            let reason = format!("excluded by the promotion of {}", self.label(index));
             self.start_incarnation(group, index, true, &reason);
         }
         Ok(TopologyReply::Promoted { group, incarnation: self.group(group).incarnation, removed })
@@ -207,35 +250,44 @@ impl Topology {
 
     /// Rejects a promotion that is unnecessary or that would lose more data than promoting another member.
     fn check_promotion(&self, index: u32, group: u32, health: &GroupHealth) -> Result<(), TopologyReply> {
-        if !health.available.contains(&index) {
-            let members = format_ids(self.members(group));
+        let label = self.label(index);
+        if !health.available.contains(&index) && !health.quarantined.contains(&index) {
+            let members = self.arguments(self.members(group));
             return reject(format!(
-                "worker {index} is not alive; start it first (members of group {group}: {members})"
+                "{label} is not alive; start it first (members of group {group}: {members})"
             ));
+        }
+        match self.workers[&index].quarantine {
+            Some(Quarantine::Diverged) => return Ok(()),
+            Some(Quarantine::Outdated) if health.last_entries.is_empty() => return self.check_closed(health),
+            Some(Quarantine::Outdated) | None => {}
         }
         if self.has_majority(group, health, None) {
             let advice = match health.closed.first() {
-                Some(closed) => format!("run `catstore open {closed}`"),
+                Some(closed) => format!("run `catstore open {}`", self.arguments([*closed])),
                 None => "if it has no leader, it will elect one".into(),
             };
-            let available = format_ids(health.available.iter().copied());
+            let available = self.arguments(health.available.iter().copied());
             return reject(format!(
-                "group {group} still has a quorum (workers {available}); no promotion is needed: {advice}"
+                "group {group} still has a quorum (members {available}); no promotion is needed: {advice}"
             ));
         }
-        check_closed(health)?;
+        self.check_closed(health)?;
         let Some(last_entry) = health.last_entries.get(&index) else {
-            let candidates = format_ids(health.last_entries.keys().copied());
+            let candidates = self.arguments(health.last_entries.keys().copied());
             return reject(format!(
-                "worker {index} has no replica of group {group} yet; promote a worker that has one \
+                "{label} has no current replica of group {group}; promote a member that has one \
                  (candidates: {candidates})"
             ));
         };
         match health.most_up_to_date(None).filter(|best| health.last_entries[best] > *last_entry) {
             Some(best) => reject(format!(
-                "worker {best} is more up to date: its log ends at entry {}, worker {index}'s at entry {}; \
-                 run `catstore promote {best} --accept-data-loss`",
-                health.last_entries[&best].1, last_entry.1
+                "{} is more up to date: its log ends at entry {}, {label}'s at entry {}; \
+                 run `catstore promote {} --accept-data-loss`",
+                self.label(best),
+                health.last_entries[&best].1,
+                last_entry.1,
+                self.arguments([best])
             )),
             None => Ok(()),
         }
@@ -252,6 +304,10 @@ impl Topology {
         }
         if let Some(worker) = self.workers.get_mut(&member) {
             (worker.dead, worker.displaced) = (false, false);
+            if worker.quarantine.take().is_some() {
+                // This copy of the directory is the current one from now on.
+                worker.start_count = 0;
+            }
         }
         // Skip ahead so that masters with a stale topology cannot catch up to this epoch.
         self.epoch += INCARNATION_EPOCH_GAP;
@@ -261,14 +317,14 @@ impl Topology {
         self.groups.insert(group, GroupEntry { incarnation, promoted, bootstrap_worker, ..before });
         self.cancel_migrations_to(group);
     }
-}
 
-/// Rejects the command if a member is closed, since its log cannot be compared with the others.
-fn check_closed(health: &GroupHealth) -> Result<(), TopologyReply> {
-    match health.closed.first() {
-        Some(closed) => reject(format!(
-            "worker {closed} is closed and may have newer data than the others; run `catstore open {closed}`"
-        )),
-        None => Ok(()),
+    /// Rejects the command if a member is closed, since its log cannot be compared with the others.
+    fn check_closed(&self, health: &GroupHealth) -> Result<(), TopologyReply> {
+        let Some(closed) = health.closed.first() else { return Ok(()) };
+        reject(format!(
+            "{} is closed and may have newer data than the others; run `catstore open {}`",
+            self.label(*closed),
+            self.arguments([*closed])
+        ))
     }
 }

@@ -126,14 +126,22 @@ fn recovery_notes(
     for (index, entry) in topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none()) {
         let status =
             if responded.contains(index) { "responded" } else { "DID NOT RESPOND and may rejoin later" };
-        notes.push(format!("worker {index} of group {} ({}) {status}", entry.group, entry.address));
+        notes.push(format!(
+            "{} of group {} ({}) {status}",
+            topology.label(*index),
+            entry.group,
+            entry.address
+        ));
     }
     for group in topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved) {
         let status = match reports.get(&group).and_then(|report| report.leader.as_ref()) {
-            Some(leader) => format!("and is led by worker {}", leader.index),
+            Some(leader) => format!("and is led by {}", topology.label(leader.index)),
             None => "but its LEADER DID NOT RESPOND; if possible, start it first".into(),
         };
         notes.push(format!("group {group} owns {} slots {status}", topology.slots.count(group)));
+    }
+    if topology.master_nodes.values().all(|master| master.server) {
+        return notes;
     }
     notes.push("the previous masters are removed; their data directories will be rejected".into());
     let next = topology.next_worker_index;

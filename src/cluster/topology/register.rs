@@ -5,9 +5,12 @@
 //! replacement, and a worker's group must have a quorum without it. For a server, the address alone suffices.
 
 use super::promote::GroupHealth;
-use super::{CommandResult, DEFAULT_GROUP, MASTER, Topology, TopologyReply, WORKER, format_ids, reject};
-use crate::api::NodeEntry;
+use super::{
+    CommandResult, DEFAULT_GROUP, MASTER, REMOVAL_REASON_DRAINED, Topology, TopologyReply, WORKER,
+    format_ids, reject,
+};
 use crate::api::slots::SlotTable;
+use crate::api::{NodeEntry, Quarantine, is_name_of};
 use crate::cluster::messages::RegisterRequest;
 use std::collections::BTreeMap;
 
@@ -33,7 +36,13 @@ fn upsert_node(
 ) -> bool {
     let displaced = nodes.get(&index).is_some_and(|before| before.displaced);
     let entry = request.entry(group);
-    let entry = NodeEntry { displaced: displaced && entry.movable, ..entry };
+    let mut entry = NodeEntry { displaced: displaced && entry.movable, ..entry };
+    if let Some(before) = nodes.get(&index).filter(|_| entry.quarantine.is_some()) {
+        // Other old copies must still be recognized, and a history that was discarded stays so.
+        entry.start_count = entry.start_count.max(before.start_count);
+        entry.quarantine =
+            before.quarantine.filter(|before| *before == Quarantine::Outdated).or(entry.quarantine);
+    }
     let visible_fields = |entry: &NodeEntry| NodeEntry { start_count: 0, run_id: 0, ..entry.clone() };
     let after = visible_fields(&entry);
     nodes.insert(index, entry).is_none_or(|before| visible_fields(&before) != after)
@@ -47,7 +56,7 @@ impl RegisterRequest {
         let server = self.server_group.is_some();
         let movable = !server && self.clone.is_none() && self.replace.is_none();
         let entry = NodeEntry { uuid, group, address, data, start_count, run_id, ..NodeEntry::default() };
-        NodeEntry { location, server, sentinel_port, movable, ..entry }
+        NodeEntry { location, server, sentinel_port, movable, quarantine: self.quarantine, ..entry }
     }
 
     /// Returns whether a node at this node's address with the directory `data` is its predecessor.
@@ -57,6 +66,33 @@ impl RegisterRequest {
 }
 
 impl Topology {
+    /// Returns the worker that `request.replace_name` means. A node that has had its place before replaces nobody else,
+    /// although its command line may still say so.
+    ///
+    /// # Errors
+    ///
+    /// A rejection unless exactly one member has that name.
+    pub fn find_replaced_by_name(&self, request: &RegisterRequest) -> Result<Option<u32>, TopologyReply> {
+        let Some(name) = &request.replace_name else { return Ok(None) };
+        if self.workers.values().any(|worker| worker.uuid == request.uuid)
+            || node_at_address(&self.workers, request).is_some()
+        {
+            return Ok(None);
+        }
+        let named = self.workers.iter().filter(|(_, worker)| is_name_of(name, &worker.address));
+        let current: Vec<u32> = named
+            .clone()
+            .filter(|(_, worker)| worker.removal_reason.is_none())
+            .map(|(index, _)| *index)
+            .collect();
+        match current[..] {
+            [index] => Ok(Some(index)),
+            [] if named.count() > 0 => Ok(None),
+            [] => reject(format!("there is no server {name} to replace")),
+            _ => reject(format!("several members are called {name}; use one of {}", self.arguments(current))),
+        }
+    }
+
     /// Returns the worker that a new worker would replace: the one that has lost its data directory at the same
     /// address and path, unless the request asks for something else, or the one given by `--replace`.
     pub fn replaced_worker(&self, request: &RegisterRequest) -> Option<u32> {
@@ -261,6 +297,11 @@ impl Topology {
         };
         let NodeEntry { group, start_count: known_start_count, .. } = node;
         if let Some(reason) = &node.removal_reason {
+            if request.server_group.is_some() && reason != REMOVAL_REASON_DRAINED {
+                return Err(TopologyReply::Outdated {
+                    detail: format!("{role} {index} was removed: {reason}"),
+                });
+            }
             let advice = match self.members(*group).next().filter(|_| role == WORKER) {
                 _ if request.server_group.is_some() => "start the server with an empty --data".to_owned(),
                 Some(member) => {
@@ -273,15 +314,16 @@ impl Topology {
                  any data is missing)"
             ));
         }
-        if start_count < known_start_count
-            || (start_count == known_start_count && request.run_id != node.run_id)
-        {
-            return reject(format!(
+        let is_old = start_count < known_start_count
+            || (start_count == known_start_count && request.run_id != node.run_id);
+        if is_old && request.quarantine.is_none() {
+            let detail = format!(
                 "{data} is an old copy of {role} {index}'s data directory (start count {start_count}, last \
                  registered {known_start_count}); start {role} {index} from its current data directory, \
                  last seen at {}",
                 node.data
-            ));
+            );
+            return Err(TopologyReply::Outdated { detail });
         }
         if *address != node.address && alive.contains(index) {
             return reject(format!(
@@ -345,9 +387,10 @@ impl Topology {
         let Some(name) = &request.server_group else { return Ok(()) };
         match (self.group(group).name, self.named_group(name)) {
             (Some(actual), _) if actual != *name => reject(format!(
-                "worker {index} at {} belongs to the group \"{actual}\", not to \"{name}\"; use --group {actual}, or \
-                 run `catstore drain {index}` and start with an empty --data",
-                self.workers[&index].address
+                "{} belongs to the group \"{actual}\", not to \"{name}\"; use --group {actual}, or \
+                 run `catstore drain {}` and start with an empty --data",
+                self.label(index),
+                self.arguments([index])
             )),
             (None, Some(other)) if name != DEFAULT_GROUP => reject(format!(
                 "worker {index} belongs to group {group}, but \"{name}\" is group {other}; omit --group"

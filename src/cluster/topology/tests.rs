@@ -59,6 +59,7 @@ fn join(
         TopologyReply::Registered { index, group, slots, bootstrap, .. } => {
             Ok((index, group, slots.len(), bootstrap))
         }
+        TopologyReply::Outdated { detail } => Err(detail),
         other => panic!("not a registration: {other:?}"),
     }
 }
@@ -339,7 +340,7 @@ fn promotion_restarts_a_group_from_one_replica() {
     assert_rejected(promote(&mut topology, 7, &survivor), "no worker 7");
     assert_rejected(promote(&mut topology, 2, &survivor), "worker 2 is not alive");
     let two = group_health(&[0, 1, 2], &[(1, 8), (2, 9)]);
-    assert_rejected(promote(&mut topology, 1, &two), "group 0 still has a quorum (workers 1, 2)");
+    assert_rejected(promote(&mut topology, 1, &two), "group 0 still has a quorum (members 1, 2)");
     let joint = GroupHealth { outgoing_voters: vec![0], ..two.clone() };
     assert_rejected(
         promote(&mut topology, 1, &joint),
@@ -428,8 +429,8 @@ fn group_health_ignores_other_groups_and_incarnations() {
         outgoing_voters: vec![0],
         available: vec![0, 3, 2],
         closed: vec![2],
-        empty: Vec::new(),
         last_entries: BTreeMap::from([(0, (2, 7))]),
+        ..GroupHealth::default()
     };
     assert_eq!(topology.group_health(0, heartbeats), expected);
     topology.groups.insert(0, GroupEntry { incarnation: 2, promoted: Some(0), ..GroupEntry::default() });
@@ -470,6 +471,7 @@ fn register_master(
 ) -> Result<(u32, Option<String>), String> {
     match run(topology, &TopologyCommand::RegisterMaster { request, alive: alive.to_vec() })? {
         TopologyReply::Registered { index, note, .. } => Ok((index, note)),
+        TopologyReply::Outdated { detail } => Err(detail),
         other => panic!("not a registration: {other:?}"),
     }
 }
@@ -572,19 +574,19 @@ fn topology_serialization_is_stable() {
         .unwrap();
     let stored = concat!(
         r#"{"cluster":"c","incarnation":0,"epoch":1012,"masters":["127.0.0.1:3000","127.0.0.1:3010"],"workers":{"#,
-        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":"excluded by the promotion of worker 1","dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false},"#,
-        r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false},"#,
-        r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false},"#,
-        r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false}},"#,
+        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":"excluded by the promotion of worker 1","dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null},"#,
+        r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null},"#,
+        r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null},"#,
+        r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null}},"#,
         r#""slots":[{"first":0,"last":16383,"group":0}],"next_worker_index":4,"#,
         r#""groups":{"0":{"incarnation":2,"promoted":1,"bootstrap_worker":null,"draining":false,"dissolved":false,"name":null},"#,
         r#""3":{"incarnation":1,"promoted":null,"bootstrap_worker":null,"draining":true,"dissolved":false,"name":null}},"#,
-        r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false},"#,
-        r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":"replaced by master 2","dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false},"#,
-        r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false}},"#,
+        r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null},"#,
+        r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":"replaced by master 2","dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null},"#,
+        r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null}},"#,
         r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"split_transactions":false,"notify_flags":0},"#,
         r#""migrations":{"1":{"id":1,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":true,"switched":false}},"next_migration_id":2,"#,
-        r#""requested_rebalance":{"accept_fewer_copies":true},"forming":null}"#
+        r#""requested_rebalance":{"accept_fewer_copies":true},"forming":null,"origin":null}"#
     );
     assert_eq!(serde_json::to_string(&topology).unwrap(), stored);
     assert_eq!(serde_json::from_str::<Topology>(stored).unwrap(), topology);
@@ -595,7 +597,7 @@ fn topology_serialization_is_stable() {
 fn command_serialization_is_stable() {
     let health =
         GroupHealth { outgoing_voters: vec![0], closed: vec![2], ..group_health(&[0, 1], &[(1, 8)]) };
-    let health_json = r#"{"incarnation":1,"voters":[0,1],"outgoing_voters":[0],"available":[1],"closed":[2],"empty":[],"last_entries":{"1":[1,8]}}"#;
+    let health_json = r#"{"incarnation":1,"voters":[0,1],"outgoing_voters":[0],"available":[1],"closed":[2],"empty":[],"last_entries":{"1":[1,8]},"quarantined":[],"voters_lack_entries":false}"#;
     let commands = [
         (
             TopologyCommand::RegisterWorker {
@@ -604,14 +606,14 @@ fn command_serialization_is_stable() {
                 health: health.clone(),
             },
             format!(
-                r#"{{"RegisterWorker":{{"request":{{"uuid":"a","run_id":7,"start_count":1,"address":"127.0.0.1:3001","data":"/data/a","index":null,"cluster":null,"group_incarnation":0,"clone":null,"replace":0,"accept_data_loss":false,"topology_version":[0,0],"location":{{"zone":null,"host":""}},"server_group":null,"sentinel_port":null}},"alive":[1],"health":{health_json}}}}}"#
+                r#"{{"RegisterWorker":{{"request":{{"uuid":"a","run_id":7,"start_count":1,"address":"127.0.0.1:3001","data":"/data/a","index":null,"cluster":null,"group_incarnation":0,"clone":null,"replace":0,"accept_data_loss":false,"topology_version":[0,0],"location":{{"zone":null,"host":""}},"server_group":null,"sentinel_port":null,"instance_id":0,"replace_name":null,"quarantine":null}},"alive":[1],"health":{health_json}}}}}"#
             ),
         ),
         (TopologyCommand::SetWorkerDead { index: 1, dead: true }, r#"{"SetWorkerDead":{"index":1,"dead":true}}"#.into()),
         (TopologyCommand::Promote { index: 1, health }, format!(r#"{{"Promote":{{"index":1,"health":{health_json}}}}}"#)),
         (
             TopologyCommand::RegisterMaster { request: first_master(), alive: vec![0] },
-            r#"{"RegisterMaster":{"request":{"uuid":"m","run_id":7,"start_count":1,"address":"127.0.0.1:3000","data":"/master/3000","index":0,"cluster":"c","group_incarnation":0,"clone":null,"replace":null,"accept_data_loss":false,"topology_version":[0,0],"location":{"zone":null,"host":""},"server_group":null,"sentinel_port":null},"alive":[0]}}"#.into(),
+            r#"{"RegisterMaster":{"request":{"uuid":"m","run_id":7,"start_count":1,"address":"127.0.0.1:3000","data":"/master/3000","index":0,"cluster":"c","group_incarnation":0,"clone":null,"replace":null,"accept_data_loss":false,"topology_version":[0,0],"location":{"zone":null,"host":""},"server_group":null,"sentinel_port":null,"instance_id":0,"replace_name":null,"quarantine":null},"alive":[0]}}"#.into(),
         ),
         (TopologyCommand::SetMasterDead { index: 1, dead: true }, r#"{"SetMasterDead":{"index":1,"dead":true}}"#.into()),
         (
@@ -636,7 +638,7 @@ fn command_serialization_is_stable() {
             TopologyCommand::DrainGroup { group: 1, undo: true },
             r#"{"DrainGroup":{"group":1,"undo":true}}"#.into(),
         ),
-        (TopologyCommand::DrainMember { index: 1 }, r#"{"DrainMember":{"index":1}}"#.into()),
+        (TopologyCommand::DrainMember { index: 1, accept_fewer_copies: true }, r#"{"DrainMember":{"index":1,"accept_fewer_copies":true}}"#.into()),
         (
             TopologyCommand::Rebalance(Some(RebalanceOptions { accept_fewer_copies: true })),
             r#"{"Rebalance":{"accept_fewer_copies":true}}"#.into(),
@@ -658,8 +660,8 @@ fn any_health() -> impl Strategy<Value = GroupHealth> {
             outgoing_voters,
             available,
             closed,
-            empty: Vec::new(),
             last_entries: last,
+            ..GroupHealth::default()
         })
 }
 
@@ -701,7 +703,7 @@ fn any_command() -> impl Strategy<Value = TopologyCommand> {
             .prop_map(|(id, aborted)| TopologyCommand::MigrationDone { id, aborted }),
         1 => (0..8u64).prop_map(|id| TopologyCommand::CancelMigration { id }),
         1 => (0..6u32, any::<bool>()).prop_map(|(group, undo)| TopologyCommand::DrainGroup { group, undo }),
-        2 => (0..6u32).prop_map(|index| TopologyCommand::DrainMember { index }),
+        2 => (0..6u32).prop_map(|index| TopologyCommand::DrainMember { index, accept_fewer_copies: true }),
         1 => prop::option::of(
             any::<bool>().prop_map(|accept_fewer_copies| RebalanceOptions { accept_fewer_copies })
         ).prop_map(TopologyCommand::Rebalance),

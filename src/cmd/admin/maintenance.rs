@@ -1,7 +1,9 @@
 //! Administrative commands: `clear` deletes all keys of a group, `close` and `open` control a node's store
 //! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
-use crate::api::{ClusterView, Problem, PromoteReply};
+use super::{member, status};
+use crate::api::{ClusterView, GroupState, Problem, PromoteReply, RecoverRequest};
+use crate::backoff::Backoff;
 use crate::client::{Client, parse_address};
 use crate::cmd::options::{AuthArgs, ClientArgs, connect};
 use crate::cmd::terminal::{output, progress};
@@ -9,6 +11,12 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::text;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Masters that have no leader for this long are not merely electing one.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a recovered master may take to hear from the workers.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments of `catstore clear`.
 #[derive(Debug, clap::Args)]
@@ -84,12 +92,12 @@ fn slots_are_stable(before: &ClusterView, after: &ClusterView) -> bool {
 
 /// Arguments of `catstore close` and `catstore open`.
 #[derive(Debug, clap::Args)]
-#[command(override_usage = "catstore close|open <IDX | --master [ADDR]> [OPTIONS]")]
+#[command(override_usage = "catstore close|open <NAME | IDX | --master [ADDR]> [OPTIONS]")]
 pub struct CloseArgs {
-    /// Index of the worker
-    #[arg(value_name = "IDX", required_unless_present = "master")]
-    index: Option<u32>,
-    /// With IDX, the address of the cluster. Without IDX, the master to close or open; ADDR is optional if
+    /// Name of the server, or index of the worker
+    #[arg(value_name = "NAME|IDX", required_unless_present = "master")]
+    member: Option<String>,
+    /// With NAME or IDX, the address of the cluster. Otherwise, the master to close or open; ADDR is optional if
     /// there is only one master
     #[arg(long, value_name = "ADDR,…", num_args = 0..=1)]
     master: Option<Option<String>>,
@@ -104,9 +112,9 @@ impl CloseArgs {
         let addresses: Vec<String> =
             addresses.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
         let client = connect(&addresses, &self.auth)?;
-        let (result, open_args) = match self.index {
-            Some(index) if should_close => (client.close_worker(index), index.to_string()),
-            Some(index) => (client.open_worker(index), index.to_string()),
+        let (result, open_args) = match self.member {
+            Some(text) if should_close => (client.close_worker(member::find(&client, &text)?), text),
+            Some(text) => (client.open_worker(member::find(&client, &text)?), text),
             None => {
                 let master = select_master(&addresses, &client.cached_view().masters)?;
                 let result =
@@ -135,9 +143,9 @@ fn select_master(addresses: &[String], masters: &[String]) -> Result<String> {
 /// Arguments of `catstore promote`.
 #[derive(Debug, clap::Args)]
 pub struct PromoteArgs {
-    /// Worker whose replica is used to restart the group
-    #[arg(value_name = "IDX")]
-    index: u32,
+    /// Server or worker whose data the group continues with
+    #[arg(value_name = "NAME|IDX")]
+    member: String,
     /// Perform the promotion instead of only reporting what may be lost
     #[arg(long)]
     accept_data_loss: bool,
@@ -161,16 +169,24 @@ impl PromoteArgs {
     /// Reports the possible data loss. With `--accept-data-loss`, promotes the worker and waits until the
     /// group is available.
     pub fn run(self) -> Result<()> {
-        let (index, client) = (self.index, self.client.connect()?);
+        let client = self.client.connect()?;
+        let index = member::find(&client, &self.member)?;
+        let view = client.cached_view();
+        let label = member::label(&view, index);
+        if member::server_name(&view, index).is_some()
+            && let Some(reply) = self.recover_masters(&client, index)?
+        {
+            return self.print(
+                &reply,
+                format!("the cluster has a quorum again, and the group of {label} has lost nothing"),
+            );
+        }
         let plan = client.promote(index, false)?;
         if plan.incarnation.is_none() {
-            output::eprint_line(data_loss_warning(&plan));
+            output::eprint_line(data_loss_warning(&view, &plan));
         }
         if plan.incarnation.is_none() && !self.accept_data_loss {
-            let error = Error::new(ErrorCode::Conflict, "nothing was changed").hint(format!(
-                "restart a lost voter if possible (see `catstore status`), or run \
-                 `catstore promote {index} --accept-data-loss`"
-            ));
+            let error = self.nothing_changed();
             if self.json {
                 output::write_json(&PromotionPreview {
                     problem: output::problem_details(&error),
@@ -186,30 +202,76 @@ impl PromoteArgs {
             let report = client.worker_report(index)?;
             // The worker learns of the promotion from its next heartbeat, reopens its store, and then waits
             // for its slot assignment.
-            if report.role == "leader" && Some(report.incarnation) >= incarnation && !report.awaiting_slots {
+            if report.leader.is_some() && Some(report.incarnation) >= incarnation && !report.awaiting_slots {
                 return Ok(None);
             }
-            let detail =
-                format!("worker {index} was promoted, but group {} is not available yet", done.group);
-            Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("see the log of worker {index}")))
+            let detail = format!("{label} was promoted, but group {} is not available yet", done.group);
+            Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("see the log of {label}")))
         })?;
-        if self.json {
-            return output::write_json(&done);
+        self.print(&done, format!("group {} is available again, with the data of {label}", done.group))
+    }
+
+    /// Makes the server of worker `index` the only master, if the masters have lost their quorum. Returns the result of
+    /// the command if its group needs nothing more.
+    fn recover_masters(&self, client: &Client, index: u32) -> Result<Option<PromoteReply>> {
+        let led_status = || status::fetch(client).ok().filter(|status| status.leader.is_some());
+        if Backoff::up_to(progress::POLL_INTERVAL)
+            .within(ELECTION_TIMEOUT)
+            .wait_for(|| led_status().is_some())
+        {
+            return Ok(None);
         }
-        let line = format!("group {} is available again, with the data of worker {index}\n", done.group);
-        output::write(line.as_bytes())
+        let notes = client.recover_masters(index, RecoverRequest { dry_run: !self.accept_data_loss })?;
+        output::eprint_line(format!("the cluster has no quorum; this is what {} knows of it:", self.member));
+        notes.iter().for_each(|note| output::eprint_line(format!("  - {note}")));
+        if !self.accept_data_loss {
+            output::eprint_line("acknowledged writes that had not reached that server may be lost");
+            return Err(self.nothing_changed());
+        }
+        let waiting = || {
+            Error::new(ErrorCode::NoQuorum, "the recovered master has not started")
+                .hint("see the log of its server")
+        };
+        let status = Backoff::up_to(progress::POLL_INTERVAL)
+            .within(RECOVERY_TIMEOUT)
+            .retry(|_| true, || led_status().filter(|status| !status.warming_up).ok_or_else(waiting))?;
+        let group = status.groups.iter().find(|group| group.members.contains(&index));
+        Ok(group
+            .filter(|group| {
+                group.state != GroupState::Unknown && group.leader.is_some() && group.advice.is_empty()
+            })
+            .map(|group| PromoteReply {
+                group: group.group,
+                index,
+                data_loss: String::new(),
+                incarnation: Some(group.incarnation),
+                removed: Vec::new(),
+            }))
+    }
+
+    fn nothing_changed(&self) -> Error {
+        Error::new(ErrorCode::Conflict, "nothing was changed").hint(format!(
+            "restart a lost voter if possible (see `catstore status`), or run `catstore promote {} --accept-data-loss`",
+            self.member
+        ))
+    }
+
+    fn print(&self, reply: &PromoteReply, line: String) -> Result<()> {
+        if self.json { output::write_json(reply) } else { output::write((line + "\n").as_bytes()) }
     }
 }
 
 /// Lists the consequences of a promotion, one per line.
-fn data_loss_warning(plan: &PromoteReply) -> String {
+fn data_loss_warning(view: &ClusterView, plan: &PromoteReply) -> String {
     let PromoteReply { group, index, data_loss, removed, .. } = plan;
-    let removals = removed.iter().map(|index| format!("worker {index} will be removed permanently"));
+    let removals = removed.iter().map(|index| match member::server_name(view, *index) {
+        Some(name) => format!("{name} will set its data aside and join anew"),
+        None => format!("worker {index} will be removed permanently"),
+    });
+    let label = member::label(view, *index);
     let items = data_loss.split("; ").map(str::to_owned).chain(removals);
     let items: String = items.map(|item| format!("\n  - {item}")).collect();
-    format!(
-        "group {group} would restart from worker {index}'s replica, and acknowledged writes may be lost:{items}"
-    )
+    format!("group {group} would restart from {label}'s replica, and acknowledged writes may be lost:{items}")
 }
 
 #[cfg(test)]
@@ -245,9 +307,9 @@ mod tests {
 
     #[test]
     fn close_accepts_a_worker_or_a_master() {
-        let read = |line| parse(line).map(|args| (args.index, args.master));
-        assert_eq!(read("0"), Some((Some(0), None)));
-        assert_eq!(read("0 --master 3005"), Some((Some(0), Some(Some("3005".into())))));
+        let read = |line| parse(line).map(|args| (args.member, args.master));
+        assert_eq!(read("0"), Some((Some("0".into()), None)));
+        assert_eq!(read("0 --master 3005"), Some((Some("0".into()), Some(Some("3005".into())))));
         assert_eq!(read("--master"), Some((None, Some(None))));
         assert_eq!(read("--master 3005"), Some((None, Some(Some("3005".into())))));
         assert_eq!(read(""), None);
@@ -274,7 +336,7 @@ mod tests {
             removed: vec![0, 2],
         };
         assert_eq!(
-            data_loss_warning(&plan),
+            data_loss_warning(&ClusterView::default(), &plan),
             "group 0 would restart from worker 1's replica, and acknowledged writes may be lost:\n  \
              - its log ends at entry 7\n  \
              - later writes will be lost\n  \

@@ -2,6 +2,7 @@
 
 pub mod activity;
 pub mod maintenance;
+mod member;
 pub mod rebalance;
 pub mod status;
 pub mod token;

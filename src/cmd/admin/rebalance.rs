@@ -1,7 +1,7 @@
 //! `catstore rebalance` distributes slots evenly across groups. `catstore drain` permanently removes a worker
 //! from its group, or moves a group's slots away and removes the group.
 
-use super::status;
+use super::{member, status};
 use crate::api::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
@@ -31,9 +31,12 @@ pub struct Args {
 /// Arguments of `catstore drain`.
 #[derive(Debug, clap::Args)]
 pub struct DrainArgs {
-    /// Worker to remove from its group; the other replicas keep the data
-    #[arg(value_name = "IDX", required_unless_present = "group", conflicts_with = "group")]
-    index: Option<u32>,
+    /// Server or worker to remove from its group; the other replicas keep the data
+    #[arg(value_name = "NAME|IDX", required_unless_present = "group", conflicts_with = "group")]
+    member: Option<String>,
+    /// Allow leaving the group with a single voter, which acknowledges writes from one disk
+    #[arg(long, conflicts_with = "group")]
+    accept_fewer_copies: bool,
     /// Group to remove after moving its slots to the other groups, by index or name
     #[arg(long, value_name = "IDX")]
     group: Option<String>,
@@ -79,18 +82,20 @@ impl DrainArgs {
     /// Prints the plan and waits for the drain to finish.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
-        let DrainArgs { index, group, dry_run, undo, .. } = self;
+        let DrainArgs { member, group, dry_run, undo, accept_fewer_copies, .. } = self;
+        let index = member.map(|text| member::find(&client, &text)).transpose()?;
+        let label = index.map(|index| member::label(&client.cached_view(), index));
         let group = group.map(|group| find_group(&client, &group)).transpose()?;
-        let request = DrainRequest { index, group, dry_run, undo };
+        let request = DrainRequest { index, group, dry_run, undo, accept_fewer_copies };
         let reply = client.drain(request)?;
         let group = reply.group;
-        let (intent, done) = match index {
+        let (intent, done) = match label {
             _ if undo => return output::write(format!("group {group} keeps its slots\n").as_bytes()),
-            Some(index) => (
+            Some(label) => (
                 format!(
-                    "worker {index} will be permanently removed from group {group}; the other replicas keep the data\n"
+                    "{label} will be permanently removed from group {group}; the other replicas keep the data\n"
                 ),
-                format!("worker {index} has left group {group}\n"),
+                format!("{label} has left group {group}\n"),
             ),
             None => (
                 format!(

@@ -1,10 +1,13 @@
 //! `catstore status`: shows nodes, groups and their fault tolerance. Workers send heartbeats to every master,
 //! so any master can provide the status.
 
-use crate::api::{GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus};
+use crate::api::{
+    GroupState, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus,
+    short_name,
+};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::cluster::overview::{describe_critical_domains, is_available, missing_voters};
+use crate::cluster::overview::describe_critical_domains;
 use crate::cluster::topology::DEFAULT_GROUP;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
@@ -17,6 +20,8 @@ use std::time::Duration;
 const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for those heartbeats.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a check waits for reports that may be on their way, as they are just after a node has become ready.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// Arguments of `catstore status`.
 #[derive(Debug, clap::Args)]
@@ -27,8 +32,8 @@ pub struct Args {
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
-    /// Exit with status 3 unless every group that owns slots is known to be available, and otherwise with 7 if a voter
-    /// is down
+    /// Exit with status 3 unless every group that owns slots is known to accept writes, and otherwise with 7 if a voter
+    /// does not replicate them
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     #[command(flatten)]
@@ -45,6 +50,10 @@ impl Args {
             while awaits_heartbeats(&status) && backoff.sleep() {
                 status = fetch(&client)?;
             }
+            let mut backoff = Backoff::up_to(WARM_UP_POLL_INTERVAL).within(REPORT_DELAY);
+            while self.check && check(&status).is_err() && backoff.sleep() {
+                status = fetch(&client)?;
+            }
             let written = if self.json {
                 let mut document = json!(status);
                 document["master_voters"] = json!(status.voters);
@@ -54,11 +63,7 @@ impl Args {
                 output::write(render(&status).as_bytes())
             };
             // A failed check takes precedence over a broken pipe, which exits with status 0.
-            return if self.check {
-                check_availability(&status).and(check_redundancy(&status)).and(written)
-            } else {
-                written
-            };
+            return if self.check { check(&status).and(written) } else { written };
         }
         output::refresh_every_second(|| fetch(&client).map(|status| render(&status)))
     }
@@ -71,6 +76,10 @@ fn awaits_heartbeats(status: &MasterStatus) -> bool {
     status.warming_up && status.workers.iter().any(has_not_reported)
 }
 
+fn check(status: &MasterStatus) -> Result<()> {
+    check_availability(status).and(check_redundancy(status))
+}
+
 /// Fails unless there is a group that owns slots and every such group is available.
 fn check_availability(status: &MasterStatus) -> Result<()> {
     let owners: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.slots > 0).collect();
@@ -80,11 +89,13 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
             None => Error::new(ErrorCode::NoQuorum, "no workers are known, and the masters have no leader"),
         });
     }
-    let unavailable = owners.iter().filter(|group| !is_available(status, group));
+    let unavailable = owners.iter().filter(|group| {
+        status.forming || matches!(group.state, GroupState::Unavailable | GroupState::Unknown)
+    });
     let unavailable: Vec<String> = unavailable.map(|group| group.group.to_string()).collect();
     let detail = match unavailable.as_slice() {
         [] => return Ok(()),
-        _ if status.workers.iter().any(|worker| worker.alive.is_none()) => {
+        _ if owners.iter().any(|group| group.state == GroupState::Unknown) => {
             "the state of the workers is unknown, because the master has just started or is cut off"
                 .to_owned()
         }
@@ -94,23 +105,64 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     Err(Error::new(ErrorCode::NoQuorum, detail))
 }
 
-/// Fails if a voter of a group or of the masters is not serving.
+/// Fails unless every voter of a group and of the masters replicates.
 fn check_redundancy(status: &MasterStatus) -> Result<()> {
-    let groups = status.groups.iter().filter(|group| group.slots > 0);
-    let workers =
-        groups.flat_map(|group| missing_voters(status, group)).map(|index| format!("worker {index}"));
-    let is_open = |index: u32| {
-        status.masters.iter().any(|master| master.index == index && master.state.as_deref() == Some("open"))
+    let degraded =
+        status.groups.iter().filter(|group| group.slots > 0 && group.state == GroupState::Degraded);
+    let mut problems: Vec<String> =
+        degraded.map(|group| format!("group {} is degraded", group.group)).collect();
+    // The masters notice that a server has stopped only when its heartbeats expire.
+    let votes_in_group = |master: &MasterStatusEntry| {
+        server_of(status, master).is_some_and(|server| {
+            status.groups.iter().any(|group| group.slots > 0 && group.voters.contains(&server.index))
+        })
     };
-    let masters =
-        status.voters.iter().filter(|index| !is_open(**index)).map(|index| format!("master {index}"));
-    let missing: Vec<String> = workers.chain(masters).collect();
-    if missing.is_empty() {
+    for master in &status.masters {
+        if status.voters.contains(&master.index) && !is_sound(master)
+            || master.alive == Some(false) && votes_in_group(master)
+        {
+            let problem = if master.state.as_deref() == Some("open") {
+                "does not keep up with the masters"
+            } else {
+                "is not serving"
+            };
+            problems.push(format!("{} {problem}", master_label(status, master)));
+        }
+    }
+    let current_voters = status.masters.iter().filter(|master| status.voters.contains(&master.index)).count();
+    if status.leader.is_none() {
+        problems.push("the masters have no leader".to_owned());
+    } else if !status.outgoing_voters.is_empty()
+        || current_voters < status.voters.len()
+        || current_voters < 3 && status.masters.len() >= 3
+    {
+        problems.push("the masters are changing their voters".to_owned());
+    }
+    if problems.is_empty() {
         return Ok(());
     }
-    let detail =
-        format!("the cluster is available, but these voters are not serving: {}", missing.join(", "));
-    Err(Error::new(ErrorCode::Degraded, detail).hint("restart or replace them"))
+    Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
+}
+
+fn is_sound(master: &MasterStatusEntry) -> bool {
+    master.state.as_deref() == Some("open") && master.keeps_up != Some(false)
+}
+
+/// Returns the other half of `master`.
+fn server_of<'a>(status: &'a MasterStatus, master: &MasterStatusEntry) -> Option<&'a WorkerStatus> {
+    status
+        .workers
+        .iter()
+        .find(|worker| worker.entry.address == master.address && worker.entry.removal_reason.is_none())
+}
+
+fn master_label(status: &MasterStatus, master: &MasterStatusEntry) -> String {
+    match master.server {
+        true => {
+            short_name(&master.address, status.masters.iter().map(|other| other.address.as_str())).to_owned()
+        }
+        false => format!("master {}", master.index),
+    }
 }
 
 /// Queries all masters concurrently and returns the leader's status, or the one with the highest epoch if
@@ -126,7 +178,18 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
         known.max_by_key(|reply| (is_leader(reply), reply.epoch, live_workers(reply))).cloned()
     else {
         let mut errors = replies.into_iter().filter_map(Result::err);
-        return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).unwrap_or_else(|| {
+        let view = client.cached_view();
+        let has_servers = view.groups.iter().flat_map(|group| &group.members).any(|member| member.server);
+        let advise = |error: Error| {
+            match error.code() {
+            ErrorCode::Starting if has_servers => error.hint(
+                "if this lasts, see the logs of the servers; if a majority of them has lost its data or was rolled back, \
+                 run `catstore promote NAME` with the name of the most recent one",
+            ),
+            _ => error,
+        }
+        };
+        return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).map(advise).unwrap_or_else(|| {
             let detail = format!(
                 "no master is reachable at {}, so the state of the workers is unknown; reads and writes do not \
                  need a master",
@@ -166,7 +229,10 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
 
 /// Formats the status as tables with explanatory notes.
 pub fn render(status: &MasterStatus) -> String {
-    let mut out = format!("cluster {} epoch {}\n\n{}\n", status.cluster, status.epoch, masters(status));
+    let mut out = format!("cluster {} epoch {}\n\n", status.cluster, status.epoch);
+    if status.masters.iter().any(|master| !master.server) {
+        out += &(masters(status) + "\n");
+    }
     let (workers, removed): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
         status.workers.iter().partition(|worker| worker.entry.removal_reason.is_none());
     if workers.is_empty() && status.leader.is_none() {
@@ -177,20 +243,49 @@ pub fn render(status: &MasterStatus) -> String {
     }
     let has_zones = workers.iter().any(|worker| worker.entry.location.zone.is_some());
     let zone = |zone: &str| if has_zones { format!("\t{zone}") } else { String::new() };
-    let header = "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION".to_owned() + &zone("ZONE");
-    let row = |worker: &&WorkerStatus| {
-        worker_row(status, worker) + &zone(&or_dash(worker.entry.location.zone.as_ref()))
-    };
-    out += &text::format_table(&header, &[0, 1, 5, 6, 7], workers.iter().map(row));
-    out.extend(workers.iter().map(|worker| worker_notes(worker)));
-    for WorkerStatus { index, entry: NodeEntry { removal_reason, .. }, .. } in removed {
-        out += &format!("removed: worker {index} ({})\n", or_dash(removal_reason.as_ref()));
+    let with_zone =
+        |row: String, worker: &WorkerStatus| row + &zone(&or_dash(worker.entry.location.zone.as_ref()));
+    let (mut servers, workers): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
+        workers.into_iter().partition(|worker| worker.entry.server);
+    servers.sort_by_key(|server| (server.entry.group, &server.name));
+    if !servers.is_empty() {
+        let header = "SERVER\tGROUP\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tFREE\tVERSION".to_owned() + &zone("ZONE");
+        out += &text::format_table(
+            &header,
+            &[4, 5, 6, 7],
+            servers.iter().map(|server| with_zone(worker_row(status, server), server)),
+        );
+        out.extend(servers.iter().map(|server| worker_notes(server)));
+        out += &master_half_notes(status, &servers);
+    }
+    if !workers.is_empty() {
+        out += if servers.is_empty() { "" } else { "\n" };
+        let header =
+            "WORKER\tGROUP\tADDRESS\tSTATE\tROLE\tLAG\tKEYS\tSIZE\tVERSION".to_owned() + &zone("ZONE");
+        out += &text::format_table(
+            &header,
+            &[0, 1, 5, 6, 7],
+            workers.iter().map(|worker| with_zone(worker_row(status, worker), worker)),
+        );
+        out.extend(workers.iter().map(|worker| worker_notes(worker)));
+    }
+    for worker in removed.iter().filter(|worker| !worker.entry.server) {
+        out += &format!(
+            "removed: worker {} ({})\n",
+            worker.index,
+            or_dash(worker.entry.removal_reason.as_ref())
+        );
     }
     out.push('\n');
     let header = "GROUP\tLEADER\tVOTERS\tLEARNERS\tSLOTS\tKEYS\tSIZE\tFAULT TOLERANCE";
-    out += &text::format_table(header, &[0, 1, 4, 5, 6], status.groups.iter().map(group_row));
+    out += &text::format_table(
+        header,
+        if servers.is_empty() { &[0, 1, 4, 5, 6] } else { &[4, 5, 6] },
+        status.groups.iter().map(|group| group_row(status, group)),
+    );
+    out.extend(status.groups.iter().flat_map(|group| &group.advice).map(|line| format!("{line}\n")));
     if status.forming {
-        out += "the cluster is new, and serves requests once every server in --peers has joined it\n";
+        out += "the cluster is new, and serves requests once all of its servers have joined it\n";
     }
     for GroupStatus { group, members, draining, waiting_reason, name, .. } in &status.groups {
         if *draining {
@@ -214,7 +309,40 @@ pub fn render(status: &MasterStatus) -> String {
     out
 }
 
-/// Formats the table of masters, advice for those that are not serving, and their fault tolerance.
+/// Mentions the masters of servers only if something is wrong that the rows of `servers` do not show.
+fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String {
+    let mut out = String::new();
+    for master in status.masters.iter().filter(|master| master.server) {
+        let name = master_label(status, master);
+        out += &match (server_of(status, master), master.state.as_deref().unwrap_or_default()) {
+            (None, "unreachable") => {
+                format!("{name} is down, and in no group: start it, or run `catstore drain {name}`\n")
+            }
+            (None, _) => format!("{name} is joining; its log says what it is waiting for\n"),
+            (Some(server), _) if is_sound(master) || server.alive != Some(true) => continue,
+            (Some(_), "open") => format!("the master of {name} does not keep up with its leader\n"),
+            (Some(_), "closed") => {
+                format!("the master of {name} is closed: catstore open --master {}\n", master.address)
+            }
+            (Some(_), "unreachable") => format!("{name} does not answer at {}\n", master.address),
+            (Some(_), state) => format!("the master of {name} is not serving ({state}); see its log\n"),
+        };
+    }
+    if status.leader.is_none() && status.masters.iter().all(|master| master.server) {
+        out += "the masters have no leader: servers cannot join or leave until a majority of them is back\n";
+        let has_advice =
+            status.groups.iter().any(|group| !group.advice.is_empty() || group.state == GroupState::Unknown);
+        if let Some(survivor) = servers.iter().find(|server| server.alive == Some(true) && !has_advice) {
+            out += &format!(
+                "  if it is lost for good: catstore promote {} --accept-data-loss\n",
+                survivor.argument()
+            );
+        }
+    }
+    out
+}
+
+/// Formats the table of separate masters, advice for those that are not serving, and their fault tolerance.
 fn masters(status: &MasterStatus) -> String {
     let (masters, voters) = (&status.masters, &status.voters);
     let row = |MasterStatusEntry {
@@ -223,13 +351,19 @@ fn masters(status: &MasterStatus) -> String {
         let [state, role, software_version] = [state, role, software_version].map(|cell| or_dash(cell.as_ref()));
         format!("{index}\t{address}\t{state}\t{role}\t{software_version}\t{data}")
     };
-    let mut out =
-        text::format_table("MASTER\tADDRESS\tSTATE\tROLE\tVERSION\tDATA", &[0], masters.iter().map(row));
+    let mut out = text::format_table(
+        "MASTER\tADDRESS\tSTATE\tROLE\tVERSION\tDATA",
+        &[0],
+        masters.iter().filter(|master| !master.server).map(row),
+    );
     let has_state = |master: &MasterStatusEntry, state| master.state.as_deref() == Some(state);
-    for master in masters {
+    for master in masters.iter().filter(|master| !master.server) {
         let MasterStatusEntry { index, address, restart_command, .. } = master;
         if let Some(restart_command) = restart_command {
             out += &format!("master {index} is unreachable\n  restart it: {restart_command}\n");
+        }
+        if has_state(master, "open") && !is_sound(master) {
+            out += &format!("master {index} does not keep up with its leader\n");
         }
         if has_state(master, "stalled") {
             out += &format!("master {index} is stalled: check its disk\n");
@@ -238,20 +372,19 @@ fn masters(status: &MasterStatus) -> String {
             out += &format!("master {index} is closed: catstore open --master {address}\n");
         }
     }
-    let up =
-        masters.iter().filter(|master| voters.contains(&master.index) && has_state(master, "open")).count();
+    let up = masters.iter().filter(|master| voters.contains(&master.index) && is_sound(master)).count();
     if !masters.iter().any(|master| master.leader) {
         out +=
             "the masters have no leader: the topology cannot change, but reads and writes do not need one\n";
-        if status.workers.iter().any(|worker| worker.entry.server) {
-            out += "  if a majority of the servers has lost its data, restart one of the others with --recover\n";
-        }
     } else if masters.len() > 1 {
         let tolerated = text::pluralize(up.saturating_sub(voters.len() / 2 + 1) as u64, "failure");
         let except =
             describe_critical_domains(if up > voters.len() / 2 + 1 { &status.critical_domains } else { &[] });
         let voting = if voters.len() < masters.len() { " voting" } else { "" };
-        out += &format!("the {}{voting} masters tolerate {tolerated}{except}\n", voters.len());
+        out += &match voters.len() {
+            1 => "only one master votes, so the masters tolerate no failure\n".to_owned(),
+            count => format!("the {count}{voting} masters tolerate {tolerated}{except}\n"),
+        };
     }
     out
 }
@@ -263,6 +396,7 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let state = match (worker.alive, report) {
         (None, _) => "unknown",
         (Some(false), _) => "down",
+        (Some(true), Some(report)) if report.disk_full => "disk full",
         (Some(true), Some(report)) => &report.state,
         // The worker is reachable but not serving, so it sent no report.
         (Some(true), None) => "not open",
@@ -277,6 +411,14 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let (role, lag) =
         (or_dash(live_report.map(role)), or_dash(live_report.and_then(|report| lag(status, report))));
     let software_version = or_dash(report.map(|report| &report.software_version));
+    if worker.entry.server {
+        let free = or_dash(worker.live_report().and_then(|report| report.free_bytes).map(text::format_bytes));
+        let group = or_dash(status.groups.iter().find(|other| other.group == *group).map(group_label));
+        return format!(
+            "{}\t{group}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{free}\t{software_version}",
+            worker.label()
+        );
+    }
     format!("{index}\t{group}\t{address}\t{state}\t{role}\t{lag}\t{keys}\t{size}\t{software_version}")
 }
 
@@ -302,41 +444,71 @@ fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
 
 /// Formats advice for a worker that is down or has found corrupt values.
 fn worker_notes(worker: &WorkerStatus) -> String {
-    let WorkerStatus { index, entry: NodeEntry { data, .. }, .. } = worker;
+    let label = worker.label();
+    let argument = worker.argument();
+    let data = worker
+        .entry
+        .data
+        .strip_suffix("/worker")
+        .filter(|_| worker.entry.server)
+        .unwrap_or(&worker.entry.data);
     let mut text = String::new();
-    if worker.alive == Some(false) {
+    if worker.entry.address.is_empty() {
+        text += &format!(
+            "{label} was on {} in the original cluster: start a server on its volume with --from-cluster, or run `catstore drain {argument}`\n",
+            worker.entry.location.host
+        );
+    } else if worker.alive == Some(false) {
         let seen = worker
             .heartbeat_age_ms
             .map(|ms| format!("was last seen {} ago", text::format_seconds(ms / 1000)));
         let seen = seen.unwrap_or_else(|| "is unreachable".to_owned());
-        text += &format!("worker {index} {seen}; data directory: {data}\n");
+        text += &format!("{label} {seen}; data directory: {data}\n");
         text.extend(
             worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
         );
     } else if let Some(report) = worker.live_report() {
         let [repaired, unrecoverable] = [report.repaired_values, report.unrecoverable_values]
             .map(|count| text::pluralize(count, "corrupt value"));
+        if let Some(path) = &report.set_aside {
+            text +=
+                &format!("{label} has set its previous data aside; delete it to free the space: {path}\n");
+        }
         if report.repaired_values > 0 {
-            text += &format!("worker {index} repaired {repaired} from other replicas\n");
+            text += &format!("{label} repaired {repaired} from other replicas\n");
         }
         if report.unrecoverable_values > 0 {
             text += &format!(
-                "worker {index} has {unrecoverable} with no intact replica: run `catstore verify {index}`\n"
+                "{label} has {unrecoverable} with no intact replica: run `catstore verify {argument}`\n"
             );
         }
     }
     text
 }
 
-fn group_row(status: &GroupStatus) -> String {
-    let GroupStatus { group, slots, fault_tolerance, .. } = status;
-    let [voters, learners] = [&status.voters, &status.learners]
-        .map(|members| or_dash(Some(members.iter().map(u32::to_string).collect::<Vec<_>>().join(" "))));
-    let (leader, keys) = (or_dash(status.leader), or_dash(status.keys));
+fn group_row(cluster: &MasterStatus, status: &GroupStatus) -> String {
+    let GroupStatus { slots, fault_tolerance, .. } = status;
+    let argument = |index: &u32| {
+        let worker = cluster.workers.iter().find(|worker| worker.index == *index);
+        worker.map_or_else(|| index.to_string(), WorkerStatus::argument)
+    };
+    let [voters, learners] = [&status.voters, &status.learners].map(|members| {
+        let mut arguments: Vec<String> = members.iter().map(argument).collect();
+        arguments.sort_by_cached_key(|argument| (argument.parse::<u32>().ok(), argument.clone()));
+        or_dash(Some(arguments.join(" ")))
+    });
+    let leader = or_dash(status.leader.as_ref().map(argument));
+    let keys = or_dash(status.keys);
     let size = or_dash(status.bytes.map(text::format_bytes));
-    let name = status.name.as_ref().filter(|name| *name != DEFAULT_GROUP).map(|name| format!(" ({name})"));
-    let name = name.unwrap_or_default();
-    format!("{group}{name}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{fault_tolerance}")
+    format!(
+        "{}\t{leader}\t{voters}\t{learners}\t{slots}\t{keys}\t{size}\t{fault_tolerance}",
+        group_label(status)
+    )
+}
+
+fn group_label(status: &GroupStatus) -> String {
+    let name = status.name.as_ref().filter(|name| *name != DEFAULT_GROUP);
+    name.map_or_else(|| status.group.to_string(), |name| format!("{} ({name})", status.group))
 }
 
 #[cfg(test)]
@@ -359,6 +531,7 @@ mod tests {
         };
         WorkerStatus {
             index,
+            name: None,
             entry: NodeEntry {
                 address: format!("127.0.0.1:300{}", index + 1),
                 data: format!("/data/{index}"),
@@ -394,6 +567,8 @@ mod tests {
             voters: vec![0, 1, 2],
             learners: Vec::new(),
             incarnation: 1,
+            state: GroupState::Degraded,
+            advice: Vec::new(),
             fault_tolerance: "degraded".into(),
             critical_domains: Vec::new(),
             name: None,
@@ -422,15 +597,16 @@ mod tests {
     }
 
     #[test]
-    fn check_requires_a_leader_and_a_quorum() {
-        let code = |status: &MasterStatus| check_availability(status).map_err(|error| error.code());
+    fn check_follows_the_verdict_on_the_groups() {
+        let code = |status: &MasterStatus| check(status).map_err(|error| error.code());
         let mut status = status();
-        assert_eq!(code(&status), Ok(()), "two of three voters are up");
-        status.groups[0].leader = Some(2);
-        assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "the leader is down");
-        status.groups[0].leader = Some(0);
-        status.workers[1].alive = Some(false);
-        assert_eq!(code(&status), Err(ErrorCode::NoQuorum), "only the leader is up");
+        assert_eq!(code(&status), Err(ErrorCode::Degraded));
+        status.groups[0].state = GroupState::Healthy;
+        assert_eq!(code(&status), Ok(()));
+        status.masters[0].keeps_up = Some(false);
+        assert_eq!(code(&status), Err(ErrorCode::Degraded));
+        status.groups[0].state = GroupState::Unknown;
+        assert_eq!(code(&status), Err(ErrorCode::NoQuorum));
         status.groups.clear();
         assert_eq!(code(&status), Err(ErrorCode::NoWorkers));
     }

@@ -1,6 +1,7 @@
 //! `catstore verify [IDX]`: makes workers check all of their data and repair corrupt or missing values from
 //! other replicas. With `--data DIR`, checks the directory of a stopped or closed node without modifying it.
 
+use super::member;
 use crate::api::{Verification, VerificationState, VerificationStats};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
@@ -23,9 +24,9 @@ const MAX_KEYS_IN_ERROR: usize = 5;
 /// Arguments of `catstore verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Worker to verify and repair [default: all workers]
-    #[arg(value_name = "IDX", conflicts_with = "data")]
-    index: Option<u32>,
+    /// Server or worker to verify and repair [default: all]
+    #[arg(value_name = "NAME|IDX", conflicts_with = "data")]
+    member: Option<String>,
     /// Check the data directory of a stopped or closed node, without modifying it
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -43,7 +44,7 @@ impl Args {
             // A server replaces a damaged master by itself.
             Some(data) if is_data_dir(&data.join("worker")) => verify_dir(&data.join("worker"))?,
             Some(data) => verify_dir(data)?,
-            None => verify_workers(&self.client.connect()?, self.index)?,
+            None => verify_workers(&self.client.connect()?, self.member.as_deref())?,
         };
         if self.json {
             output::write_json(&document)?
@@ -58,10 +59,11 @@ impl Args {
 /// output.
 type Report = (Result<()>, Value, String);
 
-/// Verifies worker `index`, or all workers concurrently.
-fn verify_workers(client: &Client, index: Option<u32>) -> Result<Report> {
+/// Verifies the worker `named`, or all workers concurrently.
+fn verify_workers(client: &Client, named: Option<&str>) -> Result<Report> {
     const HINT: &str =
         "restart any members that are down and verify again, or overwrite or delete these keys";
+    let index = named.map(|text| member::find(client, text)).transpose()?;
     let view = client.cluster()?;
     let all = view.groups.iter().flat_map(|group| &group.members).map(|member| member.index);
     let mut workers: Vec<u32> = index.map_or_else(|| all.collect(), |index| vec![index]);
@@ -83,7 +85,7 @@ fn verify_workers(client: &Client, index: Option<u32>) -> Result<Report> {
         };
         document["worker"] = (*index).into();
         documents.push(document);
-        text += &format!("worker {index}: {summary}\n");
+        text += &format!("{}: {summary}\n", member::label(&view, *index));
     }
     // Report the most specific finding. A worker that stopped explains why the others differ from it.
     let (finished, failures) =

@@ -141,7 +141,10 @@ fn print_status(client: &Client, servers: usize) -> Result<()> {
     let mut backoff = Backoff::up_to(POLL_INTERVAL).within(STATUS_TIMEOUT);
     let mut status = status::fetch(client)?;
     let is_complete = |status: &MasterStatus| {
-        status.groups.iter().all(|group| group.voters.len() >= voters)
+        status
+            .groups
+            .iter()
+            .all(|group| group.voters.len() >= voters && group.state == crate::api::GroupState::Healthy)
             && status
                 .workers
                 .iter()

@@ -2,7 +2,7 @@
 
 use super::demo;
 use crate::client::parse_address;
-use crate::cluster::topology::{DEFAULT_GROUP, RecoveredTopology};
+use crate::cluster::topology::DEFAULT_GROUP;
 use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_size};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
@@ -42,19 +42,23 @@ pub struct ServerArgs {
     /// The replica group to join or create. Each group stores a share of the keys
     #[arg(long, value_name = "NAME", env = "CATSTORE_GROUP", default_value = DEFAULT_GROUP, value_parser = parse_name)]
     group: String,
-    /// Replace this lost worker, which had another name than this server
-    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE")]
-    replace: Option<u32>,
+    /// Replace this lost server or worker, which had another name than this server
+    #[arg(long, value_name = "NAME|IDX", env = "CATSTORE_REPLACE")]
+    replace: Option<String>,
     /// If no replica of this server's group remains, restart the group with no data
     #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", value_parser = BoolishValueParser::new())]
     accept_data_loss: bool,
-    /// After a majority of the servers has lost its data, rebuild the topology on this one. Shows the result and prompts
-    /// for confirmation
-    #[arg(long, env = "CATSTORE_RECOVER", value_parser = BoolishValueParser::new())]
-    recover: bool,
-    /// Skip the confirmation prompt of --recover
-    #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
-    yes: bool,
+    /// Join only this cluster, and never create one, so that machines which boot without their volumes wait.
+    /// `catstore status` shows the ID
+    #[arg(long, value_name = "ID", env = "CATSTORE_CLUSTER_ID", value_parser = parse_cluster_id)]
+    cluster_id: Option<String>,
+    /// Start a new cluster from the volumes or snapshots of this one. Give it to every server. It has no effect once the
+    /// new cluster exists
+    #[arg(long, value_name = "ID", env = "CATSTORE_FROM_CLUSTER", value_parser = parse_cluster_id)]
+    from_cluster: Option<String>,
+    /// The previous name of this server, if only this server has a new one
+    #[arg(long, value_name = "NAME", env = "CATSTORE_RENAMED_FROM")]
+    renamed_from: Option<String>,
     #[command(flatten)]
     store: StoreArgs,
     #[command(flatten)]
@@ -74,7 +78,8 @@ pub struct MasterArgs {
     #[arg(value_delimiter = ',', value_parser = parse_address)]
     join: Vec<String>,
     /// Comma-separated addresses of the cluster's nodes. A master with an empty data directory does not create a
-    /// cluster if one of them belongs to one already; it rejoins that cluster, or exits
+    /// cluster if one of them belongs to one already; it rejoins that cluster, or exits. If it is in the list itself, it
+    /// waits for all of them, as a server waits for its --peers
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
     master: Vec<String>,
     /// Replace this lost master; the new master gets its own address and index
@@ -108,8 +113,8 @@ pub struct WorkerArgs {
     #[arg(long, value_name = "IDX", env = "CATSTORE_CLONE", value_parser = parse_index)]
     clone: Option<Index>,
     /// Replace this lost worker in its group; the new worker gets its own index
-    #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE")]
-    replace: Option<u32>,
+    #[arg(long, value_name = "NAME|IDX", env = "CATSTORE_REPLACE")]
+    replace: Option<String>,
     /// Allow --replace when no replica of the group remains; the group restarts with no data
     #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", requires = "replace")]
     #[arg(value_parser = BoolishValueParser::new())]
@@ -184,6 +189,13 @@ fn parse_index(text: &str) -> Result<Index, ParseIntError> {
     if text.trim().is_empty() { Ok(None) } else { text.trim().parse().map(Some) }
 }
 
+fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_valid
+        .then(|| text.to_ascii_lowercase())
+        .ok_or("expected the 32 hexadecimal digits that `catstore status` shows")
+}
+
 fn parse_legacy_clone(text: &str) -> Result<Index> {
     parse_index(text).map_err(|error| {
         Error::new(ErrorCode::Usage, format!("invalid worker index {text:?} in $CLONE")).cause(error)
@@ -228,16 +240,6 @@ fn is_local(peer: &str) -> bool {
     address::is_loopback(address::host_of(peer))
 }
 
-fn show_recovery(recovered: &RecoveredTopology) -> Result<()> {
-    recovered.notes.iter().for_each(output::eprint_line);
-    Ok(())
-}
-
-fn confirm_recovery(recovered: &RecoveredTopology) -> Result<()> {
-    show_recovery(recovered)?;
-    output::confirm("--recover", "Start with this topology and permanently fence the previous masters?")
-}
-
 impl ServerArgs {
     /// Runs the server until a signal stops it.
     pub fn run(self) -> Result<()> {
@@ -248,6 +250,10 @@ impl ServerArgs {
 
     fn options(mut self) -> Result<ServerOptions> {
         let peers = parse_peers(&self.peers, self.port)?;
+        if self.cluster_id.is_some() && self.cluster_id == self.from_cluster {
+            return Err(Error::new(ErrorCode::Usage, "--from-cluster creates a cluster with a new ID")
+                .hint("omit --cluster-id until it exists"));
+        }
         if peers.iter().any(|peer| !is_local(peer)) {
             self.node.host.get_or_insert_with(|| "0.0.0.0".to_owned());
         }
@@ -260,7 +266,9 @@ impl ServerArgs {
         Ok(ServerOptions {
             data,
             peers,
-            recover: self.recover.then_some(if self.yes { show_recovery } else { confirm_recovery }),
+            cluster_id: self.cluster_id,
+            from_cluster: self.from_cluster,
+            renamed_from: self.renamed_from,
             master: MasterOptions {
                 reserve: worker.reserve.min(MASTER_DISK_RESERVE),
                 ..self.settings.options(master)?
@@ -339,9 +347,17 @@ impl MasterArgs {
             recover: self.recover,
             ..self.settings.options(self.node.node_options("master", self.port)?)?
         };
+        options.known_nodes.sort_unstable();
+        options.known_nodes.dedup();
         if !options.recover.is_empty() {
             let recovered = recover_topology(&options)?;
-            if self.yes { show_recovery(&recovered) } else { confirm_recovery(&recovered) }?;
+            recovered.notes.iter().for_each(output::eprint_line);
+            if !self.yes {
+                output::confirm(
+                    "--recover",
+                    "Start with this topology and permanently fence the previous masters?",
+                )?;
+            }
             options.recovered = Some(recovered);
         }
         run_master(options, listen)
@@ -352,7 +368,7 @@ impl MasterArgs {
 fn finish(exit: Exit) -> Result<()> {
     match exit {
         Exit::Done => Ok(()),
-        Exit::StartAgain => {
+        Exit::StartAgain | Exit::SetAside => {
             stderr::flush();
             let mut arguments = std::env::args_os();
             let name = arguments.next().unwrap_or_default();

@@ -168,7 +168,7 @@ fn keyspace() -> Vec<String> {
         keys::ROW_KINDS.iter().map(|kind| kind.name).filter(|name| !transcript.seen_kinds.contains(name));
     assert_eq!(
         missing.collect::<Vec<_>>(),
-        ["topology", "flush marker"],
+        ["topology", "lineage", "flush marker"],
         "add a step that writes the new kind of row"
     );
     transcript.lines

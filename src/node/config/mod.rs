@@ -60,9 +60,6 @@ pub struct SentinelOptions {
     pub names: Vec<String>,
 }
 
-/// Asks the operator whether to start with a recovered topology.
-pub type ConfirmRecovery = fn(&RecoveredTopology) -> Result<()>;
-
 /// The options of a server.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
@@ -70,8 +67,12 @@ pub struct ServerOptions {
     pub data: PathBuf,
     /// The servers that create the cluster, as `host:port`, sorted.
     pub peers: Vec<String>,
-    /// If set, the server rebuilds the topology from the workers and replaces all masters.
-    pub recover: Option<ConfirmRecovery>,
+    /// If set, the server joins only this cluster, and creates none.
+    pub cluster_id: Option<String>,
+    /// If the directory belongs to this cluster, or is empty, the server takes part in a copy of it.
+    pub from_cluster: Option<String>,
+    /// If the directory belongs to a server of this name, it passes to this server.
+    pub renamed_from: Option<String>,
     /// The options of the master half.
     pub master: MasterOptions,
     /// The options of the worker half, which the listener uses too.
@@ -88,7 +89,7 @@ pub struct MasterOptions {
     /// The masters to join, as `host:port`. They have no effect on an initialized data directory.
     pub join: Vec<String>,
     /// Nodes, as `host:port`, that a master with an empty data directory and no `join` asks before it creates a
-    /// cluster.
+    /// cluster. Sorted.
     pub known_nodes: Vec<String>,
     /// The index of a lost master to replace.
     pub replace: Option<u32>,
@@ -117,8 +118,8 @@ pub struct WorkerOptions {
     pub masters: Vec<String>,
     /// The index of an existing worker. If set, this worker joins that worker's group.
     pub clone: Option<u32>,
-    /// The index of a lost worker to replace.
-    pub replace: Option<u32>,
+    /// The index or the name of a lost worker to replace.
+    pub replace: Option<String>,
     /// Allows `replace` to reset a group that has lost all of its replicas.
     pub accept_data_loss: bool,
     /// The directory that `/put_file` may read. Defaults to the current directory if the worker listens on a

@@ -10,7 +10,7 @@ use crate::api::NodeEntry;
 use crate::audit;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::planning;
-use crate::cluster::topology::{Settings, TopologyCommand, TopologyReply};
+use crate::cluster::topology::{Settings, Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::config::MasterOptions;
@@ -26,8 +26,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The author of the changes that no client has asked for, in the audit trail.
-const MASTERS: &str = "the masters";
 /// How often the applied topology is loaded.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often all other work is done.
@@ -179,22 +177,22 @@ impl ControlLoop {
         Ok(())
     }
 
-    /// Starts migrations, records their progress, and removes displaced workers and the members of drained groups.
+    /// Completes a copy of a cluster, starts migrations, records their progress, and removes displaced workers and the members of drained groups.
     fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) {
+        let topology = master.topology();
+        let mut commands = topology.complete_copy(|group| master.group_health(group));
         // A worker that has not reported yet is not necessarily down.
-        if master.check_warmed_up().is_err() {
-            return;
+        if master.check_warmed_up().is_ok() {
+            commands.extend(planning::next_commands(&topology, &master.group_reports()));
+            let drain = |index| TopologyCommand::DrainMember { index, accept_fewer_copies: true };
+            commands.extend(master.dispensable_workers().into_iter().map(drain));
         }
-        let mut commands = planning::next_commands(&master.topology(), &master.group_reports());
-        commands.extend(
-            master.dispensable_workers().into_iter().map(|index| TopologyCommand::DrainMember { index }),
-        );
         for (command, reply) in commands.iter().zip(self.submit_all(master, replica, &commands)) {
             match reply {
                 Ok(TopologyReply::Rejected { detail, .. }) => {
                     log::debug!("{command:?} no longer applies: {detail}")
                 }
-                Ok(_) => audit::record(MASTERS, describe(command)),
+                Ok(_) => audit::record(audit::CLUSTER, describe(&topology, command)),
                 // The next round plans the command again if it is still needed.
                 Err(error) => log::debug!("cannot apply {command:?}: {error}"),
             }
@@ -239,9 +237,7 @@ impl ControlLoop {
         let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         let commands: Vec<_> = workers.chain(masters).collect();
-        commands
-            .iter()
-            .for_each(|command| log::warn!(target: audit::TARGET, "{MASTERS}: {}", describe(command)));
+        commands.iter().for_each(|command| audit::record(audit::CLUSTER, describe(&topology, command)));
         self.submit_all(master, replica, &commands).into_iter().try_for_each(|reply| reply.map(drop))
     }
 
@@ -291,7 +287,7 @@ fn liveness_changes(
 }
 
 /// Describes a topology change that the leader made on its own, for the log.
-fn describe(command: &TopologyCommand) -> String {
+fn describe(topology: &Topology, command: &TopologyCommand) -> String {
     let liveness = |dead| if dead { "has been down for longer than --dead-after" } else { "is back" };
     match command {
         TopologyCommand::StartMigration { from, to, slots } => {
@@ -300,9 +296,16 @@ fn describe(command: &TopologyCommand) -> String {
         TopologyCommand::MigrationSwitched { id } => format!("migration {id}: the target now owns the slots"),
         TopologyCommand::MigrationDone { id, aborted: false } => format!("migration {id} finished"),
         TopologyCommand::MigrationDone { id, aborted: true } => format!("migration {id} was aborted"),
-        TopologyCommand::DrainMember { index } => format!("removing worker {index} from its group"),
+        TopologyCommand::DrainMember { index, .. } => {
+            format!("removing {} from its group", topology.label(*index))
+        }
+        TopologyCommand::Promote { index, .. } => {
+            format!("continuing from the snapshot of {}", topology.label(*index))
+        }
         TopologyCommand::Rebalance(None) => "rebalancing finished".to_owned(),
-        TopologyCommand::SetWorkerDead { index, dead } => format!("worker {index} {}", liveness(*dead)),
+        TopologyCommand::SetWorkerDead { index, dead } => {
+            format!("{} {}", topology.label(*index), liveness(*dead))
+        }
         TopologyCommand::SetMasterDead { index, dead } => format!("master {index} {}", liveness(*dead)),
         other => format!("topology change: {other:?}"),
     }

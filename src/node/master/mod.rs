@@ -2,11 +2,10 @@
 //!
 //! Registrations are topology commands and therefore durable ([`requests`]). Heartbeats go to every master
 //! and are kept in memory, so that a new leader already knows which workers are alive. [`start`] creates or
-//! joins a cluster, as [`founding`] decides. [`control`] runs the background loop, and [`recovery`] rebuilds a lost topology and
+//! joins a cluster. [`control`] runs the background loop, and [`recovery`] rebuilds a lost topology and
 //! detects a stale one. A closed master still answers heartbeats and routes requests with its last topology.
 
 mod control;
-mod founding;
 pub mod recovery;
 pub mod requests;
 pub mod start;
@@ -17,7 +16,8 @@ use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
 use super::{Node, SOFTWARE_VERSION};
 use crate::api::{
-    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus,
+    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Quarantine, WorkerReport,
+    WorkerStatus,
 };
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
@@ -261,6 +261,21 @@ impl Master {
                 .unwrap_or_else(|| report.belongs_to(group, incarnation))
     }
 
+    /// Returns why worker `index` must give up its replica now, if it must.
+    fn rejection(&self, index: u32, entry: &NodeEntry, report: &WorkerReport) -> Option<String> {
+        let is_removed = entry.removal_reason.is_some();
+        let is_quarantined = Quarantine::ALL.iter().any(|reason| reason.as_str() == report.state);
+        // Until the group serves without it, an outdated directory may be the best that is left.
+        let is_dispensable = is_quarantined
+            && (is_removed || entry.quarantine == Some(Quarantine::Outdated))
+            && self.group_reports().get(&entry.group).is_some_and(|group| group.leader.is_some())
+            && self.topology().has_majority(entry.group, &self.group_health(entry.group), Some(index));
+        // The group may not have applied a removal yet, or may have just made the worker a voter.
+        (is_dispensable || is_removed && !self.must_keep_running(index, entry, report)).then(|| {
+            entry.removal_reason.clone().unwrap_or_else(|| "its group has continued without it".to_owned())
+        })
+    }
+
     /// Fails with `NoQuorum` if the registering worker was drained but its group may still need it. The worker then
     /// keeps running unregistered until a heartbeat reply tells it to stop. So does a displaced worker, which learns from
     /// that reply that it must start again.
@@ -341,7 +356,7 @@ impl Master {
         let members: Vec<WorkerStatus> = topology
             .members(group)
             .filter_map(|member| Some((member, topology.workers.get(&member)?)))
-            .map(|(member, entry)| worker_status(member, entry, heartbeats.get(&member), silent, &[]))
+            .map(|(member, entry)| worker_status(member, entry, heartbeats.get(&member), silent, &topology))
             .collect();
         describe_promotion_loss(index, &members)
     }
@@ -363,6 +378,8 @@ impl Master {
             location: entry.location.clone(),
             leader,
             alive,
+            keeps_up: (stats.role == "leader").then(|| is_up || stats.keeping_up.contains(&index)),
+            server: entry.server,
             dead: entry.dead,
             restart_command: (alive != Some(true)).then_some(restart),
             ..MasterStatusEntry::default()
@@ -383,9 +400,7 @@ impl Master {
         let workers: Vec<WorkerStatus> = topology
             .workers
             .iter()
-            .map(|(index, entry)| {
-                worker_status(*index, entry, heartbeats.get(index), silent, &topology.masters)
-            })
+            .map(|(index, entry)| worker_status(*index, entry, heartbeats.get(index), silent, &topology))
             .collect();
         let masters = topology.master_nodes.iter().filter(|(_, master)| master.removal_reason.is_none());
         let voting = stats.voters.iter().filter_map(|voter| topology.master_nodes.get(voter));
@@ -422,11 +437,14 @@ fn applied_topology(replica: &Replica<TopologyMachine>) -> Result<Arc<Topology>>
 
 /// Converts a rejected or unexpected reply into an error.
 fn rejection_error(reply: &TopologyReply) -> Error {
+    if let TopologyReply::Outdated { detail } = reply {
+        return Error::new(ErrorCode::Outdated, detail);
+    }
     let TopologyReply::Rejected { detail, hint } = reply else {
         log::error!("unexpected reply to a topology command: {reply:?}");
         return Error::new(ErrorCode::UnknownOutcome, "unexpected reply to a topology command");
     };
-    log::warn!("rejected: {detail}");
+    log::debug!("rejected: {detail}");
     let error = Error::new(ErrorCode::Conflict, detail);
     if let Some(hint) = hint { error.hint(hint) } else { error }
 }
@@ -442,7 +460,7 @@ fn worker_status(
     entry: &NodeEntry,
     heartbeat: Option<&LastHeartbeat>,
     silent: Option<bool>,
-    masters: &[String],
+    topology: &Topology,
 ) -> WorkerStatus {
     let heartbeat = heartbeat.filter(|heartbeat| heartbeat.run_id == entry.run_id);
     let alive = match heartbeat {
@@ -451,13 +469,14 @@ fn worker_status(
     };
     WorkerStatus {
         index,
+        name: topology.server_name(index),
         entry: entry.clone(),
         alive,
         heartbeat_age_ms: heartbeat
             .map(|heartbeat| u64::try_from(heartbeat.received_at.elapsed().as_millis()).unwrap_or(u64::MAX)),
         report: heartbeat.and_then(|heartbeat| heartbeat.report.clone()),
         restart_command: (alive == Some(false) && entry.removal_reason.is_none())
-            .then(|| restart_command("worker", entry, "--master", masters)),
+            .then(|| restart_command("worker", entry, "--master", &topology.masters)),
     }
 }
 
@@ -495,7 +514,12 @@ fn group_statuses(
         name: topology.group(group.group).name,
         waiting_reason: waiting.get(&group.group).cloned(),
         migration: topology.migration_of(group.group).map(|task| task.id),
-        ..group_status(group, slots.get(&group.group).copied().unwrap_or_default(), workers)
+        ..group_status(
+            group,
+            slots.get(&group.group).copied().unwrap_or_default(),
+            topology.migration_of(group.group).is_none().then_some(topology.epoch),
+            workers,
+        )
     });
     status.collect()
 }
@@ -519,8 +543,9 @@ mod tests {
     #[test]
     fn status_of_a_down_worker_includes_its_restart_command() {
         let entry = entry("127.0.0.1:3001", "/my data");
-        let masters = ["127.0.0.1:3000".to_owned(), "127.0.0.1:3010".to_owned()];
-        let status = worker_status(0, &entry, None, Some(false), &masters);
+        let masters = vec!["127.0.0.1:3000".to_owned(), "127.0.0.1:3010".to_owned()];
+        let topology = Topology { masters, ..Topology::default() };
+        let status = worker_status(0, &entry, None, Some(false), &topology);
         assert!(status.alive == Some(false) && status.heartbeat_age_ms.is_none());
         assert_eq!(
             status.restart_command.as_deref(),
@@ -528,10 +553,10 @@ mod tests {
         );
         let heartbeat =
             LastHeartbeat { run_id: 5, received_at: Instant::now(), report: Some(WorkerReport::default()) };
-        let status = worker_status(0, &entry, Some(&heartbeat), Some(false), &masters);
+        let status = worker_status(0, &entry, Some(&heartbeat), Some(false), &topology);
         assert!(status.alive == Some(true) && status.restart_command.is_none() && status.report.is_some());
         let other_run = LastHeartbeat { run_id: 6, received_at: Instant::now(), report: None };
-        assert_eq!(worker_status(0, &entry, Some(&other_run), None, &masters).alive, None);
+        assert_eq!(worker_status(0, &entry, Some(&other_run), None, &topology).alive, None);
     }
 
     #[test]
@@ -543,7 +568,7 @@ mod tests {
         let workers: Vec<WorkerStatus> = topology
             .workers
             .iter()
-            .map(|(index, entry)| worker_status(*index, entry, None, None, &[]))
+            .map(|(index, entry)| worker_status(*index, entry, None, None, &topology))
             .collect();
         let waiting = BTreeMap::from([(1, "members".to_owned())]);
         let groups = group_statuses(&topology, &workers, &waiting);

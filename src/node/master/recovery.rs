@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Timeout of a request during recovery.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a request during the staleness check, which delays startup and the control loop.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(700);
 /// Recovery raises the masters' incarnation by a random amount up to this, so that concurrent recoveries are
@@ -62,7 +62,7 @@ pub fn rebuild_topology(
         }
         if is_half && has_leader {
             let detail = format!("the masters need no recovery: the one at {master} has a quorum");
-            return Err(Error::new(ErrorCode::Conflict, detail).hint("start without --recover"));
+            return Err(Error::new(ErrorCode::Conflict, detail).hint("see `catstore status`"));
         }
         if !is_half {
             return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} is running")).hint(

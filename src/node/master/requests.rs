@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
 use crate::node::Node;
 use crate::node::config::address;
-use crate::node::peers::registration::is_served_elsewhere;
+use crate::node::peers::registration::{instance_id, is_served_elsewhere};
 use crate::node::storage::Handle;
 use crate::node::storage::topology::TopologyMachine;
 use crate::replica::Leader;
@@ -98,7 +98,7 @@ impl<'a> LeadingMaster<'a> {
 pub async fn register(
     node: &Arc<Node>,
     role: NodeKind,
-    request: RegisterRequest,
+    mut request: RegisterRequest,
     deadline: Instant,
 ) -> Result<RegisterReply> {
     let (master, is_master) = (node.master()?, role == NodeKind::Master);
@@ -109,12 +109,20 @@ pub async fn register(
     }
     if !is_master {
         check_worker(master, &request)?;
+        let named = topology.find_replaced_by_name(&request).map_err(|reply| rejection_error(&reply))?;
+        request.replace = request.replace.or(named);
     }
     let nodes = if is_master { &topology.master_nodes } else { &topology.workers };
+    let has_its_address =
+        |entry: &NodeEntry| entry.address == request.address && entry.removal_reason.is_none();
+    if request.server_group.is_some() || nodes.values().any(has_its_address) {
+        check_address_leads_to_sender(node, &request).await?;
+    }
     let mut alive = if is_master { leader.live_masters() } else { master.live_workers() };
     let departed = departed_node(node, role, nodes, &alive, &request).await?;
     alive.retain(|index| Some(*index) != departed);
-    let (run_id, address) = (request.run_id, request.address.clone());
+    let RegisterRequest { run_id, address, quarantine, .. } = request.clone();
+    let is_server = request.server_group.is_some();
     let command = if is_master {
         TopologyCommand::RegisterMaster { request, alive }
     } else {
@@ -144,13 +152,43 @@ pub async fn register(
             if !is_master {
                 master.record_heartbeat(index, run_id, None);
             }
-            let kind = if is_master { "master" } else { "worker" };
-            audit::record("a node", format_args!("{kind} {index} registered from {address}"));
             let topology = Topology::clone(&master.topology());
+            let event = match (nodes.get(&index), quarantine) {
+                _ if is_master && is_server => None,
+                (None, _) => Some("joined".to_owned()),
+                (Some(before), Some(reason)) if before.quarantine.is_none() => {
+                    Some(format!("was found {}", reason.as_str()))
+                }
+                (Some(before), _) => (before.run_id != run_id).then(|| "started".to_owned()),
+            };
+            if let Some(event) = event {
+                let label = if is_master { format!("master {index}") } else { topology.label(index) };
+                audit::record(audit::CLUSTER, format_args!("{label} {event} at {address}"));
+            }
             Ok(RegisterReply { index, group, note, slots, bootstrap, incarnation, topology })
         }
         reply => Err(rejection_error(&reply)),
     }
+}
+
+/// Fails with `NotReady` unless the sender of `request` answers at its address. Otherwise it may have the settings or the
+/// disk of a member that is only restarting.
+async fn check_address_leads_to_sender(node: &Arc<Node>, request: &RegisterRequest) -> Result<()> {
+    if request.instance_id == instance_id() {
+        return Ok(());
+    }
+    let node = Arc::clone(node);
+    let address = request.address.clone();
+    let problem = match blocking(move || node.peers.announcement(&address, IDENTIFY_TIMEOUT)).await {
+        Ok(announcement) if announcement.instance_id == request.instance_id => return Ok(()),
+        Ok(_) => "another process answers there".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Error::new(
+        ErrorCode::NotReady,
+        format!("the name {} does not lead to this node: {problem}", request.address),
+    )
+    .hint("wait for DNS, or choose another name with --advertise"))
 }
 
 /// Returns the node, if any, that is in `alive` because it was heard recently, but whose process has given way to
@@ -174,10 +212,8 @@ async fn departed_node(
         Some(_) => {
             blocking(move || Ok(!is_served_elsewhere(&node, role, &uuid, &address, IDENTIFY_TIMEOUT))).await?
         }
-        // A new node has taken over the address, provided that it is the one that answers there.
-        None => {
-            blocking(move || Ok(is_served_elsewhere(&node, role, &uuid, &address, IDENTIFY_TIMEOUT))).await?
-        }
+        // A new node has taken over the address, and answers there.
+        None => true,
     };
     Ok(has_departed.then_some(index))
 }
@@ -211,10 +247,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
     let must_register =
         !known.is_some_and(|entry| entry.run_id == request.run_id && entry.uuid == request.report.uuid);
     let removed = known.is_some_and(|entry| entry.removal_reason.is_some());
-    // The group may not have applied the removal yet, or may have just made the worker a voter.
-    let rejection = known
-        .filter(|entry| removed && !master.must_keep_running(index, entry, &request.report))
-        .and_then(|entry| entry.removal_reason.clone());
+    let rejection = known.and_then(|entry| master.rejection(index, entry, &request.report));
     if !must_register && !removed {
         master.record_heartbeat(index, request.run_id, Some(request.report));
     }
@@ -264,11 +297,15 @@ pub async fn promote(node: &Node, request: PromoteRequest, deadline: Instant) ->
         return Err(rejection_error(&reply));
     };
     // Repeating a completed promotion loses nothing.
-    let is_repeat = before == Some(incarnation);
+    let is_repeat = before == Some(incarnation) && removed.is_empty();
     let data_loss = if is_repeat { String::new() } else { data_loss };
     if accept_data_loss && !is_repeat {
-        log::warn!(
-            "promoted worker {index}: group {group} continues as incarnation {incarnation}; {data_loss}"
+        let label = topology.label(index);
+        audit::record(
+            audit::CLUSTER,
+            format_args!(
+                "promoted {label}: group {group} continues as incarnation {incarnation}; {data_loss}"
+            ),
         );
     }
     let incarnation = Some(incarnation).filter(|_| accept_data_loss || is_repeat);
@@ -335,7 +372,7 @@ pub async fn drain(node: &Node, request: DrainRequest, deadline: Instant) -> Res
     let leader = LeadingMaster::warmed_up(node, deadline)?;
     match (request.group, request.index) {
         (Some(group), None) => drain_group(&leader, group, request).await,
-        (None, Some(index)) if !request.undo => drain_member(&leader, index, request.dry_run).await,
+        (None, Some(index)) if !request.undo => drain_member(&leader, index, request).await,
         _ => {
             let detail = "specify either a group or a worker to drain";
             Err(Error::new(ErrorCode::BadRequest, detail).hint("only the drain of a group can be undone"))
@@ -373,34 +410,39 @@ async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainReque
     Ok(DrainReply { group, leaving, done: request.undo, keeps_slots, plan })
 }
 
-async fn drain_member(leader: &LeadingMaster<'_>, index: u32, dry_run: bool) -> Result<DrainReply> {
+async fn drain_member(leader: &LeadingMaster<'_>, index: u32, request: DrainRequest) -> Result<DrainReply> {
+    let DrainRequest { dry_run, accept_fewer_copies, .. } = request;
     let topology = leader.master.topology();
     let worker = worker(&topology, index)?;
     let group = worker.group;
     let health = leader.master.group_health(group);
     let mut reply = DrainReply { group, leaving: vec![index], ..DrainReply::default() };
+    let label = topology.label(index);
+    let command = TopologyCommand::DrainMember { index, accept_fewer_copies };
     if worker.removal_reason.is_some() {
+        // A promotion leaves the master of a lost server behind.
+        if !dry_run {
+            leader.change(command).await?;
+        }
         reply.done = leader.master.is_needed(index, group, None) == Some(false);
         return Ok(reply);
     }
-    let command = TopologyCommand::DrainMember { index };
-    simulate(&topology, &command)?;
     let has_others = topology.members(group).any(|member| member != index);
     if has_others && !health.last_entries.keys().any(|member| *member != index) {
-        let detail =
-            format!("no other live member of group {group} has a replica of the data on worker {index}");
+        let detail = format!("no other live member of group {group} has a replica of the data on {label}");
         return Err(Error::new(ErrorCode::Conflict, detail)
             .hint("run `catstore status` to see which members are down and how to restart them"));
     }
     // The worker would be shown as removed while its data may still be needed to restore the quorum.
     if has_others && !topology.has_majority(group, &health, None) {
-        let detail = format!("group {group} has no quorum, so worker {index} cannot leave it");
+        let detail = format!("group {group} has no quorum, so {label} cannot leave it");
         return Err(Error::new(ErrorCode::Conflict, detail)
             .hint("run `catstore status` to see which members are down and how to restart them"));
     }
+    simulate(&topology, &command)?;
     if !dry_run {
         leader.change(command).await?;
-        log::info!("worker {index} is leaving group {group}");
+        audit::record(audit::CLUSTER, format_args!("{label} is leaving group {group}"));
     }
     Ok(reply)
 }

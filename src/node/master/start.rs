@@ -1,20 +1,22 @@
 //! Master startup: creating a cluster, joining one, or resuming from the data directory.
 
 use super::control::ControlLoop;
-use super::founding::masters_to_join;
 use super::recovery::{check_empty, check_with_workers};
 use super::{Master, applied_topology};
+use crate::cluster::founding::{Answer, DirectoryState, members};
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
-use crate::cluster::topology::RecoveredTopology;
+use crate::cluster::topology::{RecoveredTopology, Topology};
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::config::MasterOptions;
-use crate::node::peers::endpoints::{Identification, Standing};
-use crate::node::peers::registration::{is_rejection, register_new, register_request, union};
+use crate::node::config::{MasterOptions, address};
+use crate::node::founding::{Found, Wanted, ask, is_own, search};
+use crate::node::peers::endpoints::Identification;
+use crate::node::peers::registration::{Waiter, is_rejection, register_new, register_request, union};
 use crate::node::storage::bootstrap::{bootstrap_master, join_master, recover_master};
 use crate::node::storage::has_current_state;
 use crate::node::{Node, spawn_thread};
 use crate::parallel::parallel_map;
+use crate::replica::Probation;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
 use crate::system::random_u64;
@@ -35,12 +37,7 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     node.check_certificate(&address, 0)?;
     let mut dir = DataDir::open(&options.node.data, NodeKind::Master)?;
     let instance_id = random_u64()?;
-    let if_empty = match options.recovered {
-        Some(_) => Standing::Member,
-        None if options.join.is_empty() => Standing::Candidate,
-        None => Standing::Joining,
-    };
-    node.set_info(&address, &dir, instance_id, if_empty);
+    node.set_info(&address, &dir, instance_id);
     let run_id = dir.record_start(instance_id)?;
     master.store.run_id.store(run_id, Ordering::Relaxed);
     if dir.is_bootstrapped() {
@@ -52,19 +49,26 @@ pub fn start(node: &Arc<Node>, options: &MasterOptions, port: u16) -> Result<Str
     } else if !dir.is_bootstrapped() {
         create_or_join(node, options, &mut dir, run_id)?;
     }
-    serve(node, options, dir, run_id)?;
+    node.founding.set_cluster(dir.identity().cluster.clone().unwrap_or_default(), None);
+    serve(node, options, dir, run_id, Probation::default())?;
     Ok(format!("ready master at {} data {}", node.url(&address), node.data_dir()))
 }
 
 /// Opens the store in the initialized directory `dir`, registers the master, and starts its background loop. Blocks.
-pub fn serve(node: &Arc<Node>, options: &MasterOptions, dir: DataDir, run_id: u64) -> Result<()> {
+pub fn serve(
+    node: &Arc<Node>,
+    options: &MasterOptions,
+    dir: DataDir,
+    run_id: u64,
+    probation: Probation,
+) -> Result<()> {
     let (master, identity) = (node.master()?, dir.identity().clone());
     if let (Some(index), Some(cluster)) = (identity.index, &identity.cluster) {
         // A master starts only once.
         let _ = master.index.set(index);
         node.peers.set_identity(cluster, raft_id(index), node.address());
     }
-    master.store.start(dir)?;
+    master.store.start(dir, probation)?;
     master.refresh(node);
     master.restart_warm_up();
     check_with_workers(node, master)?;
@@ -81,7 +85,17 @@ pub fn serve(node: &Arc<Node>, options: &MasterOptions, dir: DataDir, run_id: u6
 fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_id: u64) -> Result<()> {
     let (masters, hint) = match options.join.is_empty() {
         true => (
-            masters_to_join(node, &options.known_nodes)?,
+            match find_cluster(node, &options.known_nodes, dir)? {
+                Found::Cluster { masters, .. } => masters,
+                Found::Nothing(cluster) => {
+                    return bootstrap_master(
+                        dir,
+                        node.address(),
+                        Topology { cluster, ..Topology::default() },
+                        options.node.cache,
+                    );
+                }
+            },
             "start the other masters; if a majority of them is lost, stop the rest and start this one with \
              --recover and the address of a worker",
         ),
@@ -90,19 +104,61 @@ fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_i
             "pass the address of a running master to --join, or omit --join to create a new cluster",
         ),
     };
-    if masters.is_empty() {
-        return bootstrap_master(dir, node.address(), None, options.node.cache);
-    }
     if masters.iter().all(|master| master == node.address()) {
         let detail = format!("the master at {} cannot join itself", node.address());
         return Err(Error::new(ErrorCode::Usage, detail).hint(hint));
     }
-    *node.standing.lock() = Standing::Joining;
+    node.founding.set_state(DirectoryState::Joining);
     let request =
         RegisterRequest { replace: options.replace, ..register_request(node, run_id, dir.identity()) };
     let reply = register_new(node, NodeKind::Master, &masters, &request, hint)?;
     dir.confirm_start()?;
     join_master(dir, &reply, options.node.cache)
+}
+
+/// Asks the `known` nodes. If this master is one of them, a new cluster needs all of them. Otherwise, it needs none,
+/// because the variable may just be set for client commands.
+fn find_cluster(node: &Node, known: &[String], dir: &DataDir) -> Result<Found> {
+    node.founding.set_empty(dir.identity().uuid.clone(), None);
+    let listed_as = ask(node, known).into_iter().find(is_own).map(|(address, _)| address);
+    let own_address = listed_as.clone().unwrap_or_else(|| node.address().to_owned());
+    let founders = if listed_as.is_some() { known } else { std::slice::from_ref(&own_address) };
+    let mut waiter = Waiter::new(node);
+    loop {
+        let found = search(node, &own_address, founders, &Wanted::Any, &mut waiter)?;
+        match &found {
+            Found::Cluster { answers, .. } if !may_rejoin(node.address(), listed_as.is_some(), answers)? => {
+                waiter.wait("the members are starting")?
+            }
+            Found::Cluster { .. } | Found::Nothing(_) => return Ok(found),
+        }
+    }
+}
+
+/// Returns whether the members among `answers` know their masters yet. Fails unless there are other masters, and this one
+/// is listed or has been one of them.
+fn may_rejoin(own_address: &str, is_listed: bool, answers: &[Answer]) -> Result<bool> {
+    let known = members(answers)
+        .filter(|(.., masters)| !masters.is_empty())
+        .max_by_key(|(.., masters)| masters.len());
+    let Some((member, cluster, masters)) = known else { return Ok(false) };
+    let hint = if masters == &[own_address] {
+        let port = address::split(own_address).1.unwrap_or_default();
+        format!(
+            "restore the data directory of its only master, or run: catstore master {port} --recover {member}"
+        )
+    } else if !is_listed && !masters.iter().any(|master| master == own_address) {
+        format!("to add this master to it, pass --join {}", masters.join(","))
+    } else {
+        return Ok(true);
+    };
+    Err(Error::new(
+        ErrorCode::Conflict,
+        format!("the data directory is empty, but {member} belongs to cluster {cluster}"),
+    )
+    .hint(format!(
+        "{hint}; to create a separate cluster, stop that node, or use another port without CATSTORE_MASTER"
+    )))
 }
 
 /// Initializes `dir` as the first master of a recovered topology.

@@ -10,12 +10,15 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
+use crate::api::short_name;
+use crate::audit;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
 use crate::node::{Node, spawn_thread};
-use crate::replica::Leader;
+use crate::replica::{Leader, ReplicaStats};
 use crate::router::NO_QUORUM_HINT;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -26,6 +29,8 @@ const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const UPSTREAM_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node is unhealthy after this long without a successful probe. This is longer than an election takes.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node that has been unable to serve for this long is cut off. This is longer than two rounds of an election.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 
 /// Checks that a request to this node can succeed now. Does no I/O.
 pub fn check(node: &Node) -> Result<()> {
@@ -33,6 +38,7 @@ pub fn check(node: &Node) -> Result<()> {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
     node.state.check_formed()?;
+    node.check_open()?;
     node.check_server_ready()?;
     node.store().check_health()?;
     if !node.is_worker() {
@@ -45,11 +51,77 @@ pub fn check(node: &Node) -> Result<()> {
                 .hint("use another node; run `catstore status` to see the progress"));
         }
     }
+    check_upstream(node)
+}
+
+fn check_upstream(node: &Node) -> Result<()> {
     if node.upstream_seen.lock().is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
         let detail = "this node cannot reach a worker that is able to serve its requests";
         return Err(Error::new(ErrorCode::NoQuorum, detail).hint(NO_QUORUM_HINT));
     }
     Ok(())
+}
+
+/// Returns whether clients are as well off at this node as at any other.
+fn is_of_use(node: &Node) -> bool {
+    let own = if node.is_worker() { node.store().check_health() } else { Ok(()) };
+    match own.and_then(|()| check_upstream(node)) {
+        Ok(()) => true,
+        // Its own group may be down for everyone, while it still forwards to the others.
+        Err(error) if error.code() == ErrorCode::NoQuorum => {
+            let view = node.current_view();
+            let leaders = view.leaders();
+            leaders.keys().any(|group| view.slots.count(*group) > 0)
+                && node.group().is_some_and(|own| !leaders.contains_key(&own))
+        }
+        Err(_) => false,
+    }
+}
+
+/// Acts on changes in the health of a node.
+#[derive(Default)]
+pub struct Observer {
+    useless_since: Option<Instant>,
+    /// The parts of the replica's statistics that the verdict on its group rests on.
+    replication: ReplicaStats,
+}
+
+impl Observer {
+    /// Does no I/O. Call it several times a second.
+    pub fn poll(&mut self, node: &Node) {
+        self.useless_since = (!is_of_use(node)).then(|| self.useless_since.unwrap_or_else(Instant::now));
+        let is_cut_off = self.useless_since.is_some_and(|since| since.elapsed() > CUT_OFF_AFTER);
+        if !node.is_cut_off.swap(is_cut_off, Ordering::Relaxed) && is_cut_off && node.index().is_some() {
+            log::warn!("this node cannot serve requests, and disconnects its clients until it can");
+        }
+
+        let Some(worker) = node.as_worker() else { return };
+        let ReplicaStats { role, term, voters, outgoing, keeping_up, in_contact, is_disk_full, .. } =
+            node.store().stats().unwrap_or_default();
+        let replication = ReplicaStats {
+            role,
+            term,
+            voters,
+            outgoing,
+            keeping_up,
+            in_contact,
+            is_disk_full,
+            ..ReplicaStats::default()
+        };
+        if role == "leader" && (role, term) != (self.replication.role, self.replication.term) {
+            let view = node.view();
+            let members = view.groups.iter().flat_map(|group| &group.members);
+            let name = short_name(node.address(), members.map(|member| member.address.as_str()));
+            audit::record(
+                audit::CLUSTER,
+                format_args!("{name} was elected leader of group {}", node.group().unwrap_or_default()),
+            );
+        }
+        if replication != self.replication {
+            self.replication = replication;
+            worker.heartbeat.wake();
+        }
+    }
 }
 
 /// Starts the threads that probe the disk and the upstream nodes until the node stops.

@@ -110,7 +110,7 @@ impl Scrape {
             certificate_expiry: node.tls.as_ref().and_then(|tls| tls.expiry()),
             groups: status.iter().flat_map(count_groups).collect(),
             master_voters_down: status.filter(|status| status.role == "leader").map(|status| {
-                let down = status.masters.iter().filter(|master| master.alive == Some(false));
+                let down = status.masters.iter().filter(|master| master.keeps_up == Some(false));
                 down.filter(|master| status.voters.contains(&master.index)).count() as u64
             }),
             requests_in_flight: node.metrics.http_in_flight.load(Relaxed),
@@ -208,7 +208,7 @@ impl Scrape {
             ),
             (
                 "catstore_master_voters_down",
-                "Voting masters that do not answer their leader.",
+                "Voting masters that do not keep up with their leader.",
                 self.master_voters_down,
             ),
         ];

@@ -4,6 +4,7 @@ use crate::access::Caller;
 use crate::activity::clients::ClientReport;
 use crate::activity::{slow_log, top};
 use crate::api::{SlowLog, SlowRequest};
+use crate::audit;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{blocking, pools};
@@ -89,6 +90,11 @@ pub(in crate::node) async fn own_part(
             }
             ReportKind::Top => serde_json::to_vec(&activity.top(&viewer, address)),
             ReportKind::Clients => serde_json::to_vec(&activity.clients.report(&viewer, address)),
+            ReportKind::Events => {
+                // The requests of clients name their keys.
+                let is_visible = |event: &audit::Event| event.who == audit::CLUSTER || viewer.has_all_keys();
+                serde_json::to_vec(&audit::recent().into_iter().filter(is_visible).collect::<Vec<_>>())
+            }
         };
         part.map(Blob::from).map_err(malformed)
     })
@@ -105,6 +111,10 @@ fn merge(kind: ReportKind, parts: &[Blob], unreachable: Vec<String>) -> serde_js
             serde_json::to_vec(&SlowLog { requests: slow_log::slowest(requests, limit), unreachable })
         }
         ReportKind::Top => serde_json::to_vec(&top::merge(decode(parts)?, unreachable)),
+        ReportKind::Events => {
+            let events = audit::merge(decode::<Vec<audit::Event>>(parts)?.concat());
+            serde_json::to_vec(&serde_json::json!({ "events": events, "unreachable": unreachable }))
+        }
         ReportKind::Clients => {
             let clients = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
             serde_json::to_vec(&ClientList { clients, unreachable })

@@ -1,7 +1,7 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
 use crate::access::Caller;
-use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest};
+use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest, RecoverRequest};
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
@@ -69,6 +69,7 @@ pub enum ReportKind {
     SlowLog { limit: usize },
     Top,
     Clients,
+    Events,
 }
 
 /// A batch of Raft messages for one member.
@@ -127,25 +128,11 @@ pub struct Identification {
     pub view: ClusterView,
     /// `None` until the node has opened its data directory.
     pub info: Option<NodeInfo>,
-    pub standing: Standing,
     pub kind: NodeKind,
     /// Whether the node is one half of a server.
     pub is_half: bool,
     /// Whether the node is a master that is in contact with a quorum.
     pub has_leader: bool,
-}
-
-/// Whether a node belongs to a cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
-    /// The node has not read its data directory yet.
-    Opening,
-    /// The node has no cluster, and may create one.
-    Candidate,
-    /// The node has no cluster, and will never create one.
-    Joining,
-    /// The node belongs to a cluster, although it may not have loaded the topology yet.
-    Member,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -190,6 +177,8 @@ pub enum AdminRequest {
     },
     /// Restarts a group from one replica. Must be sent to the master leader.
     Promote(PromoteRequest),
+    /// Makes this server the only master.
+    Recover(RecoverRequest),
     /// Starts or cancels a rebalance. Must be sent to the master leader.
     Rebalance(RebalanceRequest),
     /// Drains a group or a worker. Must be sent to the master leader.

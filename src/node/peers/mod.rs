@@ -148,10 +148,18 @@ impl Peers {
         Ok(call::<endpoints::Heartbeat>(&self.discovery_client, address, request, timeout)?.0)
     }
 
+    /// Opens the connection for heartbeats to `address` if it has broken. Never blocks.
+    pub fn keep_in_contact(&self, address: &str) {
+        self.discovery_client.keep_connected(address, endpoints::Heartbeat::CHANNEL);
+    }
+
     /// Updates the members from the topology.
     pub fn set_members(&self, addresses: HashMap<u64, String>, removed: HashSet<u64>) {
-        let addresses: HashMap<u64, Arc<str>> =
-            addresses.into_iter().map(|(member, address)| (member, address.into())).collect();
+        let addresses: HashMap<u64, Arc<str>> = addresses
+            .into_iter()
+            .filter(|(_, address)| !address.is_empty())
+            .map(|(member, address)| (member, address.into()))
+            .collect();
         let members = &mut *self.members.lock();
         members.observed.retain(|member, _| members.registered.get(member) == addresses.get(member));
         (members.registered, members.removed) = (addresses, removed);

@@ -1,7 +1,7 @@
 //! Registration with the master leader, and detection of copied data directories. All functions block.
 
 use super::endpoints::Identification;
-use crate::api::Location;
+use crate::api::{Location, Quarantine};
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address;
@@ -9,6 +9,8 @@ use crate::node::{Node, NodeInfo};
 use crate::parallel::parallel_map;
 use crate::stderr;
 use crate::store::identity::{Identity, NodeKind};
+use crate::system::random_u64;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 /// How long a new node waits for a master.
@@ -22,6 +24,13 @@ const MIN_LOG_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a starting node waits for a reply from its previous address.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns a random ID of this process, which the halves of a server share.
+pub fn instance_id() -> u64 {
+    // A node that has no source of randomness fails when it opens its directory.
+    static ID: LazyLock<u64> = LazyLock::new(|| random_u64().unwrap_or_default());
+    *ID
+}
 
 /// Paces the attempts of a starting node, and logs what it is waiting for.
 pub struct Waiter<'a> {
@@ -59,6 +68,7 @@ pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> Regist
     RegisterRequest {
         uuid: identity.uuid.clone(),
         run_id,
+        instance_id: instance_id(),
         start_count: identity.start_count,
         address: node.address().to_owned(),
         data: node.data_dir(),
@@ -94,6 +104,9 @@ pub fn register_new(
             };
         let is_permanent =
             [NotFound, BadRequest, Unauthorized, Forbidden, MethodNotAllowed].contains(&last_error.code());
+        if Quarantine::of(&last_error).is_some() {
+            return Err(last_error);
+        }
         if may_give_up && (is_rejection(&last_error) || is_permanent) {
             // All rejections result in the same exit code.
             return Err(Error::new(ErrorCode::Conflict, last_error.to_string()));
@@ -138,7 +151,7 @@ pub fn register(
         if master == request.address && (role == NodeKind::Master || node.server_group.is_none()) {
             continue;
         }
-        last_error = match node.peers.register(role, &master, request, timeout) {
+        let error = match node.peers.register(role, &master, request, timeout) {
             Ok(reply) if reply.topology.version().0 < request.topology_version.0 => excluded_master_error(),
             Ok(reply) => return Ok(reply),
             Err(error)
@@ -147,17 +160,21 @@ pub fn register(
             {
                 Error::new(ErrorCode::Unreachable, error.to_string())
             }
+            Err(error) if Quarantine::of(&error).is_some() => return Err(error),
             Err(error) if is_rejection(&error) => {
                 return Err(Error::new(ErrorCode::Conflict, error.to_string()));
             }
             Err(error) => error,
         };
-        if (last_error.code().is_misdirected()
-            || matches!(last_error.code(), ErrorCode::NotFound | ErrorCode::Closed))
+        if (error.code().is_misdirected() || matches!(error.code(), ErrorCode::NotFound | ErrorCode::Closed))
             && let Ok(Identification { view, .. }) = node.peers.identify(NodeKind::Master, &master, timeout)
         {
             // The node is a follower, a closed master or a worker, and may know a leader that this node does not.
             masters = union(&masters, &view.masters);
+        }
+        // Only the leader gives these answers, which say more than those of the other masters.
+        if !matches!(last_error.code(), ErrorCode::NotReady | ErrorCode::DiskFull) {
+            last_error = error;
         }
     }
     Err(last_error)
@@ -176,7 +193,9 @@ pub fn union(masters: &[String], more: &[String]) -> Vec<String> {
 
 /// Returns whether `error` is a permanent rejection by the masters.
 pub fn is_rejection(error: &Error) -> bool {
-    error.code() == ErrorCode::Conflict || error.code().is_data_dir_rejected()
+    error.code() == ErrorCode::Conflict
+        || error.code().is_data_dir_rejected()
+        || Quarantine::of(error).is_some()
 }
 
 /// Returns whether another process serves the data directory `uuid`, or a copy of it, at `address`.
@@ -204,7 +223,7 @@ pub fn check_not_a_copy(node: &Node, address: &str) -> Result<()> {
     let detail =
         format!("{} is a copy of the data directory of the running node at {address}", node.data_dir());
     Err(Error::new(ErrorCode::Conflict, detail).hint(
-        "stop that node if this one should replace it; to test a backup, run it in an isolated network, \
-         for example with unshare --net",
+        "stop that node if this one should replace it; to test a backup, start servers with --from-cluster, \
+         and other nodes in an isolated network",
     ))
 }

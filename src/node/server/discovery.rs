@@ -1,40 +1,22 @@
 //! How a server finds itself among its peers, and then its cluster. All functions block.
 
-use super::{Server, announce};
-use crate::cluster::founding::{Answer, Decision, DirectoryState, decide, members};
+use super::Server;
+use crate::cluster::founding::{Answer, DirectoryState, members};
 use crate::cluster::messages::RegisterRequest;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::config::address::{self, host_of};
-use crate::node::peers::endpoints::Standing;
-use crate::node::peers::registration::{Waiter, is_rejection, register, register_request, union};
-use crate::node::storage::bootstrap::{bootstrap_master, join_master};
-use crate::parallel::parallel_map;
-use crate::stderr;
+use crate::node::founding::{ANSWER_TIMEOUT, Found, Wanted, ask, is_own, search};
+use crate::node::peers::registration::{Waiter, is_rejection, register, register_request};
+use crate::node::storage::bootstrap::join_master;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A name that does not answer may be this server's own, while DNS has yet to learn its new IP address. After this long,
 /// the server assumes that it is not.
 const NAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a server with the wrong list of peers keeps answering, so that the others can report the problem too.
-const REFUSAL_DELAY: Duration = Duration::from_secs(3);
-
-/// Asks `addresses` for their announcements.
-pub fn ask(node: &Node, addresses: &[String]) -> Vec<Answer> {
-    let answers = parallel_map(addresses, |address| match address == node.address() {
-        true => Ok(announce(node)),
-        false => node.peers.announcement(address, ANSWER_TIMEOUT),
-    });
-    addresses
-        .iter()
-        .cloned()
-        .zip(answers.into_iter().map(|answer| answer.map_err(|error| error.to_string())))
-        .collect()
-}
 
 /// Returns the address to advertise: the peer that answers as this process, if there is one. `previous` is the address
 /// that the data directory was last registered with.
@@ -47,9 +29,7 @@ pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Optio
     let mut waiter = Waiter::new(node);
     while options.advertise.is_none() {
         let answers = ask(node, peers);
-        let is_own =
-            |(_, answer): &&Answer| answer.as_ref().is_ok_and(|own| own.instance_id == server.instance_id);
-        match answers.iter().filter(is_own).collect::<Vec<_>>()[..] {
+        match answers.iter().filter(|answer| is_own(answer)).collect::<Vec<_>>()[..] {
             [] => {}
             [(address, _)] => return Ok(address.clone()),
             [(first, _), (second, _), ..] => {
@@ -76,77 +56,66 @@ pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Optio
             "cannot tell whether this server is {address} ({error}); pass --advertise to say what its name is"
         ))?;
     }
-    let address = options
-        .advertised_address(port, peers.iter().map(String::as_str).find(|peer| address::resolves(peer)));
+    let route =
+        peers.iter().map(String::as_str).find(|peer| options.advertise.is_none() && address::resolves(peer));
+    let address = options.advertised_address(port, route);
     let certified = node.tls.as_ref().filter(|_| options.advertise.is_none() && !is_covered(&address));
     Ok(certified.and_then(|tls| tls.first_name()).map_or(address, |name| address::join(&name, port)))
 }
 
-/// Initializes the empty directory of `master`, as a member of an existing cluster or else of a new one. Retries until the
-/// server stops.
-pub fn create_or_join(
+/// Returns the cluster that an empty server joins or creates.
+pub fn find_cluster(node: &Node, server: &Server, wanted: &Wanted) -> Result<Found> {
+    let alone = [node.address().to_owned()];
+    let founders = if server.options.peers.is_empty() { &alone[..] } else { &server.options.peers };
+    let found = search(node, node.address(), founders, wanted, &mut Waiter::new(node))?;
+    // The server will not help to create another cluster, even if this one falls silent.
+    node.founding.set_state(DirectoryState::Unknown);
+    Ok(found)
+}
+
+/// Initializes the empty directory of `master` as a member of `cluster`. Retries until that half stops.
+pub fn join(
     node: &Node,
-    server: &Server,
     master: &Node,
     dir: &mut DataDir,
     run_id: u64,
+    cluster: &str,
+    cache: usize,
 ) -> Result<()> {
-    let (own_address, cache) = (node.address(), server.options.master.node.cache);
-    let peers =
-        if server.options.peers.is_empty() { &[own_address.to_owned()][..] } else { &server.options.peers };
-    let (mut waiter, mut refused_at) = (Waiter::new(node), None);
-    loop {
-        let known = union(&node.view().masters, &Vec::from_iter(server.recent_contacts().pop()));
-        let mut answers = ask(node, &union(peers, &union(&known, &[own_address.to_owned()])));
-        // A server whose worker has a cluster ignores all others.
-        if let Some(own) = server.cluster() {
-            let is_own = |state: &DirectoryState| matches!(state, DirectoryState::Member { cluster, .. } if *cluster == own);
-            answers.retain(|(_, answer)| answer.as_ref().is_ok_and(|answer| is_own(&answer.state)));
-        }
-        let decision = decide(own_address, peers, &answers);
-        refused_at.take_if(|_| !matches!(decision, Decision::Refuse(_)));
-        let reason = match decision {
-            Decision::Create(cluster) => {
-                log::info!("creating cluster {cluster}");
-                return bootstrap_master(dir, own_address, Some((cluster, peers.len())), cache);
+    let mut waiter = Waiter::new(master);
+    let wanted = Wanted::Cluster(cluster.to_owned());
+    let request = RegisterRequest {
+        cluster: Some(cluster.to_owned()),
+        ..register_request(master, run_id, dir.identity())
+    };
+    while let Found::Cluster { masters, answers, .. } =
+        search(node, node.address(), &[], &wanted, &mut waiter)?
+    {
+        let reason = match register(master, NodeKind::Master, &[], &masters, &request, ANSWER_TIMEOUT) {
+            Ok(reply) => {
+                dir.confirm_start()?;
+                return join_master(dir, &reply, cache);
             }
-            Decision::Join { cluster, masters } => {
-                *master.standing.lock() = Standing::Joining;
-                let request = register_request(master, run_id, dir.identity());
-                let request = RegisterRequest { cluster: Some(cluster.clone()), ..request };
-                match register(master, NodeKind::Master, &[], &masters, &request, ANSWER_TIMEOUT) {
-                    Ok(reply) => {
-                        reply.note.iter().for_each(|note| stderr::write(format!("{note}\n")));
-                        dir.confirm_start()?;
-                        return join_master(dir, &reply, cache);
-                    }
-                    Err(error) if is_rejection(&error) => error.to_string(),
-                    Err(error) => describe_missing_quorum(&cluster, &answers, own_address, &error),
-                }
-            }
-            Decision::Promise(cluster) => {
-                if let DirectoryState::Empty { promise, .. } = &mut *server.state.lock() {
-                    *promise = Some(cluster);
-                }
-                continue;
-            }
-            Decision::Refuse(reason)
-                if refused_at.get_or_insert_with(Instant::now).elapsed() > REFUSAL_DELAY =>
+            Err(error)
+                if is_rejection(&error)
+                    || matches!(error.code(), ErrorCode::NotReady | ErrorCode::DiskFull) =>
             {
-                return Err(Error::new(ErrorCode::Usage, reason).hint("give every server the same --peers"));
+                error.to_string()
             }
-            Decision::Wait(reason) | Decision::Refuse(reason) => reason,
+            Err(error) => describe_missing_quorum(cluster, &answers, node.address(), &error),
         };
         waiter.wait(&reason)?;
     }
+    Err(Error::new(ErrorCode::Internal, "a server that wants to join was told to create a cluster"))
 }
 
 fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str, error: &Error) -> String {
-    let mut others = members(answers).map(|(address, ..)| address.as_str());
+    let mut others =
+        members(answers).filter(|(.., masters)| !masters.is_empty()).map(|(address, ..)| address.as_str());
     let survivor = others.find(|address| *address != own_address).unwrap_or(own_address);
     format!(
         "cannot join cluster {cluster} without a majority of its masters ({}); start the other servers, or, if a \
-         majority has lost its data, restart the server at {survivor} with: catstore server --recover. If the \
+         majority has lost its data, run `catstore promote {survivor} --accept-data-loss`. If the \
          cluster was only just being created, start all servers with empty directories",
         error.detail()
     )
@@ -155,7 +124,7 @@ fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str,
 /// Fails if the peers belong to another cluster than this server. Returns whether one of them has confirmed the cluster.
 pub fn check_peers_agree(node: &Node, server: &Server, own_cluster: &str, known: &[String]) -> Result<bool> {
     let mut answers = ask(node, &server.options.peers);
-    answers.retain(|(_, answer)| answer.as_ref().is_ok_and(|other| other.instance_id != server.instance_id));
+    answers.retain(|answer| !is_own(answer));
     let (same, foreign): (Vec<_>, Vec<_>) =
         members(&answers).partition(|(_, cluster, _)| *cluster == own_cluster);
     // A single stranger at the address of a member is more likely to be misplaced than this server is.

@@ -1,20 +1,22 @@
 //! Server startup. It waits for as long as it takes, and fails only on input that waiting cannot correct.
 
 use super::Server;
-use super::discovery::{check_peers_agree, create_or_join, find_own_address};
-use super::master_half::{self, Opened, REPLACED_DIR};
-use crate::cluster::founding::DirectoryState;
+use super::discovery::{check_peers_agree, find_cluster, find_own_address, join};
+use super::master_half::{self, Opened};
+use super::name::Record;
 use crate::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership, raft_id};
+use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::master::recovery::rebuild_topology;
-use crate::node::master::start::initialize_recovered;
-use crate::node::peers::endpoints::Standing;
+use crate::node::config::ServerOptions;
+use crate::node::founding::{Found, Wanted};
 use crate::node::peers::known_addresses;
 use crate::node::peers::registration::{Waiter, union};
-use crate::node::storage::bootstrap::{bootstrap_master, is_creating_cluster, read_topology};
+use crate::node::storage::bootstrap::{
+    bootstrap_master, is_creating_cluster, move_worker_to_copy, read_topology,
+};
 use crate::node::storage::has_current_state;
 use crate::node::{Node, spawn_thread, worker};
-use crate::replica::ReplicaStats;
+use crate::replica::{Probation, ReplicaStats};
 use crate::store::data_dir::DataDir;
 use crate::store::identity::{self, NodeKind};
 use crate::system::random_u64;
@@ -29,8 +31,8 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(10);
 const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The worker starts without the master's topology after this long, because that directory may be empty or damaged.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(3);
-/// Covers a round of heartbeats that waits for a silent master, and the next one.
-const RECOVERY_LISTENING_TIME: Duration = Duration::from_secs(4);
+/// The first election in a copy of a cluster waits for every snapshot, because the slowest to open may be the newest.
+const COPY_PROBATION: Probation = Probation { millis: 30_000, expects_others: false };
 const PEER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the server and returns its ready line. Blocks.
@@ -40,7 +42,7 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     };
     let options = &server.options;
     check_layout(&options.data)?;
-    let worker_dir = DataDir::open(&options.worker.node.data, NodeKind::Worker)?;
+    let mut worker_dir = DataDir::open(&options.worker.node.data, NodeKind::Worker)?;
     let master_dir = DataDir::open(&options.master.node.data, NodeKind::Master);
     // The worker can do without a damaged master, but a damaged master does not count as empty.
     let master_dir = match master_dir {
@@ -49,61 +51,54 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
         }
         opened => opened,
     };
-    *server.state.lock() = directory_state(&options.data, &worker_dir, master_dir.as_ref().ok())?;
-    known_addresses::load(worker_dir.path());
+    let cluster = cluster_of(options, &worker_dir, master_dir.as_ref().ok())?;
+    let is_copied = options.from_cluster.is_some() && worker_dir.identity().cluster == options.from_cluster;
     let cached = read_topology(worker_dir.path()).unwrap_or_default();
-    let previous = worker_dir.identity().index.and_then(|index| cached.workers.get(&index));
-    let address = find_own_address(node, server, port, previous.map(|entry| &*entry.address))?;
+    let record =
+        cluster.as_ref().and_then(|cluster| find_record(&options.data, cluster, &worker_dir, &cached));
+    if !is_copied {
+        known_addresses::load(worker_dir.path());
+    }
+    let address = find_own_address(node, server, port, record.as_ref().map(|record| &*record.name))?;
     node.check_certificate(&address, 0)?;
-    let known: Vec<String> = cached.workers.values().map(|entry| entry.address.clone()).collect();
-    let is_confirmed = match server.cluster() {
-        Some(cluster) => check_peers_agree(node, server, &cluster, &known)?,
-        None => true,
-    };
-    if options.recover.is_some() && !worker_dir.is_bootstrapped() {
-        let detail = format!("cannot recover from {}, which holds no data", options.data.display());
-        return Err(
-            Error::new(ErrorCode::Conflict, detail).hint("pass --recover only to a server that has its data")
-        );
-    }
-    node.set_info(&address, &worker_dir, random_u64()?, Standing::Joining);
+    node.set_info(&address, &worker_dir, random_u64()?);
+    let current = cached.workers.values().filter(|entry| entry.removal_reason.is_none());
+    let known = union(&current.map(|entry| entry.address.clone()).collect::<Vec<_>>(), &cached.masters);
+    let is_confirmed =
+        cluster.as_ref().map_or(Ok(true), |cluster| check_peers_agree(node, server, cluster, &known))?;
+    record.iter().try_for_each(|record| record.check(node, server, &known))?;
 
-    let masters = union(std::slice::from_ref(&address), &options.peers);
-    let start_worker = || {
-        let _ = node.worker()?.masters.set(masters);
-        worker::start::serve(node, &options.worker, worker_dir, server.cluster())
+    let original = is_copied.then_some(cached);
+    let (cluster, opened) = match cluster {
+        Some(cluster) => {
+            node.founding.set_cluster(cluster.clone(), None);
+            let mut opened = master_dir.and_then(|dir| master_half::begin(node, server, dir));
+            if let Some(Opened { dir, .. }) =
+                opened.as_mut().ok().filter(|opened| is_creating_cluster(&opened.dir))
+            {
+                create(node, options, dir, cluster.clone(), original)?;
+            }
+            (cluster, opened)
+        }
+        None => create_or_join(node, server, master_dir, original)
+            .map(|(cluster, opened)| (cluster, Ok(opened)))?,
     };
-    if let Some(confirm) = options.recover {
-        drop(master_dir);
-        start_worker()?;
-        // This server may have missed that others have joined, but they send heartbeats to their peers.
-        std::thread::sleep(RECOVERY_LISTENING_TIME.saturating_sub(node.started_at.elapsed()));
-        let others = union(&options.peers, &server.recent_contacts());
-        let recovered = rebuild_topology(&node.peers, std::slice::from_ref(&address), &others)?;
-        confirm(&recovered)?;
-        let Opened { mut dir, run_id } = master_half::begin_anew(node, server)?;
-        initialize_recovered(&server.master(), &mut dir, &recovered, run_id, options.master.node.cache)?;
-        spawn_master(node, Ok(Opened { dir, run_id }))?;
-    } else {
-        let mut opened = master_dir.and_then(|dir| master_half::begin(node, server, dir));
-        match &mut opened {
-            Ok(Opened { dir, .. }) if is_creating_cluster(dir) => {
-                let founders = dir.identity().cluster.clone().zip(Some(options.peers.len()));
-                bootstrap_master(dir, &address, founders, options.master.node.cache)?;
-            }
-            Ok(Opened { dir, run_id }) if server.cluster().is_none() => {
-                create_or_join(node, server, &server.master(), dir, *run_id)?;
-                server.set_cluster(dir.identity().cluster.clone().unwrap_or_default());
-            }
-            Err(error) if server.cluster().is_none() => return Err(error.clone()),
-            Ok(_) | Err(_) => {}
-        }
-        spawn_master(node, opened)?;
-        if previous.is_some() {
-            await_topology(node);
-        }
-        start_worker()?;
+    Record { cluster: cluster.clone(), name: address.clone(), peers: options.peers.clone() }
+        .write(&options.data)?;
+    if is_copied {
+        move_worker_to_copy(&mut worker_dir, cluster)?;
     }
+    spawn_master(node, opened)?;
+    if worker_dir.is_bootstrapped() {
+        await_topology(node);
+    }
+    let _ = node.worker()?.masters.set(union(std::slice::from_ref(&address), &options.peers));
+    worker::start::serve(
+        node,
+        &options.worker,
+        worker_dir,
+        if is_copied { COPY_PROBATION } else { server.probation() },
+    )?;
     if !is_confirmed {
         let node = Arc::clone(node);
         spawn_thread("peer-check", move || keep_checking_peers(&node, &known))?;
@@ -114,36 +109,115 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     Ok(format!("ready server {index} at {} data {}", node.url(&address), options.data.display()))
 }
 
-/// Rejects a directory that holds anything but the halves of a server.
+/// Rejects a directory that holds no server, but other files than those that come with an empty volume.
 fn check_layout(data: &Path) -> Result<()> {
-    let expected = ["master", "worker", REPLACED_DIR, "lost+found"];
-    let mut entries = std::fs::read_dir(data).into_iter().flatten().flatten();
-    if entries.all(|entry| expected.iter().any(|name| entry.file_name() == *name)) {
-        return Ok(());
-    }
+    let entries = std::fs::read_dir(data).into_iter().flatten().flatten();
+    let names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let is_server = names.iter().any(|name| ["master", "worker", "server.json"].contains(&name.as_str()));
+    let is_foreign =
+        |name: &&String| ![".", "lost+found", "aquota."].iter().any(|prefix| name.starts_with(prefix));
+    let Some(name) = names.iter().find(is_foreign).filter(|_| !is_server) else { return Ok(()) };
     let (what, hint) = match identity::read(data).ok().flatten().map(|identity| identity.role) {
-        Some(NodeKind::Master) => ("belongs to a master", "move it to DIR/master and pass --data DIR"),
-        Some(NodeKind::Worker) => ("belongs to a worker", "move it to DIR/worker and pass --data DIR"),
-        None => ("is not a catstore data directory", "choose another --data directory"),
+        Some(NodeKind::Master) => {
+            ("belongs to a master".to_owned(), "move it to DIR/master and pass --data DIR")
+        }
+        Some(NodeKind::Worker) => {
+            ("belongs to a worker".to_owned(), "move it to DIR/worker and pass --data DIR")
+        }
+        None => (
+            format!("is not a catstore data directory, and contains {name:?}"),
+            "choose an empty --data directory",
+        ),
     };
     Err(Error::new(ErrorCode::IncompatibleDataDir, format!("{} {what}", data.display())).hint(hint))
 }
 
-fn directory_state(data: &Path, worker: &DataDir, master: Option<&DataDir>) -> Result<DirectoryState> {
-    match (worker.identity().cluster.clone(), master.and_then(|dir| dir.identity().cluster.clone())) {
-        (Some(first), Some(second)) if first != second => {
-            let detail =
-                format!("the master and the worker in {} belong to different clusters", data.display());
+/// Returns the cluster of the halves, unless they are empty or are about to become part of a copy.
+fn cluster_of(options: &ServerOptions, worker: &DataDir, master: Option<&DataDir>) -> Result<Option<String>> {
+    let data = options.data.display();
+    let clusters = [Some(worker), master].map(|dir| {
+        dir?.identity().cluster.clone().filter(|cluster| Some(cluster) != options.from_cluster.as_ref())
+    });
+    match (clusters, &options.cluster_id) {
+        ([Some(first), Some(second)], _) if first != second => {
+            let detail = format!("the master and the worker in {data} belong to different clusters");
             Err(Error::new(ErrorCode::Conflict, detail).hint("remove the directory `master` from it"))
         }
-        (Some(cluster), _) | (_, Some(cluster)) => {
-            Ok(DirectoryState::Member { cluster, masters: Vec::new() })
-        }
-        (None, None) => {
-            let uuid = master.unwrap_or(worker).identity().uuid.clone();
-            Ok(DirectoryState::Empty { uuid, promise: None, is_quiet: false })
-        }
+        ([Some(cluster), _] | [_, Some(cluster)], Some(pinned)) if cluster != *pinned => Err(Error::new(
+            ErrorCode::Conflict,
+            format!("{data} belongs to cluster {cluster}, not to {pinned}"),
+        )
+        .hint("correct --cluster-id or --data")),
+        ([of_worker, of_master], _) => Ok(of_worker.or(of_master)),
     }
+}
+
+/// Returns the record of the directory `data` in `cluster`. If only the halves were copied, the topology has the name.
+fn find_record(data: &Path, cluster: &str, worker: &DataDir, cached: &Topology) -> Option<Record> {
+    Record::read(data).filter(|record| record.cluster == cluster).or_else(|| {
+        let entry = cached
+            .workers
+            .get(&worker.identity().index?)
+            .filter(|entry| entry.server && cached.cluster == cluster)?;
+        Some(Record { cluster: cluster.to_owned(), name: entry.address.clone(), peers: Vec::new() })
+    })
+}
+
+/// Finds a cluster for a server that has none, and makes its master a member. Nothing is changed until it is found.
+/// `original` is the topology of the cluster to copy, if this server has it.
+fn create_or_join(
+    node: &Node,
+    server: &Server,
+    master_dir: Result<DataDir>,
+    original: Option<Topology>,
+) -> Result<(String, Opened)> {
+    let options = &server.options;
+    let empty_dir = master_dir.ok().filter(|dir| dir.identity().cluster.is_none());
+    let wanted = match (&options.cluster_id, &options.from_cluster) {
+        (Some(cluster), _) => Wanted::Cluster(cluster.clone()),
+        (None, from_cluster) => {
+            // Two copies of the same snapshots must not arrive at the same ID.
+            let uuid =
+                empty_dir.as_ref().map_or_else(identity::random_id, |dir| Ok(dir.identity().uuid.clone()))?;
+            let version = original
+                .as_ref()
+                .filter(|topology| topology.epoch > 0)
+                .map(Topology::version)
+                .unwrap_or_default();
+            node.founding.set_empty(uuid, from_cluster.clone().zip(Some(version)));
+            from_cluster.clone().map_or(Wanted::Any, Wanted::CopyOf)
+        }
+    };
+    let found = find_cluster(node, server, &wanted)?;
+    let mut opened = match empty_dir {
+        Some(dir) => master_half::begin(node, server, dir)?,
+        None => master_half::begin_anew(node, server)?,
+    };
+    let cluster = match found {
+        Found::Nothing(cluster) => {
+            create(node, options, &mut opened.dir, cluster.clone(), original).map(|()| cluster)?
+        }
+        Found::Cluster { cluster, .. } => {
+            join(node, &server.master(), &mut opened.dir, opened.run_id, &cluster, options.master.node.cache)
+                .map(|()| cluster)?
+        }
+    };
+    node.founding.set_cluster(cluster.clone(), options.from_cluster.clone());
+    Ok((cluster, opened))
+}
+
+/// Initializes `dir` as the first master of `cluster`.
+fn create(
+    node: &Node,
+    options: &ServerOptions,
+    dir: &mut DataDir,
+    cluster: String,
+    original: Option<Topology>,
+) -> Result<()> {
+    let founders = options.peers.len();
+    let forming = (founders > 1 || original.is_some()).then_some(founders);
+    let base = Topology { cluster, forming, ..original.map(Topology::into_copy).unwrap_or_default() };
+    bootstrap_master(dir, node.address(), base, options.master.node.cache)
 }
 
 fn spawn_master(node: &Arc<Node>, opened: Result<Opened>) -> Result<()> {
@@ -183,8 +257,15 @@ fn keep_checking_peers(node: &Node, known: &[String]) {
 fn await_votes(node: &Node, server: &Server) -> Result<()> {
     let (mut waiter, mut master_seen_at) = (Waiter::new(node), Instant::now());
     loop {
-        let (view, stats, is_impatient) =
-            (node.view(), node.replica()?.stats(), waiter.elapsed() > GROWTH_TIMEOUT);
+        let stats = match node.replica() {
+            Ok(replica) => replica.stats(),
+            Err(error) => {
+                waiter.wait(&error.to_string())?;
+                continue;
+            }
+        };
+        let view = node.view();
+        let is_impatient = waiter.elapsed() > GROWTH_TIMEOUT;
         let desired = desired_membership(&view, node.group().unwrap_or_default());
         let half = server.master();
         let master = half.master()?;
@@ -198,7 +279,10 @@ fn await_votes(node: &Node, server: &Server) -> Result<()> {
                 && is_settled(master.index(), &desired, &replica.stats(), is_impatient)
         });
         waiter.wait(match () {
-            () if view.forming => "the new cluster serves requests once all of its peers have joined",
+            () if view.forming => {
+                "the new cluster serves requests once all of its servers have joined; see `catstore status`"
+            }
+            () if stats.is_on_probation => "the other members have not answered yet",
             () if !is_settled(node.index(), &desired, &stats, is_impatient) => {
                 "this server's worker does not vote yet"
             }

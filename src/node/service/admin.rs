@@ -11,6 +11,7 @@ use crate::limits::blocking;
 use crate::node::master::requests;
 use crate::node::monitoring::{health, metrics};
 use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
+use crate::node::server::recover_masters;
 use crate::node::storage::bootstrap::read_topology;
 use crate::node::worker::{Worker, verify};
 use crate::node::{Node, NodeInfo, NodeRole, SOFTWARE_VERSION, lifecycle, not_leader_error, starting_error};
@@ -62,6 +63,7 @@ impl AdminRequest {
             AdminRequest::Cluster if node.check_routes().is_err() => NodeKind::Master,
             AdminRequest::WorkerStatus { .. }
             | AdminRequest::Close { index: Some(_) }
+            | AdminRequest::Recover(_)
             | AdminRequest::Cluster
             | AdminRequest::Health
             | AdminRequest::Metrics
@@ -222,6 +224,10 @@ async fn execute(
             json(&verify::status(expect_worker(node, Some(index))?, index)?)
         }
         AdminRequest::Promote(request) => json(&requests::promote(node, request, deadline).await?),
+        AdminRequest::Recover(request) => {
+            let node = Arc::clone(node);
+            json(&blocking(move || recover_masters(&node, request.dry_run)).await?)
+        }
         AdminRequest::Rebalance(request) => json(&requests::rebalance(node, request, deadline).await?),
         AdminRequest::Drain(request) => json(&requests::drain(node, request, deadline).await?),
         AdminRequest::SetNotifications(flags) => {

@@ -8,11 +8,11 @@ use super::monitoring::reports::own_part;
 use super::peers::endpoints::{
     Admin, Announce, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
     RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
-    SnapshotChunkRequest, Standing,
+    SnapshotChunkRequest,
 };
 use super::storage::has_current_state;
 use super::worker::{migration, verify};
-use super::{Node, server};
+use super::{Node, founding};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
@@ -41,6 +41,7 @@ impl Node {
         let mut draining = None;
         let admit = |peer: &Peer| {
             check_recipient(self, peer)?;
+            self.founding.record_contact(self.address(), peer);
             draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
             admit(peer)
         };
@@ -146,7 +147,7 @@ impl rpc::Service for Service<'_> {
             _ => {
                 Box::pin(async {
                     let start = Instant::now();
-                    let reply = handle_control(node, request).await;
+                    let reply = handle_control(node, peer, request).await;
                     let status = if reply.is_ok() { 200 } else { 503 };
                     node.activity.statistics.lock().add_http(
                         "internal",
@@ -198,7 +199,7 @@ fn receive_raft(node: &Arc<Node>, peer: &Peer, envelope: &RaftEnvelope) -> Resul
     Ok(())
 }
 
-async fn handle_control(node: &Arc<Node>, request: RpcRequest) -> Result<RpcReply> {
+async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
     let (deadline, master) = (request.deadline, node.half(NodeKind::Master));
     Ok(match request.method {
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
@@ -234,14 +235,14 @@ async fn handle_control(node: &Arc<Node>, request: RpcRequest) -> Result<RpcRepl
         }
         Method::Heartbeat => {
             let request = request.decode::<Heartbeat>()?.0;
-            node.server.iter().for_each(|server| server.record_contact(&request.report.address));
+            node.founding.record_contact(node.address(), peer);
             RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(&master, request)?))
         }
         Method::Recovery => RpcReply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
         Method::Identify => {
             RpcReply::new::<Identify>(&Json(identify(&node.half(request.decode::<Identify>()?))))
         }
-        Method::Announce => RpcReply::new::<Announce>(&server::announce(node)),
+        Method::Announce => RpcReply::new::<Announce>(&founding::announce(node)),
         Method::Ready => RpcReply::new::<Ready>(&health::check(node)?),
         method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),
     })
@@ -252,7 +253,6 @@ fn identify(node: &Node) -> Identification {
     Identification {
         view: node.current_view(),
         info: node.info().cloned(),
-        standing: node.peers.cluster().map_or_else(|| *node.standing.lock(), |_| Standing::Member),
         kind: node.kind(),
         is_half: node.server_group.is_some(),
         has_leader: replica.is_ok_and(|replica| has_current_state(&replica)),

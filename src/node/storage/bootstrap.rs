@@ -20,17 +20,12 @@ const TOPOLOGY_FILE: &str = "routes.json";
 const FIRST_MASTER: u32 = 0;
 
 /// Creates a cluster with a new secret. The master at `address` is its only node. Does nothing if `dir` is already
-/// initialized. If servers create the cluster, `founders` is the ID that they have agreed on and their number.
+/// initialized. `base` has the ID that the founders have agreed on, and whatever else the cluster starts with.
 ///
 /// # Errors
 ///
 /// Returns [`ErrorCode::Conflict`] if a master recovery into `dir`, or a join, was interrupted.
-pub fn bootstrap_master(
-    dir: &mut DataDir,
-    address: &str,
-    founders: Option<(String, usize)>,
-    cache: usize,
-) -> Result<()> {
+pub fn bootstrap_master(dir: &mut DataDir, address: &str, base: Topology, cache: usize) -> Result<()> {
     if dir.is_bootstrapped() {
         return Ok(());
     }
@@ -42,9 +37,8 @@ pub fn bootstrap_master(
         let detail = format!("{} belongs to a master that has not finished joining", dir.path().display());
         return Err(Error::new(ErrorCode::Conflict, detail).hint("start the master with --join"));
     }
-    let (agreed_id, founders) = founders.unzip();
     if dir.identity().cluster.is_none() {
-        let (cluster, index) = (Some(agreed_id.map_or_else(identity::random_id, Ok)?), Some(FIRST_MASTER));
+        let (cluster, index) = (Some(base.cluster.clone()), Some(FIRST_MASTER));
         dir.save_identity(Identity { cluster, index, ..dir.identity().clone() })?;
     }
     let topology = Topology {
@@ -53,8 +47,7 @@ pub fn bootstrap_master(
         epoch: 1,
         incarnation: 1,
         masters: vec![address.to_owned()],
-        forming: founders.filter(|founders| *founders > 1),
-        ..Topology::default()
+        ..base
     };
     dir.bootstrap(single_voter(FIRST_MASTER), &topology::initial_rows(&topology)?, cache)
 }
@@ -121,6 +114,13 @@ pub fn join_master(dir: &mut DataDir, reply: &RegisterReply, cache: usize) -> Re
 fn save_registration(dir: &mut DataDir, reply: &RegisterReply, identity: Identity) -> Result<()> {
     let (cluster, index) = (Some(reply.topology.cluster.clone()), Some(reply.index));
     dir.save_identity(Identity { cluster, index, incarnation: reply.incarnation, ..identity })
+}
+
+/// Makes the worker in `dir` a member of `cluster`, which is a copy of its own. It forgets every address.
+pub fn move_worker_to_copy(dir: &mut DataDir, cluster: String) -> Result<()> {
+    // An empty file is no topology.
+    write_checksummed(dir.path(), TOPOLOGY_FILE, "\n")?;
+    dir.save_identity(Identity { cluster: Some(cluster), pending_run: None, ..dir.identity().clone() })
 }
 
 /// Starts a new incarnation of the worker's group, with this replica as the only voter and all its data

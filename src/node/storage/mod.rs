@@ -6,9 +6,10 @@
 pub mod bootstrap;
 pub mod topology;
 
+use crate::api::Quarantine;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::{Leader, Replica, ReplicaOptions, ReplicaStats, StateMachine};
-use crate::store::data_dir::DataDir;
+use crate::replica::{Leader, Probation, Replica, ReplicaOptions, ReplicaStats, StateMachine};
+use crate::store::data_dir::{DataDir, quarantine};
 use crate::store::identity::Identity;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
@@ -51,7 +52,7 @@ pub struct Store<M: StateMachine> {
 pub trait Lifecycle {
     /// Returns the free disk space below which writes are rejected, in bytes.
     fn disk_reserve(&self) -> u64;
-    /// Returns `starting`, `open`, `stalled`, `closed` or `failed`.
+    /// Returns `starting`, `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
     fn state(&self) -> &'static str;
     /// Opens the store if it is closed, and returns `false` if it was already open. Blocks. Fails with `Overloaded`
     /// during a concurrent open or close.
@@ -64,6 +65,8 @@ pub trait Lifecycle {
     /// If the replica has failed, marks the store as failed and returns the error. Each failure is returned only
     /// once.
     fn poll_failure(&self) -> Option<Error>;
+    /// Closes the store, and durably keeps it from being opened again. Blocks.
+    fn quarantine(&self, reason: Quarantine);
     /// Fails if the replica is not open, is stalled, or does not know of a leader.
     fn check_health(&self) -> Result<()>;
     /// Returns the Raft status, if the store is open.
@@ -102,6 +105,11 @@ impl<M: StateMachine> Store<M> {
         self.replica.read().clone()
     }
 
+    /// Returns why the store stays closed, if it is in quarantine.
+    pub fn quarantined(&self) -> Option<Quarantine> {
+        Quarantine::of(&self.replica().err()?)
+    }
+
     fn set(&self, replica: Result<Handle<M>>) {
         // Dropping a replica can block, so it must happen outside the lock.
         let previous = std::mem::replace(&mut *self.replica.write(), replica);
@@ -109,10 +117,10 @@ impl<M: StateMachine> Store<M> {
     }
 
     /// Opens the store for the first time. Blocks.
-    pub fn start(&self, dir: DataDir) -> Result<()> {
+    pub fn start(&self, dir: DataDir, probation: Probation) -> Result<()> {
         let mut locked = self.dir.lock();
         *locked = Some(dir);
-        self.open_locked(&mut locked).map(drop)
+        self.open_locked(&mut locked, probation).map(drop)
     }
 
     /// Closes the store, applies `change` to its data directory, and opens it again. Blocks.
@@ -121,7 +129,7 @@ impl<M: StateMachine> Store<M> {
         self.close_locked(&mut dir)?;
         dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
         dir.as_mut().map_or(Ok(()), change)?;
-        self.open_locked(&mut dir).map(drop)
+        self.open_locked(&mut dir, Probation::default()).map(drop)
     }
 
     /// Makes the directory of a closed store empty and anonymous. Blocks.
@@ -132,13 +140,18 @@ impl<M: StateMachine> Store<M> {
         dir.save_identity(Identity::generate(dir.identity().role)?)
     }
 
-    fn open_locked(&self, dir: &mut Option<DataDir>) -> Result<bool> {
+    fn open_locked(&self, dir: &mut Option<DataDir>, probation: Probation) -> Result<bool> {
         // If an offline verification holds the lock, the store stays closed and can be opened later.
         dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
+        if let Some(dir) = dir {
+            self.start_count.store(dir.identity().start_count, Ordering::Relaxed);
+            dir.check_not_quarantined().inspect_err(|error| self.set(Err(error.clone())))?;
+        }
         let Some(owned) = dir.take() else { return self.replica().map(|_| false) };
         let config = (self.config)(&owned);
-        let opened = Replica::open(owned, &self.options, config, self.run_id.load(Ordering::Relaxed))
-            .and_then(|replica| replica.wait_ready(Instant::now() + OPEN_TIMEOUT).map(|()| replica));
+        let opened =
+            Replica::open(owned, &self.options, config, self.run_id.load(Ordering::Relaxed), probation)
+                .and_then(|replica| replica.wait_ready(Instant::now() + OPEN_TIMEOUT).map(|()| replica));
         if let Ok(replica) = &opened {
             self.start_count.store(replica.start_count(), Ordering::Relaxed);
         }
@@ -154,7 +167,7 @@ impl<M: StateMachine> Store<M> {
         self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role)).hint(
             match self.role {
                 "master" => "reopen it with `catstore open --master ADDR`",
-                _ => "reopen it with `catstore open IDX`; `catstore status` shows its index",
+                _ => "reopen it with `catstore open`, and the name or index that `catstore status` shows",
             },
         )));
         *dir = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
@@ -174,6 +187,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
             Ok(_) => "open",
             Err(code) if code.is_unavailable() => "starting",
             Err(ErrorCode::Closed) => "closed",
+            Err(code @ (ErrorCode::Outdated | ErrorCode::Diverged)) => code.as_str(),
             Err(_) => "failed",
         }
     }
@@ -183,7 +197,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
             let detail = format!("this {} is being closed or opened", self.role);
             Error::new(ErrorCode::Overloaded, detail).hint("retry in a moment")
         };
-        self.open_locked(&mut *self.dir.try_lock().ok_or_else(busy)?)
+        self.open_locked(&mut *self.dir.try_lock().ok_or_else(busy)?, Probation::default())
     }
 
     fn close(&self) -> Result<()> {
@@ -201,8 +215,19 @@ impl<M: StateMachine> Lifecycle for Store<M> {
 
     fn poll_failure(&self) -> Option<Error> {
         let failure = self.replica().ok()?.failure()?;
-        self.set(Err(failure.clone()));
+        match Quarantine::of(&failure) {
+            Some(reason) => self.quarantine(reason),
+            None => self.set(Err(failure.clone())),
+        }
         Some(failure)
+    }
+
+    fn quarantine(&self, reason: Quarantine) {
+        if let Err(error) = self.reopen(|dir| quarantine(dir.path(), reason))
+            && Quarantine::of(&error).is_none()
+        {
+            log::error!("do not start this {} again with its data directory: {error}", self.role);
+        }
     }
 
     fn check_health(&self) -> Result<()> {

@@ -1,13 +1,14 @@
 //! The heartbeat thread: reports this worker's status to the masters, fetches newer topologies, and registers
 //! again when a master requests it or the store was reopened.
 
-use super::{Wakeup, Worker};
-use crate::api::ClusterView;
+use super::{Wakeup, Worker, awaits_orders};
+use crate::api::{ClusterView, Quarantine};
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::peers::known_addresses::{self, KnownAddresses};
 use crate::node::peers::registration::{excluded_master_error, is_rejection, register, union};
+use crate::node::storage::Lifecycle as _;
 use crate::node::storage::bootstrap::{read_topology, save_topology};
 use crate::node::{Exit, Node, spawn_thread};
 use crate::parallel::parallel_map;
@@ -35,7 +36,7 @@ pub struct Heartbeat {
     wakeup: Wakeup,
     /// The start count that the masters have accepted from this process.
     registered: Mutex<Option<u64>>,
-    last_error: Mutex<Option<String>>,
+    last_error: Mutex<Option<Error>>,
     /// When the last successful round began.
     succeeded_at: Mutex<Option<Instant>>,
     liveness: Mutex<Arc<ReceivedLiveness>>,
@@ -64,8 +65,14 @@ impl Heartbeat {
                 // busy to accept it.
                 worker.apply_view(&node);
                 let start = Instant::now();
-                if let Err(error) = worker.heartbeat.round(&node, worker, &mut request) {
-                    return node.fail(error);
+                worker.find_set_aside(&node);
+                match worker.heartbeat.round(&node, worker, &mut request) {
+                    Err(error) if awaits_orders(&node, &error) => {
+                        log::error!("{error}");
+                        worker.store.quarantine(Quarantine::Outdated);
+                    }
+                    Err(error) => return node.fail(error),
+                    Ok(()) => {}
                 }
                 known_addresses::save(&node, worker.configured_masters(), &mut saved);
                 std::thread::sleep(MIN_INTERVAL);
@@ -108,7 +115,8 @@ impl Heartbeat {
 
     /// Returns the heartbeat status for `/worker`.
     pub fn describe(&self) -> serde_json::Value {
-        let (registered, error) = (self.is_registered(), self.last_error.lock().clone());
+        let (registered, error) =
+            (self.is_registered(), self.last_error.lock().as_ref().map(Error::to_string));
         serde_json::json!({ "registered": registered, "last_error": error })
     }
 
@@ -122,11 +130,12 @@ impl Heartbeat {
         if failure.as_ref().is_some_and(is_rejection) {
             return failure.map_or(Ok(()), Err);
         }
-        let failure = failure.map(|error| error.to_string());
         let before = std::mem::replace(&mut *self.last_error.lock(), failure.clone());
         match (before, failure) {
             (Some(_), None) => log::info!("the master is reachable again"),
-            (None, Some(error)) => log::warn!("heartbeat failed, continuing to serve: {error}"),
+            (before, Some(error)) if before.as_ref().is_none_or(|before| before.code() != error.code()) => {
+                log::warn!("heartbeat failed, continuing to serve: {error}")
+            }
             _ => {}
         }
         Ok(())
@@ -139,8 +148,12 @@ impl Heartbeat {
     fn step(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
         let is_removed = || worker.index().is_some_and(|index| node.view().is_removed(index));
         let start_count = worker.store.start_count.load(Ordering::Relaxed);
-        let must_register =
-            send_heartbeats(node, worker, true)? || *self.registered.lock() != Some(start_count);
+        let must_register = send_heartbeats(node, worker, true)?
+            || *self.registered.lock() != Some(start_count)
+            || request.quarantine != worker.store.quarantined();
+        if node.server.is_some() && worker.store.replica().is_ok() && !is_empty(worker) {
+            worker.check_not_fenced(node)?;
+        }
         if !must_register || is_removed() {
             return Ok(());
         }
@@ -157,6 +170,7 @@ impl Heartbeat {
 
     fn register(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
         request.start_count = worker.store.start_count.load(Ordering::Relaxed);
+        request.quarantine = worker.store.quarantined();
         (request.group_incarnation, request.topology_version) =
             (worker.incarnation(), node.topology_version());
         let masters = master_addresses(node, worker);
@@ -249,10 +263,11 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
             return Ok(false);
         }
         Some(reason) if reason == REMOVAL_REASON_DRAINED => {
-            let (index, data) = (worker.index().unwrap_or_default(), node.data_dir());
-            stderr::write(format!(
-                "worker {index} has left its group; its data directory can be deleted: {data}\n"
-            ));
+            let (who, data) = match &node.server {
+                Some(server) => ("this server".to_owned(), server.options.data.display().to_string()),
+                None => (format!("worker {}", worker.index().unwrap_or_default()), node.data_dir()),
+            };
+            stderr::write(format!("{who} has left its group; its data directory can be deleted: {data}\n"));
             node.request_stop(Exit::Done);
             return Ok(false);
         }
@@ -260,6 +275,14 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
         Some(reason) if node.server.is_some() && is_empty(worker) => {
             log::info!("this server's worker was removed before it had any data ({reason}); joining again");
             node.request_stop(Exit::StartAgain);
+            return Ok(false);
+        }
+        Some(reason) if node.server.is_some() => {
+            log::warn!(
+                "setting {} aside, and joining again with an empty directory: {reason}",
+                node.data_dir()
+            );
+            node.request_stop(Exit::SetAside);
             return Ok(false);
         }
         Some(reason) => return Err(worker.removal_error(node, &reason)),

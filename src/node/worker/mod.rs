@@ -14,11 +14,12 @@ use super::config::address::is_loopback;
 use super::storage::bootstrap::promote_worker;
 use super::storage::{Lifecycle, Store, has_current_state};
 use super::{Node, NodeStats, SOFTWARE_VERSION};
-use crate::api::{ClusterView, MigrationPhase, WorkerReport};
+use crate::api::{ClusterView, MigrationPhase, Quarantine, WorkerReport};
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Keyspace;
 use crate::replica::Replica;
+use crate::store::data_dir::aside_path;
 use heartbeat::Heartbeat;
 use migration::MigrationState;
 use parking_lot::{Condvar, Mutex};
@@ -53,6 +54,8 @@ pub struct Worker {
     /// The group incarnation recorded in the data directory. It remains available while the store is closed, and is
     /// 0 before startup.
     incarnation: AtomicU64,
+    /// See [`WorkerReport::set_aside`].
+    set_aside: Mutex<Option<String>>,
 }
 
 impl Worker {
@@ -67,6 +70,7 @@ impl Worker {
             migration: MigrationState::default(),
             assignment: OnceLock::new(),
             incarnation: AtomicU64::new(0),
+            set_aside: Mutex::default(),
         })
     }
 
@@ -124,7 +128,10 @@ impl Worker {
         let (Some(Assignment { index, group, .. }), view) = (self.assignment(), node.view()) else { return };
         let Some(group) = view.group(*group).filter(|group| group.promoted == Some(*index)) else { return };
         let incarnation = group.incarnation;
-        if !self.store.replica().is_ok_and(|replica| replica.incarnation() < incarnation) {
+        // A promotion lifts the quarantine. Otherwise, this is a copy from before a promotion that was carried out.
+        let is_released =
+            self.store.quarantined().is_some() && group.member(*index).is_some_and(|own| own.vote_eligible);
+        if self.incarnation() >= incarnation || self.store.replica().is_err() && !is_released {
             return;
         }
         log::warn!(
@@ -166,13 +173,25 @@ impl Worker {
         view
     }
 
+    /// Looks for a directory that this server has set aside. Blocks.
+    fn find_set_aside(&self, node: &Node) {
+        let path = node
+            .server
+            .as_ref()
+            .and(node.info())
+            .map(|info| aside_path(&info.data))
+            .filter(|path| path.exists());
+        *self.set_aside.lock() = path.map(|path| path.display().to_string());
+    }
+
     /// Returns the status for heartbeats and `/worker`.
     pub fn report(&self, node: &Node) -> WorkerReport {
+        // Read first, so that the slots are no older than the epoch.
+        let view = node.view();
         let replica = self.store.replica().ok();
         let snapshot = replica.as_ref().and_then(|replica| replica.snapshot().ok());
         let published = snapshot.as_ref().map(|snapshot| &snapshot.published);
         let NodeStats { raft: stats, has_replica, keys, bytes, unreferenced_bytes, version } = node.stats();
-        let view = node.view();
         // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
@@ -214,22 +233,50 @@ impl Worker {
             awaiting_slots: published.is_some_and(|state| state.awaits_slots()),
             repaired_values: stats.repaired,
             unrecoverable_values: stats.unrecoverable,
+            keeping_up: stats.keeping_up,
+            in_contact: stats.in_contact,
+            free_bytes: stats.free_bytes,
+            disk_full: stats.is_disk_full,
+            epoch: view.epoch,
+            set_aside: self.set_aside.lock().clone(),
             software_version: SOFTWARE_VERSION.to_owned(),
         }
     }
 
-    /// Returns the error that a worker exits with after it has been permanently removed.
+    /// Fails if the group has continued without this worker, which would serve stale data and lose any write that it
+    /// acknowledged.
+    fn check_not_fenced(&self, node: &Node) -> Result<()> {
+        match self.assignment() {
+            Some(Assignment { index, group, .. })
+                if node.view().is_fenced(*group, *index, self.incarnation()) =>
+            {
+                Err(self.removal_error(node, &format!("fenced: group {group} has continued without it")))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Returns the error that a worker stops with after it has been permanently removed.
     pub fn removal_error(&self, node: &Node, reason: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.configured_masters().join(","));
-        let remedy = match node.server {
-            Some(_) => "move it away, and start the server again".to_owned(),
-            None => format!(
-                "start a new one with a new --data: catstore worker PORT --master {masters} --clone IDX"
-            ),
-        };
-        Error::new(ErrorCode::Conflict, format!("worker {index} was removed: {reason}")).hint(format!(
-            "keep its data directory, which may contain writes that the group lost; to replace the worker, {remedy}"
+        let detail = format!("worker {index} was removed: {reason}");
+        if node.server.is_some() {
+            return Error::new(ErrorCode::Outdated, detail);
+        }
+        Error::new(ErrorCode::Conflict, detail).hint(format!(
+            "keep its data directory, which may contain writes that the group lost; to replace the worker, start a new \
+             one with a new --data: catstore worker PORT --master {masters} --clone IDX"
         ))
+    }
+}
+
+/// Returns whether `error` calls for a quarantine, in which `node` keeps running until the masters tell it to give up its
+/// replica or to continue from it. A separate worker that is outdated exits instead, because it cannot join anew.
+pub fn awaits_orders(node: &Node, error: &Error) -> bool {
+    match Quarantine::of(error) {
+        Some(Quarantine::Diverged) => node.is_worker(),
+        Some(Quarantine::Outdated) => node.server.is_some(),
+        None => false,
     }
 }
 

@@ -3,22 +3,25 @@
 //! A new worker waits for the masters to assign its index. A restarted worker waits only briefly, which gives the
 //! masters a chance to reject a copied data directory, and then starts serving with its cached topology.
 
-use super::Assignment;
 use super::verify::await_first_snapshot;
+use super::{Assignment, awaits_orders};
+use crate::api::Quarantine;
+use crate::cluster::founding::DirectoryState;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::Node;
 use crate::node::config::WorkerOptions;
 use crate::node::config::address::check_same_scope;
-use crate::node::peers::endpoints::Standing;
 use crate::node::peers::known_addresses;
 use crate::node::peers::registration::{
-    check_not_a_copy, is_rejection, register, register_new, register_request,
+    Waiter, check_not_a_copy, is_rejection, register, register_new, register_request,
 };
+use crate::node::storage::Lifecycle as _;
 use crate::node::storage::bootstrap::{bootstrap_worker, promote_worker, read_topology, save_topology};
-use crate::store::data_dir::DataDir;
+use crate::node::{Exit, Node};
+use crate::replica::Probation;
+use crate::store::data_dir::{DataDir, quarantine};
 use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use std::sync::Arc;
@@ -35,24 +38,34 @@ pub fn start(node: &Arc<Node>, options: &WorkerOptions, port: u16) -> Result<Str
     node.check_certificate(&address, 0)?;
     let dir = DataDir::open(&options.node.data, NodeKind::Worker)?;
     known_addresses::load(dir.path());
-    node.set_info(&address, &dir, random_u64()?, Standing::Joining);
+    node.set_info(&address, &dir, random_u64()?);
+    match dir.identity().cluster.clone() {
+        Some(cluster) => node.founding.set_cluster(cluster, None),
+        None => node.founding.set_state(DirectoryState::Joining),
+    }
     // A worker starts once per process.
     let _ = node.worker()?.masters.set(options.masters.clone());
-    serve(node, options, dir, None)?;
+    serve(node, options, dir, Probation::default())?;
     let index = node.index().unwrap_or_default();
     Ok(format!("ready worker {index} at {} data {}", node.url(&address), node.data_dir()))
 }
 
-/// Registers the worker, opens its store in `dir`, and waits until that has a replica. If `cluster` is set, an empty
-/// directory joins no other. Blocks.
+/// Registers the worker, opens its store in `dir`, and waits until that has a replica. Blocks.
 pub fn serve(
     node: &Arc<Node>,
     options: &WorkerOptions,
     mut dir: DataDir,
-    cluster: Option<String>,
+    probation: Probation,
 ) -> Result<()> {
     let (worker, instance_id) = (node.worker()?, node.info().map_or(0, |info| info.instance_id));
     let masters = worker.configured_masters();
+    let path = dir.path().to_owned();
+    let quarantine_or_fail =
+        |error: Error| match Quarantine::of(&error).filter(|_| awaits_orders(node, &error)) {
+            Some(reason) => quarantine(&path, reason),
+            None => Err(error),
+        };
+    dir.check_not_quarantined().or_else(quarantine_or_fail)?;
     let cached = read_topology(dir.path());
     let is_same_cluster = |topology: &Topology| dir.identity().cluster.as_ref() == Some(&topology.cluster);
     if let Some(topology) = cached.filter(is_same_cluster) {
@@ -72,10 +85,12 @@ pub fn serve(
     let identity = dir.identity();
     let mut request = RegisterRequest {
         group_incarnation: identity.incarnation,
-        cluster: identity.cluster.clone().or(cluster),
+        cluster: identity.cluster.clone().or_else(|| node.founding.cluster()),
         sentinel_port: options.node.sentinel.as_ref().map(|sentinel| sentinel.port),
         clone: options.clone,
-        replace: options.replace,
+        replace: options.replace.as_ref().and_then(|index| index.parse().ok()),
+        replace_name: options.replace.clone().filter(|name| name.parse::<u32>().is_err()),
+        quarantine: dir.quarantine(),
         accept_data_loss: options.accept_data_loss,
         topology_version: node.topology_version(),
         ..register_request(node, run_id, identity)
@@ -84,10 +99,18 @@ pub fn serve(
     let reply = if identity.index.is_none() || !dir.is_bootstrapped() || identity.pending_promotion.is_some()
     {
         const HINT: &str = "start a master with `catstore master PORT`, or specify one with --master ADDR";
-        Some(register_new(node, NodeKind::Worker, masters, &request, HINT)?)
+        match register_new(node, NodeKind::Worker, masters, &request, HINT) {
+            // The member was removed before it had a replica.
+            Err(error) if awaits_orders(node, &error) && !dir.is_bootstrapped() => {
+                node.request_stop(Exit::SetAside);
+                return Err(error);
+            }
+            Err(error) => quarantine_or_fail(error).map(|()| None)?,
+            reply => reply.ok(),
+        }
     } else {
         match register(node, NodeKind::Worker, masters, &view.masters, &request, RESTART_TIMEOUT) {
-            Err(error) if is_rejection(&error) => return Err(error),
+            Err(error) if is_rejection(&error) => quarantine_or_fail(error).map(|()| None)?,
             reply => reply.ok(),
         }
     };
@@ -96,7 +119,7 @@ pub fn serve(
             dir.confirm_start()?;
         }
         bootstrap_worker(&mut dir, reply, options.node.cache)?;
-        if reply.topology.group(reply.group).promoted == Some(reply.index) {
+        if reply.topology.group(reply.group).promoted == Some(reply.index) && dir.quarantine().is_none() {
             promote_worker(&mut dir, reply.incarnation)?;
         }
         if node.update_view(&reply.topology) {
@@ -109,22 +132,30 @@ pub fn serve(
         return Err(Error::new(ErrorCode::Corrupt, detail));
     };
     (request.index, request.cluster) = (Some(index), Some(cluster.clone()));
+    if node.founding.cluster().is_none() {
+        node.founding.set_cluster(cluster.clone(), None);
+    }
     node.peers.set_identity(&cluster, raft_id(index), node.address());
     // A worker starts once per process.
     let _ = worker.assignment.set(Assignment { cluster, index, group });
     worker.incarnation.store(identity.incarnation, Ordering::Relaxed);
-    // A fenced worker would serve stale data, and lose any write that it acknowledged.
-    if node.view().is_fenced(group, index, identity.incarnation) {
-        return Err(worker.removal_error(node, &format!("fenced: group {group} has continued without it")));
-    }
+    worker.check_not_fenced(node).or_else(quarantine_or_fail)?;
     worker.apply_view(node);
-    worker.store.start(dir)?;
+    worker.store.start(dir, probation).or_else(quarantine_or_fail)?;
     worker.apply_view(node);
     worker.heartbeat.spawn(Arc::clone(node), request, reply.is_some() && !reuses_run_id)?;
     worker.migration.spawn(Arc::clone(node))?;
+    let mut waiter = Waiter::new(node);
+    // A sole voter is ready only once it leads, which it does at once unless it has a learner to hear from.
+    while worker.store.stats().is_some_and(|stats| stats.is_on_probation && stats.voters == [index]) {
+        waiter.wait("the other members have not answered yet")?;
+    }
     // Only a new clone, or one whose first snapshot was interrupted, has no Raft configuration.
     if worker.store.replica().is_ok_and(|replica| replica.stats().voters.is_empty()) {
-        await_first_snapshot(node)?;
+        // The replica's own failure is handled where it is found, and may lead to a quarantine.
+        await_first_snapshot(node).or_else(|error| {
+            if node.server.is_some() && error.code() != ErrorCode::Corrupt { Ok(()) } else { Err(error) }
+        })?;
     }
     explain_missing_slots(node, group, index);
     Ok(())

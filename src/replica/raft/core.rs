@@ -2,6 +2,8 @@
 //!
 //! - No message is sent before a change of term or vote is synced.
 //! - Election timeouts derive from a seed, so that a simulation is reproducible.
+//! - Terms are unique: a candidate fills the low bits of its term at random. A member that was rolled back may vote
+//!   twice, so a mere count could give two different entries the same index and term, and no comparison would notice.
 //! - The *promise*: a member neither votes nor campaigns for [`PROMISE_MS`] after it has heard from the
 //!   leader, or after it has started.
 //! - The *lease*, which relies on the promise: if a quorum confirms a round of heartbeats sent at *t*, the
@@ -14,6 +16,7 @@ use super::lease::Lease;
 use super::storage::LogStorage;
 use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
 use crate::error::{Error, ErrorCode, Result};
+use crate::replica::machine::Position;
 use crate::store::log::{LogWrite, RaftLog};
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, Snapshot};
 use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
@@ -33,7 +36,7 @@ pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
 /// The lease duration: the promise minus a margin for clock drift of up to 5%.
 pub const LEASE_MS: u64 = PROMISE_MS - 100;
 /// A peer is considered active for this long after its last message.
-const ACTIVE_MS: u64 = 1500;
+pub const ACTIVE_MS: u64 = 1500;
 /// A peer is considered caught up if it lags by at most this many entries.
 const MAX_CAUGHT_UP_LAG: u64 = 256;
 /// The target size of the entries in one message. A single entry may be larger.
@@ -44,6 +47,14 @@ const MAX_UNCOMMITTED: u64 = 64 << 20;
 const EAGER_COMMIT_BYTES: usize = 64 << 10;
 /// The context of a vote request during a leadership transfer: `CAMPAIGN_TRANSFER` in raft-rs.
 const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
+
+/// The number of random bits in a term.
+const TERM_RANDOM_BITS: u32 = 24;
+
+/// Returns the part of `term` that counts elections, which is what operators see.
+pub fn term_number(term: u64) -> u64 {
+    term >> TERM_RANDOM_BITS
+}
 
 /// The role of a member in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -120,7 +131,6 @@ pub struct Core<L: RaftLog> {
     lease: Lease,
     last_contact: BTreeMap<u64, u64>,
     ticks: u64,
-    fault: Option<Error>,
 }
 
 impl<L: RaftLog> Core<L> {
@@ -164,27 +174,52 @@ impl<L: RaftLog> Core<L> {
             lease: Lease::default(),
             last_contact: BTreeMap::new(),
             ticks: 0,
-            fault: None,
         };
         core.reset_election_timeout();
-        if core.is_sole_voter() {
-            // A sole voter has made no promise, so it need not wait for an election timeout.
-            core.node.campaign().map_err(|error| {
-                Error::new(ErrorCode::Internal, format!("cannot start an election: {error}"))
-            })?;
-        }
         Ok(core)
     }
 
-    /// Advances the logical clock. Missed ticks must be dropped, not replayed in a burst.
-    pub fn tick(&mut self, now: u64) {
+    /// Makes a sole voter the leader. It has made no promise, so it need not wait for an election timeout.
+    pub fn campaign_if_sole_voter(&mut self) {
+        if self.is_sole_voter() {
+            // If this fails, the election timer still runs.
+            let _ = self.drive(RawNode::campaign);
+        }
+    }
+
+    /// Runs a call that may start an election, and makes the term of that election unique. Nothing of the term has been
+    /// stored or sent yet.
+    fn drive<T>(&mut self, call: impl FnOnce(&mut RawNode<LogStorage<L>>) -> T) -> T {
+        let previous = self.term();
+        let queued = self.node.raft.msgs.len();
+        let result = call(&mut self.node);
         let raft = &mut self.node.raft;
-        let campaigns = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        // While the promise not to vote is in effect, the election timer stops one tick before it would fire.
-        if raft.state == StateRole::Leader || !campaigns || now >= self.promise {
-            self.node.tick();
+        if raft.term != previous && raft.vote == raft.id {
+            let counted = raft.term;
+            let random = mix(self.seed ^ raft.id.rotate_left(48) ^ counted) >> (u64::BITS - TERM_RANDOM_BITS);
+            let unique = (term_number(previous) + 1) << TERM_RANDOM_BITS | random;
+            let sent = raft.msgs[queued..].iter_mut().flat_map(|message| {
+                message.entries.iter_mut().map(|entry| &mut entry.term).chain([&mut message.term])
+            });
+            let appended = raft.r.raft_log.unstable.entries.iter_mut().map(|entry| &mut entry.term);
+            for term in sent.chain(appended).chain([&mut raft.r.term]).filter(|term| **term == counted) {
+                *term = unique;
+            }
         }
         self.reset_election_timeout();
+        result
+    }
+
+    /// Advances the logical clock. Missed ticks must be dropped, not replayed in a burst.
+    pub fn tick(&mut self, now: u64, may_campaign: bool) {
+        let raft = &mut self.node.raft;
+        let campaigns = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
+        if raft.state == StateRole::Leader || !campaigns || may_campaign && now >= self.promise {
+            self.drive(RawNode::tick);
+        } else if now >= self.promise {
+            // The election timer stops one tick before it would fire, but the leader is gone all the same.
+            raft.leader_id = INVALID_ID;
+        }
         self.ticks += 1;
         if self.ticks.is_multiple_of(HEARTBEAT_TICKS as u64) {
             self.renew_lease(now);
@@ -199,19 +234,12 @@ impl<L: RaftLog> Core<L> {
             return;
         }
         let (from, term) = (message.from, message.term);
-        if kind == MessageType::MsgHeartbeat
-            && term >= self.node.raft.term
-            && message.commit > self.last_index()
-        {
-            self.fault = Some(self.lost_entries_error(message.commit));
-            return;
-        }
         if term >= self.node.raft.term {
             self.last_contact.insert(from, now);
         }
         let last_entry = (message.log_term, message.index);
         // raft-rs rejects only stale or misdirected messages. The sender recovers after a timeout.
-        if let Err(error) = self.node.step(message) {
+        if let Err(error) = self.drive(|node| node.step(message)) {
             log::debug!("Raft rejected a message: {error}");
         }
         if kind == MessageType::MsgRequestPreVote && term == self.node.raft.term + 1 {
@@ -236,31 +264,11 @@ impl<L: RaftLog> Core<L> {
         if own_entry > last_entry {
             // The rival may have ignored this member because of its promise, which has now ended. Ask again. If that
             // fails, the election timer still runs.
-            let _ = self.node.campaign();
+            let _ = self.drive(RawNode::campaign);
         } else if own_entry == last_entry && rival < raft.id {
             // Each has granted the other's request, so they would split the vote.
             raft.become_follower(raft.term, INVALID_ID);
         }
-    }
-
-    /// Returns the error for a log that has lost entries. A heartbeat's commit index never exceeds what the
-    /// recipient has acknowledged, so a log that ends before that index has lost acknowledged entries, and raft-rs
-    /// would panic.
-    fn lost_entries_error(&self, acknowledged: u64) -> Error {
-        Error::new(
-            ErrorCode::Corrupt,
-            format!(
-                "this member acknowledged entry {acknowledged}, but its log ends at entry {}: the data \
-                 directory is an old copy, or its log was truncated",
-                self.last_index()
-            ),
-        )
-        .hint("use the current data directory, or start a new worker with --replace")
-    }
-
-    /// Returns the fatal error detected while handling an incoming message, if any.
-    pub fn fault(&self) -> Option<&Error> {
-        self.fault.as_ref()
     }
 
     /// Checks that this member is the leader and is not transferring leadership.
@@ -353,8 +361,8 @@ impl<L: RaftLog> Core<L> {
         messages.append(&mut inner.take_persisted_messages());
         let (entries, mut committed) = (inner.take_entries(), inner.take_committed_entries());
         let commit = self.node.raft.raft_log.committed;
-        // Piggyback the commit index on a write of entries.
-        let piggybacks = !entries.is_empty() && commit > self.stored_state.commit;
+        // This causes no sync of its own: the log stores the commit index with its next frame.
+        let piggybacks = commit > self.stored_state.commit;
         let with_commit = || HardState { commit, ..self.stored_state.clone() };
         let hard_state = inner.hs().cloned().or_else(|| piggybacks.then(with_commit));
         if !entries.is_empty() || hard_state.is_some() {
@@ -557,6 +565,29 @@ impl<L: RaftLog> Core<L> {
         self.node.raft.raft_log.last_term()
     }
 
+    /// Returns the position of the last entry.
+    pub fn last(&self) -> Position {
+        Position { index: self.last_index(), term: self.last_term() }
+    }
+
+    /// Returns the term of entry `index`, if the log has it.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        self.node.raft.raft_log.term(index).ok().filter(|term| *term != 0)
+    }
+
+    /// Returns whether this member is a leader that has caught up, and has recently heard from a quorum.
+    pub fn leads_quorum(&self, now: u64) -> bool {
+        let is_active = |id: &&u64| {
+            **id == self.id()
+                || self.last_contact.get(id).is_some_and(|at| now.saturating_sub(*at) < ACTIVE_MS)
+        };
+        let has_majority =
+            |half: &[u64]| half.is_empty() || 2 * half.iter().filter(is_active).count() > half.len();
+        self.has_caught_up()
+            && has_majority(&self.membership.voters)
+            && has_majority(&self.membership.voters_outgoing)
+    }
+
     /// Returns the peers that this member has recently heard from.
     pub fn active(&self, now: u64) -> Vec<u64> {
         let recent = self
@@ -619,7 +650,7 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    fn is_sole_voter(&self) -> bool {
+    pub fn is_sole_voter(&self) -> bool {
         self.membership.voters == [self.node.raft.id] && self.membership.voters_outgoing.is_empty()
     }
 
@@ -651,13 +682,19 @@ impl<L: RaftLog> Core<L> {
     /// state.
     fn reset_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
-        let mut mixed = self.seed ^ raft.id.rotate_left(48) ^ raft.term.rotate_left(16) ^ raft.state as u64;
-        // SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
-        mixed = mixed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        mixed ^= mixed >> 31;
+        let mixed = mix(self.seed
+            ^ raft.id.rotate_left(48)
+            ^ term_number(raft.term).rotate_left(16)
+            ^ raft.state as u64);
         let jitter = if raft.state == StateRole::Follower { FOLLOWER_JITTER_TICKS } else { ELECTION_TICKS };
         raft.set_randomized_election_timeout(ELECTION_TICKS + (mixed % jitter as u64) as usize);
     }
+}
+
+/// SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
+fn mix(seed: u64) -> u64 {
+    let mut mixed = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+    mixed ^ (mixed >> 31)
 }

@@ -1,19 +1,18 @@
 //! Envelopes, which carry Raft messages together with the identity of their sender. An envelope from another
-//! cluster, group or incarnation, or from an old copy of a data directory, is rejected before its messages
-//! are decoded.
+//! cluster, group or incarnation is rejected before its messages are decoded.
 //!
-//! Layout: a version byte; the sender, the recipient's Raft id, the sender's commit index and the
+//! Layout: a version byte; the sender, the recipient's Raft id, the [`Header`] and the
 //! protobuf-encoded messages, in postcard; and the big-endian CRC-32 of everything before it.
 
+use super::handover::DiskHealth;
 use crate::error::{Error, ErrorCode, Result};
-use parking_lot::Mutex;
+use crate::replica::machine::Position;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
-use std::collections::HashMap;
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 /// The group id of the masters. The id of a worker group is the index of its first member.
 pub const MASTERS: u32 = u32::MAX;
 
@@ -27,10 +26,41 @@ pub struct Sender {
     pub incarnation: u64,
     /// The sender's Raft id.
     pub id: u64,
-    /// The number of times the sender's data directory has been opened.
+}
+
+/// One start of a member, as the masters register it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    /// The number of times the data directory has been opened.
     pub starts: u64,
-    /// A random number that identifies the sender's process.
-    pub run: u64,
+    /// A random number that identifies the process.
+    pub id: u64,
+}
+
+/// A member's durable term, and the index of its last durable entry if that is of this term. It never decreases, unless
+/// the disk is rolled back.
+pub type Watermark = (u64, u64);
+
+/// What a member says about itself, and what it knows about the recipient.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    /// A random number other than 0, which changes whenever the member is opened.
+    pub session: u64,
+    pub watermark: Watermark,
+    pub last: Position,
+    pub commit: Position,
+    pub applied: u64,
+    /// See [`super::core::Core::leads_quorum`].
+    pub leads_quorum: bool,
+    pub disk: DiskHealth,
+    /// The session of the recipient that this envelope answers, or 0.
+    pub your_session: u64,
+    /// The highest watermark that the recipient has sent.
+    pub your_watermark: Watermark,
+    /// The recipient's latest run that the masters have registered.
+    pub your_run: Option<Run>,
+    /// Whether the recipient has committed an entry that is not in the sender's history.
+    pub you_conflict: bool,
 }
 
 /// A decoded envelope.
@@ -39,25 +69,24 @@ pub struct Envelope {
     pub sender: Sender,
     /// The recipient's Raft id.
     pub to: u64,
-    /// The sender's commit index.
-    pub commit: u64,
+    pub header: Header,
     /// The Raft messages.
     pub messages: Vec<Message>,
 }
 
 /// Builds an envelope from protobuf-encoded messages.
-pub fn encode(sender: &Sender, to: u64, commit: u64, messages: &[Vec<u8>]) -> Vec<u8> {
+pub fn encode(sender: &Sender, to: u64, header: &Header, messages: &[Vec<u8>]) -> Vec<u8> {
     let messages: Vec<&Bytes> = messages.iter().map(|message| Bytes::new(message)).collect();
     // Encoding these types cannot fail, and the recipient would reject an empty envelope.
     let mut buffer =
-        Vec::with_capacity(128 + messages.iter().map(|message| message.len() + 8).sum::<usize>());
+        Vec::with_capacity(256 + messages.iter().map(|message| message.len() + 8).sum::<usize>());
     buffer.push(VERSION);
-    seal(postcard::to_io(&(sender, to, commit, messages), buffer).unwrap_or_default())
+    seal(postcard::to_io(&(sender, to, header, messages), buffer).unwrap_or_default())
 }
 
 /// Builds an envelope for a request that is not a Raft message.
 pub fn encode_request(sender: &Sender, to: u64, request: &[u8]) -> Vec<u8> {
-    encode(sender, to, 0, &[request.to_vec()])
+    encode(sender, to, &Header::default(), &[request.to_vec()])
 }
 
 /// Extracts the request from an envelope that [`encode_request`] built.
@@ -65,8 +94,8 @@ pub fn encode_request(sender: &Sender, to: u64, request: &[u8]) -> Vec<u8> {
 /// # Errors
 ///
 /// Returns any error from [`open`].
-pub fn open_request<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
-    let (_, _, _, requests) = unpack(bytes, gate)?;
+pub fn open_request<'a>(bytes: &'a [u8], own: &Sender) -> Result<&'a [u8]> {
+    let (_, _, _, requests) = unpack(bytes, own)?;
     requests.first().map(|request| &request[..]).ok_or_else(|| malformed("contains no request"))
 }
 
@@ -74,9 +103,9 @@ pub fn open_request<'a>(bytes: &'a [u8], gate: &Gate) -> Result<&'a [u8]> {
 ///
 /// # Errors
 ///
-/// Returns `BadRequest` if the envelope is malformed, or `Conflict` if `gate` rejects the sender.
-pub fn open(bytes: &[u8], gate: &Gate) -> Result<Envelope> {
-    let (sender, to, commit, encoded) = unpack(bytes, gate)?;
+/// Returns `BadRequest` if the envelope is malformed, or `Conflict` if it is not meant for the member `own`.
+pub fn open(bytes: &[u8], own: &Sender) -> Result<Envelope> {
+    let (sender, to, header, encoded) = unpack(bytes, own)?;
     let mut messages = Vec::with_capacity(encoded.len());
     for encoded in encoded {
         let mut message = Message::default();
@@ -86,20 +115,20 @@ pub fn open(bytes: &[u8], gate: &Gate) -> Result<Envelope> {
         }
         messages.push(message);
     }
-    Ok(Envelope { sender, to, commit, messages })
+    Ok(Envelope { sender, to, header, messages })
 }
 
-/// The sender, recipient, commit index and encoded messages.
-type Unpacked<'a> = (Sender, u64, u64, Vec<&'a Bytes>);
+/// The sender, recipient, header and encoded messages.
+type Unpacked<'a> = (Sender, u64, Header, Vec<&'a Bytes>);
 
-fn unpack<'a>(bytes: &'a [u8], gate: &Gate) -> Result<Unpacked<'a>> {
+fn unpack<'a>(bytes: &'a [u8], own: &Sender) -> Result<Unpacked<'a>> {
     let body = unseal(bytes).ok_or_else(|| malformed("failed its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
         return Err(malformed("has an unsupported version"));
     };
     let unpacked: Unpacked<'_> =
         postcard::from_bytes(body).map_err(|error| malformed("cannot be decoded").cause(error))?;
-    gate.admit(&unpacked.0, unpacked.1)?;
+    admit(own, &unpacked.0, unpacked.1)?;
     Ok(unpacked)
 }
 
@@ -120,68 +149,20 @@ fn malformed(what: &str) -> Error {
     Error::new(ErrorCode::BadRequest, format!("a message envelope {what}"))
 }
 
-/// Checks the identity of senders.
-#[derive(Debug)]
-pub struct Gate {
-    own: Sender,
-    /// The latest start count and run id of each member.
-    seen: Mutex<HashMap<u64, (u64, u64)>>,
-    /// The same, as registered with the masters. That start count can exceed the one that the run itself sends.
-    registered: Mutex<HashMap<u64, (u64, u64)>>,
-}
-
-impl Gate {
-    /// Creates the gate for the member `own`.
-    pub fn new(own: Sender) -> Gate {
-        Gate { own, seen: Mutex::default(), registered: Mutex::default() }
+/// Checks that `sender` belongs to the group of `own`, and that `to` is `own`.
+fn admit(own: &Sender, sender: &Sender, to: u64) -> Result<()> {
+    if (&sender.cluster, sender.group, sender.incarnation, to)
+        == (&own.cluster, own.group, own.incarnation, own.id)
+    {
+        return Ok(());
     }
-
-    /// Sets the start count and run id that each member has registered with. Unlike what the gate has seen itself, these
-    /// outlast a restart.
-    pub fn set_registered(&self, runs: HashMap<u64, (u64, u64)>) {
-        *self.registered.lock() = runs;
-    }
-
-    /// Checks that `sender` is the latest run of a member of this group, and that `to` is this member.
-    ///
-    /// # Errors
-    ///
-    /// Returns `Conflict` if either check fails.
-    pub fn admit(&self, sender: &Sender, to: u64) -> Result<()> {
-        let own = &self.own;
-        let reject = |why: String| Err(Error::new(ErrorCode::Conflict, why));
-        if (&sender.cluster, sender.group, sender.incarnation, to)
-            != (&own.cluster, own.group, own.incarnation, own.id)
-        {
-            let name = |Sender { cluster, group, incarnation, .. }: &Sender, id: u64| {
-                format!("member {id} of group {group} (incarnation {incarnation}) of cluster {cluster}")
-            };
-            return reject(format!(
-                "wrong recipient: this is {}, not {}",
-                name(own, own.id),
-                name(sender, to)
-            ));
-        }
-        let old_copy = |starts: u64| {
-            reject(format!(
-                "member {} has start count {starts}, but the sender has {}: its data directory is an old copy",
-                sender.id, sender.starts
-            ))
-        };
-        if let Some(&(starts, run)) = self.registered.lock().get(&sender.id)
-            && sender.run != run
-            && sender.starts <= starts
-        {
-            return old_copy(starts);
-        }
-        let mut seen = self.seen.lock();
-        let last = seen.entry(sender.id).or_insert((sender.starts, sender.run));
-        if sender.starts < last.0 || sender.starts == last.0 && sender.run != last.1 {
-            return old_copy(last.0);
-        }
-        *last = (sender.starts, sender.run);
-        Ok(())
-    }
+    let name = |Sender { cluster, group, incarnation, .. }: &Sender, id: u64| {
+        format!("member {id} of group {group} (incarnation {incarnation}) of cluster {cluster}")
+    };
+    Err(Error::new(
+        ErrorCode::Conflict,
+        format!("wrong recipient: this is {}, not {}", name(own, own.id), name(sender, to)),
+    ))
 }
 
 #[cfg(test)]
@@ -191,7 +172,7 @@ mod tests {
     use raft::eraftpb::MessageType;
 
     fn sender(id: u64) -> Sender {
-        Sender { cluster: "c1".into(), group: 4, incarnation: 2, id, starts: 5, run: 9 }
+        Sender { cluster: "c1".into(), group: 4, incarnation: 2, id }
     }
 
     fn message(from: u64, to: u64) -> Vec<u8> {
@@ -202,38 +183,43 @@ mod tests {
 
     #[test]
     fn envelope_round_trips() {
-        let gate = Gate::new(sender(1));
-        let envelope = open(&encode(&sender(2), 1, 77, &[message(2, 1), message(2, 1)]), &gate).unwrap();
-        assert_eq!((envelope.sender, envelope.to, envelope.commit), (sender(2), 1, 77));
+        let own = sender(1);
+        let envelope = open(
+            &encode(
+                &sender(2),
+                1,
+                &Header { applied: 77, ..Header::default() },
+                &[message(2, 1), message(2, 1)],
+            ),
+            &own,
+        )
+        .unwrap();
+        assert_eq!((envelope.sender, envelope.to, envelope.header.applied), (sender(2), 1, 77));
         assert_eq!(envelope.messages.len(), 2);
     }
 
     #[test]
     fn foreign_senders_are_rejected() {
-        let gate = Gate::new(sender(1));
-        let admit = |sender: Sender| gate.admit(&sender, 1).map_err(|error| error.code());
+        let own = sender(1);
+        let admit = |sender: Sender| super::admit(&own, &sender, 1).map_err(|error| error.code());
         assert_eq!(admit(sender(2)), Ok(()));
         for foreign in [
             Sender { cluster: "c2".into(), ..sender(2) },
             Sender { group: 5, ..sender(2) },
             Sender { incarnation: 1, ..sender(2) },
             Sender { incarnation: 3, ..sender(2) },
-            Sender { starts: 4, ..sender(2) },
-            Sender { run: 8, ..sender(2) },
         ] {
             assert_eq!(admit(foreign.clone()), Err(ErrorCode::Conflict), "{foreign:?}");
         }
-        assert_eq!(admit(Sender { starts: 6, run: 8, ..sender(2) }), Ok(()));
-        assert_eq!(admit(sender(2)), Err(ErrorCode::Conflict), "the previous run");
-        assert!(gate.admit(&sender(2), 3).is_err(), "another recipient");
+        assert!(super::admit(&own, &sender(2), 3).is_err(), "another recipient");
     }
 
     #[test]
     fn message_with_another_sender_or_recipient_is_rejected() {
-        let gate = Gate::new(sender(1));
+        let own = sender(1);
         for message in [message(3, 1), message(2, 3)] {
             assert_eq!(
-                open(&encode(&sender(2), 1, 0, &[message]), &gate).unwrap_err().code(),
+                open(&encode(&sender(2), 1, &Header::default(), &[message]), &own).unwrap_err().code(),
                 ErrorCode::BadRequest
             );
         }
@@ -242,8 +228,8 @@ mod tests {
     #[test]
     fn request_is_accepted_only_by_its_recipient() {
         let sealed = encode_request(&sender(2), 1, b"which?");
-        assert_eq!(open_request(&sealed, &Gate::new(sender(1))).unwrap(), b"which?");
-        assert_eq!(open_request(&sealed, &Gate::new(sender(3))).unwrap_err().code(), ErrorCode::Conflict);
+        assert_eq!(open_request(&sealed, &sender(1)).unwrap(), b"which?");
+        assert_eq!(open_request(&sealed, &sender(3)).unwrap_err().code(), ErrorCode::Conflict);
     }
 
     proptest! {
@@ -253,7 +239,7 @@ mod tests {
                 let checksum = crc32fast::hash(&bytes);
                 bytes.extend_from_slice(&checksum.to_be_bytes());
             }
-            let _ = open(&bytes, &Gate::new(sender(1)));
+            let _ = open(&bytes, &sender(1));
         }
     }
 }

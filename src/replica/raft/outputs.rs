@@ -2,6 +2,7 @@
 //! simulator.
 
 use super::core::Status;
+use super::envelope::{Header, Run};
 use super::history::HistoryLimits;
 use super::queue::QueueLimits;
 use super::snapshot::{Fetch, Offer};
@@ -17,6 +18,21 @@ use std::sync::Arc;
 /// The size of the memtable on a machine with enough memory.
 const MEMTABLE_BYTES: usize = 4 << 20;
 
+/// How long a member that starts waits for the others to tell it what they have seen of it.
+#[derive(Debug, Clone, Copy)]
+pub struct Probation {
+    /// The time after which a member that has not answered counts as unreachable.
+    pub millis: u64,
+    /// Whether to wait although the log knows of no other member, because it may be older than they are.
+    pub expects_others: bool,
+}
+
+impl Default for Probation {
+    fn default() -> Probation {
+        Probation { millis: 2000, expects_others: false }
+    }
+}
+
 /// The settings and initial conditions of a member.
 #[derive(Debug, Clone, Copy)]
 pub struct MemberConfig {
@@ -24,6 +40,8 @@ pub struct MemberConfig {
     pub id: u64,
     /// The incarnation of the group.
     pub incarnation: u64,
+    pub run: Run,
+    pub probation: Probation,
     /// A random seed that differs for each run.
     pub seed: u64,
     /// The current time in milliseconds, on a monotonic clock that keeps running while the machine is
@@ -54,6 +72,8 @@ impl MemberConfig {
         MemberConfig {
             id,
             incarnation,
+            run: Run::default(),
+            probation: Probation::default(),
             seed,
             now,
             wall_clock: 0,
@@ -77,15 +97,15 @@ pub trait MemberHost {
     /// Publishes a new status. Readers must see it before any later message is sent.
     fn publish(&mut self, status: &Status);
 
-    /// Sends messages to other members.
-    fn send(&mut self, messages: Vec<Message>);
+    /// Sends `header` to member `to`, with any number of messages.
+    fn send(&mut self, to: u64, header: &Header, messages: &[Message]);
 
     /// Whether the caller with this ticket has stopped waiting.
     fn is_cancelled(&self, _ticket: Ticket) -> bool {
         false
     }
 
-    /// A monotonic time in microseconds, used only for the time budgets of evaluation.
+    /// A monotonic time in microseconds, used only for the time budgets of evaluation and to time syncs.
     fn now_us(&self) -> u64 {
         0
     }

@@ -3,6 +3,7 @@
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::data_dir::FreeSpace;
 use crate::store::log::MAX_ENTRY_SIZE;
+use serde::{Deserialize, Serialize};
 
 /// Even deletions are rejected below this many free bytes, or below a quarter of the reserve if that is less.
 /// The space is needed to write LevelDB's two memtables to tables during crash recovery.
@@ -28,6 +29,19 @@ pub fn should_truncate_for_space(free: Option<u64>, reserve: u64, bytes: u64) ->
     rejects_writes && bytes > retained_log_bytes(free, reserve)
 }
 
+/// How much room a disk has, from least to most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Space {
+    /// Even deletions are rejected.
+    Exhausted,
+    /// Writes that grow the data are rejected.
+    Full,
+    /// One large batch could fill it.
+    Low,
+    #[default]
+    Ample,
+}
+
 /// Admits writes against the free space that was last measured. Admitted bytes count three times: for the
 /// Raft log, LevelDB's write-ahead log, and a table. The default admits everything.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,13 +51,15 @@ pub struct DiskAdmission {
     admitted: u64,
     /// Whether the watch history might be occupying space that is about to be released.
     awaits_history: bool,
+    /// The room that a majority of the voters has. Followers cannot reject a write, so the leader does it for them.
+    pub(super) of_quorum: Space,
 }
 
 impl DiskAdmission {
     /// Creates the admission state. `free` is `None` if the free space is unknown. Writes that grow the data are
     /// rejected below `reserve` free bytes.
     pub fn new(free: Option<FreeSpace>, reserve: u64) -> DiskAdmission {
-        DiskAdmission { free, reserve, admitted: 0, awaits_history: false }
+        DiskAdmission { free, reserve, ..DiskAdmission::default() }
     }
 
     /// Sets whether the watch history might be occupying space that is about to be released. See
@@ -62,6 +78,29 @@ impl DiskAdmission {
     /// counted as free, because it may still contain live values and the log must never run out of disk space.
     pub fn must_wait(&self, grows: bool) -> bool {
         self.awaits_history && self.is_short(grows)
+    }
+
+    /// Returns the room on this member's own disk. It is not full while it may yet release the history.
+    pub fn space(&self) -> Space {
+        let rejects = |grows| {
+            !self.awaits_history && DiskAdmission::new(self.free, self.reserve).admit(0, grows).is_err()
+        };
+        match () {
+            () if rejects(false) => Space::Exhausted,
+            () if rejects(true) => Space::Full,
+            () if self.is_short(true) => Space::Low,
+            () => Space::Ample,
+        }
+    }
+
+    /// Admits `bytes` of entries from the leader. A follower uses more of its disk than a leader does, so that whatever
+    /// was accepted can commit, but pauses before a write would fail.
+    pub fn admit_entries(&mut self, bytes: u64) -> bool {
+        let needed = self.required(false) / 2 + WRITE_AMPLIFICATION * self.admitted + bytes;
+        let fits = bytes == 0
+            || self.free.is_none_or(|free| free.bytes >= needed && free.check_inodes(true).is_ok());
+        self.admitted += if fits { bytes } else { 0 };
+        fits
     }
 
     /// Returns the number of bytes that must be free for a write to be admitted.
@@ -84,6 +123,10 @@ impl DiskAdmission {
         free.check_inodes(!grows)?;
         let free = free.bytes.saturating_sub(WRITE_AMPLIFICATION * self.admitted);
         if free >= self.required(grows) {
+            if self.of_quorum <= if grows { Space::Full } else { Space::Exhausted } {
+                return Err(Error::new(ErrorCode::DiskFull, "too few replicas have free disk space")
+                    .hint("`catstore status` names the full disks"));
+            }
             self.admitted += bytes;
             return Ok(());
         }

@@ -8,6 +8,7 @@ use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::is_within_share;
 use crate::replica::machine::{RequestClass, Snapshot, StateMachine};
+use crate::replica::raft::envelope::{Header, Run};
 use crate::replica::raft::queue::{QueueLimits, overloaded};
 use crate::store::gc::Relocation;
 use crate::store::log::LogRead;
@@ -106,7 +107,7 @@ pub enum Job<S, B> {
     /// Messages that member `from` sent at commit index `commit`.
     Messages {
         from: u64,
-        commit: u64,
+        header: Box<Header>,
         messages: Vec<Message>,
         bytes: u64,
     },
@@ -121,6 +122,7 @@ pub enum Job<S, B> {
     /// Values were copied. The sender is notified once the rows point to the copies.
     Relocate(Vec<Relocation>, Sender<()>),
     SetMembership(DesiredMembership),
+    SetRegisteredRuns(std::collections::BTreeMap<u64, Run>),
     /// Transfers leadership, and then notifies the sender.
     Leave(Sender<()>),
     Close(Sender<S>),
@@ -208,11 +210,11 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
     }
 
     /// Queues messages that member `from` sent at commit index `commit`. `bytes` is their total size.
-    pub fn receive(&self, from: u64, commit: u64, messages: Vec<Message>, bytes: usize) -> Result<()> {
+    pub fn receive(&self, from: u64, header: Header, messages: Vec<Message>, bytes: usize) -> Result<()> {
         self.shared.check_open()?;
         let (bytes, limit) = (bytes as u64, scale_to_memory(MAX_MESSAGE_BYTES));
         reserve(&self.shared.message_bytes, bytes, limit, "messages from other members are queued")?;
-        self.post(Job::Messages { from, commit, messages, bytes });
+        self.post(Job::Messages { from, header: Box::new(header), messages, bytes });
         Ok(())
     }
 

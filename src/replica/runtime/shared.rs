@@ -26,7 +26,7 @@ const MAX_DIGESTS: usize = 16;
 pub struct ReplicaStats {
     /// The [`RaftRole`] as a string, or `stalled` while the replica makes no progress.
     pub role: &'static str,
-    /// The Raft term.
+    /// The [number](crate::replica::raft::core::term_number) of the Raft term.
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<u32>,
@@ -36,6 +36,14 @@ pub struct ReplicaStats {
     pub learners: Vec<u32>,
     /// On a leader, the peers from which it has recently received a message.
     pub active: Vec<u32>,
+    /// On a leader, those of them that apply what it sends.
+    pub keeping_up: Vec<u32>,
+    /// The members that this one hears from.
+    pub in_contact: Vec<u32>,
+    /// Whether this member has just started, and waits to hear from the others.
+    pub is_on_probation: bool,
+    pub is_disk_full: bool,
+    pub free_bytes: Option<u64>,
     /// The incarnation of the group.
     pub incarnation: u64,
     /// The index of the last applied entry.

@@ -2,7 +2,7 @@
 //! resends whatever is reported as lost.
 
 use crate::error::Result;
-use crate::replica::raft::envelope::{self, Sender};
+use crate::replica::raft::envelope::{self, Header, Sender};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
@@ -37,14 +37,16 @@ pub trait PeerTransport: Send + Sync + 'static {
     }
 }
 
-/// Sends `messages` in as few envelopes as possible, preserving their order for each peer and connection.
-pub fn send(transport: &dyn PeerTransport, sender: &Sender, commit: u64, mut messages: Vec<Message>) {
+/// Sends `header` and `messages` to member `to`, preserving their order on each connection.
+pub fn send(transport: &dyn PeerTransport, sender: &Sender, to: u64, header: &Header, messages: &[Message]) {
+    if messages.is_empty() {
+        transport.send(to, false, envelope::encode(sender, to, header, &[]).into());
+    }
     // Empty appends also use the append connection. If one overtook earlier appends, it would be rejected, and
     // Raft would fall back to probing.
-    let route = |message: &Message| (message.to, message.get_msg_type() == MessageType::MsgAppend);
-    messages.sort_by_key(route);
-    for messages in messages.chunk_by(|left, right| route(left) == route(right)) {
-        let (to, is_append) = route(&messages[0]);
+    let is_append = |message: &Message| message.get_msg_type() == MessageType::MsgAppend;
+    for messages in messages.chunk_by(|left, right| is_append(left) == is_append(right)) {
+        let is_append = is_append(&messages[0]);
         let (mut encoded, mut bytes) = (Vec::with_capacity(messages.len()), 0);
         for (index, message) in messages.iter().enumerate() {
             match message.write_to_bytes() {
@@ -55,7 +57,7 @@ pub fn send(transport: &dyn PeerTransport, sender: &Sender, commit: u64, mut mes
                 Err(error) => log::debug!("dropped a message to member {to}: {error}"),
             }
             if bytes >= ENVELOPE_BYTES || index + 1 == messages.len() {
-                transport.send(to, is_append, envelope::encode(sender, to, commit, &encoded).into());
+                transport.send(to, is_append, envelope::encode(sender, to, header, &encoded).into());
                 encoded.clear();
                 bytes = 0;
             }

@@ -37,6 +37,7 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::Metrics => AdminRequest::Metrics,
         AdminOperation::History => AdminRequest::History { since: call.query.number("since")?.unwrap_or(0) },
         AdminOperation::Promote => AdminRequest::Promote(read_json(&mut call).await?),
+        AdminOperation::Recover => AdminRequest::Recover(read_json(&mut call).await?),
         AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
         AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
         AdminOperation::BeginBackup => AdminRequest::BeginBackup { group: call.query.required("group")? },
@@ -57,7 +58,10 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
     match request {
         AdminRequest::Close { index: Some(index) } => Some(format!("close worker {index}")),
         AdminRequest::Close { index: None } => Some("close a master".to_owned()),
-        AdminRequest::Promote(options) => Some(format!("promote {}", json!(options))),
+        AdminRequest::Promote(options) => {
+            options.accept_data_loss.then(|| format!("promote {}", json!(options)))
+        }
+        AdminRequest::Recover(options) => (!options.dry_run).then(|| "recover the masters".to_owned()),
         // The CLI follows the progress with dry runs.
         AdminRequest::Rebalance(options) if options.dry_run => None,
         AdminRequest::Drain(options) if options.dry_run => None,

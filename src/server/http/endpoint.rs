@@ -30,6 +30,7 @@ pub enum Operation {
     Databases,
     SlowLog,
     Top,
+    Events,
     Clients,
     Page,
     UiFile,
@@ -54,6 +55,7 @@ pub enum AdminOperation {
     Metrics,
     History,
     Promote,
+    Recover,
     Rebalance,
     Drain,
     BeginBackup,
@@ -269,6 +271,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         OBJECT,
     ),
+    on("GET", "/events", &[], Read, "report", Op::Events).doc(
+        "Get the recent elections, joins and flushes of the cluster",
+        &[200],
+        OBJECT,
+    ),
     on("GET", "/clients", &[], Read, "report", Op::Clients).doc(
         "Get the Redis connections of all nodes",
         &[200],
@@ -286,6 +293,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     ),
     // Endpoints used by the CLI.
     unstable("POST", "/admin/promote", &[], Control, AdminOperation::Promote),
+    unstable("POST", "/admin/recover", &[], Control, AdminOperation::Recover),
     unstable("POST", "/admin/rebalance", &[], Control, AdminOperation::Rebalance),
     unstable("POST", "/admin/drain", &[], Control, AdminOperation::Drain),
     unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),

@@ -134,7 +134,7 @@ impl Handler {
         }
         let has_permit = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
         // After an upgrade offer, actix parses no further requests on the connection.
-        if !has_permit || node.is_stopping() || request.head().upgrade() {
+        if !has_permit || node.is_stopping() || node.is_cut_off() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
         {
@@ -240,6 +240,7 @@ impl Handler {
             Operation::Command => Box::pin(console::command(call, self.run_command)).await,
             Operation::Databases => Ok(Box::pin(console::databases(call)).await),
             Operation::SlowLog => Box::pin(console::slow_log(call)).await,
+            Operation::Events => Box::pin(console::report(call, ReportKind::Events)).await,
             Operation::Top => Box::pin(console::report(call, ReportKind::Top)).await,
             Operation::Clients => Box::pin(console::report(call, ReportKind::Clients)).await,
             Operation::UiFile => super::ui::file(call.rest),

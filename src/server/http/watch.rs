@@ -98,12 +98,13 @@ fn cursor(call: &mut Call<'_>) -> Result<Option<String>> {
     }
 }
 
-/// Completes when the node stops, the client closes its side, or the connection's token is revoked.
+/// Completes when the node stops or is cut off, the client closes its side, or the connection's token is revoked.
 async fn interrupted(node: Arc<Node>, connection: Arc<OpenConnection>, read_ahead: Arc<ReadAhead>) {
     // The handler has returned by now, but the connection must not be closed as idle.
     connection.set_busy(true);
-    // No waker needs to be registered, because both conditions wake the connection's task, which polls the body.
-    let is_over = || read_ahead.is_at_end() || !connection.is_admitted();
+    connection.set_long_lived();
+    // No waker needs to be registered, because these conditions wake the connection's task, which polls the body.
+    let is_over = || read_ahead.is_at_end() || connection.is_input_closed() || !connection.is_admitted();
     let mut stopping = node.stopping.subscribe();
     tokio::select! {
         _ = stopping.wait_for(|stopping| *stopping) => {}

@@ -90,7 +90,7 @@ fn cancelled_migration_leaves_slots_with_the_source() {
 fn group_is_drained_and_dissolved() {
     let mut topology = three_groups();
     let drain = |group, undo| TopologyCommand::DrainGroup { group, undo };
-    let drain_member = |index| TopologyCommand::DrainMember { index };
+    let drain_member = |index| TopologyCommand::DrainMember { index, accept_fewer_copies: true };
     assert_rejected(run_done(&mut topology, drain_member(0)), "`catstore drain --group 0` to migrate");
     start(&mut topology, 0, 1, set(0, 9)).unwrap();
     run_done(&mut topology, drain(1, false)).unwrap();
@@ -132,11 +132,11 @@ fn group_is_drained_and_dissolved() {
 #[test]
 fn drained_member_is_removed_permanently() {
     let mut topology = group_of(3);
-    run_done(&mut topology, TopologyCommand::DrainMember { index: 1 }).unwrap();
+    run_done(&mut topology, TopologyCommand::DrainMember { index: 1, accept_fewer_copies: true }).unwrap();
     assert_eq!(topology.workers[&1].removal_reason.as_deref(), Some("drained"));
     assert_eq!(topology.view().group(0).unwrap().removed, [1]);
     assert_rejected(
-        run_done(&mut topology, TopologyCommand::DrainMember { index: 9 }),
+        run_done(&mut topology, TopologyCommand::DrainMember { index: 9, accept_fewer_copies: true }),
         "no worker 9 to drain",
     );
     assert_rejected(register(&mut topology, request("b", 3002, 2), &[]), "worker 1 was removed: drained");

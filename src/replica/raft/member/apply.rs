@@ -203,7 +203,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             }
         };
         match effect {
-            Effect::Write(batch) => {
+            Effect::Write(mut batch) => {
+                // A term begins with an empty entry, which takes this path.
+                self.lineage.extend(at, &mut batch);
                 self.unflushed += replay_cost(entry.data.len(), &batch);
                 self.churn.record(entry.data.len(), &batch);
                 self.state.write_owned(batch)?;

@@ -1,6 +1,6 @@
 //! Offers Raft snapshots to other members, and installs those that this member has received.
 
-use super::{IncomingSnapshot, Member, Progress};
+use super::{IncomingSnapshot, Lineage, Member, Progress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Position, StateMachine};
 use crate::replica::raft::snapshot::{Fetch, Offer, SnapshotName};
@@ -101,6 +101,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 format!("the snapshot for entry {} contains the state at entry {}", at.index, found.index);
             return Err(Error::new(ErrorCode::Corrupt, detail));
         }
+        self.lineage = Lineage::load(&*self.state)?;
         self.core.installed(at.index, at.term);
         (self.progress, self.unflushed) = (Progress::at(at.index), 0);
         self.outputs.installed = true;

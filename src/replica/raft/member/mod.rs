@@ -8,6 +8,7 @@
 //! After any error the member must not be used again, and the outcome of its entry in flight is unknown.
 
 mod apply;
+mod contacts;
 mod evaluation;
 mod history;
 mod install;
@@ -16,13 +17,15 @@ mod long;
 use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
+use super::handover::Handover;
 use super::history::History;
+use super::lineage::Lineage;
 pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Outputs};
 use super::queue::FairQueue;
 pub use super::queue::QueueLimits;
 use super::read_index::PendingReads;
 use super::snapshot::{Offers, SnapshotName};
-use super::space::{DiskAdmission, retained_log_bytes, should_truncate_for_space};
+use super::space::{DiskAdmission, Space, retained_log_bytes, should_truncate_for_space};
 use super::task::Pending;
 pub use super::task::Task;
 use crate::cluster::membership::{DesiredMembership, next_change};
@@ -33,6 +36,7 @@ use crate::store::log::{RaftLog, check_matches_state};
 use crate::store::state::{Generations, MAX_WRITE_BACKLOG, State};
 pub use apply::Part;
 use apply::{Applying, Progress};
+use contacts::Contacts;
 use evaluation::InFlight;
 pub use history::MIN_FREE_TO_TRUNCATE;
 pub use long::BUSY_GRACE_MS;
@@ -116,6 +120,11 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     history: History,
     churn: Churn,
     clock: GroupClock,
+    lineage: Lineage,
+    contacts: Contacts,
+    handover: Handover,
+    /// Why this member is outdated or has diverged.
+    fault: Option<Error>,
 }
 
 /// Bounds how far this member lags behind its leader.
@@ -144,7 +153,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         validate_log(&log, machine.position())?;
         let applied = machine.position().index;
         let core = Core::new(config.id, config.incarnation, applied, config.seed, config.now, log)?;
-        Ok(Member {
+        let mut member = Member {
+            lineage: Lineage::load(&*state)?,
+            contacts: Contacts::default(),
+            handover: Handover::default(),
+            fault: None,
             core,
             machine,
             generations,
@@ -182,12 +195,16 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             history: History::new(config.history),
             churn: Churn::default(),
             clock: GroupClock::new(config.now, config.wall_clock),
-        })
+        };
+        member.tick_contacts(config.now);
+        Ok(member)
     }
 
     /// Advances Raft's logical clock. Call it every [`super::core::TICK_MS`].
     pub fn tick(&mut self, now: u64) {
-        self.core.tick(now);
+        self.tick_contacts(now);
+        self.core.tick(now, self.may_elect(now, self.core.last()));
+        self.space.of_quorum = self.space_of_quorum(now);
         self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
         self.snapshot.take_if(|_| self.applying.is_none());
@@ -200,7 +217,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Handles a message from another member.
-    pub fn step(&mut self, now: u64, mut message: Message) {
+    fn step(&mut self, now: u64, mut message: Message) {
         if has_trailer(&message)
             && let Some((context, trailer)) = message.context.split_last_chunk()
         {
@@ -228,6 +245,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if message.get_msg_type() == MessageType::MsgAppend && self.is_throttled_at(MAX_FOLLOWER_BACKLOG) {
             return;
         }
+        if !self.space.admit_entries(message.entries.iter().map(|entry| entry.data.len() as u64).sum()) {
+            return;
+        }
         if message.get_msg_type() != MessageType::MsgSnapshot {
             self.core.step(now, message);
             return;
@@ -241,7 +261,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Records the commit index that member `from` reported with its latest messages.
-    pub fn observe_commit(&mut self, now: u64, from: u64, commit: u64) {
+    fn observe_commit(&mut self, now: u64, from: u64, commit: u64) {
         // Appends use their own connection, so an older commit index can arrive after a newer one.
         let is_old = self.fresh.leader_commit.is_some_and(|(known, _)| commit < known);
         if self.core.status().leader == from && !is_old {
@@ -306,10 +326,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// # Errors
     ///
-    /// A storage failure, an entry that cannot be applied, or `Corrupt` if acknowledged entries are missing
-    /// from the log. The member must not be used again.
+    /// A storage failure, an entry that cannot be applied, `Outdated` or `Diverged`. The member must not be used again.
     pub fn run(&mut self, now: u64, host: &mut dyn MemberHost) -> Result<Outputs<M::Response, G::Builder>> {
-        if let Some(fault) = self.core.fault() {
+        if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
         if self.state.write_backlog() < MAX_LEADER_BACKLOG {
@@ -330,6 +349,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.handle(now, ready, host)?;
             self.reads.start_round(now, &mut self.core);
         }
+        self.greet(now, host);
         // A snapshot that Raft did not accept immediately is obsolete.
         self.incoming
             .take_if(|incoming| may_install && incoming.built.is_some() && self.published.leader != 0);
@@ -464,7 +484,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Replaces the disk admission state after the free space was measured.
     pub fn set_disk_admission(&mut self, space: DiskAdmission) {
+        let of_quorum = self.space.of_quorum;
         self.space = space;
+        self.space.of_quorum = of_quorum;
+        self.handover.disk.space = space.space();
+    }
+
+    /// Whether this member's disk has no room for new data.
+    pub fn is_disk_full(&self) -> bool {
+        self.handover.disk.space <= Space::Full
     }
 
     /// The current role, term, leader and lease.
@@ -530,7 +558,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         self.send(now, std::mem::take(&mut ready.messages), host);
         let installed = ready.snapshot.take().map(|snapshot| self.install(now, &snapshot)).transpose()?;
+        let syncs = self.core.log().sync_count();
+        let start_us = host.now_us();
         let written = self.core.write(ready)?;
+        if self.core.log().sync_count() > syncs {
+            self.handover.record_sync(host.now_us() - start_us);
+        }
         if let Some(at) = installed {
             self.core.applied(now, at.index, at.term);
         }
@@ -550,6 +583,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat) {
                 message.commit = message.commit.min(max_commit);
             }
+            if message.get_msg_type() == MessageType::MsgHeartbeat {
+                message.log_term = self.term_at(message.commit).unwrap_or_default();
+            }
             if has_trailer(message) {
                 let trailer = match message.get_msg_type() {
                     MessageType::MsgHeartbeatResponse => {
@@ -564,8 +600,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.offers.sent(message.to, now);
             }
         }
-        if !messages.is_empty() {
-            host.send(messages);
+        messages.sort_by_key(|message| message.to);
+        for messages in messages.chunk_by(|left, right| left.to == right.to) {
+            self.send_to(now, messages[0].to, messages, host);
         }
     }
 
@@ -583,7 +620,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             ..DesiredMembership::default()
         };
         let desired = self.desired.clone().unwrap_or_else(all_peers);
-        if let Some(change) = next_change(&desired, &current, self.leaving.is_some()) {
+        let change = next_change(&desired, &current, self.leaving.is_some());
+        if let Some(change) =
+            change.or_else(|| if self.is_busy() { None } else { self.hand_over(now, &current) })
+        {
             log::info!("membership change: {change}");
             self.core.change(&change);
         }

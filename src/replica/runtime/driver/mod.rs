@@ -10,12 +10,13 @@ mod release;
 use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
+use crate::api::Quarantine;
 use crate::clock::{now_ms, read_both};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
 use crate::replica::machine::{Snapshot, StateMachine, Ticket};
-use crate::replica::raft::core::{ELECTION_TICKS, Status, TICK_MS};
+use crate::replica::raft::core::{ELECTION_TICKS, Status, TICK_MS, term_number};
 use crate::replica::raft::envelope;
 use crate::replica::raft::member::Member;
 use crate::replica::raft::outputs::{MemberHost, Outputs};
@@ -59,6 +60,8 @@ pub struct Dependencies {
     pub free_space: Box<dyn Fn() -> Option<FreeSpace> + Send>,
     /// Writes are rejected when fewer bytes are free.
     pub reserve: u64,
+    /// Durably records that the member must not be opened again.
+    pub quarantine: Box<dyn Fn(Quarantine) -> Result<()> + Send>,
 }
 
 /// Starts the replica thread for `member`.
@@ -141,9 +144,6 @@ struct DriverHost<'a, M: StateMachine> {
     environment: &'a Dependencies,
     callers: &'a WaitingCallers<M::Response>,
     started_at: Instant,
-    /// The commit index for outgoing envelopes. It must cover every acknowledged write, or a stale follower would
-    /// consider itself fresh.
-    commit: u64,
 }
 
 impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
@@ -152,15 +152,15 @@ impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
         self.shared.publish_status(status);
         // Term 1 begins when the group is created, so its leader is not logged.
         if let Some(leader) = index_of(status.leader)
-            && status.term > 1
+            && term_number(status.term) > 1
             && (status.term, status.leader) != (previous.term, previous.leader)
         {
-            log::info!("member {leader} is the leader in term {}", status.term);
+            log::info!("member {leader} is the leader in term {}", term_number(status.term));
         }
     }
 
-    fn send(&mut self, messages: Vec<Message>) {
-        transport::send(&*self.environment.transport, &self.environment.sender, self.commit, messages);
+    fn send(&mut self, to: u64, header: &envelope::Header, messages: &[Message]) {
+        transport::send(&*self.environment.transport, &self.environment.sender, to, header, messages);
     }
 
     fn is_cancelled(&self, ticket: Ticket) -> bool {
@@ -197,6 +197,9 @@ where
                 Error::new(ErrorCode::Internal, format!("the replica thread panicked: {text}"))
             }),
         };
+        if let Some(Err(error)) = Quarantine::of(&failure).map(&self.environment.quarantine) {
+            log::error!("do not start this node again with its data directory: {error}");
+        }
         self.inbox.shared.fail(failure);
         let close = self.abort_pending("the disk failed during the write");
         // Release the stores first, because the closing thread may reopen them immediately.
@@ -316,13 +319,11 @@ where
                 self.readers.insert(self.last_ticket, responder);
                 member.read_index(self.last_ticket);
             }
-            Job::Messages { from, commit, messages, bytes } => {
+            Job::Messages { from, header, messages, bytes } => {
                 shared.message_bytes.fetch_sub(bytes, Ordering::Relaxed);
                 // The clock is read after the messages arrived, so a promise not to vote ends late rather
                 // than early.
-                let now = now_ms();
-                messages.into_iter().for_each(|message| member.step(now, message));
-                member.observe_commit(now, from, commit);
+                member.receive(now_ms(), from, &header, messages);
             }
             Job::Unreachable(peer) => member.peer_unreachable(peer),
             Job::SnapshotUsed { id, peer } => member.snapshot_used(now_ms(), id, peer),
@@ -331,6 +332,7 @@ where
             Job::Flushed(state, Err(error)) => member.flush_failed(&state, error)?,
             Job::Relocate(relocations, done) => self.relocations.push((relocations, done)),
             Job::SetMembership(desired) => member.set_desired_membership(desired),
+            Job::SetRegisteredRuns(runs) => member.set_registered_runs(runs),
             Job::Leave(done) => {
                 member.leave(now_ms());
                 self.leaving = Some(done);
@@ -382,7 +384,6 @@ where
             environment: &self.environment,
             callers: &self.callers,
             started_at: self.started_at,
-            commit: self.member.core().commit(),
         };
         self.member.evaluate(now, wall_clock, &mut host)?;
         let evaluated_at = now_ms();
@@ -464,6 +465,7 @@ where
             self.reclaim(free, log_bytes, is_disk_exhausted);
         }
         self.repair_values();
+        self.publish_health(now, free);
         self.publish_membership();
         Ok(())
     }
@@ -507,16 +509,20 @@ where
 
     fn publish_membership(&self) {
         let core = self.member.core();
-        let indices = |ids: &[u64]| {
-            let mut indices: Vec<u32> = ids.iter().filter_map(|id| index_of(*id)).collect();
-            indices.sort_unstable();
-            indices
-        };
         let mut stats = self.inbox.shared.stats.lock();
         stats.voters = indices(&core.membership().voters);
         stats.outgoing = indices(&core.membership().voters_outgoing);
         stats.learners = indices(&core.membership().learners);
         stats.active = if core.is_leader() { indices(&core.active(now_ms())) } else { Vec::new() };
+        stats.is_on_probation = self.member.is_on_probation();
+    }
+
+    fn publish_health(&self, now: u64, free_bytes: Option<u64>) {
+        let mut stats = self.inbox.shared.stats.lock();
+        stats.in_contact = indices(&self.member.in_contact(now));
+        stats.keeping_up = indices(&self.member.keeping_up(now));
+        stats.is_disk_full = self.member.is_disk_full();
+        stats.free_bytes = free_bytes;
     }
 
     /// Delivers the responses of a round and starts its background tasks.
@@ -553,6 +559,13 @@ where
             let _ = done.send(());
         }
     }
+}
+
+/// Converts Raft ids to node indices, in ascending order.
+fn indices(ids: &[u64]) -> Vec<u32> {
+    let mut indices: Vec<u32> = ids.iter().filter_map(|id| index_of(*id)).collect();
+    indices.sort_unstable();
+    indices
 }
 
 fn respond<R>(callers: &mut WaitingCallers<R>, ticket: Ticket, response: Result<R>) {

@@ -1,7 +1,7 @@
 //! Tests of the replica thread on in-memory stores.
 
 use super::*;
-use crate::replica::raft::envelope::{Gate, Sender};
+use crate::replica::raft::envelope::{Header, Sender};
 use crate::replica::raft::outputs::MemberConfig;
 use crate::replica::raft::queue::QueueLimits;
 use crate::replica::raft::snapshot::SnapshotName;
@@ -36,12 +36,23 @@ fn start_on(disk: &SimDisk, free: Arc<AtomicU64>) -> TestInbox {
 }
 
 fn sender(id: u64) -> Sender {
-    Sender { cluster: "c".into(), group: 0, incarnation: 1, id, starts: 1, run: 1 }
+    Sender { cluster: "c".into(), group: 0, incarnation: 1, id }
+}
+
+/// Returns the header of a peer of the member with the seed 7.
+fn header() -> Header {
+    Header { session: 1, your_session: 7, ..Header::default() }
 }
 
 fn environment(transport: Arc<dyn PeerTransport>, free: Arc<AtomicU64>) -> Dependencies {
     let free = Box::new(move || Some(FreeSpace { bytes: free.load(Ordering::Relaxed), inodes: 1000 }));
-    Dependencies { transport, sender: sender(1), free_space: free, reserve: 64 << 20 }
+    Dependencies {
+        transport,
+        sender: sender(1),
+        free_space: free,
+        reserve: 64 << 20,
+        quarantine: Box::new(|_| Ok(())),
+    }
 }
 
 fn config(seed: u64) -> MemberConfig {
@@ -71,7 +82,7 @@ struct NoopHost;
 
 impl MemberHost for NoopHost {
     fn publish(&mut self, _status: &Status) {}
-    fn send(&mut self, messages: Vec<Message>) {
+    fn send(&mut self, _to: u64, _header: &Header, messages: &[Message]) {
         assert!(messages.is_empty(), "a sole voter sends no messages");
     }
 }
@@ -237,7 +248,7 @@ fn full_disk_cancels_a_snapshot_transfer() {
     let mut offer = Message { from: 2, to: 1, term: 5, ..Message::default() };
     offer.set_msg_type(MessageType::MsgSnapshot);
     offer.mut_snapshot().data = SnapshotName { id: 1, index: 9, term: 5 }.encode().into();
-    inbox.receive(2, 0, vec![offer], 1).unwrap();
+    inbox.receive(2, header(), vec![offer], 1).unwrap();
     let requests = || transport.0.load(Ordering::Relaxed);
     let deadline = soon();
     while requests() < 10 {
@@ -275,7 +286,7 @@ struct Voter(OnceLock<TestInbox>);
 impl PeerTransport for Voter {
     fn send(&self, _to: u64, _is_append: bool, envelope: Bytes) {
         let Some(inbox) = self.0.get() else { return };
-        for message in envelope::open(&envelope, &Gate::new(sender(2))).unwrap().messages {
+        for message in envelope::open(&envelope, &sender(2)).unwrap().messages {
             let kind = match message.get_msg_type() {
                 MessageType::MsgRequestPreVote => MessageType::MsgRequestPreVoteResponse,
                 MessageType::MsgRequestVote => MessageType::MsgRequestVoteResponse,
@@ -285,7 +296,7 @@ impl PeerTransport for Voter {
             let (term, context) = (message.term, message.context.clone());
             let mut response = Message { from: 2, to: 1, term, context, ..Message::default() };
             response.set_msg_type(kind);
-            let _ = inbox.receive(2, 0, vec![response], 1);
+            let _ = inbox.receive(2, header(), vec![response], 1);
         }
     }
 

@@ -11,14 +11,14 @@ use crate::clock::now_ms;
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
-use crate::replica::raft::core::Status;
-use crate::replica::raft::envelope::{self, Gate, MASTERS, Sender};
+use crate::replica::raft::core::{Status, term_number};
+use crate::replica::raft::envelope::{self, MASTERS, Run, Sender};
 use crate::replica::raft::history::HistoryLimits;
 use crate::replica::raft::member::Member;
-use crate::replica::raft::outputs::MemberConfig;
+use crate::replica::raft::outputs::{MemberConfig, Probation};
 use crate::replica::raft::queue::overloaded;
 use crate::replica::raft::snapshot::{self, Offer, SnapshotName};
-use crate::store::data_dir::{DataDir, Stores, available_space};
+use crate::store::data_dir::{DataDir, Stores, available_space, quarantine};
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
 use crate::store::identity::NodeKind;
 use crate::store::log::{LogRead, SegmentLog};
@@ -74,8 +74,7 @@ pub enum Leader {
 pub struct Replica<M: StateMachine> {
     inbox: Inbox<M, (SegmentLog, LevelDbGenerations), LevelDbBuilder>,
     shared: Arc<Shared<M>>,
-    gate: Gate,
-    incarnation: u64,
+    sender: Sender,
     promoted_incarnation: u64,
     quorum_reads: bool,
     /// `None` once the replica is closed.
@@ -95,6 +94,7 @@ impl<M: StateMachine> Replica<M> {
         options: &ReplicaOptions,
         config: M::Config,
         run_id: u64,
+        probation: Probation,
     ) -> Result<Arc<Replica<M>>> {
         let path = data_dir.path().to_owned();
         if let Some(incarnation) = data_dir.identity().pending_promotion {
@@ -104,28 +104,31 @@ impl<M: StateMachine> Replica<M> {
                 .hint("restart this worker while a master is running"));
         }
         let Stores { log, state } = data_dir.open_stores(options.cache)?;
-        let sender = sender_of(&data_dir, run_id)?;
+        let sender = sender_of(&data_dir)?;
         let member_config = MemberConfig {
             wall_clock: data_dir.bounded_wall_clock_ms(),
             quorum_reads: options.quorum_reads,
             history: options.history,
+            run: Run { starts: data_dir.identity().start_count, id: run_id },
+            probation,
             ..MemberConfig::new(sender.id, sender.incarnation, random_u64()?, now_ms())
         };
         let member =
             Member::open(member_config, config, log, state).map_err(|error| with_path(error, &path))?;
         let disk = path.clone();
+        let directory = path.clone();
         let environment = Dependencies {
             transport: options.transport.clone(),
             sender: sender.clone(),
             free_space: Box::new(move || available_space(&disk).ok()),
             reserve: options.reserve,
+            quarantine: Box::new(move |reason| quarantine(&directory, reason)),
         };
         let inbox = driver::start(member, environment)?;
         Ok(Arc::new(Replica {
             shared: inbox.shared.clone(),
             inbox,
-            incarnation: sender.incarnation,
-            gate: Gate::new(sender),
+            sender,
             promoted_incarnation: data_dir.identity().promoted_incarnation.unwrap_or_default(),
             quorum_reads: options.quorum_reads,
             data_dir: Mutex::new(Some(data_dir)),
@@ -134,7 +137,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Blocks until the log is replayed and, if this member is the only voter, until it can serve requests. With
-    /// several voters, that depends on messages from peers, which arrive only after this call has returned.
+    /// other members, that depends on messages from peers, which arrive only after this call has returned.
     ///
     /// # Errors
     ///
@@ -145,7 +148,9 @@ impl<M: StateMachine> Replica<M> {
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
             let is_sole_voter = || {
                 let (stats, own) = (self.shared.stats.lock(), index_of(self.shared.id));
-                stats.voters == [own.unwrap_or_default()] && stats.outgoing.is_empty()
+                stats.voters == [own.unwrap_or_default()]
+                    && stats.outgoing.is_empty()
+                    && !stats.is_on_probation
             };
             if self.shared.started.load(Ordering::Acquire) && (self.has_lease() || !is_sole_voter()) {
                 return Ok(());
@@ -358,9 +363,9 @@ impl<M: StateMachine> Replica<M> {
             self.snapshot().map_or(0, |snapshot| snapshot.state.value_log().unrecoverable_count());
         ReplicaStats {
             role: if stalled { "stalled" } else { status.role.as_str() },
-            term: status.term,
+            term: term_number(status.term),
             leader: index_of(status.leader).filter(|_| !stalled),
-            incarnation: self.incarnation,
+            incarnation: self.sender.incarnation,
             queue: stats.queue + submitted + self.shared.queued_reads.load(Ordering::Relaxed),
             unrecoverable: unrecoverable as u64,
             ..stats
@@ -374,8 +379,8 @@ impl<M: StateMachine> Replica<M> {
     /// Returns `Conflict` if the sender does not belong to this group, `BadRequest` if the envelope is malformed,
     /// or `Overloaded`.
     pub fn receive(&self, envelope: &[u8]) -> Result<()> {
-        let received = envelope::open(envelope, &self.gate)?;
-        self.inbox.receive(received.sender.id, received.commit, received.messages, envelope.len())
+        let received = envelope::open(envelope, &self.sender)?;
+        self.inbox.receive(received.sender.id, received.header, received.messages, envelope.len())
     }
 
     /// Reports that a message to `member` may have been lost. Never blocks.
@@ -411,7 +416,7 @@ impl<M: StateMachine> Replica<M> {
     /// row.
     pub fn serve_row(&self, envelope: &[u8]) -> Result<Vec<u8>> {
         self.shared.check_open()?;
-        let row = envelope::open_request(envelope, &self.gate)?;
+        let row = envelope::open_request(envelope, &self.sender)?;
         let record = self.snapshot()?.state.record_at(row)?;
         record
             .map(Record::into_row)
@@ -554,7 +559,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the incarnation of the group.
     pub fn incarnation(&self) -> u64 {
-        self.incarnation
+        self.sender.incarnation
     }
 
     /// Returns the incarnation that was created by promoting this member, or 0 if there is none.
@@ -562,11 +567,12 @@ impl<M: StateMachine> Replica<M> {
         self.promoted_incarnation
     }
 
-    /// Rejects messages from earlier runs of `members`, which are given by index.
+    /// Tells earlier runs of `members`, which are given by index, that they are outdated.
     pub fn set_registered_runs<'a>(&self, members: impl IntoIterator<Item = (&'a u32, &'a NodeEntry)>) {
-        let runs =
-            members.into_iter().map(|(index, entry)| (raft_id(*index), (entry.start_count, entry.run_id)));
-        self.gate.set_registered(runs.collect());
+        let runs = members
+            .into_iter()
+            .map(|(index, entry)| (raft_id(*index), Run { starts: entry.start_count, id: entry.run_id }));
+        self.inbox.post(Job::SetRegisteredRuns(runs.collect()));
     }
 
     /// Returns the number of times the data directory has been opened, or 0 once the replica is closed.
@@ -628,7 +634,7 @@ fn block_until<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
 }
 
 /// Returns the sender identity that the member in `data_dir` uses in its envelopes.
-fn sender_of(data_dir: &DataDir, run: u64) -> Result<Sender> {
+fn sender_of(data_dir: &DataDir) -> Result<Sender> {
     let identity = data_dir.identity();
     let missing = |what: &str| {
         let detail = format!("this data directory has not been assigned its {what} yet");
@@ -644,8 +650,6 @@ fn sender_of(data_dir: &DataDir, run: u64) -> Result<Sender> {
         group,
         incarnation: identity.incarnation,
         id: raft_id(index),
-        starts: identity.start_count,
-        run,
     })
 }
 

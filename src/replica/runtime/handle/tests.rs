@@ -36,7 +36,7 @@ fn open(path: &std::path::Path, transport: Arc<RowSource>, learners: Vec<u64>) -
         let membership = ConfState { voters: vec![1], learners, ..ConfState::default() };
         data_dir.bootstrap(membership, &rows, options.cache).unwrap();
     }
-    let replica = Replica::open(data_dir, &options, (), 1).unwrap();
+    let replica = Replica::open(data_dir, &options, (), 1, Probation::default()).unwrap();
     replica.wait_ready(Instant::now() + Duration::from_secs(60)).unwrap();
     replica
 }

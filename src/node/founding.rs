@@ -1,0 +1,222 @@
+//! How a server or a master with an empty data directory finds its cluster. [`crate::cluster::founding`] decides, and
+//! this module asks and answers.
+//!
+//! Members that are not among the peers make themselves known too: a worker keeps reconnecting to the addresses that it
+//! was given, and the handshake says who it is.
+
+use super::Node;
+use super::config::address::{host_of, is_loopback};
+use super::peers::registration::{Waiter, instance_id, union};
+use crate::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};
+use crate::error::{Error, ErrorCode, Result};
+use crate::parallel::parallel_map;
+use crate::rpc::Peer;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// After listening for this long, a node has heard from every worker that wants to reach it. It covers an attempt to
+/// connect that was lost while the machine was down.
+const LISTENING_TIME: Duration = Duration::from_secs(2);
+const LOOPBACK_LISTENING_TIME: Duration = Duration::from_millis(600);
+/// The number of times that a worker tries to connect within the listening time.
+const ATTEMPTS_WHILE_LISTENING: u32 = 8;
+/// For this long, a contact keeps the node from creating a cluster.
+const CONTACT_LIFETIME: Duration = Duration::from_secs(5);
+/// The number of contacts that are asked for their cluster.
+const MAX_ASKED_CONTACTS: usize = 3;
+/// How long a node with the wrong list of peers keeps answering, so that the others can report the problem too.
+const REFUSAL_DELAY: Duration = Duration::from_secs(3);
+
+/// What a node announces. On a server, that of the worker half stands for both.
+pub struct Founding {
+    /// Sorted.
+    peers: Vec<String>,
+    listening_time: Duration,
+    /// `masters` and `is_quiet` are filled in when the state is announced.
+    state: Mutex<(DirectoryState, Instant)>,
+    /// The addresses of the members that have contacted this node, and when each last did.
+    contacts: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Founding {
+    /// `host` is the address that the node listens on.
+    pub fn new(host: &str, peers: &[String]) -> Founding {
+        Founding {
+            peers: peers.to_vec(),
+            listening_time: if is_loopback(host) { LOOPBACK_LISTENING_TIME } else { LISTENING_TIME },
+            state: Mutex::new((DirectoryState::Unknown, Instant::now())),
+            contacts: Mutex::default(),
+        }
+    }
+
+    /// Returns how often a worker tries to reach the addresses that it was given.
+    pub fn contact_interval(&self) -> Duration {
+        self.listening_time / ATTEMPTS_WHILE_LISTENING
+    }
+
+    pub fn set_state(&self, state: DirectoryState) {
+        *self.state.lock() = (state, Instant::now());
+    }
+
+    /// Announces an empty directory with this `uuid`.
+    pub fn set_empty(&self, uuid: String, copy_of: Option<(String, (u64, u64))>) {
+        self.set_state(DirectoryState::Empty { uuid, promise: None, is_quiet: false, copy_of });
+    }
+
+    pub fn set_cluster(&self, cluster: String, origin: Option<String>) {
+        self.set_state(DirectoryState::Member { cluster, masters: Vec::new(), origin });
+    }
+
+    pub fn cluster(&self) -> Option<String> {
+        match &self.state.lock().0 {
+            DirectoryState::Member { cluster, .. } => Some(cluster.clone()),
+            DirectoryState::Unknown | DirectoryState::Joining | DirectoryState::Empty { .. } => None,
+        }
+    }
+
+    /// Records a connection or a heartbeat from `peer`, unless that is no member, or means a name whose IP address has
+    /// passed to this node.
+    pub fn record_contact(&self, own_address: &str, peer: &Peer) {
+        let host = host_of(&peer.recipient);
+        let is_meant = peer.recipient == own_address
+            || self.peers.contains(&peer.recipient)
+            || is_loopback(host)
+            || host.parse::<IpAddr>().is_ok();
+        if let Some(address) = peer.address.clone().filter(|_| is_meant) {
+            self.contacts.lock().insert(address, Instant::now());
+        }
+    }
+
+    pub fn recent_contacts(&self) -> Vec<String> {
+        let mut contacts = self.contacts.lock();
+        contacts.retain(|_, at| at.elapsed() < CONTACT_LIFETIME);
+        contacts.keys().cloned().collect()
+    }
+}
+
+/// Returns what `node` tells a node that is starting.
+pub fn announce(node: &Node) -> Announcement {
+    let founding = &node.founding;
+    let (mut state, since) = founding.state.lock().clone();
+    match &mut state {
+        DirectoryState::Unknown | DirectoryState::Joining => {}
+        DirectoryState::Empty { is_quiet, .. } => {
+            *is_quiet = since.elapsed() > founding.listening_time && founding.recent_contacts().is_empty();
+        }
+        DirectoryState::Member { masters, origin, .. } => {
+            masters.clone_from(&node.view().masters);
+            *origin = origin.take().or_else(|| Some(node.master_half_topology()?.origin.clone()?.cluster));
+        }
+    }
+    Announcement { instance_id: instance_id(), peers: founding.peers.clone(), state }
+}
+
+/// Asks `addresses` for their announcements. Blocks.
+pub fn ask(node: &Node, addresses: &[String]) -> Vec<Answer> {
+    let answers = parallel_map(addresses, |address| match address == node.address() {
+        true => Ok(announce(node)),
+        false => node.peers.announcement(address, ANSWER_TIMEOUT),
+    });
+    addresses.iter().cloned().zip(answers).collect()
+}
+
+/// Returns whether `answer` is from this process.
+pub fn is_own((_, answer): &Answer) -> bool {
+    answer.as_ref().is_ok_and(|announcement| announcement.instance_id == instance_id())
+}
+
+/// The clusters that a node may join.
+#[derive(Debug, Clone)]
+pub enum Wanted {
+    Any,
+    Cluster(String),
+    /// A copy of the cluster with this ID.
+    CopyOf(String),
+}
+
+impl Wanted {
+    /// Turns the answer of a member of any other cluster into an error.
+    fn check(&self, address: &str, announcement: Announcement) -> Result<Announcement> {
+        let DirectoryState::Member { cluster, origin, .. } = &announcement.state else {
+            return Ok(announcement);
+        };
+        let problem = match self {
+            Wanted::Cluster(id) if id != cluster => format!("belongs to cluster {cluster}"),
+            Wanted::CopyOf(id) if id == cluster => {
+                "belongs to the original; restart it with --from-cluster too, or correct --peers".to_owned()
+            }
+            Wanted::CopyOf(id) if origin.as_ref() != Some(id) => format!("belongs to cluster {cluster}"),
+            Wanted::Any | Wanted::Cluster(_) | Wanted::CopyOf(_) => return Ok(announcement),
+        };
+        Err(Error::new(ErrorCode::WrongCluster, format!("{address} {problem}")))
+    }
+}
+
+/// The result of [`search`].
+pub enum Found {
+    /// This node must create the cluster with this ID.
+    Nothing(String),
+    /// A cluster, the addresses through which to join it, and the answers that revealed it.
+    Cluster { cluster: String, masters: Vec<String>, answers: Vec<Answer> },
+}
+
+/// Asks until there is a cluster to join or to create. `founders` must agree on a new one, and this node is
+/// `own_address` among them. Blocks.
+///
+/// # Errors
+///
+/// [`ErrorCode::Usage`] if waiting cannot help, or [`ErrorCode::Closed`] if the node of `waiter` stops.
+pub fn search(
+    node: &Node,
+    own_address: &str,
+    founders: &[String],
+    wanted: &Wanted,
+    waiter: &mut Waiter<'_>,
+) -> Result<Found> {
+    let founding = &node.founding;
+    let mut refused_at = None;
+    loop {
+        let mut contacts = founding.recent_contacts();
+        contacts.truncate(MAX_ASKED_CONTACTS);
+        let sources = [&founding.peers[..], &node.view().masters, &contacts, &[own_address.to_owned()]]
+            .map(<[_]>::to_vec);
+        let mut answers = ask(node, &sources.iter().fold(founders.to_vec(), |all, more| union(&all, more)));
+        for (address, answer) in &mut answers {
+            *answer = answer.clone().and_then(|announcement| wanted.check(address, announcement));
+        }
+        let decision = decide(own_address, founders, &answers);
+        refused_at.take_if(|_| !matches!(decision, Decision::Refuse(_)));
+        let reason = match (decision, wanted) {
+            (Decision::Join { cluster, masters }, _) => {
+                return Ok(Found::Cluster { cluster, masters, answers });
+            }
+            (_, Wanted::Cluster(id)) => {
+                let errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
+                let reason = format!(
+                    "no member of cluster {id} answers, and this server will not create another cluster; start the members with their data"
+                );
+                errors.fold(reason, |reason, error| format!("{reason}; {error}"))
+            }
+            (Decision::Create(cluster), _) => {
+                log::info!("creating cluster {cluster}");
+                return Ok(Found::Nothing(cluster));
+            }
+            (Decision::Promise(cluster), _) => {
+                if let DirectoryState::Empty { promise, .. } = &mut founding.state.lock().0 {
+                    *promise = Some(cluster);
+                }
+                continue;
+            }
+            (Decision::Refuse(reason), _)
+                if refused_at.get_or_insert_with(Instant::now).elapsed() > REFUSAL_DELAY =>
+            {
+                return Err(Error::new(ErrorCode::Usage, reason));
+            }
+            (Decision::Wait(reason) | Decision::Refuse(reason), _) => reason,
+        };
+        waiter.wait(&reason)?;
+    }
+}

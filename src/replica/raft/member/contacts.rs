@@ -1,0 +1,312 @@
+//! What members tell each other apart from Raft's messages, and what they conclude from it.
+//!
+//! Raft assumes that a disk never forgets, which is false once an operator restores a snapshot. So every envelope has a
+//! [`Header`], and members that have nothing else to say send one as a *greeting*.
+//!
+//! - A member believes only envelopes that name its current session. Their sender has heard from it, and so is reachable
+//!   under its name, unlike a copy.
+//! - A member that starts is on *probation*: it takes no part until the others have answered, or are unreachable.
+//! - It is *outdated* if another has seen a later state of it.
+//! - It elects nobody who lacks what a reachable member has. This covers witnesses that have restarted.
+//! - Members whose committed entries conflict ignore each other. The one that meets a leader of the other history has
+//!   *diverged*.
+//!
+//! An outdated or diverged member fails, and its host must never open it again. See `docs/decisions/lost-history.md`.
+
+use super::{Member, MemberHost};
+use crate::cluster::membership::{CurrentMembership, MembershipChange, index_of};
+use crate::error::{Error, ErrorCode};
+use crate::replica::machine::{Position, StateMachine};
+use crate::replica::raft::core::{ACTIVE_MS, TICK_MS};
+use crate::replica::raft::envelope::{Header, Run, Watermark};
+use crate::replica::raft::space::Space;
+use crate::store::log::RaftLog;
+use crate::store::state::Generations;
+use raft::eraftpb::{Message, MessageType};
+use std::collections::BTreeMap;
+
+const GREETING_INTERVAL_MS: u64 = 4 * TICK_MS;
+/// For this long after its probation, a member prefers a voter with a longer log to an early election. The last
+/// entries of that log may have been acknowledged, although no disk says that they are committed.
+const PATIENCE_MS: u64 = 8000;
+/// A member keeps up if it has applied what its leader had applied this long ago.
+const MAX_LAG_MS: u64 = 5000;
+
+/// The other members, by Raft id.
+#[derive(Debug, Default)]
+pub(super) struct Contacts {
+    heard: BTreeMap<u64, Contact>,
+    sent_at: BTreeMap<u64, u64>,
+    /// The headers that began a handshake, and need an answer.
+    unanswered: Vec<(u64, Header)>,
+    registered: BTreeMap<u64, Run>,
+    has_passed_probation: bool,
+    is_greeting_due: bool,
+}
+
+#[derive(Debug)]
+struct Contact {
+    header: Header,
+    heard_at: u64,
+    watermark: Watermark,
+    /// An index that the other member has yet to apply, and when this one had applied it.
+    target: (u64, u64),
+    /// The time of the last target that the other member has reached.
+    caught_up_at: Option<u64>,
+}
+
+impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
+    /// Handles an envelope from member `from`.
+    pub fn receive(&mut self, now: u64, from: u64, header: &Header, messages: Vec<Message>) {
+        let is_answer = header.your_session == self.session();
+        if !is_answer
+            || self.contacts.heard.get(&from).is_none_or(|known| known.header.session != header.session)
+        {
+            self.contacts.unanswered.push((from, *header));
+        }
+        if !is_answer || self.fault.is_some() {
+            return;
+        }
+        self.record_contact(now, from, header);
+        let witness = index_of(from).unwrap_or_default();
+        if header.you_conflict || self.conflicts_with(header) {
+            let has_own_quorum = self.core.leads_quorum(now) && !self.core.is_sole_voter()
+                || self.reachable(now).any(|(_, other)| other.header.leads_quorum);
+            if header.leads_quorum && !has_own_quorum {
+                let detail = format!(
+                    "this replica has committed entries up to {}, not all of which its leader, member {witness}, has",
+                    self.core.commit()
+                );
+                self.fault = Some(Error::new(ErrorCode::Diverged, detail));
+            }
+            return;
+        }
+        if self.has_seen_later_state(header)
+            || messages.iter().any(|message| self.lacks_acknowledged_entry(message))
+        {
+            let detail =
+                format!("this data directory is an old copy: member {witness} has seen a later state of it");
+            self.fault = Some(Error::new(ErrorCode::Outdated, detail));
+            return;
+        }
+        self.end_probation_if_due(now);
+        if self.is_on_probation() {
+            return;
+        }
+        for message in messages {
+            let is_candidacy = matches!(
+                message.get_msg_type(),
+                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+            );
+            if !is_candidacy || self.may_elect(now, Position { index: message.index, term: message.log_term })
+            {
+                self.step(now, message);
+            }
+        }
+        if header.leads_quorum {
+            self.observe_commit(now, from, header.commit.index);
+        }
+    }
+
+    /// Sets the runs that the masters have registered. Unlike watermarks, they outlast a restart of this member.
+    pub fn set_registered_runs(&mut self, runs: BTreeMap<u64, Run>) {
+        self.contacts.registered = runs;
+    }
+
+    pub fn is_on_probation(&self) -> bool {
+        !self.contacts.has_passed_probation
+    }
+
+    /// Returns the members of the same history that this one has recently heard from.
+    pub fn in_contact(&self, now: u64) -> Vec<u64> {
+        self.reachable(now).map(|(id, _)| id).collect()
+    }
+
+    /// Returns the members that answer this leader and apply what it sends. It is empty on other members.
+    pub fn keeping_up(&self, now: u64) -> Vec<u64> {
+        let active = if self.core.is_leader() { self.core.active(now) } else { Vec::new() };
+        let keeps_up = |(id, contact): &(u64, &Contact)| {
+            active.contains(id) && contact.caught_up_at.is_some_and(|at| now.saturating_sub(at) <= MAX_LAG_MS)
+        };
+        self.reachable(now).filter(keeps_up).map(|(id, _)| id).collect()
+    }
+
+    fn session(&self) -> u64 {
+        self.config.seed.max(1)
+    }
+
+    fn watermark(&self) -> Watermark {
+        let log = self.core.log();
+        let term = log.hard_state().term;
+        let has_entry_of_term = log.term(log.last_index()).is_ok_and(|last| last == Some(term));
+        (term, if has_entry_of_term { log.last_index() } else { 0 })
+    }
+
+    /// Returns the term of entry `index`, unless it is unknown.
+    pub(super) fn term_at(&self, index: u64) -> Option<u64> {
+        self.core
+            .term_at(index)
+            .or_else(|| self.lineage.term(index).filter(|_| index <= self.machine.position().index))
+    }
+
+    fn record_contact(&mut self, now: u64, from: u64, header: &Header) {
+        let target = (self.machine.position().index, now);
+        let new = Contact {
+            header: *header,
+            heard_at: now,
+            watermark: header.watermark,
+            target,
+            caught_up_at: None,
+        };
+        let contact = self.contacts.heard.entry(from).or_insert(new);
+        contact.header = *header;
+        contact.heard_at = now;
+        contact.watermark = contact.watermark.max(header.watermark);
+        if let Some((_, at)) =
+            [target, contact.target].into_iter().find(|(index, _)| header.applied >= *index)
+        {
+            contact.caught_up_at = Some(at);
+            contact.target = target;
+        }
+    }
+
+    fn reachable(&self, now: u64) -> impl Iterator<Item = (u64, &Contact)> {
+        self.contacts.heard.iter().map(|(id, contact)| (*id, contact)).filter(move |(_, contact)| {
+            now.saturating_sub(contact.heard_at) < ACTIVE_MS
+                && !contact.header.you_conflict
+                && !self.conflicts_with(&contact.header)
+        })
+    }
+
+    /// Returns whether the sender of `header` has committed an entry that will never be in this member's history. Of two
+    /// such members, at least the one with the higher commit index can tell.
+    fn conflicts_with(&self, header: &Header) -> bool {
+        // A leader has every entry that was committed up to its term.
+        let is_complete = self.core.is_leader() && header.watermark.0 <= self.core.term();
+        (is_complete || header.commit.index <= self.core.commit()) && self.lacks(header.commit)
+    }
+
+    fn lacks(&self, entry: Position) -> bool {
+        entry.index > self.core.last_index()
+            || entry.term != 0 && self.term_at(entry.index).is_some_and(|term| term != entry.term)
+    }
+
+    /// Returns whether the sender of `header` knows that this member has been rolled back. That no longer matters once it
+    /// has caught up with a leader of the same history.
+    fn has_seen_later_state(&self, header: &Header) -> bool {
+        let own = self.config.run;
+        self.fresh.at.is_none()
+            && (header.your_watermark > self.watermark()
+                || header.your_run.is_some_and(|run| run.id != own.id && run.starts >= own.starts)
+                || self.core.is_sole_voter() && header.commit.index > self.core.last_index())
+    }
+
+    /// The commit index of a heartbeat never exceeds what its recipient has acknowledged, and Raft does not check it.
+    fn lacks_acknowledged_entry(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgHeartbeat
+            && message.term >= self.core.term()
+            && self.lacks(Position { index: message.commit, term: message.log_term })
+    }
+
+    /// Returns whether a member whose log ends at `last` may get this member's vote.
+    pub(super) fn may_elect(&self, now: u64, last: Position) -> bool {
+        let is_patient =
+            self.fresh.at.is_none() && now < self.config.now + self.config.probation.millis + PATIENCE_MS;
+        let has_more = |(id, Contact { header, .. }): (u64, &Contact)| {
+            last.is_behind(header.commit)
+                || is_patient && last.is_behind(header.last) && self.core.membership().voters.contains(&id)
+        };
+        !self.is_on_probation() && !self.reachable(now).any(has_more)
+    }
+
+    /// Returns the members that this one greets. Learners have nothing to say to each other.
+    fn others(&self) -> Vec<u64> {
+        let membership = self.core.membership();
+        let learners = membership.learners.iter().filter(|_| !membership.learners.contains(&self.core.id()));
+        let members = membership.voters.iter().chain(&membership.voters_outgoing).chain(learners);
+        members.copied().filter(|id| *id != self.core.id()).collect()
+    }
+
+    pub(super) fn end_probation_if_due(&mut self, now: u64) {
+        if !self.is_on_probation() {
+            return;
+        }
+        let others = self.others();
+        let is_removed = |id| self.desired.as_ref().is_some_and(|desired| desired.removed.contains(id));
+        let have_answered = others.iter().all(|id| self.contacts.heard.contains_key(id) || is_removed(id));
+        self.contacts.has_passed_probation = self.core.last_index() == 0
+            || have_answered && !(others.is_empty() && self.config.probation.expects_others)
+            || self.reachable(now).any(|(_, other)| other.header.leads_quorum)
+            || now >= self.config.now + self.config.probation.millis;
+        if self.may_elect(now, self.core.last()) {
+            self.core.campaign_if_sole_voter();
+        }
+    }
+
+    pub(super) fn tick_contacts(&mut self, now: u64) {
+        self.contacts.is_greeting_due = true;
+        self.end_probation_if_due(now);
+    }
+
+    /// Answers handshakes, and greets the members that have not been sent anything for a while.
+    pub(super) fn greet(&mut self, now: u64, host: &mut dyn MemberHost) {
+        for (to, theirs) in std::mem::take(&mut self.contacts.unanswered) {
+            host.send(to, &self.header(now, to, Some(&theirs)), &[]);
+        }
+        if !std::mem::take(&mut self.contacts.is_greeting_due) {
+            return;
+        }
+        let interval = if self.is_on_probation() { 1 } else { GREETING_INTERVAL_MS };
+        for to in self.others() {
+            if self.contacts.sent_at.get(&to).is_none_or(|at| now >= at + interval) {
+                self.send_to(now, to, &[], host);
+            }
+        }
+    }
+
+    pub(super) fn send_to(&mut self, now: u64, to: u64, messages: &[Message], host: &mut dyn MemberHost) {
+        self.contacts.sent_at.insert(to, now);
+        let theirs = self.contacts.heard.get(&to).map(|contact| &contact.header);
+        host.send(to, &self.header(now, to, theirs), messages);
+    }
+
+    /// Returns the header that answers `theirs`.
+    fn header(&self, now: u64, to: u64, theirs: Option<&Header>) -> Header {
+        let commit = self.core.commit();
+        Header {
+            session: self.session(),
+            watermark: self.watermark(),
+            last: self.core.last(),
+            commit: Position { index: commit, term: self.term_at(commit).unwrap_or_default() },
+            applied: self.machine.position().index,
+            leads_quorum: self.core.leads_quorum(now),
+            disk: self.handover.disk,
+            your_session: theirs.map_or(0, |header| header.session),
+            your_watermark: self.contacts.heard.get(&to).map(|contact| contact.watermark).unwrap_or_default(),
+            your_run: self.contacts.registered.get(&to).copied(),
+            you_conflict: theirs.is_some_and(|header| self.conflicts_with(header)),
+        }
+    }
+
+    /// Returns the room that the followers have which this member needs for a quorum.
+    pub(super) fn space_of_quorum(&self, now: u64) -> Space {
+        let voters = &self.core.membership().voters;
+        let followers = self.reachable(now).filter(|(id, _)| voters.contains(id));
+        let mut spaces: Vec<Space> = followers.map(|(_, contact)| contact.header.disk.space).collect();
+        spaces.sort_unstable();
+        spaces.into_iter().rev().take(voters.len() / 2).min().unwrap_or_default()
+    }
+
+    /// Returns a transfer of leadership if this leader's disk holds its group back.
+    pub(super) fn hand_over(&mut self, now: u64, current: &CurrentMembership) -> Option<MembershipChange> {
+        let is_ready = |id: &u64| {
+            current.voters.contains(id) && current.peers.get(id).is_some_and(|peer| peer.caught_up)
+        };
+        let others = self.keeping_up(now).into_iter().filter(is_ready);
+        let disks = others.map(|id| (id, self.contacts.heard[&id].header.disk)).collect();
+        let (successor, reason) =
+            self.handover.successor(now, self.core.term(), disks, current.voters.len() / 2 + 1)?;
+        log::warn!("handing over the leadership, because this node's disk is {reason}");
+        Some(MembershipChange::TransferLeader(successor))
+    }
+}
