@@ -5,6 +5,9 @@
 //!
 //! Any node can serve a client, so a change of leader alone is no reason to reconnect. `+switch-master` is published
 //! only when a former leader has become unusable.
+//!
+//! Some clients believe the first Sentinel that answers. So a node names the last leader during an election, and closes
+//! the connection if it has none to name or is cut off.
 
 use super::commands::{VERSION, excerpt};
 use super::encoder::{Encoder, Step, copy_bulk, write_number};
@@ -49,6 +52,8 @@ pub struct Sentinel {
     learned_names: Mutex<VecDeque<String>>,
     /// A recent [`Node::current_view`].
     view: RwLock<Arc<ClusterView>>,
+    /// The address of the last known leader of each group.
+    last_leaders: Mutex<BTreeMap<u32, String>>,
     /// The nodes that clients may have been sent to, by group and address, and when each was last healthy.
     named: Mutex<BTreeMap<(u32, String), Instant>>,
     /// Each element holds the messages for all services of one group.
@@ -64,6 +69,7 @@ impl Sentinel {
             names: Mutex::new(options.names.iter().cloned().chain(databases).collect()),
             learned_names: Mutex::default(),
             view: RwLock::default(),
+            last_leaders: Mutex::default(),
             named: Mutex::default(),
             switches: broadcast::channel(16).0,
         });
@@ -84,6 +90,7 @@ impl Sentinel {
     fn refresh(&self) {
         let view = self.node.current_view();
         let leaders = view.groups.iter().filter_map(|group| Some((group.group, leader(&view, group.group)?)));
+        self.last_leaders.lock().extend(leaders.clone().map(|(group, address)| (group, address.to_owned())));
         self.named
             .lock()
             .extend(leaders.map(|(group, address)| ((group, address.to_owned()), Instant::now())));
@@ -123,7 +130,7 @@ impl Sentinel {
         Arc::clone(&self.view.read())
     }
 
-    /// Returns the address of the leader for the service `name`, and lists the service from now on.
+    /// Returns the address of the last known leader for the service `name`, and lists the service from now on.
     fn look_up(&self, name: &str) -> Option<String> {
         let (mut names, mut learned) = (self.names.lock(), self.learned_names.lock());
         let is_valid = name.len() <= MAX_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic());
@@ -135,8 +142,20 @@ impl Sentinel {
                 names.remove(&oldest);
             }
         }
+        let group = group_of(&self.view(), name)?;
+        self.last_leaders.lock().get(&group).cloned()
+    }
+
+    fn has_leader(&self, name: &str) -> bool {
         let view = self.view();
-        leader(&view, group_of(&view, name)?).map(str::to_owned)
+        group_of(&view, name).and_then(|group| leader(&view, group)).is_some()
+    }
+
+    fn can_answer(&self) -> bool {
+        if self.last_leaders.lock().is_empty() {
+            self.refresh();
+        }
+        !self.node.is_cut_off() && !self.last_leaders.lock().is_empty()
     }
 
     /// Returns the hosts and Sentinel ports of the other nodes that have one, unless they have been down for long.
@@ -158,7 +177,7 @@ impl Sentinel {
             ("ip", host),
             ("port", &port.to_string()),
             ("runid", self.node.cluster_id().as_deref().unwrap_or_default()),
-            ("flags", if leader.is_some() { "master" } else { "s_down,o_down,master" }),
+            ("flags", if self.has_leader(name) { "master" } else { "s_down,o_down,master" }),
             ("role-reported", "master"),
             ("num-slaves", "0"),
             ("num-other-sentinels", &self.others().len().to_string()),
@@ -207,8 +226,8 @@ impl Sentinel {
         );
         for (number, name) in names.iter().enumerate() {
             let (leader, sentinels) = (self.look_up(name), self.others().len() + 1);
-            let (status, address) =
-                leader.as_deref().map_or(("odown", self.node.address()), |leader| ("ok", leader));
+            let status = if self.has_leader(name) { "ok" } else { "odown" };
+            let address = leader.as_deref().unwrap_or(self.node.address());
             text += &format!(
                 "master{number}:name={name},status={status},address={address},slaves=0,sentinels={sentinels}\r\n"
             );
@@ -253,6 +272,7 @@ pub(in crate::server) async fn serve(sentinel: &Sentinel, socket: Socket) -> io:
             arguments.clear();
             let is_last = match parser.next(true, &mut arguments) {
                 Ok(false) => break,
+                Ok(true) if !sentinel.can_answer() => return Ok(()),
                 Ok(true) => {
                     let name = excerpt(&arguments[0]).to_ascii_lowercase();
                     client

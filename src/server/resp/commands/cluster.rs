@@ -3,7 +3,7 @@
 use super::{Args, CommandResult, Spec, bulk, fields, session};
 use crate::api::slots::{SLOT_COUNT, slot};
 use crate::api::{ClusterView, GroupView, MemberView};
-use crate::kv::Reply;
+use crate::kv::{CommandError, Reply};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
@@ -89,6 +89,10 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("keyslot", 3) => Reply::Integer(slot(args.get(2)).into()),
         ("myid", 2) => bulk(node_id(view, node.index().unwrap_or(u32::MAX))),
         ("info", 2) => bulk(cluster_info(view)),
+        // A cluster client then asks another node.
+        ("slots" | "shards" | "nodes", 2) if node.is_cut_off() => {
+            return Err(CommandError::new("CLUSTERDOWN this node cannot serve requests; use another node"));
+        }
         ("slots" | "shards", 2) if members.is_empty() => Reply::Array(Vec::new()),
         ("slots", 2) => {
             let mut range = vec![Reply::Integer(0), Reply::Integer(last_slot)];
