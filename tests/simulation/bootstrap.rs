@@ -1,4 +1,4 @@
-//! Servers that race to create a cluster, with the production [`decide`] in place of `node::server::discovery`.
+//! Servers that race to create a cluster, with the production [`decide`] in place of `node::founding`.
 //!
 //! Each step lets one server ask one peer, or act on a complete round of answers, so the answers of a round are from
 //! different moments. Servers crash, lose their directories and fail to answer. At least one server keeps the directory of
@@ -6,6 +6,7 @@
 
 use crate::runner::on_all_cores;
 use catstore::internals::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};
+use catstore_client::error::{Error, ErrorCode};
 use catstore_harness::Rng;
 use std::collections::BTreeSet;
 
@@ -41,11 +42,14 @@ impl Server {
         let process = self.process.as_ref()?;
         let state = match &self.cluster {
             _ if !process.has_opened => DirectoryState::Unknown,
-            Some(cluster) => DirectoryState::Member { cluster: cluster.clone(), masters: Vec::new() },
+            Some(cluster) => {
+                DirectoryState::Member { cluster: cluster.clone(), masters: Vec::new(), origin: None }
+            }
             None => DirectoryState::Empty {
                 uuid: self.uuid.to_string(),
                 promise: process.promise.clone(),
                 is_quiet: true,
+                copy_of: None,
             },
         };
         Some(Announcement { instance_id: 0, peers: peers.to_vec(), state })
@@ -102,7 +106,9 @@ fn advance(servers: &mut [Server], index: usize, peers: &[String], is_silent: bo
         return server.cluster = Some(cluster);
     }
     if let Some(peer) = peers.get(next) {
-        return process.answers.push((peer.clone(), answer.ok_or_else(|| "no answer".to_owned())));
+        return process
+            .answers
+            .push((peer.clone(), answer.ok_or_else(|| Error::new(ErrorCode::Unreachable, "no answer"))));
     }
     let mut answers = std::mem::take(&mut process.answers);
     if bug == Bug::SilenceIsEmpty {

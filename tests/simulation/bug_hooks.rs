@@ -70,6 +70,7 @@ pub fn forge_messages(bug: Bug, membership: &ConfState, last: u64, mut message: 
     };
     if message.get_msg_type() == MessageType::MsgHeartbeat {
         message.commit = message.commit.min(last);
+        message.log_term = 0;
     }
     let acknowledges = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
     let others = counted.into_iter().filter(|id| acknowledges && ![message.from, message.to].contains(id));

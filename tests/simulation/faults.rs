@@ -34,7 +34,7 @@ impl World {
         }
         let delay = self.sys.between(0, 2 * self.profile.interval_ms * MS);
         self.sys.after(delay, World::inject_next_fault);
-        let group = self.sys.pick(&self.workers.groups());
+        let group = self.sys.pick(&self.workers.groups()).filter(|_| self.sys.may_fail());
         if let (Some(fault), Some(group)) = (self.sys.pick(self.profile.faults), group) {
             self.inject_fault(fault, group);
         }
@@ -118,7 +118,10 @@ impl World {
                 let settled =
                     member_ids.len() > 1 && self.operator.is_idle() && !self.has_leaving_member(group);
                 if let Some(index) = victim.filter(|_| settled).and_then(index_of) {
-                    self.submit_task(Task::Command(TopologyCommand::DrainMember { index }));
+                    self.submit_task(Task::Command(TopologyCommand::DrainMember {
+                        index,
+                        accept_fewer_copies: true,
+                    }));
                 }
             }
             ReplaceLiveWorker => {
@@ -131,6 +134,8 @@ impl World {
                 self.workers.0.entry(victim).and_modify(|node| node.abandoned = true);
                 self.submit_task(Task::Join { group: Some(group), replace: index_of(victim) });
             }
+            RollBack if targets_masters => self.roll_back::<TopologyMachine>(MASTERS),
+            RollBack => self.roll_back::<Instrumented>(group),
             QuickRestart => self.restart_follower_quickly(group),
             OutgoingLeader => self.elect_outgoing_voter(group),
             UnacknowledgedTransfer => {
@@ -352,6 +357,7 @@ fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, grou
     match fault {
         Kill => node.stop_and_restart(sys, StopKind::Kill),
         PowerLoss => node.stop_and_restart(sys, StopKind::PowerLoss),
+        SnapshotDisk => node.snapshot = Some(node.disk.snapshot(sys.random.next_u64())),
         Crash => node.disk.crash_at(sys.between(1, 30)),
         DiskError => node.disk.fail_at(sys.between(1, 20)),
         Pause => {

@@ -25,6 +25,8 @@ pub enum Bug {
     WatchListsNewerKeys,
     /// Writes are acknowledged before the log is synced.
     NoSync,
+    /// Members ignore what others have, and have seen of them.
+    RollbackUnnoticed,
     /// A member that believes it is the leader serves reads without a lease.
     ReadWithoutLease,
     /// A member votes immediately after a restart.
@@ -100,7 +102,7 @@ pub enum Bug {
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 45] = [
+const BUGS: [(Bug, &str); 46] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -110,6 +112,7 @@ const BUGS: [(Bug, &str); 45] = [
     (Bug::WatchResumeSkips, ""),
     (Bug::WatchListsNewerKeys, ""),
     (Bug::NoSync, ""),
+    (Bug::RollbackUnnoticed, "rollbacks"),
     (Bug::ReadWithoutLease, ""),
     (Bug::VoteAfterRestart, "reads"),
     (Bug::LeaseAfterTransfer, ""),

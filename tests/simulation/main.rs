@@ -15,7 +15,7 @@
 //! - `client` sends the transactions of `workload` through the production dispatcher.
 //! - `collection_workload`, `collection_model`, `collection_rows` and `scripts` cover the other data types,
 //!   blocking commands and Lua.
-//! - `faults` injects failures according to the seed's entry in `profiles`.
+//! - `faults` injects failures according to the seed's entry in `profiles`. `rollback` restores old disks.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
 //! - `watcher` follows changes through `watch_feed`, and `change_history` checks the delivered events.
 //! - `bootstrap` is a separate, smaller simulation of servers that create a cluster.
@@ -41,6 +41,7 @@ mod node;
 mod operator;
 mod outgoing_leader;
 mod profiles;
+mod rollback;
 mod runner;
 mod scripts;
 mod serializability;

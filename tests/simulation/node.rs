@@ -11,9 +11,9 @@ use crate::world::{Caller, Response, World, respond};
 use catstore::internals::cluster::membership::raft_id;
 use catstore::internals::replica::digest;
 use catstore::internals::replica::raft::core::{Status, TICK_MS};
-use catstore::internals::replica::raft::envelope::{self, Gate, Sender};
+use catstore::internals::replica::raft::envelope::{self, Header, Run, Sender};
 use catstore::internals::replica::raft::member::{Member, Part, Task};
-use catstore::internals::replica::raft::outputs::{FlushTask, MemberConfig, MemberHost, Outputs};
+use catstore::internals::replica::raft::outputs::{FlushTask, MemberConfig, MemberHost, Outputs, Probation};
 use catstore::internals::replica::raft::queue::QueueLimits;
 use catstore::internals::replica::raft::snapshot::Offer;
 use catstore::internals::replica::{RaftRole, Snapshot, StateMachine, Ticket, parse_payload};
@@ -94,6 +94,12 @@ pub struct Node<M: SimMachine> {
     /// The UUID of the data directory.
     pub uuid: String,
     pub disk: SimDisk,
+    /// An earlier state of the disk.
+    pub snapshot: Option<SimDisk>,
+    /// Whether the disk has just returned to its snapshot.
+    pub is_rolled_back: bool,
+    /// Whether the member has learned of a rollback, and must never start again.
+    pub is_quarantined: bool,
     pub clock: Clock,
     /// Incremented on every start and stop, to invalidate the events of earlier processes.
     pub generation: u64,
@@ -126,7 +132,6 @@ pub struct Process<M: SimMachine> {
     pub member: Member<M, SegmentLog, MemoryGenerations>,
     /// The sender identity attached to outgoing envelopes.
     pub sender: Sender,
-    gate: Gate,
     jobs: Vec<Job<M>>,
     callers: BTreeMap<Ticket, Caller>,
     readers: BTreeMap<Ticket, (Caller, PendingRead<M>)>,
@@ -160,7 +165,7 @@ struct RoundRecorder {
     spent: u64,
     sync_cost: u64,
     published: Vec<(u64, Status)>,
-    sent: Vec<(u64, Vec<Message>)>,
+    sent: Vec<(u64, u64, Header, Vec<Message>)>,
     cancelled: Vec<Ticket>,
 }
 
@@ -174,8 +179,11 @@ impl MemberHost for RoundRecorder {
     fn publish(&mut self, status: &Status) {
         self.published.push((self.elapsed(), *status));
     }
-    fn send(&mut self, messages: Vec<Message>) {
-        self.sent.push((self.elapsed(), messages));
+    fn send(&mut self, to: u64, header: &Header, messages: &[Message]) {
+        self.sent.push((self.elapsed(), to, *header, messages.to_vec()));
+    }
+    fn now_us(&self) -> u64 {
+        self.elapsed()
     }
     fn is_cancelled(&self, ticket: Ticket) -> bool {
         self.cancelled.contains(&ticket)
@@ -232,13 +240,15 @@ impl<M: SimMachine> Node<M> {
             retained_log_bytes: self.log_limits.1,
             memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 3000) as usize },
             history: sys.history,
+            run: Run { starts: self.generation, id: sys.random.next_u64() },
+            probation: Probation { expects_others: self.is_rolled_back, ..Probation::default() },
             spawn: |work| work(),
             wall_clock: self.clock.wall_ms(sys.now),
             queue: random_queue_limits(sys),
             ..MemberConfig::new(self.id, 1, sys.random.next_u64(), now)
         };
         // Occasionally crash during startup.
-        if sys.faults_enabled && sys.one_in(8) {
+        if sys.may_fail() && sys.one_in(8) {
             self.disk.crash_at(sys.between(1, 12));
         }
         let unsynced = std::mem::take(&mut self.unsynced);
@@ -254,10 +264,8 @@ impl<M: SimMachine> Node<M> {
             Ok(opened) => opened,
             Err(error) => return self.handle_error(sys, "open", &error),
         };
-        let (cluster, starts, run) = ("c".into(), self.generation, sys.random.next_u64());
-        let sender = Sender { cluster, group: self.group, incarnation: 1, id: self.id, starts, run };
+        let sender = Sender { cluster: "c".into(), group: self.group, incarnation: 1, id: self.id };
         self.process = Some(Process {
-            gate: Gate::new(sender.clone()),
             sender,
             jobs: Vec::new(),
             callers: BTreeMap::new(),
@@ -389,8 +397,8 @@ impl<M: SimMachine> Node<M> {
                 }
             });
         }
-        for (at, messages) in recorder.sent {
-            self.send(sys, at, messages);
+        for (at, to, header, messages) in recorder.sent {
+            self.send(sys, at, to, &header, messages);
         }
         match done {
             Ok((outputs, snapshot)) if !self.disk.fault_triggered() => {
@@ -603,35 +611,32 @@ impl<M: SimMachine> Node<M> {
     }
 
     /// Sends messages `offset` microseconds into the current round.
-    fn send(&self, sys: &mut System, offset: u64, messages: Vec<Message>) {
+    fn send(&self, sys: &mut System, offset: u64, to: u64, header: &Header, messages: Vec<Message>) {
         let Some(process) = &self.process else { return };
-        let (sender, commit) = (process.sender.clone(), process.member.core().commit());
-        let mut envelopes: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
+        let mut encoded = Vec::new();
         let (mut voted, mut sent_a_part) = (false, false);
         for message in messages {
             sent_a_part |= message.entries.last().and_then(Part::of).is_some_and(|part| !part.is_last());
             voted |= message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject;
-            envelopes.entry(message.to).or_default().extend(message.write_to_bytes().ok());
+            encoded.extend(message.write_to_bytes().ok());
         }
-        for (to, messages) in envelopes {
-            let bytes = Arc::new(envelope::encode(&sender, to, commit, &messages));
-            let delays = sys.send(self.endpoint(), M::endpoint(to));
-            if delays.is_empty() {
-                let delay = sys.between(MS, 300 * MS);
-                let report_unreachable = move |process: &mut Process<M>, _| {
-                    process.member.peer_unreachable(to);
-                    Ok(())
-                };
-                self.after(sys, delay, move |node, sys| node.job(sys, report_unreachable));
-            }
-            for delay in delays {
-                let (bytes, bug) = (bytes.clone(), sys.bug);
-                let deliver = move |process: &mut Process<M>, now| process.receive(bug, now, &bytes);
-                at::<M>(sys, to, offset + delay, move |node, sys| node.job(sys, deliver));
-            }
+        let bytes = Arc::new(envelope::encode(&process.sender, to, header, &encoded));
+        let delays = sys.send(self.endpoint(), M::endpoint(to));
+        if delays.is_empty() {
+            let delay = sys.between(MS, 300 * MS);
+            let report_unreachable = move |process: &mut Process<M>, _| {
+                process.member.peer_unreachable(to);
+                Ok(())
+            };
+            self.after(sys, delay, move |node, sys| node.job(sys, report_unreachable));
+        }
+        for delay in delays {
+            let (bytes, bug) = (bytes.clone(), sys.bug);
+            let deliver = move |process: &mut Process<M>, now| process.receive(bug, now, &bytes);
+            at::<M>(sys, to, offset + delay, move |node, sys| node.job(sys, deliver));
         }
         let odds = if voted { sys.power_loss_after_vote } else { POWER_LOSS_AFTER_PART };
-        if (voted || sent_a_part) && sys.faults_enabled && sys.one_in(odds) {
+        if (voted || sent_a_part) && sys.may_fail() && sys.one_in(odds) {
             let delay = offset + sys.between(0, MS);
             self.after(sys, delay, |node, sys| node.stop_and_restart(sys, StopKind::PowerLoss));
         }
@@ -639,6 +644,12 @@ impl<M: SimMachine> Node<M> {
 
     /// Handles an error: restarts the process after an injected disk fault, and otherwise fails the simulation.
     pub fn handle_error(&mut self, sys: &mut System, action: &str, error: &Error) {
+        if self.is_rolled_back && error.code() == ErrorCode::Outdated {
+            self.is_quarantined = true;
+            self.removed = true;
+            self.abandoned = true;
+            return self.stop(sys, StopKind::Kill);
+        }
         if !self.disk.fault_triggered() {
             return sys.fail(format!("{:?} failed to {action}: {error}", self.endpoint()));
         }
@@ -706,16 +717,17 @@ impl<M: SimMachine> Process<M> {
         self.clock.0 + (now - self.clock.1)
     }
 
-    /// Delivers an envelope. The gate rejects envelopes from earlier runs of the sender.
+    /// Delivers an envelope.
     fn receive(&mut self, bug: Bug, now: u64, bytes: &[u8]) -> Result<()> {
-        let Ok(envelope) = envelope::open(bytes, &self.gate) else { return Ok(()) };
-        for message in envelope.messages {
-            let core = self.member.core();
-            for message in bug_hooks::forge_messages(bug, core.membership(), core.last_index(), message) {
-                self.member.step(now, message);
-            }
+        let mut envelope = envelope::open(bytes, &self.sender)?;
+        if bug == Bug::RollbackUnnoticed {
+            let header = &mut envelope.header;
+            (header.your_watermark, header.commit, header.last) = Default::default();
         }
-        self.member.observe_commit(now, envelope.sender.id, envelope.commit);
+        let core = self.member.core();
+        let forge = |message| bug_hooks::forge_messages(bug, core.membership(), core.last_index(), message);
+        let messages = envelope.messages.into_iter().flat_map(forge).collect();
+        self.member.receive(now, envelope.sender.id, &envelope.header, messages);
         Ok(())
     }
 
@@ -789,6 +801,9 @@ impl<M: SimMachine> Nodes<M> {
             group,
             uuid,
             disk,
+            snapshot: None,
+            is_rolled_back: false,
+            is_quarantined: false,
             clock,
             generation: 0,
             process: None,

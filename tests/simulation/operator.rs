@@ -12,7 +12,7 @@ use catstore::internals::cluster::reports::is_still_needed;
 use catstore::internals::cluster::topology::{GroupHealth, Topology, TopologyCommand, TopologyReply};
 use catstore::internals::kv;
 use catstore::internals::node::topology::{self, TopologyMachine};
-use catstore::internals::replica::raft::envelope::{MASTERS, Sender};
+use catstore::internals::replica::raft::envelope::{MASTERS, Run, Sender};
 use catstore::internals::replica::{RaftRole, StateMachine};
 use catstore_client::api::slots::SlotTable;
 use catstore_client::api::{NodeEntry, WorkerReport};
@@ -198,7 +198,7 @@ impl World {
     /// Occasionally restarts a worker that has been replaced.
     fn restart_replaced(&mut self, id: u64) {
         let Some(node) = self.workers.0.get_mut(&id) else { return };
-        if node.removed && self.sys.faults_enabled && self.sys.one_in(2) {
+        if node.removed && !node.is_quarantined && self.sys.may_fail() && self.sys.one_in(2) {
             self.sys.count("replaced worker restarted");
             node.removed = false;
             node.start(&mut self.sys);
@@ -239,11 +239,18 @@ impl World {
             (node.removed, node.abandoned) = (false, false);
             node.start(sys);
         }
-        let (group, replace) = (Some(node.group), index_of(id));
+        let group = node.group;
         self.operator.loss_pending = false;
-        match M::endpoint(id) {
-            _ if !can_lose => {}
-            Endpoint::Worker(_) => self.submit_task(Task::Join { group, replace }),
+        if can_lose {
+            self.replace::<M>(group, id);
+        }
+    }
+
+    /// Starts a new node in place of one that is lost.
+    pub fn replace<M: SimMachine>(&mut self, group: u32, lost: u64) {
+        let replace = index_of(lost);
+        match M::endpoint(lost) {
+            Endpoint::Worker(_) => self.submit_task(Task::Join { group: Some(group), replace }),
             _ => self.submit_task(Task::JoinMaster { replace }),
         }
     }
@@ -350,31 +357,34 @@ impl World {
     /// Returns registration commands for the nodes that have restarted since they last registered.
     fn reregistrations(&self, topology: &Topology) -> Vec<TopologyCommand> {
         let workers = self.workers.0.values().filter_map(|node| node.process.as_ref());
-        let workers = workers.map(|process| (&process.sender, &topology.workers));
+        let workers =
+            workers.map(|process| (&process.sender, process.member.config().run, &topology.workers));
         let masters = self.masters.0.values().filter_map(|node| node.process.as_ref());
-        let masters = masters.map(|process| (&process.sender, &topology.master_nodes));
-        let register = |(sender, entries): (&Sender, &BTreeMap<u32, NodeEntry>)| {
-            let index = index_of(sender.id);
-            let entry = entries.get(&index?).filter(|entry| entry.removal_reason.is_none())?;
-            let (uuid, address, data) = (entry.uuid.clone(), entry.address.clone(), entry.data.clone());
-            let (starts, run, cluster) = (sender.starts, sender.run, Some(sender.cluster.clone()));
-            let defaults = RegisterRequest::default();
-            let request = RegisterRequest {
-                uuid,
-                address,
-                data,
-                start_count: starts,
-                run_id: run,
-                cluster,
-                index,
-                ..defaults
+        let masters =
+            masters.map(|process| (&process.sender, process.member.config().run, &topology.master_nodes));
+        let register =
+            |(sender, Run { starts, id: run }, entries): (&Sender, Run, &BTreeMap<u32, NodeEntry>)| {
+                let index = index_of(sender.id);
+                let entry = entries.get(&index?).filter(|entry| entry.removal_reason.is_none())?;
+                let (uuid, address, data) = (entry.uuid.clone(), entry.address.clone(), entry.data.clone());
+                let cluster = Some(sender.cluster.clone());
+                let defaults = RegisterRequest::default();
+                let request = RegisterRequest {
+                    uuid,
+                    address,
+                    data,
+                    start_count: starts,
+                    run_id: run,
+                    cluster,
+                    index,
+                    ..defaults
+                };
+                let (alive, health) = (Vec::new(), GroupHealth::default());
+                ((entry.start_count, entry.run_id) != (starts, run)).then_some(match sender.group {
+                    MASTERS => TopologyCommand::RegisterMaster { request, alive },
+                    _ => TopologyCommand::RegisterWorker { request, alive, health },
+                })
             };
-            let (alive, health) = (Vec::new(), GroupHealth::default());
-            ((entry.start_count, entry.run_id) != (starts, run)).then_some(match sender.group {
-                MASTERS => TopologyCommand::RegisterMaster { request, alive },
-                _ => TopologyCommand::RegisterWorker { request, alive, health },
-            })
-        };
         workers.chain(masters).filter_map(register).collect()
     }
 

@@ -13,6 +13,10 @@ pub enum Fault {
     Crash,
     /// A disk returns an error.
     DiskError,
+    /// An operator takes a snapshot of a disk.
+    SnapshotDisk,
+    /// A disk returns to its snapshot.
+    RollBack,
     /// A process is suspended.
     Pause,
     /// Fsyncs become slow.
@@ -146,7 +150,7 @@ static MIGRATIONS: Profile = Profile {
     ],
 };
 
-static PROFILES: [Profile; 10] = [
+static PROFILES: [Profile; 11] = [
     Profile {
         name: "mixed",
         max_workers: None,
@@ -332,6 +336,30 @@ static PROFILES: [Profile; 10] = [
             Duplicates,
             Kill,
             Pause,
+        ],
+    },
+    Profile {
+        name: "rollbacks",
+        max_workers: None,
+        interval_ms: 700,
+        power_loss_after_vote: 10,
+        faults: &[
+            RollBack,
+            RollBack,
+            SnapshotDisk,
+            SnapshotDisk,
+            SnapshotDisk,
+            SnapshotDisk,
+            Kill,
+            PowerLoss,
+            Crash,
+            Partition,
+            IsolateLeader,
+            Delays,
+            Duplicates,
+            Close,
+            Join,
+            JoinMaster,
         ],
     },
     Profile {

@@ -60,6 +60,8 @@ const REQUIRED_EVENTS: &[&str] = &[
     "request replayed",
     "request sent to wrong group",
     "restarted with a wrong clock",
+    "rolled-back member caught up",
+    "rolled-back member quarantined",
     "script exceeded its budget",
     "script executed",
     "serializable history",

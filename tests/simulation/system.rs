@@ -41,6 +41,8 @@ pub struct System {
     pub bug: Bug,
     /// False once the recovery period has begun.
     pub faults_enabled: bool,
+    /// No new fault begins before this time.
+    pub calm_until: u64,
     /// Number of occurrences of each event, for coverage.
     pub counts: BTreeMap<&'static str, u64>,
     /// The first invariant violation.
@@ -85,6 +87,7 @@ impl System {
             net: Network::default(),
             bug,
             faults_enabled: true,
+            calm_until: 0,
             counts: BTreeMap::new(),
             failure: None,
             changed: Vec::new(),
@@ -116,6 +119,10 @@ impl System {
         let ((at, _), event) = self.queue.pop_first()?;
         self.now = at;
         Some(event)
+    }
+
+    pub fn may_fail(&self) -> bool {
+        self.faults_enabled && self.now >= self.calm_until
     }
 
     /// Counts an occurrence of `event`.

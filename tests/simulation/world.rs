@@ -294,17 +294,23 @@ impl World {
         }
     }
 
-    /// Ends the fault period: heals the network and disks and restarts all stopped nodes.
+    /// Heals the network and the disks, and restarts all stopped nodes.
+    pub fn heal(&mut self) {
+        self.sys.net = Default::default();
+        recover_nodes(&mut self.sys, &mut self.masters);
+        recover_nodes(&mut self.sys, &mut self.workers);
+    }
+
+    /// Ends the fault period.
     fn start_recovery(&mut self) {
-        if self.clients.iter().map(|client| client.done).sum::<u64>() < MIN_OPERATIONS {
+        if self.clients.iter().map(|client| client.done).sum::<u64>() < MIN_OPERATIONS || !self.sys.may_fail()
+        {
             return self.sys.after(SECOND, World::start_recovery);
         }
         self.sys.faults_enabled = false;
-        self.sys.net = Default::default();
         self.sys.after(RECOVERY_PERIOD - READ_ONLY_PERIOD, |world| world.pause_writes(u64::MAX));
         self.sys.after(RECOVERY_PERIOD, |world| world.finish(FINAL_GRACE_PERIOD));
-        recover_nodes(&mut self.sys, &mut self.masters);
-        recover_nodes(&mut self.sys, &mut self.workers);
+        self.heal();
         for replayable in std::mem::take(&mut self.history.replayable).into_iter().rev().take(30) {
             let client = self.sys.random.up_to(self.clients.len() - 1);
             self.clients[client].replays.push(replayable);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 const SECTOR_SIZE: usize = 512;
 
 /// The files of a disk, keyed by inode number, and the directory that maps names to inode numbers.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Files {
     files: BTreeMap<u64, File>,
     next: u64,
@@ -27,7 +27,7 @@ pub(super) struct Files {
     pub(super) ignore_identical_writes: bool,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct File {
     /// The content of the page cache, which is what reads return.
     cached: Vec<u8>,

@@ -87,6 +87,7 @@ struct Step {
     took_effect: bool,
 }
 
+#[derive(Clone)]
 struct DiskState {
     rng: SeededRng,
     /// Incremented whenever the disk crashes or is opened. Handles from an earlier epoch return errors.
@@ -132,6 +133,13 @@ impl SimDisk {
         SegmentLog::create(disk.files(0), LOG_SECRET, disk.segment_size(), membership)
             .expect("creating the log should succeed");
         disk
+    }
+
+    /// Returns another disk with what a power loss would leave of this one, like a snapshot of a volume.
+    pub fn snapshot(&self, seed: u64) -> SimDisk {
+        let copy = SimDisk(Arc::new(Mutex::new(self.lock().clone())));
+        copy.crash(seed);
+        copy
     }
 
     fn files(&self, epoch: u64) -> Arc<dyn disk::Disk> {

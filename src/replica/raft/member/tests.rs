@@ -1,7 +1,8 @@
 //! Tests of a group whose members exchange messages in memory. The simulator adds random faults.
 
 use super::*;
-use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS};
+use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS, term_number};
+use crate::replica::raft::envelope::Header;
 use crate::replica::raft::snapshot::{self, Offer};
 use crate::replica::test_machine::{Reply, Request, TestMachine, initial_rows, put};
 use crate::store::doubles::{MemoryGenerations, SimDisk};
@@ -14,24 +15,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
 
+/// All messages, and the same in their envelopes.
 #[derive(Default)]
-struct Outbox(Vec<Message>);
+struct Outbox(Vec<Message>, Vec<(u64, Header, Vec<Message>)>);
 
 impl MemberHost for Outbox {
     fn publish(&mut self, _status: &Status) {}
-    fn send(&mut self, mut messages: Vec<Message>) {
-        self.0.append(&mut messages);
+    fn send(&mut self, to: u64, header: &Header, messages: &[Message]) {
+        self.0.extend_from_slice(messages);
+        self.1.push((to, *header, messages.to_vec()));
     }
 }
 
 struct Group {
     now: u64,
     members: BTreeMap<u64, TestMember>,
+    disks: BTreeMap<u64, SimDisk>,
+    /// The members that have stopped because of their history.
+    quarantined: BTreeMap<u64, ErrorCode>,
     /// The members that are partitioned from all others.
     isolated: BTreeSet<u64>,
     /// Returns whether a message should be dropped.
     lose: fn(&BTreeMap<u64, TestMember>, &Message) -> bool,
-    in_transit: Vec<Message>,
     /// The delivered messages, except heartbeats.
     script: Vec<String>,
     offers: BTreeMap<u64, Offer>,
@@ -45,9 +50,10 @@ impl Group {
         let mut group = Group {
             now: 10_000,
             members: BTreeMap::new(),
+            disks: BTreeMap::new(),
+            quarantined: BTreeMap::new(),
             isolated: BTreeSet::new(),
             lose: |_, _| false,
-            in_transit: Vec::new(),
             script: Vec::new(),
             offers: BTreeMap::new(),
             replies: Vec::new(),
@@ -58,7 +64,8 @@ impl Group {
                 1 => ConfState { voters: vec![1], ..ConfState::default() },
                 _ => ConfState::default(),
             };
-            let (log, generations) = SimDisk::new(id, membership, &initial_rows()).open();
+            group.disks.insert(id, SimDisk::new(id, membership, &initial_rows()));
+            let (log, generations) = group.disks[&id].open();
             let config = configure(MemberConfig::new(id, 1, id, group.now));
             let mut member = Member::open(config, (), log, generations).unwrap();
             member.set_desired_membership(DesiredMembership {
@@ -94,17 +101,16 @@ impl Group {
     /// Runs all members until no messages or requests remain.
     fn settle(&mut self) {
         loop {
+            let mut in_transit = Vec::new();
+            let mut has_fetched = false;
             for (id, member) in &mut self.members {
                 let mut outbox = Outbox::default();
                 member.evaluate(self.now, 1, &mut outbox).unwrap();
                 let outputs = member.run(self.now, &mut outbox).unwrap();
                 let isolated = &self.isolated;
-                self.in_transit.extend(
-                    outbox
-                        .0
-                        .into_iter()
-                        .filter(|message| !isolated.contains(&message.to) && !isolated.contains(id)),
-                );
+                let delivered =
+                    outbox.1.into_iter().filter(|(to, ..)| !isolated.contains(to) && !isolated.contains(id));
+                in_transit.extend(delivered.map(|envelope| (*id, envelope)));
                 self.replies.extend(outputs.responses);
                 self.reads.extend(outputs.reads);
                 self.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
@@ -115,22 +121,40 @@ impl Group {
                     fetch.builder.write(&chunk.rows).unwrap();
                     fetch.builder.finish().unwrap();
                     member.fetched(fetch.name.id, Some(fetch.builder));
-                    self.in_transit.push(Message { to: *id, ..Message::default() });
+                    has_fetched = true;
                 }
             }
-            if self.in_transit.is_empty() && !self.members.values().any(Member::has_work) {
+            if in_transit.is_empty() && !has_fetched && !self.members.values().any(Member::has_work) {
                 return;
             }
-            for message in std::mem::take(&mut self.in_transit) {
-                if message.from != 0
-                    && !(self.lose)(&self.members, &message)
-                    && let Some(member) = self.members.get_mut(&message.to)
-                {
-                    self.script.extend(describe_message(&message));
-                    member.step(self.now, message);
+            for (from, (to, header, mut messages)) in in_transit {
+                messages.retain(|message| !(self.lose)(&self.members, message));
+                if let Some(member) = self.members.get_mut(&to) {
+                    self.script.extend(messages.iter().filter_map(describe_message));
+                    member.receive(self.now, from, &header, messages);
+                    if let Some(error) = member.fault.take() {
+                        self.quarantined.insert(to, error.code());
+                        self.members.remove(&to);
+                    }
                 }
             }
         }
+    }
+
+    /// Restarts a member on `disk`.
+    fn restart(&mut self, id: u64, disk: SimDisk) {
+        let (log, generations) = disk.open();
+        let config = MemberConfig::new(id, 1, self.now + id, self.now);
+        self.members.insert(id, Member::open(config, (), log, generations).unwrap());
+        self.disks.insert(id, disk);
+    }
+
+    /// Commits `count` entries, and lets all reachable members apply them.
+    fn commit(&mut self, count: u64) {
+        let leader = |group: &Group| group.members.keys().copied().find(|id| group.lease(*id) > group.now);
+        self.ticks_until(|group| leader(group).is_some());
+        (0..count).for_each(|ticket| self.put(leader(self).unwrap(), ticket));
+        (0..30).for_each(|_| self.tick());
     }
 
     fn tick(&mut self) {
@@ -196,6 +220,29 @@ fn clones_join_and_the_number_of_voters_stays_odd() {
             assert_eq!(member.machine().position(), group.members[&1].machine().position());
             assert_eq!(member.machine().publish().keys, 1);
         }
+    }
+}
+
+/// The simulator covers the rollbacks that a reachable member notices. Here, a majority goes on unnoticed.
+#[test]
+fn member_with_the_only_copy_of_a_write_stops_when_it_meets_the_other_history() {
+    for (elections, lost, added) in
+        (0..3).flat_map(|elections| [(elections, 9, 0), (elections, 3, 3), (elections, 2, 9)])
+    {
+        let mut group = Group::converged(3);
+        group.commit(1);
+        let snapshots = [1, 2].map(|id| (id, group.disks[&id].snapshot(id)));
+        for _ in 0..elections {
+            (1..=3).for_each(|id| group.restart(id, group.disks[&id].snapshot(id)));
+            group.commit(0);
+        }
+        group.commit(lost);
+        group.members.clear();
+        snapshots.into_iter().for_each(|(id, disk)| group.restart(id, disk));
+        group.commit(added);
+        group.restart(3, group.disks[&3].snapshot(3));
+        group.commit(0);
+        assert_eq!(group.quarantined, [(3, ErrorCode::Diverged)].into(), "{elections} {lost} {added}");
     }
 }
 
@@ -265,7 +312,7 @@ fn restarted_member_does_not_vote_until_the_promise_expires() {
         to: 2,
         term: opened.core().term() + 1,
         index: 1000,
-        log_term: 1000,
+        log_term: u64::MAX,
         ..Message::default()
     };
     vote_request.set_msg_type(MessageType::MsgRequestVote);
@@ -465,8 +512,11 @@ fn a_leader_that_inherits_the_change_that_removes_it_steps_down() {
 
 fn describe_message(message: &Message) -> Option<String> {
     let Message { from, to, term, index, commit, msg_type, reject, .. } = message;
-    let entries: String =
-        message.entries.iter().map(|entry| format!(" entry {}@{}", entry.index, entry.term)).collect();
+    let entries: String = message
+        .entries
+        .iter()
+        .map(|entry| format!(" entry {}@{}", entry.index, term_number(entry.term)))
+        .collect();
     let kind = format!("{msg_type:?}").replace("Msg", "");
     let more = match &kind[..] {
         "Heartbeat" | "HeartbeatResponse" => return None,
@@ -475,6 +525,7 @@ fn describe_message(message: &Message) -> Option<String> {
         "AppendResponse" if *index > 0 => format!(" synced {index}"),
         _ => String::new(),
     };
+    let term = term_number(*term);
     Some(format!("{from} -> {to}  term {term}  {kind}{more}"))
 }
 
@@ -489,8 +540,10 @@ impl Group {
         for (id, member) in &self.members {
             let (Status { role, term, .. }, last) = (member.status(), member.core().last_index());
             let applied = member.machine().position().index;
-            self.script
-                .push(format!("    member {id}: {role:?}, term {term}, log to {last}, applied {applied}"));
+            self.script.push(format!(
+                "    member {id}: {role:?}, term {}, log to {last}, applied {applied}",
+                term_number(term)
+            ));
         }
         self.script.join("\n") + "\n\n"
     }
