@@ -6,6 +6,7 @@ SEEDS ?= $(if $(SEED),1,1000)
 FUZZ_SECONDS ?= 600
 TORTURE_MINUTES ?= 15
 SOAK_MINUTES ?= 60
+STEPS ?= 300
 OVERWRITE_GIB ?= 10
 GROUP_COUNT ?= 1000
 MEMBERS ?= 10000000
@@ -25,7 +26,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: help setup demo test check deny fix build build-pgo build-checked install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
-    test-deb test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
+    test-deb test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-monitoring test-rdb test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
@@ -48,6 +49,7 @@ help:
 	@echo '  make simulate           Simulate SEEDS=$(SEEDS) random seeds; SEED=N replays one'
 	@echo '  make test-injected-bugs Check that the simulator detects each injected bug, or the one in BUG'
 	@echo '  make torture            Kill, pause and partition nodes for TORTURE_MINUTES=$(TORTURE_MINUTES)'
+	@echo '  make test-fleet         Wipe, roll back, copy and rename servers for STEPS=$(STEPS) steps (needs root)'
 	@echo '  make soak               Check for leaks and lost writes under a mixed load for SOAK_MINUTES=$(SOAK_MINUTES)'
 	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for FUZZ_SECONDS=$(FUZZ_SECONDS)'
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
@@ -166,6 +168,11 @@ test-injected-bugs: setup
 torture: setup
 	TORTURE_MINUTES='$(TORTURE_MINUTES)' \
 	    $(CHECKED_TEST) --test torture under_random_faults -- --ignored --nocapture
+
+# STEPS is a number of random steps, or a list of their names.
+test-fleet: build-checked
+	@scripts/setup test
+	@tests/machines/fleet.py "$(CHECKED_BIN)" $(STEPS)
 
 soak: setup
 	SOAK_MINUTES='$(SOAK_MINUTES)' \

@@ -4,6 +4,7 @@ mod address_changes;
 mod clone_under_load;
 mod copied_cluster_isolation;
 mod diagnosis;
+mod fleet;
 mod health_checks;
 mod interrupted_clone;
 mod late_routing_table;

@@ -1,0 +1,25 @@
+//! A short run of the fleet test. `make test-fleet` is the long one.
+
+use std::process::Command;
+
+fn run(steps: &str) {
+    let probe =
+        Command::new("unshare").args(["--net", "--mount", "ip", "link", "add", "type", "veth"]).output();
+    if !probe.is_ok_and(|output| output.status.success()) {
+        return catstore_harness::skip("cannot create network namespaces");
+    }
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/machines/fleet.py");
+    let output =
+        Command::new(script).arg(env!("CARGO_BIN_EXE_catstore")).args(steps.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+}
+
+#[test]
+fn old_and_copied_disks_lose_nothing() {
+    run("roll_back copy_to_staging rename roll_back_all");
+}
+
+#[test]
+fn status_keeps_its_promises() {
+    run("cut_link fill_disk stop_dns cut_off");
+}
