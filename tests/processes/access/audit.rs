@@ -30,7 +30,7 @@ fn the_log_says_who_did_what_and_from_where() {
         ("admin token", "rebalance"),
         ("admin token", "close worker 0"),
         ("admin token", "reopened this worker"),
-        ("a node", "worker 0 registered"),
+        ("the cluster", "joined at"),
     ] {
         let matches = |line: &str| ["audit", who, what].iter().all(|part| line.contains(part));
         catstore_harness::wait_until(what, || log().lines().any(matches).then_some(()));

@@ -63,7 +63,9 @@ fn every_http_endpoint_enforces_its_role() {
             ("livez" | "readyz", _) => continue,
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
             // These apply the token's limits to each command or entry; see `database_tokens.rs`.
-            ("command" | "databases" | "slowlog" | "top" | "clients" | "history" | "ui", _) => (0, false),
+            ("command" | "databases" | "slowlog" | "top" | "clients" | "history" | "events" | "ui", _) => {
+                (0, false)
+            }
             ("kv" | "get", "GET" | "HEAD") => (0, true),
             ("watch", "GET") => (0, true),
             ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),

@@ -178,7 +178,8 @@ fn empty_master_that_cannot_rejoin_does_not_create_a_cluster() {
 
     env.run(&["token"]).assert_exit(0);
     let protected = env.start("master", &["--token-file", "catstore-token"]);
-    let stderr = refusal(env.node_spec("master", free_port(), &[]), &protected.address());
+    let tokenless = env.node_spec("master", free_port(), &[]).env("CATSTORE_MASTER", &protected.address());
+    let stderr = tokenless.expect_failure().assert_exit(2).stderr;
     assert!(stderr.contains("requires a token"), "{stderr}");
 
     master.kill();

@@ -56,8 +56,8 @@ fn cluster_forms_once_although_its_servers_are_killed_at_random() {
     let (peers, mut rng) = (Peers::new(), Rng::from_env());
     let mut servers = peers.ports.map(|port| peers.spec(port, &[]).launch());
     for _ in 0..4 {
-        // The servers create the cluster after they have all listened for 1.2 s.
-        sleep_ms(1100 + rng.below(700));
+        // The servers create the cluster after they have all listened for 0.6 s.
+        sleep_ms(500 + rng.below(700));
         let victim = &mut servers[rng.below(3) as usize];
         victim.kill();
         *victim = victim.spec.launch();
@@ -110,30 +110,20 @@ fn no_write_is_lost_while_each_server_in_turn_loses_its_directory() {
 #[test]
 fn two_empty_servers_create_nothing_and_say_how_to_recover() {
     let peers = Peers::new();
-    let [mut first, mut second, mut survivor] = peers.start();
+    let [mut first, mut second, survivor] = peers.start();
     survivor.put("key", "value");
     let applied = |server: &Node| server.get("/worker").json()["keys"] == 1;
     wait_until("the survivor has the key", || applied(&survivor).then_some(()));
-    let recovery = peers.spec(survivor.port, &["--recover", "--yes"]).data(&survivor.data);
-    survivor.stop();
-    wait_until("the others have a leader", || first.get("/master").json()["leader"].as_u64());
-    assert!(recovery.expect_failure().stderr.contains("the masters need no recovery"));
-    survivor.restart();
+    let promote = || peers.env.run_at(&survivor, &["promote", &survivor.address(), "--accept-data-loss"]);
+    assert!(promote().assert_exit(4).stderr.contains("no promotion is needed"));
 
     [&mut first, &mut second].into_iter().for_each(wipe);
     let empty = [first.spec.launch(), second.spec.launch()];
     for server in &empty {
-        server.wait_for_log(&format!(
-            "restart the server at {} with: catstore server --recover",
-            survivor.address()
-        ));
+        server.wait_for_log(&format!("catstore promote {} --accept-data-loss", survivor.address()));
         server.get("/kv/key").assert_status(503);
     }
-    let index = survivor.get("/worker").json()["index"].to_string();
-    survivor.stop();
-    let survivor = recovery.spawn();
-    empty[0].wait_for_log(&format!("catstore promote {index} --accept-data-loss"));
-    peers.env.run_at(&survivor, &["promote", &index, "--accept-data-loss"]).assert_exit(0);
+    promote().assert_exit(0);
     let servers = ready(empty);
     servers[0].assert_value("key", "value");
     wait_until("all three vote", || {
@@ -155,9 +145,8 @@ fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
     let second = second.spec.launch();
     second.wait_for_log("waiting");
     let third = third.spec.launch();
-    let index = survivor.get("/worker").json()["index"].to_string();
-    third.wait_for_log(&format!("catstore promote {index} --accept-data-loss"));
-    peers.env.run_at(&survivor, &["promote", &index, "--accept-data-loss"]).assert_exit(0);
+    third.wait_for_log(&format!("catstore promote {} --accept-data-loss", survivor.address()));
+    peers.env.run_at(&survivor, &["promote", &survivor.address(), "--accept-data-loss"]).assert_exit(0);
     let _replacements = ready([second, third]);
     let has_three_voters = || (survivor.get("/worker").json()["voters"].as_array()?.len() == 3).then_some(());
     wait_until("all three vote again", has_three_voters);
@@ -185,7 +174,7 @@ fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
 
     // These two would be a majority without the key.
     let mut others = [copied.spec.launch(), lagging.spec.launch()];
-    others[0].wait_for_log("its data directory is an old copy");
+    others[0].wait_for_log("is an old copy");
     first.restart();
     others[1].wait_ready();
     others[1].assert_value("key", "value");
@@ -199,7 +188,8 @@ fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
     let newcomer = peers.spec(free_port(), &["--group", "b"]).spawn();
     let index = newcomer.get("/worker").json()["index"].clone();
     [&mut second, &mut third].into_iter().for_each(wipe);
-    let survivor = peers.spec(survivor.port, &["--recover", "--yes"]).data(&survivor.data).spawn();
+    survivor.restart();
+    peers.env.run_at(&survivor, &["promote", &survivor.address(), "--accept-data-loss"]).assert_exit(0);
     let status = survivor.get("/master").json();
     assert!(status["workers"].as_array().unwrap().iter().any(|worker| worker["index"] == index), "{status}");
 }

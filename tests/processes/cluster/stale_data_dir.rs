@@ -23,7 +23,7 @@ fn stale_data_directory_is_rejected_by_masters_and_members() {
     fleet.members[follower].kill();
     // Repeated starts, as under a supervisor, must not make the copy look current.
     for _ in 0..3 {
-        let stderr = first_copy.expect_failure().assert_exit(4).stderr;
+        let stderr = first_copy.expect_failure().assert_exit(5).stderr;
         assert!(stderr.contains("old copy"), "{stderr}");
     }
     // Without masters, the copy starts at the member's address. The other members ignore its votes, and the
@@ -34,7 +34,7 @@ fn stale_data_directory_is_rejected_by_masters_and_members() {
         others.map(|report| report["term"].clone()).collect()
     };
     let before = terms(&fleet);
-    let mut stale_node = second_copy.spawn();
+    let mut stale_node = second_copy.launch();
     assert_eq!(stale_node.wait(WAIT_TIMEOUT), 5, "{}", stale_node.log());
     stale_node.wait_for_log("old copy");
     workload.wait_for_progress(100);
