@@ -71,7 +71,9 @@ def test_two_groups(cluster, console):
         console.go(view)
         console.see(f"no current data from {leader['address']}")
     console.go("Overview")
-    console.see("one more failure makes group")
+    console.see("one more failure makes group", "#outages")
+    console.see("was elected leader of group 0", "#events")
+    expect(page.locator("#overview-findings")).to_be_hidden()
     console.see(f"no current data from worker {leader['index']}")
     console.check_page()
     cluster.request("PUT", "/kv/after", b"failover")
@@ -126,7 +128,7 @@ def test_outage(cluster, console):
     cluster.start("server", port=cluster.port)
     cluster.redis()("SET", "key", "after")
     expect(console.editor).to_have_value("after")
-    console.see("All workers are up")
+    console.see("All servers are up")
     expect(page.locator(".notice:visible, .stale:visible")).to_have_count(0)
 
 

@@ -253,7 +253,7 @@ def test_read_only_token(cluster, console):
     anonymous = console.browser.new_context()
     assert [anonymous.request.get(console.origin + path).status for path in ["/", "/ui/main.js"]] == [401, 401]
     anonymous.close()
-    console.see("All workers are up")
+    console.see("All servers are up")
     console.key("public/hash").click()
     console.row("Tom").wait_for()
     assert console.key("secret").count() == page.locator("#value button:visible, #new:visible").count() == 0
@@ -277,7 +277,7 @@ def test_database_token(cluster, console):
     expect(console.editor).to_have_value("x")
     assert page.locator("#database option").evaluate_all("all => all.map(option => option.value)") == ["2", "3"]
     # What the token may not see is not mistaken for an outage.
-    console.see("All workers are up")
+    console.see("All servers are up")
     for view, text in [
         ("Overview", "this token may not see them"),
         ("Hot spots", "mean latency"),

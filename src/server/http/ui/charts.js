@@ -151,7 +151,7 @@ function draw() {
 
 function listNodes(view) {
   const workers = view.groups.flatMap(group => group.members).sort((a, b) => a.index - b.index)
-    .map(({address, index, alive}) => ({address, alive, label: `worker ${index}`}));
+    .map(({address, index, alive, server}) => ({address, alive, label: server ? address : `worker ${index}`}));
   // A server is both a master and a worker.
   const masters = view.masters.filter(address => !workers.some(worker => worker.address === address))
     .map(address => ({address, label: view.masters.length > 1 ? `master ${address}` : 'master'}));

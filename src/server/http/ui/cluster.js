@@ -1,13 +1,16 @@
-// The state of the cluster: the headline, and the cards of the groups and the masters.
+// The state of the cluster: the headline, the cards of the groups and the masters, and recent events.
 
 import {NODE_TIMEOUT_MS, request, requestJson} from './api.js';
 import {byId, html, setChildren, svg} from './dom.js';
-import {formatSize, plural} from './format.js';
-import {Panel} from './poll.js';
+import {formatSize, formatTime, plural} from './format.js';
+import {Panel, poll} from './poll.js';
+import {Table} from './table.js';
 
 const SLOT_COUNT = 16384;
 const POLL_INTERVAL_MS = 2000;
 const CLUSTER_TIMEOUT_MS = 4000;
+const EVENTS_INTERVAL_MS = 5000;
+const MAX_EVENTS = 10;
 
 /** Error codes of a node that is open but cannot serve yet. Mirrors `ErrorCode::is_unavailable`. */
 const UNAVAILABLE_CODES = ['no_quorum', 'deadline_exceeded', 'starting', 'not_ready', 'stalled', 'interrupted'];
@@ -55,6 +58,7 @@ async function fetchStatus(view) {
 function statusFromRoutes(view) {
   const workers = view.groups.flatMap(group => group.members.map(member => ({
     ...member,
+    name: member.server ? member.address : null,
     report: {role: member.index === group.leader ? 'leader' : 'up', state: 'open'},
   })));
   const groups = view.groups.filter(group => group.members.length).map(group => ({
@@ -69,14 +73,14 @@ function statusFromRoutes(view) {
 }
 
 /** Draws a node as a cat that sleeps unless the node is known to be up, and wears a crown if it is the leader. */
-function nodeItem({title, name, role, address, zone, isUp, isLeader}) {
+function nodeItem({title, name, role, details, zone, isUp, isLeader}) {
   const icon = svg('svg', {viewBox: '0 0 64 64', 'aria-hidden': 'true'},
     svg('use', {href: isUp ? '#cat-awake' : '#cat-asleep'}));
   if (isLeader) icon.append(svg('use', {href: '#crown'}));
   const className = isUp ? (isLeader ? 'leader' : '') : 'down';
   return html('li', {className, title},
-    icon, html('b', {}, name), html('br'), role, html('br'),
-    html('span', {className: 'muted'}, address, ...zone ? [html('br'), `zone ${zone}`] : []));
+    icon, html('b', {}, name), html('br'), role,
+    ...[...details, zone && `zone ${zone}`].filter(Boolean).map(line => html('div', {className: 'muted'}, line)));
 }
 
 function workerRole({alive, report}) {
@@ -90,10 +94,10 @@ function workerRole({alive, report}) {
   return report.role || 'member';
 }
 
-/** Returns the CSS class for a group's `fault_tolerance` text. */
-function severity(faultTolerance) {
-  if (/^(tolerates|no slots)/.test(faultTolerance) && !faultTolerance.includes('but not')) return 'ok';
-  return /^unavailable/.test(faultTolerance) ? 'error' : 'warning';
+/** Returns the CSS class for a group's `fault_tolerance`. */
+function severity({state, slots, voters, critical_domains: domains}) {
+  if (state === 'unavailable') return 'error';
+  return !slots || state === 'healthy' && voters.length > 1 && !domains.length ? 'ok' : 'warning';
 }
 
 function progressBar(percent) {
@@ -103,13 +107,20 @@ function progressBar(percent) {
 }
 
 function groupCard(status, group) {
-  const members = status.workers.filter(worker => group.members.includes(worker.index)).map(worker => {
+  const workers = status.workers.filter(worker => group.members.includes(worker.index));
+  const lastIndex = workers.find(worker => worker.index === group.leader)?.report?.last_index;
+  const members = workers.sort((a, b) => (a.name ?? '').localeCompare(b.name ?? '')).map(worker => {
     const isUp = worker.alive && worker.report?.state === 'open';
+    const {free_bytes: free, disk_full: isFull, applied} = worker.alive && worker.report || {};
     return nodeItem({
       title: worker.restart_command ? `To restart: ${worker.restart_command}` : '',
-      name: `worker ${worker.index}`,
+      name: worker.name ?? `worker ${worker.index}`,
       role: workerRole(worker),
-      address: worker.address,
+      details: [
+        !worker.name && worker.address,
+        free != null && html('span', {className: isFull ? 'error' : ''}, `${formatSize(free)} free`),
+        isUp && lastIndex && worker.index !== group.leader && `lag ${Math.max(0, lastIndex - applied)}`,
+      ],
       zone: worker.zone,
       isUp,
       isLeader: isUp && group.leader === worker.index,
@@ -131,7 +142,8 @@ function groupCard(status, group) {
     html('div', {className: 'card-header'},
       html('h3', {}, `Group ${group.group}${name}`), html('span', {className: 'muted'}, usage)),
     html('ul', {className: 'nodes'}, ...members),
-    html('p', {className: severity(group.fault_tolerance)}, group.fault_tolerance),
+    html('p', {className: severity(group)}, group.fault_tolerance),
+    ...(group.advice ?? []).map(line => html('p', {}, line)),
     html('p', {className: 'muted'}, slots, progressBar(share)),
     ...migrations);
 }
@@ -143,7 +155,7 @@ function mastersCard({masters, isPartial, critical_domains: domains}) {
       title: master.restart_command && !isUp ? `To restart: ${master.restart_command}` : '',
       name: `master ${master.index ?? ''}`,
       role: isUp ? master.role : master.state,
-      address: master.address,
+      details: [master.address],
       zone: master.zone,
       isUp,
       isLeader: master.leader,
@@ -163,39 +175,57 @@ function mastersCard({masters, isPartial, critical_domains: domains}) {
 }
 
 function renderCluster(status) {
-  setChildren(byId('groups'), ...status.groups.map(group => groupCard(status, group)), mastersCard(status));
+  const hasOnlyServers = status.masters.every(master => master.server);
+  setChildren(byId('groups'),
+    ...status.groups.map(group => groupCard(status, group)), ...hasOnlyServers ? [] : [mastersCard(status)]);
 
   const workers = status.workers.filter(worker => !worker.removal_reason);
+  const noun = workers.every(worker => worker.server) ? 'server' : 'worker';
   // A group without slots holds no keys.
   const owners = status.groups.filter(group => group.slots);
   const total = field => owners.reduce((sum, group) => sum + group[field], 0);
   const usage = owners.every(group => group.keys != null)
     ? `${plural(total('keys'), 'key')}, ${formatSize(total('bytes'))}` : 'number of keys unknown';
-  const [className, health] = describeHealth(status, workers, owners);
-  const size = `${plural(workers.length, 'worker')} in ${plural(status.groups.length, 'group')}, ${usage}. `;
-  setChildren(byId('summary'), workers.length ? size : '', html('b', {className}, health));
+  const [className, health] = describeHealth(status, workers, owners, noun);
+  const size = `${plural(workers.length, noun)} in ${plural(status.groups.length, 'group')}, ${usage}. `;
+  const troubled = owners.filter(group => ['unavailable', 'degraded'].includes(group.state));
+  showHealth(className, health, {
+    size: workers.length ? size : '',
+    outages: troubled.map(group => html('li', {className: severity(group)}, `Group ${group.group}: ${group.fault_tolerance}`)),
+  });
+}
+
+/** Sets the headline and the banner. While the banner shows an outage, the findings about the load are hidden. */
+function showHealth(className, health, {size = '', outages = []} = {}) {
+  setChildren(byId('summary'), size, html('b', {className}, health));
+  setChildren(byId('outages'), ...outages);
+  byId('overview-findings').hidden = className !== 'ok';
 }
 
 /** Returns the CSS class and the text of the headline. It is green only if everything is known to be well. */
-function describeHealth(status, workers, owners) {
+function describeHealth(status, workers, owners, noun) {
   const down = workers.filter(worker => worker.alive === false).length;
   const unknown = workers.filter(worker => worker.alive === null).length;
   const notOpen = workers.filter(worker => worker.alive && worker.report?.state !== 'open').length;
-  const unavailable = owners.filter(group => severity(group.fault_tolerance) === 'error').length;
+  const unavailable = owners.filter(group => group.state === 'unavailable').length;
+  const degraded = owners.filter(group => group.state === 'degraded').length;
   const leaderless = owners.filter(group => group.leader === null).length;
-  const mastersDown = status.masters.filter(master => !['open', 'unknown'].includes(master.state)).length;
+  const isCounted = master => workers.some(worker => worker.address === master.address && !worker.alive);
+  const mastersDown = status.masters.filter(master => !isCounted(master))
+    .filter(master => master.keeps_up === false || !['open', 'unknown'].includes(master.state)).length;
   const hasLeader = status.masters.some(master => master.leader);
   const problems = [
     unavailable && `${plural(unavailable, 'group')} unavailable`,
-    down && `${plural(down, 'worker')} down`,
-    notOpen && `${plural(notOpen, 'worker')} not serving`,
-    unknown && `${plural(unknown, 'worker')} in an unknown state`,
+    down && `${plural(down, noun)} down`,
+    notOpen && `${plural(notOpen, noun)} not serving`,
+    unknown && `${plural(unknown, noun)} in an unknown state`,
+    !down && !notOpen && degraded && `${plural(degraded, 'group')} degraded`,
     refusal && leaderless && `${plural(leaderless, 'group')} without a known leader`,
     !refusal && !hasLeader && (status.isPartial ? 'no master is reachable' : 'the masters have no leader'),
     (refusal || hasLeader) && mastersDown && `${plural(mastersDown, 'master')} not serving`,
   ].filter(Boolean).join(', ');
   if (problems) return [unavailable || down ? 'error' : 'warning', problems[0].toUpperCase() + problems.slice(1)];
-  return workers.length ? ['ok', 'All workers are up']
+  return workers.length ? ['ok', `All ${noun}s are up`]
     : ['warning', 'No workers yet; start one with: catstore worker 3001'];
 }
 
@@ -206,11 +236,33 @@ export function startCluster(signal) {
       renderCluster(await fetchStatus(await requestJson('/cluster', {timeout: CLUSTER_TIMEOUT_MS})));
       document.body.classList.remove('disconnected');
     } catch (error) {
-      setChildren(byId('summary'), html('b', {className: 'warning'}, 'The state of the cluster is unknown'));
+      showHealth('warning', 'The state of the cluster is unknown');
       document.body.classList.add('disconnected');
       throw error;
     } finally {
       byId('summary').classList.remove('stale');
     }
+  });
+}
+
+const eventTable = new Table({
+  name: 'Recent events',
+  columns: [
+    {title: 'Time', cell: event => formatTime(event.time)},
+    {title: 'Who', cell: event => event.who},
+    {title: 'Event', cell: event => event.what},
+  ],
+  id: event => `${event.time} ${event.who} ${event.what}`,
+  empty: 'Nothing has happened since the nodes started.',
+  maxRows: MAX_EVENTS,
+});
+
+/** Shows elections, joins and flushes on the overview, unless the token may not see them. */
+export function startEvents(signal) {
+  byId('events').append(eventTable.element);
+  poll(signal, EVENTS_INTERVAL_MS, async () => {
+    const {events} = await requestJson('/events', {signal}).catch(() => ({}));
+    byId('events').hidden = !events;
+    eventTable.show(events ?? []);
   });
 }

@@ -2,7 +2,7 @@
 
 import {startCharts} from './charts.js';
 import {startClients} from './clients.js';
-import {startCluster} from './cluster.js';
+import {startCluster, startEvents} from './cluster.js';
 import {byId, showMessage} from './dom.js';
 import {startKeys} from './keys.js';
 import {selectDatabase, session, startSession} from './session.js';
@@ -11,7 +11,7 @@ import {startTerminal} from './terminal.js';
 import {startFindings, startTop} from './top.js';
 
 const VIEWS = {
-  overview: {start: signal => { startFindings(signal); startCharts(signal); }},
+  overview: {start: signal => { startFindings(signal); startEvents(signal); startCharts(signal); }},
   keys: {start: startKeys, needsSession: true, hasDatabase: true},
   terminal: {start: startTerminal, needsSession: true, hasDatabase: true},
   top: {start: startTop},
