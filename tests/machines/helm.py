@@ -14,12 +14,14 @@ import shutil
 import ssl
 import sys
 import urllib.request
+from pathlib import Path
 
 from network import ROOT, Site, isolate, sh, status, wait_until
 
 BINARY = os.path.realpath(sys.argv[1])
 CHART = ROOT / "packaging/helm/catstore"
 DOMAIN = "catstore-peers.default.svc"
+ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
 EVERYTHING = {
     "groups": [{"name": "default", "replicas": 3}, {"name": "b", "replicas": 3}],
     "tls": {"existingSecret": "certificates"},
@@ -47,12 +49,13 @@ spec:
 
 def start_kubernetes(site):
     """Starts an API server, and returns the `kubectl` command for it."""
-    machine = site.add("kubernetes")
+    machine = site.add("kubernetes.default.svc")
     (machine.home / "users.csv").write_text("secret,admin,admin,system:masters\n")
     sh("openssl", "genrsa", "-out", machine.home / "accounts.key")
     machine.start("etcd")
     accounts = [f"--service-account-{name}-file=accounts.key" for name in ["key", "signing-key"]]
     options = ["--service-account-issuer=test", "--token-auth-file=users.csv", f"--advertise-address={machine.ip}"]
+    options.append("--authorization-mode=RBAC")
     machine.start("kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=.", *accounts, *options)
     kubectl = ["kubectl", f"--server=https://{machine.ip}:6443", "--insecure-skip-tls-verify", "--token=secret"]
     kubectl.append(f"--cache-dir={machine.home}")
@@ -60,7 +63,22 @@ def start_kubernetes(site):
     sh(*kubectl, "label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted")
     sh(*kubectl, "apply", "-f", "-", input=SERVICE_MONITOR)
     wait_until("ServiceMonitors are known", lambda: sh(*kubectl, "get", "servicemonitors") is not None)
+    ACCOUNT.mkdir(parents=True)
+    shutil.copy(machine.home / "apiserver.crt", ACCOUNT / "ca.crt")
     return kubectl
+
+
+def create_tokens(kubectl, objects):
+    """Runs the command of the job twice with its permissions, and returns the Secret."""
+    sh(*kubectl, "apply", "-f", "-", input=sh("helm", "template", "catstore", CHART, "-s", "templates/tokens.yaml"))
+    [pod] = [each["spec"]["template"]["spec"] for each in objects if each["kind"] == "Job"]
+    (ACCOUNT / "token").write_text(sh(*kubectl, "create", "token", pod["serviceAccountName"]))
+    secrets = []
+    for _ in range(2):
+        sh(*pod["containers"][0]["command"], env={"KUBERNETES_SERVICE_PORT": "6443"})
+        secrets.append(json.loads(sh(*kubectl, "get", "secret", "catstore-tokens", "-o", "json")))
+    assert secrets[0] == secrets[1], "the tokens have changed"
+    return secrets[0]
 
 
 def render(site, kubectl, values):
@@ -68,7 +86,9 @@ def render(site, kubectl, values):
     file = site.directory / "values.json"
     file.write_text(json.dumps(values))
     sh("helm", "lint", "--strict", CHART, "--values", file)
-    manifest = sh("helm", "template", "catstore", CHART, "--values", file, "--kube-version", "1.30.0")
+    template = ["helm", "template", "catstore", CHART, "--values", file, "--kube-version", "1.30.0"]
+    manifest = sh(*template)
+    assert manifest == sh(*template), "the chart renders differently each time"
     dry_run = ["create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-o", "json", "-f", "-"]
     text, objects = sh(*kubectl, *dry_run, input=manifest), []
     while text.strip():
@@ -127,6 +147,11 @@ def run_pods(objects):
         groups = lambda: [(group["slots"], len(group["voters"])) for group in status(BINARY, env)["groups"]]
         wait_until("the groups have their slots and voters", lambda: groups() == expected)
         assert sh(BINARY, "get", "A", env=pods[0][1]) == "happy"
+        for monitor in [each for each in objects if each["kind"] == "ServiceMonitor"]:
+            credentials = monitor["spec"]["endpoints"][0]["authorization"]["credentials"]
+            token = secrets[credentials["name"]][credentials["key"]].decode()
+            curl = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "--oauth2-bearer", token]
+            assert [sh(*curl, f"https://{machine.ip}:3000/{path}") for path in ["metrics", "kv/A"]] == ["200", "403"]
         print(f"{len(objects)} objects were accepted, and {len(pods)} pods formed a cluster")
 
 
@@ -137,5 +162,6 @@ with Site() as control:
     command = start_kubernetes(control)
     single = {"groups": [{"name": "default", "replicas": 1}]}
     rendered = [render(control, command, values) for values in [{}, single, EVERYTHING]]
+    tokens = create_tokens(command, rendered[0])
 for each in rendered:
-    run_pods(each)
+    run_pods([*each, tokens])

@@ -11,12 +11,17 @@ groups:
   - name: default
     replicas: 3
 
+# Set this to the ID in `catstore status` once the cluster exists. Pods without their volumes then never create another.
+clusterId: ""
+# The ID of the cluster whose volume snapshots this release starts from.
+fromCluster: ""
+
 port: 3000
 # More options for `catstore server`, such as ["--dead-after", "2m"].
 extraArgs: []
 
 tokens:
-  # A Secret whose key `tokens` holds a token file. Without one, the chart creates an admin token.
+  # A Secret whose key `tokens` holds a token file. Without one, a job creates the tokens.
   existingSecret: ""
 
 tls:
@@ -45,6 +50,16 @@ tolerations: []
 
 service:
   type: ClusterIP
+
+networkPolicy:
+  enabled: true
+  # Who may connect, as in the `from` of a NetworkPolicy. The default admits the pods of this namespace.
+  clients:
+    - podSelector: {}
+  # Admitted too if serviceMonitor is enabled.
+  prometheus:
+    namespaceSelector: {}
+    podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}
 
 serviceMonitor:
   enabled: false

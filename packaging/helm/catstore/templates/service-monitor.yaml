@@ -20,7 +20,7 @@ spec:
         {{- else if .Values.tokens.existingSecret }}
         {{- fail "serviceMonitor.tokenSecret is required with tokens.existingSecret" }}
         {{- else }}
-        credentials: {name: {{ include "catstore.tokenSecret" . }}, key: tokens}
+        credentials: {name: {{ include "catstore.tokenSecret" . }}, key: metrics}
         {{- end }}
       {{- with .Values.tls.existingSecret }}
       scheme: https

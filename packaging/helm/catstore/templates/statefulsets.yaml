@@ -73,6 +73,12 @@ spec:
             - --sentinel-port={{ $.Values.sentinel.port }}
             - --sentinel-name={{ join "," $.Values.sentinel.names }}
             {{- end }}
+            {{- with $.Values.clusterId }}
+            - --cluster-id={{ . }}
+            {{- end }}
+            {{- with $.Values.fromCluster }}
+            - --from-cluster={{ . }}
+            {{- end }}
             {{- range $.Values.extraArgs }}
             - {{ quote . }}
             {{- end }}

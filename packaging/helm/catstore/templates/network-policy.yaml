@@ -1,0 +1,26 @@
+{{- if .Values.networkPolicy.enabled }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "catstore.name" . }}
+  labels: {{- include "catstore.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "catstore.selector" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - port: {{ .Values.port }}
+        {{- if .Values.sentinel.enabled }}
+        - port: {{ .Values.sentinel.port }}
+        {{- end }}
+      from:
+        - podSelector:
+            matchLabels: {{- include "catstore.selector" . | nindent 14 }}
+        {{- range .Values.networkPolicy.clients }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- if .Values.serviceMonitor.enabled }}
+        - {{ toJson .Values.networkPolicy.prometheus }}
+        {{- end }}
+{{- end }}
