@@ -33,8 +33,8 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 /// What a node announces. On a server, that of the worker half stands for both.
 pub struct Founding {
     /// Sorted.
-    peers: Vec<String>,
-    listening_time: Duration,
+    pub peers: Vec<String>,
+    pub listening_time: Duration,
     /// `masters` and `is_quiet` are filled in when the state is announced.
     state: Mutex<(DirectoryState, Instant)>,
     /// The addresses of the members that have contacted this node, and when each last did.
@@ -88,6 +88,11 @@ impl Founding {
         if let Some(address) = peer.address.clone().filter(|_| is_meant) {
             self.contacts.lock().insert(address, Instant::now());
         }
+    }
+
+    /// Returns a few of the recent contacts.
+    pub fn some_contacts(&self) -> Vec<String> {
+        self.recent_contacts().into_iter().take(MAX_ASKED_CONTACTS).collect()
     }
 
     pub fn recent_contacts(&self) -> Vec<String> {
@@ -179,8 +184,7 @@ pub fn search(
     let founding = &node.founding;
     let mut refused_at = None;
     loop {
-        let mut contacts = founding.recent_contacts();
-        contacts.truncate(MAX_ASKED_CONTACTS);
+        let contacts = founding.some_contacts();
         let sources = [&founding.peers[..], &node.view().masters, &contacts, &[own_address.to_owned()]]
             .map(<[_]>::to_vec);
         let mut answers = ask(node, &sources.iter().fold(founders.to_vec(), |all, more| union(&all, more)));
@@ -196,7 +200,7 @@ pub fn search(
             (_, Wanted::Cluster(id)) => {
                 let errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
                 let reason = format!(
-                    "no member of cluster {id} answers, and this server will not create another cluster; start the members with their data"
+                    "no member of cluster {id} answers, and this server will not create another cluster; start the members with their data, or correct --cluster-id"
                 );
                 errors.fold(reason, |reason, error| format!("{reason}; {error}"))
             }

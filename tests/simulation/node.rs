@@ -241,7 +241,7 @@ impl<M: SimMachine> Node<M> {
             memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 3000) as usize },
             history: sys.history,
             run: Run { starts: self.generation, id: sys.random.next_u64() },
-            probation: Probation { expects_others: self.is_rolled_back, ..Probation::default() },
+            probation: if self.is_rolled_back { Probation::among_others() } else { Probation::default() },
             spawn: |work| work(),
             wall_clock: self.clock.wall_ms(sys.now),
             queue: random_queue_limits(sys),

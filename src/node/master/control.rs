@@ -23,7 +23,6 @@ use crate::store::identity::NodeKind;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How often the applied topology is loaded.
@@ -144,8 +143,10 @@ impl ControlLoop {
             self.registered = false;
             return Ok(());
         };
-        if master.suspected_stale.swap(false, Ordering::Relaxed) {
-            check_with_workers(&self.node, master)?;
+        let claimant = master.claimant.lock().take();
+        if claimant.is_some() {
+            // A copy of a server never contacts its original, but a copy of a separate worker does.
+            check_with_workers(&self.node, master, claimant.filter(|_| self.node.server_group.is_some()))?;
         }
         if replica.start_count() != self.request.start_count {
             // The store was closed and reopened.

@@ -59,8 +59,8 @@ pub struct Master {
     collecting_since: Mutex<Instant>,
     /// Set at the end of startup. Until then, the topology may be empty, stale or only partly replayed.
     has_started: AtomicBool,
-    /// Set when a node claims to have a newer topology, so that the check runs again.
-    suspected_stale: AtomicBool,
+    /// The address of a worker that claims to have a newer topology, until that has been checked.
+    claimant: Mutex<Option<String>>,
     index: OnceLock<u32>,
 }
 
@@ -98,7 +98,7 @@ impl Master {
             liveness: Mutex::default(),
             collecting_since: Mutex::new(Instant::now()),
             has_started: AtomicBool::new(false),
-            suspected_stale: AtomicBool::new(false),
+            claimant: Mutex::default(),
             index: OnceLock::new(),
         }
     }
@@ -141,12 +141,12 @@ impl Master {
     /// Fails with `StaleMaster` if this master is the leader and a worker claims a newer topology.
     ///
     /// The claim could come from a copy of this cluster, so it does not stop the master. It only schedules a
-    /// check against the workers listed in this master's own topology.
-    fn check_not_stale(&self, worker_version: (u64, u64)) -> Result<()> {
+    /// check.
+    fn check_not_stale(&self, address: &str, worker_version: (u64, u64)) -> Result<()> {
         if !self.is_leader() || worker_version <= self.topology().version() {
             return Ok(());
         }
-        self.suspected_stale.store(true, Ordering::Relaxed);
+        *self.claimant.lock() = Some(address.to_owned());
         Err(Error::new(
             ErrorCode::StaleMaster,
             "this master's topology may be stale; checking with the workers",

@@ -127,9 +127,9 @@ fn worker_addresses(topology: &Topology) -> Vec<String> {
 /// Workers only receive committed topologies, so a leader with an older topology must be running on a stale copy of
 /// its data directory and would miss nodes that have since joined or been removed. A follower may simply be
 /// lagging.
-pub fn check_with_workers(node: &Node, master: &Master) -> Result<()> {
+pub fn check_with_workers(node: &Node, master: &Master, claimant: Option<String>) -> Result<()> {
     let topology = master.topology();
-    let addresses = worker_addresses(&topology);
+    let addresses = union(&worker_addresses(&topology), claimant.as_slice());
     let reports = parallel_map(&addresses, |address| node.peers.recovery_report(address, CHECK_TIMEOUT));
     let reports = reports.into_iter().flatten().map(|reply| reply.topology);
     let reports: Vec<Topology> = reports.filter(|other| other.cluster == topology.cluster).collect();

@@ -220,7 +220,7 @@ async fn departed_node(
 
 /// Fails if this master is unable, or not yet ready, to decide on the worker's registration.
 fn check_worker(master: &Master, request: &RegisterRequest) -> Result<()> {
-    master.check_not_stale(request.topology_version)?;
+    master.check_not_stale(&request.address, request.topology_version)?;
     if request.accept_data_loss {
         master.check_warmed_up()?;
     }
@@ -241,7 +241,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         let WorkerReport { data, address, cluster, .. } = &request.report;
         return Err(cluster_mismatch(node, data, address, cluster, &topology.cluster));
     }
-    master.check_not_stale(request.topology_version)?;
+    master.check_not_stale(&request.report.address, request.topology_version)?;
     let index = request.report.index;
     let known = topology.workers.get(&index);
     let must_register =

@@ -71,7 +71,7 @@ pub fn serve(
     master.store.start(dir, probation)?;
     master.refresh(node);
     master.restart_warm_up();
-    check_with_workers(node, master)?;
+    check_with_workers(node, master, None)?;
     let start_count = master.store.start_count.load(Ordering::Relaxed);
     let request = RegisterRequest { start_count, ..register_request(node, run_id, &identity) };
     let mut control = ControlLoop::new(Arc::clone(node), request, options.clone());

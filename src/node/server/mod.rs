@@ -58,6 +58,6 @@ impl Server {
     }
 
     fn probation(&self) -> Probation {
-        Probation { expects_others: self.options.peers.len() > 1, ..Probation::default() }
+        if self.options.peers.len() > 1 { Probation::among_others() } else { Probation::default() }
     }
 }

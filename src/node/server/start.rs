@@ -32,7 +32,7 @@ const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The worker starts without the master's topology after this long, because that directory may be empty or damaged.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first election in a copy of a cluster waits for every snapshot, because the slowest to open may be the newest.
-const COPY_PROBATION: Probation = Probation { millis: 30_000, expects_others: false };
+const COPY_PROBATION: Probation = Probation { millis: 30_000, alone_millis: 0 };
 const PEER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the server and returns its ready line. Blocks.

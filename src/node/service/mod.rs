@@ -192,8 +192,10 @@ fn receive_raft(node: &Arc<Node>, peer: &Peer, envelope: &RaftEnvelope) -> Resul
         node.peers.check_address(envelope.from, address)?;
     }
     node.store().receive(&envelope.bytes)?;
-    // Masters can learn each other's new addresses only from each other.
-    if let Some(address) = address.filter(|_| !node.is_worker()) {
+    // Masters can learn each other's new addresses only from each other. A worker on an old disk must answer members
+    // that it has never heard of.
+    if let Some(address) = address.filter(|_| !node.is_worker() || node.peers.address(envelope.from).is_err())
+    {
         node.peers.record_address(envelope.from, address);
     }
     Ok(())

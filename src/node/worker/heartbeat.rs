@@ -318,7 +318,13 @@ fn update_topology(node: &Node, worker: &Worker, topology: &Topology) {
     }
 }
 
-/// Returns the masters from the command line, followed by those in the topology.
+/// Returns the masters from the command line, followed by those in the topology. A server on an old disk may know of
+/// no others than those that contact it.
 fn master_addresses(node: &Node, worker: &Worker) -> Vec<String> {
-    union(worker.configured_masters(), &node.view().masters)
+    let known = union(worker.configured_masters(), &node.view().masters);
+    if node.server.is_some() && worker.store.quarantined().is_some() {
+        union(&known, &node.founding.some_contacts())
+    } else {
+        known
+    }
 }

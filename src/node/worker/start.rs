@@ -55,11 +55,12 @@ pub fn serve(
     node: &Arc<Node>,
     options: &WorkerOptions,
     mut dir: DataDir,
-    probation: Probation,
+    mut probation: Probation,
 ) -> Result<()> {
     let (worker, instance_id) = (node.worker()?, node.info().map_or(0, |info| info.instance_id));
     let masters = worker.configured_masters();
     let path = dir.path().to_owned();
+    let is_new = !dir.is_bootstrapped();
     let quarantine_or_fail =
         |error: Error| match Quarantine::of(&error).filter(|_| awaits_orders(node, &error)) {
             Some(reason) => quarantine(&path, reason),
@@ -141,12 +142,19 @@ pub fn serve(
     worker.incarnation.store(identity.incarnation, Ordering::Relaxed);
     worker.check_not_fenced(node).or_else(quarantine_or_fail)?;
     worker.apply_view(node);
+    // A sole voter may be a snapshot from before its group grew. So may the master of its server.
+    probation.alone_millis = match () {
+        () if is_new => 0,
+        () if node.view().group(group).is_some_and(|group| group.members.len() > 1) => probation.millis,
+        () if reply.is_some() && node.server.is_none() => 0,
+        () => probation.alone_millis.max(node.founding.listening_time.as_millis() as u64),
+    };
     worker.store.start(dir, probation).or_else(quarantine_or_fail)?;
     worker.apply_view(node);
     worker.heartbeat.spawn(Arc::clone(node), request, reply.is_some() && !reuses_run_id)?;
     worker.migration.spawn(Arc::clone(node))?;
     let mut waiter = Waiter::new(node);
-    // A sole voter is ready only once it leads, which it does at once unless it has a learner to hear from.
+    // A sole voter is ready only once it leads.
     while worker.store.stats().is_some_and(|stats| stats.is_on_probation && stats.voters == [index]) {
         waiter.wait("the other members have not answered yet")?;
     }

@@ -52,6 +52,8 @@ pub struct Header {
     pub applied: u64,
     /// See [`super::core::Core::leads_quorum`].
     pub leads_quorum: bool,
+    /// Whether the configuration of the sender has several voters.
+    pub is_replicated: bool,
     pub disk: DiskHealth,
     /// The session of the recipient that this envelope answers, or 0.
     pub your_session: u64,

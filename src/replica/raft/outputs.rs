@@ -23,13 +23,20 @@ const MEMTABLE_BYTES: usize = 4 << 20;
 pub struct Probation {
     /// The time after which a member that has not answered counts as unreachable.
     pub millis: u64,
-    /// Whether to wait although the log knows of no other member, because it may be older than they are.
-    pub expects_others: bool,
+    /// The time to wait if the log knows of no other member. It may be older than they are.
+    pub alone_millis: u64,
 }
 
 impl Default for Probation {
     fn default() -> Probation {
-        Probation { millis: 2000, expects_others: false }
+        Probation { millis: 2000, alone_millis: 0 }
+    }
+}
+
+impl Probation {
+    /// Returns the probation of a member that is known to have company, whatever its log says.
+    pub fn among_others() -> Probation {
+        Probation { alone_millis: u64::MAX, ..Probation::default() }
     }
 }
 

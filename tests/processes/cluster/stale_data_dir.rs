@@ -2,8 +2,9 @@
 //! rejoin. It is rejected whether or not the current member is running, and whether or not a master is
 //! reachable.
 
+use catstore_harness::group::wait_until_all_vote;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Links, WAIT_TIMEOUT, copy_dir, free_port};
+use catstore_harness::{Fleet, Links, TestEnv, WAIT_TIMEOUT, copy_dir, free_port, wait_until};
 use serde_json::Value;
 
 #[test]
@@ -44,4 +45,25 @@ fn stale_data_directory_is_rejected_by_masters_and_members() {
     workload.wait_for_progress(30);
     fleet.wait_for_catch_up();
     workload.finish_and_check(&fleet.ports());
+}
+
+#[test]
+fn snapshot_from_before_a_server_had_company_does_not_lead() {
+    let env = TestEnv::new();
+    let mut first = env.start("server", &[]);
+    first.put("key", "old");
+    first.signal(rustix::process::Signal::STOP);
+    copy_dir(&first.data, &env.path("snapshot"));
+    first.signal(rustix::process::Signal::CONT);
+    let others = [(); 2].map(|()| env.start("server", &["--peers", &first.address()]));
+    wait_until_all_vote("/worker", &[&first, &others[0], &others[1]]);
+    first.put("key", "new");
+    first.kill();
+    std::fs::remove_dir_all(&first.data).unwrap();
+    std::fs::rename(env.path("snapshot"), &first.data).unwrap();
+    first.restart();
+    first.assert_value("key", "new");
+    wait_until("the status is green", || {
+        (env.run_at(&first, &["status", "--check"]).code == 0).then_some(())
+    });
 }

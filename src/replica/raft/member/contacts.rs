@@ -14,7 +14,7 @@
 //! An outdated or diverged member fails, and its host must never open it again. See `docs/decisions/lost-history.md`.
 
 use super::{Member, MemberHost};
-use crate::cluster::membership::{CurrentMembership, MembershipChange, index_of};
+use crate::cluster::membership::{CurrentMembership, MembershipChange};
 use crate::error::{Error, ErrorCode};
 use crate::replica::machine::{Position, StateMachine};
 use crate::replica::raft::core::{ACTIVE_MS, TICK_MS};
@@ -68,13 +68,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         self.record_contact(now, from, header);
-        let witness = index_of(from).unwrap_or_default();
         if header.you_conflict || self.conflicts_with(header) {
-            let has_own_quorum = self.core.leads_quorum(now) && !self.core.is_sole_voter()
-                || self.reachable(now).any(|(_, other)| other.header.leads_quorum);
-            if header.leads_quorum && !has_own_quorum {
+            if self.yields_to(now, header) {
                 let detail = format!(
-                    "this replica has committed entries up to {}, not all of which its leader, member {witness}, has",
+                    "this replica has committed entries up to {}, not all of which its group has",
                     self.core.commit()
                 );
                 self.fault = Some(Error::new(ErrorCode::Diverged, detail));
@@ -84,8 +81,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if self.has_seen_later_state(header)
             || messages.iter().any(|message| self.lacks_acknowledged_entry(message))
         {
-            let detail =
-                format!("this data directory is an old copy: member {witness} has seen a later state of it");
+            let detail = "this data directory is an old copy: another member has seen a later state of it";
             self.fault = Some(Error::new(ErrorCode::Outdated, detail));
             return;
         }
@@ -186,6 +182,21 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         (is_complete || header.commit.index <= self.core.commit()) && self.lacks(header.commit)
     }
 
+    /// Returns whether the conflicting history of `header` is the one that continues. A single voter has a quorum
+    /// whatever its age, so that counts for nothing against a replicated history.
+    fn yields_to(&self, now: u64, header: &Header) -> bool {
+        if self.is_replicated() != header.is_replicated {
+            return header.is_replicated;
+        }
+        let has_own_quorum = self.core.leads_quorum(now) && self.is_replicated()
+            || self.reachable(now).any(|(_, other)| other.header.leads_quorum);
+        header.leads_quorum && !has_own_quorum
+    }
+
+    fn is_replicated(&self) -> bool {
+        self.core.membership().voters.len() > 1
+    }
+
     fn lacks(&self, entry: Position) -> bool {
         entry.index > self.core.last_index()
             || entry.term != 0 && self.term_at(entry.index).is_some_and(|term| term != entry.term)
@@ -234,8 +245,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let others = self.others();
         let is_removed = |id| self.desired.as_ref().is_some_and(|desired| desired.removed.contains(id));
         let have_answered = others.iter().all(|id| self.contacts.heard.contains_key(id) || is_removed(id));
+        let is_listening =
+            others.is_empty() && now.saturating_sub(self.config.now) < self.config.probation.alone_millis;
         self.contacts.has_passed_probation = self.core.last_index() == 0
-            || have_answered && !(others.is_empty() && self.config.probation.expects_others)
+            || have_answered && !is_listening
             || self.reachable(now).any(|(_, other)| other.header.leads_quorum)
             || now >= self.config.now + self.config.probation.millis;
         if self.may_elect(now, self.core.last()) {
@@ -256,8 +269,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !std::mem::take(&mut self.contacts.is_greeting_due) {
             return;
         }
-        let interval = if self.is_on_probation() { 1 } else { GREETING_INTERVAL_MS };
         for to in self.others() {
+            // A member that starts listens only briefly.
+            let is_silent = self
+                .contacts
+                .heard
+                .get(&to)
+                .is_none_or(|contact| now > contact.heard_at + GREETING_INTERVAL_MS + TICK_MS);
+            let interval = if self.is_on_probation() || is_silent { 1 } else { GREETING_INTERVAL_MS };
             if self.contacts.sent_at.get(&to).is_none_or(|at| now >= at + interval) {
                 self.send_to(now, to, &[], host);
             }
@@ -280,6 +299,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             commit: Position { index: commit, term: self.term_at(commit).unwrap_or_default() },
             applied: self.machine.position().index,
             leads_quorum: self.core.leads_quorum(now),
+            is_replicated: self.is_replicated(),
             disk: self.handover.disk,
             your_session: theirs.map_or(0, |header| header.session),
             your_watermark: self.contacts.heard.get(&to).map(|contact| contact.watermark).unwrap_or_default(),
