@@ -88,6 +88,11 @@ pub struct WorkerReport {
 }
 
 impl WorkerReport {
+    /// Returns why the worker takes no part in its group.
+    pub fn quarantine(&self) -> Option<Quarantine> {
+        Quarantine::ALL.into_iter().find(|reason| reason.as_str() == self.state)
+    }
+
     /// Returns whether this report comes from the given incarnation of `group`.
     pub fn belongs_to(&self, group: u32, incarnation: u64) -> bool {
         self.group == group && self.incarnation.max(1) == incarnation

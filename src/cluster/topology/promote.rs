@@ -312,7 +312,8 @@ impl Topology {
         // Skip ahead so that masters with a stale topology cannot catch up to this epoch.
         self.epoch += INCARNATION_EPOCH_GAP;
         let before = self.group(group);
-        let incarnation = before.incarnation + 1;
+        // This also fences a promotion by earlier masters that these have never heard of.
+        let incarnation = (before.incarnation + 1).max(self.incarnation);
         let (promoted, bootstrap_worker) = if promoted { (Some(member), None) } else { (None, Some(member)) };
         self.groups.insert(group, GroupEntry { incarnation, promoted, bootstrap_worker, ..before });
         self.cancel_migrations_to(group);

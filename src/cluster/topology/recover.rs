@@ -11,8 +11,8 @@
 //!   responding worker has seen, so each counter skips ahead. The new master receives an unused index.
 //! - **Members.** Removed workers stay removed. Responding workers keep their start counts, so old copies of
 //!   their data directories are still rejected.
-//! - **Fencing.** The masters' incarnation increases by a random step, so that concurrent recoveries produce
-//!   different incarnations and the higher one wins. Workers persist the highest incarnation that they have
+//! - **Fencing.** The masters' incarnation increases to the current time, so that concurrent recoveries produce
+//!   different incarnations and the later one wins. Workers persist the highest incarnation that they have
 //!   seen, ignore topologies and replies from lower ones, and include it in registrations and heartbeats. A master
 //!   that sees a higher incarnation queries its workers, as it does at startup, and exits if they have adopted that
 //!   incarnation.
@@ -49,7 +49,7 @@ pub struct RecoveredTopology {
 
 /// Rebuilds the topology from the workers' reports.
 ///
-/// The masters' incarnation increases by `step`, or by 1 if `step` is 0. Choose `step` at random so that one of two
+/// The masters' incarnation increases by `step`, or by 1 if `step` is 0. Choose `step` so that one of two
 /// concurrent recoveries fences the other.
 ///
 /// # Errors

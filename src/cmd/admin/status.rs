@@ -330,9 +330,11 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
     }
     if status.leader.is_none() && status.masters.iter().all(|master| master.server) {
         out += "the masters have no leader: servers cannot join or leave until a majority of them is back\n";
-        let has_advice =
-            status.groups.iter().any(|group| !group.advice.is_empty() || group.state == GroupState::Unknown);
-        if let Some(survivor) = servers.iter().find(|server| server.alive == Some(true) && !has_advice) {
+        let has_advice = status.groups.iter().any(|group| !group.advice.is_empty());
+        if let Some(survivor) = servers
+            .iter()
+            .find(|server| server.entry.address == status.address && !has_advice && !status.warming_up)
+        {
             out += &format!(
                 "  if it is lost for good: catstore promote {} --accept-data-loss\n",
                 survivor.argument()

@@ -176,6 +176,10 @@ impl Master {
         Ok(())
     }
 
+    fn has_quorum(&self) -> bool {
+        self.store.replica().is_ok_and(|replica| has_current_state(&replica))
+    }
+
     fn is_leader(&self) -> bool {
         self.store.replica().is_ok_and(|replica| replica.leader() == Leader::Local)
     }
@@ -264,7 +268,7 @@ impl Master {
     /// Returns why worker `index` must give up its replica now, if it must.
     fn rejection(&self, index: u32, entry: &NodeEntry, report: &WorkerReport) -> Option<String> {
         let is_removed = entry.removal_reason.is_some();
-        let is_quarantined = Quarantine::ALL.iter().any(|reason| reason.as_str() == report.state);
+        let is_quarantined = report.quarantine().is_some();
         // Until the group serves without it, an outdated directory may be the best that is left.
         let is_dispensable = is_quarantined
             && (is_removed || entry.quarantine == Some(Quarantine::Outdated))
@@ -314,8 +318,7 @@ impl Master {
     /// Returns `Some(false)` if a worker without a recent heartbeat counts as down. Returns `None` if this master
     /// cannot tell, because it has just started, or because it hears from nobody and may be the one that is cut off.
     fn liveness_of_silent_workers(&self) -> Option<bool> {
-        let is_connected = self.store.replica().is_ok_and(|replica| has_current_state(&replica))
-            || self.heartbeats().values().any(LastHeartbeat::is_alive);
+        let is_connected = self.has_quorum() || self.heartbeats().values().any(LastHeartbeat::is_alive);
         (self.check_warmed_up().is_ok() && is_connected).then_some(false)
     }
 
@@ -390,7 +393,7 @@ impl Master {
     pub fn status(&self, node: &Node) -> MasterStatus {
         let topology = self.topology();
         let mut stats = self.store.stats().unwrap_or_default();
-        stats.leader.take_if(|_| !self.store.replica().is_ok_and(|replica| has_current_state(&replica)));
+        stats.leader.take_if(|_| !self.has_quorum());
         let reports = self.group_reports();
         let placement = planning::placement(&topology, &reports);
         // In this order, so that a client that waits for the end of the warm-up learns which workers are down.
@@ -470,7 +473,10 @@ fn worker_status(
     WorkerStatus {
         index,
         name: topology.server_name(index),
-        entry: entry.clone(),
+        entry: NodeEntry {
+            quarantine: entry.quarantine.or_else(|| heartbeat?.report.as_ref()?.quarantine()),
+            ..entry.clone()
+        },
         alive,
         heartbeat_age_ms: heartbeat
             .map(|heartbeat| u64::try_from(heartbeat.received_at.elapsed().as_millis()).unwrap_or(u64::MAX)),

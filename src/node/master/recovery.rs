@@ -5,6 +5,7 @@
 //! [`check_with_workers`] finds workers with a newer topology.
 
 use super::Master;
+use crate::clock::wall_clock_ms;
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::topology::{RecoveredTopology, Topology, recover};
 use crate::error::{Error, ErrorCode, Result};
@@ -16,7 +17,6 @@ use crate::node::peers::registration::{check_not_a_copy, union};
 use crate::node::storage::bootstrap::has_stores;
 use crate::parallel::parallel_map;
 use crate::store::identity::NodeKind;
-use crate::system::random_u64;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,9 +25,6 @@ use std::time::{Duration, Instant};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a request during the staleness check, which delays startup and the control loop.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(700);
-/// Recovery raises the masters' incarnation by a random amount up to this, so that concurrent recoveries are
-/// unlikely to choose the same one.
-const MAX_INCARNATION_STEP: u64 = 1000;
 
 /// Rebuilds the topology from the workers in `options.recover` and all other workers known to them. Does not modify
 /// any state.
@@ -71,7 +68,9 @@ pub fn rebuild_topology(
             ));
         }
     }
-    recover(&reports, 1 + random_u64()? % MAX_INCARNATION_STEP)
+    // Of two recoveries that know nothing of each other, the later one is what the operator wants.
+    let newest = reports.iter().map(|reply| reply.topology.version().0).max().unwrap_or_default();
+    recover(&reports, wall_clock_ms().saturating_sub(newest))
 }
 
 /// Rejects an initialized data directory: a stored topology is never replaced by a reconstructed one.

@@ -248,8 +248,15 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         !known.is_some_and(|entry| entry.run_id == request.run_id && entry.uuid == request.report.uuid);
     let removed = known.is_some_and(|entry| entry.removal_reason.is_some());
     let rejection = known.and_then(|entry| master.rejection(index, entry, &request.report));
-    if !must_register && !removed {
-        master.record_heartbeat(index, request.run_id, Some(request.report));
+    // Nobody can register without a leader, and that is when an operator needs the reports most.
+    let stands_for = |entry: &&NodeEntry| {
+        !must_register
+            || entry.uuid == request.report.uuid
+                && entry.address == request.report.address
+                && !master.has_quorum()
+    };
+    if let Some(entry) = known.filter(|_| !removed).filter(stands_for) {
+        master.record_heartbeat(index, entry.run_id, Some(request.report));
     }
     let is_leader = master.is_leader();
     let liveness = master.liveness(node);
@@ -301,12 +308,7 @@ pub async fn promote(node: &Node, request: PromoteRequest, deadline: Instant) ->
     let data_loss = if is_repeat { String::new() } else { data_loss };
     if accept_data_loss && !is_repeat {
         let label = topology.label(index);
-        audit::record(
-            audit::CLUSTER,
-            format_args!(
-                "promoted {label}: group {group} continues as incarnation {incarnation}; {data_loss}"
-            ),
-        );
+        audit::record(audit::CLUSTER, format_args!("promoted {label} in group {group}; {data_loss}"));
     }
     let incarnation = Some(incarnation).filter(|_| accept_data_loss || is_repeat);
     Ok(PromoteReply { group, index, data_loss, incarnation, removed })

@@ -181,6 +181,23 @@ fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
 }
 
 #[test]
+fn later_promotion_prevails_over_one_that_it_has_never_heard_of() {
+    let peers = Peers::new();
+    let mut servers = peers.start();
+    for promoted in [0, 1] {
+        servers.iter_mut().for_each(Node::kill);
+        let server = &mut servers[promoted];
+        server.restart();
+        let advice = format!("promote {} --accept-data-loss", server.address());
+        assert!(peers.env.run_at(server, &["status"]).text().contains(&advice));
+        peers.env.run_at(server, &advice.split(' ').collect::<Vec<_>>()).assert_exit(0);
+        server.put("key", promoted.to_string());
+    }
+    servers[0].restart();
+    servers[0].assert_value("key", "1");
+}
+
+#[test]
 fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
     let peers = Peers::new();
     let [mut survivor, mut second, mut third] = peers.start();
