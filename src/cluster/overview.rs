@@ -300,7 +300,10 @@ impl Assessment<'_> {
                 "group {} has no quorum: start its other members with their current data",
                 self.group
             ));
-            advice.push(format!("  if that is lost for good: {}", promote(survivor)));
+            advice.push(format!(
+                "  if that is lost for good, and they are not just cut off: {}",
+                promote(survivor)
+            ));
         }
         advice
     }
@@ -319,7 +322,7 @@ pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
         );
     }
     let (_, last_index) = last_entry(promoted);
-    let reported = members.iter().filter(|member| member.index != index && member.report.is_some());
+    let reported = members.iter().filter(|member| member.index != index && last_entry(member).1 > 0);
     let others = match reported.max_by_key(|member| last_entry(member)) {
         None => "no other member has reported since this master started".to_owned(),
         Some(other) => {

@@ -249,7 +249,12 @@ impl Topology {
     }
 
     /// Rejects a promotion that is unnecessary or that would lose more data than promoting another member.
-    fn check_promotion(&self, index: u32, group: u32, health: &GroupHealth) -> Result<(), TopologyReply> {
+    pub(super) fn check_promotion(
+        &self,
+        index: u32,
+        group: u32,
+        health: &GroupHealth,
+    ) -> Result<(), TopologyReply> {
         let label = self.label(index);
         if !health.available.contains(&index) && !health.quarantined.contains(&index) {
             let members = self.arguments(self.members(group));

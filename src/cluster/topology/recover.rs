@@ -22,7 +22,7 @@
 //!   stores. A master that finds an identity but no stores never bootstraps a cluster and must be restarted with
 //!   `--recover`.
 
-use super::Topology;
+use super::{Topology, TopologyReply};
 use crate::api::WorkerReport;
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::planning::{GroupReports, collect_reports, migration_update};
@@ -45,6 +45,22 @@ pub struct RecoveredTopology {
     pub topology: Topology,
     /// Findings and assumptions for the operator to review, one line each.
     pub notes: Vec<String>,
+    reports: Vec<WorkerReport>,
+}
+
+impl RecoveredTopology {
+    /// Fails with [`ErrorCode::Conflict`] if the group of worker `index` needs a promotion, but of another member.
+    pub fn check_survivor(&self, index: u32, group: u32) -> Result<()> {
+        let health = self.topology.group_health(group, self.reports.iter().map(|report| (report, true)));
+        let has_quorum = self.topology.has_majority(group, &health, None);
+        if let Err(TopologyReply::Rejected { detail, hint }) =
+            self.topology.check_promotion(index, group, &health)
+            && !has_quorum
+        {
+            return Err(hint.into_iter().fold(Error::new(ErrorCode::Conflict, detail), Error::hint));
+        }
+        Ok(())
+    }
 }
 
 /// Rebuilds the topology from the workers' reports.
@@ -77,6 +93,7 @@ pub fn recover(replies: &[RecoveryReport], step: u64) -> Result<RecoveredTopolog
         }
         (entry.address, entry.data) = (address.clone(), data.clone());
         (entry.start_count, entry.run_id) = (report.start_count, *run_id);
+        entry.quarantine = entry.quarantine.or(report.quarantine());
     }
     let reports = collect_reports(&topology, replies.iter().map(|reply| (&reply.report, true)));
     let updates: Vec<_> =
@@ -97,7 +114,11 @@ pub fn recover(replies: &[RecoveryReport], step: u64) -> Result<RecoveredTopolog
         master.removal_reason.get_or_insert("excluded by master recovery".into());
     }
     let notes = recovery_notes(&topology, &responded, &reports);
-    Ok(RecoveredTopology { topology, notes })
+    Ok(RecoveredTopology {
+        topology,
+        notes,
+        reports: replies.iter().map(|reply| reply.report.clone()).collect(),
+    })
 }
 
 /// Checks that each leader agrees with the topology on all slots that are not being migrated. Leaders that
@@ -124,8 +145,11 @@ fn recovery_notes(
 ) -> Vec<String> {
     let mut notes = Vec::new();
     for (index, entry) in topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none()) {
-        let status =
-            if responded.contains(index) { "responded" } else { "DID NOT RESPOND and may rejoin later" };
+        let status = match entry.quarantine {
+            _ if !responded.contains(index) => "DID NOT RESPOND and may rejoin later".to_owned(),
+            Some(reason) => format!("responded, but is {}", reason.as_str()),
+            None => "responded".to_owned(),
+        };
         notes.push(format!(
             "{} of group {} ({}) {status}",
             topology.label(*index),
@@ -136,6 +160,9 @@ fn recovery_notes(
     for group in topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved) {
         let status = match reports.get(&group).and_then(|report| report.leader.as_ref()) {
             Some(leader) => format!("and is led by {}", topology.label(leader.index)),
+            None if topology.members(group).all(|index| responded.contains(&index)) => {
+                "and has no leader".into()
+            }
             None => "but its LEADER DID NOT RESPOND; if possible, start it first".into(),
         };
         notes.push(format!("group {group} owns {} slots {status}", topology.slots.count(group)));

@@ -224,6 +224,9 @@ impl PromoteArgs {
         let notes = client.recover_masters(index, RecoverRequest { dry_run: !self.accept_data_loss })?;
         output::eprint_line(format!("the cluster has no quorum; this is what {} knows of it:", self.member));
         notes.iter().for_each(|note| output::eprint_line(format!("  - {note}")));
+        output::eprint_line(
+            "servers that did not respond must be stopped, not just cut off, or their writes will be lost",
+        );
         if !self.accept_data_loss {
             output::eprint_line("acknowledged writes that had not reached that server may be lost");
             return Err(self.nothing_changed());

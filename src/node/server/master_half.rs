@@ -57,10 +57,15 @@ pub fn recover_masters(node: &Node, dry_run: bool) -> Result<Vec<String>> {
     let server = node.server.as_ref().ok_or_else(|| {
         Error::new(ErrorCode::Conflict, "this node is not a server").hint("start a master with --recover")
     })?;
+    let (index, group) = node.index().zip(node.group()).ok_or_else(|| {
+        Error::new(ErrorCode::Conflict, "this server has not opened a replica")
+            .hint("promote one that has its data")
+    })?;
     // This server may have missed that others have joined, but they contact their peers.
     std::thread::sleep(RECOVERY_LISTENING_TIME.saturating_sub(node.started_at.elapsed()));
     let others = union(&server.options.peers, &node.founding.recent_contacts());
     let recovered = rebuild_topology(&node.peers, &[node.address().to_owned()], &others)?;
+    recovered.check_survivor(index, group)?;
     let notes = recovered.notes.clone();
     if !dry_run {
         let mut pending = server.recovered.lock();
