@@ -287,6 +287,8 @@ class Fleet:
         firsts = {server.group: server for server in reversed(self.servers)}.values()
         time.sleep(0.5)
         snapshots = [server.snapshot() if server in firsts or self.maybe() else None for server in self.servers]
+        if len(firsts) == 1 and self.random.random() < 0.3:
+            snapshots = [self.servers[0].snapshot() for _ in self.servers]
         self.servers[0].stop()
         copies = self.start_copies(snapshots)
         assert acknowledged <= stored(copies[-1]), "the copy lacks writes"

@@ -34,6 +34,15 @@ impl Topology {
         Topology { origin: Some(origin), master_nodes: Default::default(), next_master_index: 0, ..self }
     }
 
+    /// Returns whether the server at `address` was given a snapshot of `worker`, but another has taken that place in this
+    /// new copy. It must then join as an empty server.
+    pub fn is_duplicate_snapshot(&self, worker: &NodeEntry, address: &str) -> bool {
+        self.origin.is_some()
+            && self.forming.is_some()
+            && !worker.address.is_empty()
+            && worker.address != address
+    }
+
     /// Returns the commands that let the groups of a new copy do without their absent members, once it is certain that
     /// those will not come: empty servers have taken their places, or the copy is a single server without peers.
     pub fn complete_copy(&self, health_of: impl Fn(u32) -> GroupHealth) -> Vec<TopologyCommand> {

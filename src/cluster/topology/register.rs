@@ -314,6 +314,11 @@ impl Topology {
                  any data is missing)"
             ));
         }
+        if role == WORKER && self.is_duplicate_snapshot(node, address) {
+            return Err(TopologyReply::Outdated {
+                detail: format!("{} has started from the same volume", node.address),
+            });
+        }
         let is_old = start_count < known_start_count
             || (start_count == known_start_count && request.run_id != node.run_id);
         if is_old && request.quarantine.is_none() {
@@ -324,6 +329,15 @@ impl Topology {
                 node.data
             );
             return Err(TopologyReply::Outdated { detail });
+        }
+        if (is_old || request.quarantine == Some(Quarantine::Outdated))
+            && *address != node.address
+            && !node.address.is_empty()
+        {
+            return reject(format!(
+                "{data} is an old copy of the member at {0}; if that is lost, use an empty --data and --replace {0}",
+                node.address
+            ));
         }
         if *address != node.address && alive.contains(index) {
             return reject(format!(

@@ -267,6 +267,9 @@ impl Master {
 
     /// Returns why worker `index` must give up its replica now, if it must.
     fn rejection(&self, index: u32, entry: &NodeEntry, report: &WorkerReport) -> Option<String> {
+        if self.topology().is_duplicate_snapshot(entry, &report.address) {
+            return Some(format!("{} has started from the same volume", entry.address));
+        }
         let is_removed = entry.removal_reason.is_some();
         let is_quarantined = report.quarantine().is_some();
         // Until the group serves without it, an outdated directory may be the best that is left.
