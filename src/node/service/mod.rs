@@ -85,10 +85,18 @@ impl Node {
 /// that address may be relaying the handshake in order to take over the connection.
 fn check_recipient(node: &Node, peer: &Peer) -> Result<()> {
     let view = node.view();
-    let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
-    if peer.recipient == node.address()
-        || !view.masters.iter().chain(workers).any(|other| *other == peer.recipient)
-    {
+    let topology = node.master_half_topology().unwrap_or_default();
+    let members = view
+        .groups
+        .iter()
+        .flat_map(|group| group.members.iter().chain(&group.drained))
+        .map(|member| &member.address);
+    let former = topology.workers.values().map(|worker| &worker.address);
+    // Unless this node is listed, any of its peers may be another name for it.
+    let is_listed = node.founding.peers.iter().any(|listed| listed == node.address());
+    let listed = node.founding.peers.iter().filter(|_| is_listed);
+    let mut others = view.masters.iter().chain(members).chain(former).chain(listed);
+    if peer.recipient == node.address() || !others.any(|other| *other == peer.recipient) {
         return Ok(());
     }
     Err(Error::new(
