@@ -315,6 +315,15 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
     for master in status.masters.iter().filter(|master| master.server) {
         let name = master_label(status, master);
         out += &match (server_of(status, master), master.state.as_deref().unwrap_or_default()) {
+            // It has never been in a group, and is harmless unless it votes.
+            (None, "unreachable")
+                if status.workers.iter().all(|worker| worker.entry.address != master.address) =>
+            {
+                if !status.voters.contains(&master.index) {
+                    continue;
+                }
+                format!("{name} stopped while it was joining: start it, or another server\n")
+            }
             (None, "unreachable") => {
                 format!("{name} is down, and in no group: start it, or run `catstore drain {name}`\n")
             }

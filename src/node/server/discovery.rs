@@ -1,13 +1,14 @@
 //! How a server finds itself among its peers, and then its cluster. All functions block.
 
 use super::Server;
+use crate::api::is_name_of;
 use crate::cluster::founding::{Answer, DirectoryState, members};
 use crate::cluster::messages::RegisterRequest;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::config::address::{self, host_of};
 use crate::node::founding::{ANSWER_TIMEOUT, Found, Wanted, ask, is_own, search};
-use crate::node::peers::registration::{Waiter, is_rejection, register, register_request};
+use crate::node::peers::registration::{Waiter, is_rejection, register, register_request, union};
 use crate::node::storage::bootstrap::join_master;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
@@ -42,8 +43,10 @@ pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Optio
         let may_be_own = |address: &String| {
             let host = host_of(address);
             let is_likely = first_label(host) == first_label(&host_name) || previous == Some(address);
-            let is_possible =
-                host.parse::<IpAddr>().is_err() && !address::is_loopback(host) && previous.is_none();
+            let is_possible = host.parse::<IpAddr>().is_err()
+                && !address::is_loopback(host)
+                && previous.is_none()
+                && !server.options.worker.replace.as_ref().is_some_and(|lost| is_name_of(lost, address));
             let has_members = members(&answers).next().is_some();
             address::split(address).1 == Some(port)
                 && (is_likely && !address::is_loopback(host) && host.parse::<IpAddr>().is_err()
@@ -68,9 +71,29 @@ pub fn find_cluster(node: &Node, server: &Server, wanted: &Wanted) -> Result<Fou
     let alone = [node.address().to_owned()];
     let founders = if server.options.peers.is_empty() { &alone[..] } else { &server.options.peers };
     let found = search(node, node.address(), founders, wanted, &mut Waiter::new(node))?;
+    if let (Found::Cluster { masters, .. }, Some(name)) = (&found, &server.options.worker.replace) {
+        check_replaceable(node, name, &union(masters, founders), masters)?;
+    }
     // The server will not help to create another cluster, even if this one falls silent.
     node.founding.set_state(DirectoryState::Unknown);
     Ok(found)
+}
+
+/// Rejects `--replace` with a name that is not among the `known` servers, or whose server runs. Waiting would evict that
+/// server at its next restart. The option has no effect once this server is one of the `masters`.
+fn check_replaceable(node: &Node, name: &str, known: &[String], masters: &[String]) -> Result<()> {
+    if name.parse::<u32>().is_ok() || masters.iter().any(|master| master == node.address()) {
+        return Ok(());
+    }
+    let named: Vec<String> = known.iter().filter(|address| is_name_of(name, address)).cloned().collect();
+    let (detail, hint) = match members(&ask(node, &named)).next() {
+        Some(_) => (format!("{name} is running"), "stop it first, or omit --replace and then drain it"),
+        None if named.is_empty() => {
+            (format!("there is no server {name} to replace"), "correct or omit --replace")
+        }
+        None => return Ok(()),
+    };
+    Err(Error::new(ErrorCode::Conflict, detail).hint(hint))
 }
 
 /// Initializes the empty directory of `master` as a member of `cluster`. Retries until that half stops.
