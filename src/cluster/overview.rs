@@ -47,6 +47,10 @@ pub fn group_status(
         voters: &voters,
         outgoing_voters: latest.map_or(&[], |report| &report.outgoing_voters),
         leader: leader_report,
+        expected_members: leader_report
+            .filter(|_| group.promoted.is_some())
+            .map_or(0, |report| report.peers)
+            .max(members.len()),
     };
     let critical_domains = assessment.critical_domains();
     let has_other_slots = leader_report.is_some_and(|report| {
@@ -125,6 +129,8 @@ struct Assessment<'a> {
     voters: &'a [u32],
     outgoing_voters: &'a [u32],
     leader: Option<&'a WorkerReport>,
+    /// A server that was promoted is still missing its peers.
+    expected_members: usize,
 }
 
 impl Assessment<'_> {
@@ -218,7 +224,7 @@ impl Assessment<'_> {
             self.members.iter().filter_map(|member| self.problem(member)).collect::<Vec<_>>().join(", ");
         let sound = self.sound_voters().count();
         let is_complete = sound == self.voters.len()
-            && sound >= round_down_to_odd(self.members.len()).min(3)
+            && sound >= round_down_to_odd(self.expected_members).min(3)
             && self.diverged().next().is_none();
         let available = if is_complete { Healthy } else { Degraded };
         let except = describe_critical_domains(&self.critical_domains());

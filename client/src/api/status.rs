@@ -81,6 +81,8 @@ pub struct WorkerReport {
     pub free_bytes: Option<u64>,
     /// Whether that disk has no room for new data.
     pub disk_full: bool,
+    /// The number of `--peers` of a server.
+    pub peers: usize,
     /// The epoch of the worker's topology.
     pub epoch: u64,
     /// An earlier data directory that the server has set aside, and that still takes up space.

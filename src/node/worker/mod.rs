@@ -237,6 +237,7 @@ impl Worker {
             in_contact: stats.in_contact,
             free_bytes: stats.free_bytes,
             disk_full: stats.is_disk_full,
+            peers: node.server.as_ref().map_or(0, |server| server.options.peers.len()),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
             software_version: SOFTWARE_VERSION.to_owned(),
@@ -259,10 +260,10 @@ impl Worker {
     /// Returns the error that a worker stops with after it has been permanently removed.
     pub fn removal_error(&self, node: &Node, reason: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.configured_masters().join(","));
-        let detail = format!("worker {index} was removed: {reason}");
         if node.server.is_some() {
-            return Error::new(ErrorCode::Outdated, detail);
+            return Error::new(ErrorCode::Outdated, format!("this server was removed: {reason}"));
         }
+        let detail = format!("worker {index} was removed: {reason}");
         Error::new(ErrorCode::Conflict, detail).hint(format!(
             "keep its data directory, which may contain writes that the group lost; to replace the worker, start a new \
              one with a new --data: catstore worker PORT --master {masters} --clone IDX"
