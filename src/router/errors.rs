@@ -3,8 +3,8 @@
 use crate::error::{Error, ErrorCode};
 
 /// The hint for errors that are caused by unreachable workers.
-pub const NO_QUORUM_HINT: &str = "run `catstore status` to see which workers are down and how to restart them; \
-                                  if a majority is permanently lost, run `catstore promote IDX`";
+pub const NO_QUORUM_HINT: &str = "run `catstore status` to see which nodes are down and how to restart them; \
+                                  if a majority is permanently lost, it names a member for `catstore promote`";
 
 /// Returns the error for a group without a reachable leader.
 pub fn no_leader(group: u32) -> Error {

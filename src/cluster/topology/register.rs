@@ -297,10 +297,13 @@ impl Topology {
         };
         let NodeEntry { group, start_count: known_start_count, .. } = node;
         if let Some(reason) = &node.removal_reason {
+            let who = if request.server_group.is_some() {
+                "this server".to_owned()
+            } else {
+                format!("{role} {index}")
+            };
             if request.server_group.is_some() && reason != REMOVAL_REASON_DRAINED {
-                return Err(TopologyReply::Outdated {
-                    detail: format!("{role} {index} was removed: {reason}"),
-                });
+                return Err(TopologyReply::Outdated { detail: format!("{who} was removed: {reason}") });
             }
             let advice = match self.members(*group).next().filter(|_| role == WORKER) {
                 _ if request.server_group.is_some() => "start the server with an empty --data".to_owned(),
@@ -310,7 +313,7 @@ impl Topology {
                 None => format!("start a new {role} with a new --data"),
             };
             return reject(format!(
-                "{role} {index} was removed: {reason}; {advice} ({data} cannot be reused, but keep it if \
+                "{who} was removed: {reason}; {advice} ({data} cannot be reused, but keep it if \
                  any data is missing)"
             ));
         }

@@ -38,7 +38,7 @@ pub struct DrainArgs {
     #[arg(long, conflicts_with = "group")]
     accept_fewer_copies: bool,
     /// Group to remove after moving its slots to the other groups, by index or name
-    #[arg(long, value_name = "IDX")]
+    #[arg(long, value_name = "NAME|IDX")]
     group: Option<String>,
     /// Show the plan without changing anything
     #[arg(long)]

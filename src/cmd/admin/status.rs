@@ -478,12 +478,19 @@ fn worker_notes(worker: &WorkerStatus) -> String {
         text.extend(
             worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
         );
+        if worker.entry.server {
+            text += &format!("  or start another with: --advertise NAME --replace {argument}\n");
+        }
     } else if let Some(report) = worker.live_report() {
         let [repaired, unrecoverable] = [report.repaired_values, report.unrecoverable_values]
             .map(|count| text::pluralize(count, "corrupt value"));
+        if report.state == "closed" && worker.entry.server {
+            text += &format!("{label} is closed: catstore open {argument}\n");
+        }
         if let Some(path) = &report.set_aside {
-            text +=
-                &format!("{label} has set its previous data aside; delete it to free the space: {path}\n");
+            text += &format!(
+                "{label} has set its previous data aside; unless writes are missing, delete it: {path}\n"
+            );
         }
         if report.repaired_values > 0 {
             text += &format!("{label} repaired {repaired} from other replicas\n");

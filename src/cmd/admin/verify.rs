@@ -2,7 +2,7 @@
 //! other replicas. With `--data DIR`, checks the directory of a stopped or closed node without modifying it.
 
 use super::member;
-use crate::api::{Verification, VerificationState, VerificationStats};
+use crate::api::{ClusterView, Verification, VerificationState, VerificationStats};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
@@ -77,7 +77,7 @@ fn verify_workers(client: &Client, named: Option<&str>) -> Result<Report> {
     let (mut documents, mut text) = (Vec::new(), String::new());
     for (index, result) in workers.iter().zip(&results) {
         let (mut document, summary) = match result {
-            Ok(verification) => (json!(verification), describe(&verification.stats)),
+            Ok(verification) => (json!(verification), describe(&verification.stats, &view)),
             Err(error) if error.code() == ErrorCode::Corrupt => {
                 (json!(output::problem_details(error)), "corrupt, stopped".to_owned())
             }
@@ -103,6 +103,7 @@ fn verify_workers(client: &Client, named: Option<&str>) -> Result<Report> {
 fn verify_worker(client: &Client, index: u32, bars: &MultiProgress) -> Result<Verification> {
     let mut last_reply = Instant::now();
     let mut bar = None;
+    let label = member::label(&client.cached_view(), index);
     loop {
         match if bar.is_none() { client.start_verification(index) } else { client.verification_status(index) }
         {
@@ -112,8 +113,7 @@ fn verify_worker(client: &Client, index: u32, bars: &MultiProgress) -> Result<Ve
             }
             Ok(current) => {
                 last_reply = Instant::now();
-                let new =
-                    || bars.add(progress::bytes_bar(&format!("worker {index}"), current.estimated_bytes));
+                let new = || bars.add(progress::bytes_bar(&label, current.estimated_bytes));
                 bar.get_or_insert_with(new).set_position(current.stats.bytes);
             }
             Err(error) => {
@@ -123,7 +123,7 @@ fn verify_worker(client: &Client, index: u32, bars: &MultiProgress) -> Result<Ve
                         ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal
                     );
                 if is_final || last_reply.elapsed() > UNRESPONSIVE_TIMEOUT {
-                    return Err(error.context(&format!("cannot verify worker {index}")));
+                    return Err(error.context(&format!("cannot verify {label}")));
                 }
             }
         }
@@ -163,7 +163,10 @@ fn verify_dir(data: &Path) -> Result<Report> {
         (None, Some(stats)) => check_intact(stats, &repair_hint),
         (None, None) => Ok(()),
     };
-    let lines = note.map(str::to_owned).into_iter().chain(stats.as_ref().map(describe));
+    let lines = note
+        .map(str::to_owned)
+        .into_iter()
+        .chain(stats.as_ref().map(|stats| describe(stats, &ClusterView::default())));
     let text = lines.map(|line| format!("{role} {index}: {line}\n")).collect();
     let mut document = json!(inspection);
     document["intact"] = outcome.is_ok().into();
@@ -171,7 +174,7 @@ fn verify_dir(data: &Path) -> Result<Report> {
 }
 
 /// Summarizes a verification, for example `12 keys, 2.00 MiB: intact`.
-fn describe(stats: &VerificationStats) -> String {
+fn describe(stats: &VerificationStats, view: &ClusterView) -> String {
     let VerificationStats { keys, bytes, repaired, unrecoverable, comparison, .. } = stats;
     let repaired =
         (*repaired > 0).then(|| format!("{} repaired", text::pluralize(*repaired, "corrupt value")));
@@ -185,7 +188,12 @@ fn describe(stats: &VerificationStats) -> String {
         ("not compared with", &comparison.not_compared_with),
     ] {
         if !workers.is_empty() {
-            outcome += &format!("; {relation} {}", name_workers(workers));
+            let names: Option<Vec<&str>> =
+                workers.iter().map(|index| member::server_name(view, *index)).collect();
+            outcome += &format!(
+                "; {relation} {}",
+                names.map_or_else(|| name_workers(workers), |names| names.join(", "))
+            );
         }
     }
     if stats.migrated_slots > 0 {
@@ -252,10 +260,13 @@ mod tests {
     fn unrecoverable_keys_are_reported_as_an_error() {
         let mut stats = VerificationStats::default();
         stats.record_checked(1024);
-        assert_eq!(describe(&stats), "1 key, 1.00 KiB: intact");
+        assert_eq!(describe(&stats, &ClusterView::default()), "1 key, 1.00 KiB: intact");
         assert!(check_intact(&stats, "").is_ok());
         (stats.comparison.matches, stats.comparison.not_compared_with) = (vec![2], vec![3, 4]);
-        assert!(describe(&stats).ends_with("intact; matches worker 2; not compared with workers 3, 4"));
+        assert!(
+            describe(&stats, &ClusterView::default())
+                .ends_with("intact; matches worker 2; not compared with workers 3, 4")
+        );
         stats.record_unrecoverable(b"a\n", "why");
         let error = check_intact(&stats, "put it again").unwrap_err();
         assert_eq!(error.code(), ErrorCode::Corrupt);

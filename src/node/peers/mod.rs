@@ -242,7 +242,8 @@ impl PeerTransport for Peers {
                 self.client.notify::<RaftAppend>(&address, &envelope, Some(&observer))
             }
             Ok(address) => self.client.notify::<RaftControl>(&address, &envelope, Some(&observer)),
-            Err(error) => observer(Err(&error)),
+            // The topology has not been loaded yet, or lags behind the log.
+            Err(_) => self.on_loss.get().iter().for_each(|on_loss| on_loss(to)),
         }
     }
 

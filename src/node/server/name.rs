@@ -56,8 +56,11 @@ impl Record {
             "if the whole cluster was moved or copied, start each of its servers with --from-cluster {cluster}"
         );
         if name != node.address() && !options.renamed_from.as_ref().is_some_and(|old| is_name_of(old, name)) {
+            let mismatch = options.renamed_from.as_ref().or(options.from_cluster.as_ref());
+            let mismatch =
+                mismatch.map(|value| format!(", and {value} does not match it")).unwrap_or_default();
             let detail = format!(
-                "{} belongs to the server {name}, but this server is {}",
+                "{} belongs to the server {name}{mismatch}; this server is {}",
                 options.data.display(),
                 node.address()
             );

@@ -257,7 +257,10 @@ impl<M: StateMachine> Shared<M> {
     /// Stops serving. Only the first error is kept.
     pub fn fail(&self, error: Error) {
         self.failure.lock().get_or_insert_with(|| {
-            log::error!("this node has stopped serving after a fatal error: {error}");
+            // The node reports a quarantine, and what follows from it.
+            if crate::api::Quarantine::of(&error).is_none() {
+                log::error!("this node has stopped serving after a fatal error: {error}");
+            }
             error
         });
         self.closing.store(true, Ordering::Release);

@@ -210,7 +210,7 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     group.wait_stable();
     let output = group.run(&["verify"]).assert_exit(5);
     assert!(output.stderr.contains("worker 0 stopped because its store is corrupt"), "{output:?}");
-    assert_eq!(output.text().matches(": intact; matches worker").count(), 2, "{output:?}");
+    assert_eq!(output.text().matches(": intact; matches ").count(), 2, "{output:?}");
     assert_eq!(group.servers[0].wait(WAIT_TIMEOUT), 5);
     group.servers[1].put("two against one", "still available");
     let mut redis = Redis::connect(group.servers[1].port).unwrap();

@@ -155,7 +155,8 @@ impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
             && term_number(status.term) > 1
             && (status.term, status.leader) != (previous.term, previous.leader)
         {
-            log::info!("member {leader} is the leader in term {}", term_number(status.term));
+            let role = if self.environment.sender.group == envelope::MASTERS { "master" } else { "worker" };
+            log::info!("{role} {leader} is the leader in term {}", term_number(status.term));
         }
     }
 
