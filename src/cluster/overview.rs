@@ -239,7 +239,9 @@ impl Assessment<'_> {
             _ if self.members.iter().any(|member| member.alive.is_none()) => (Unknown, "unknown".to_owned()),
             (_, []) if self.candidate().is_some() => (Unknown, "unknown: voters not reported yet".to_owned()),
             _ if !self.has_quorum(|_| true) => (Unavailable, "unavailable: no quorum".to_owned()),
-            _ if self.leader.is_none() => (Unavailable, "unavailable: no leader".to_owned()),
+            _ if self.leader.is_none_or(|leader| leader.awaiting_slots) => {
+                (Unavailable, "unavailable: no leader".to_owned())
+            }
             _ if self.leader.is_some_and(|leader| leader.disk_full)
                 || !self.has_quorum(|report| !report.disk_full) =>
             {

@@ -42,6 +42,8 @@ use std::fmt;
 /// The removal reason for a drained worker. A worker removed for this reason exits without an error. This value is
 /// persisted and compared, so it is part of the on-disk format.
 pub const REMOVAL_REASON_DRAINED: &str = "drained";
+/// How the removal reason of the other members begins when one is promoted.
+pub const REMOVAL_REASON_EXCLUDED: &str = "excluded by the promotion of";
 
 /// The name of the group that a server joins unless it names another.
 pub const DEFAULT_GROUP: &str = "default";

@@ -15,7 +15,7 @@
 //! Otherwise, a crash midway could leave the worker as an unfenced sole voter of the old incarnation.
 
 use super::register::GroupAssignment;
-use super::{CommandResult, GroupEntry, Topology, TopologyReply, reject};
+use super::{CommandResult, GroupEntry, REMOVAL_REASON_EXCLUDED, Topology, TopologyReply, reject};
 use crate::api::{Quarantine, WorkerReport};
 use crate::cluster::membership::round_down_to_odd;
 use crate::cluster::messages::RegisterRequest;
@@ -242,7 +242,7 @@ impl Topology {
         }
         if self.group(group).promoted != Some(index) || !removed.is_empty() || quarantine.is_some() {
             self.check_promotion(index, group, health)?;
-            let reason = format!("excluded by the promotion of {}", self.label(index));
+            let reason = format!("{REMOVAL_REASON_EXCLUDED} {}", self.label(index));
             self.start_incarnation(group, index, true, &reason);
         }
         Ok(TopologyReply::Promoted { group, incarnation: self.group(group).incarnation, removed })
@@ -317,8 +317,7 @@ impl Topology {
         // Skip ahead so that masters with a stale topology cannot catch up to this epoch.
         self.epoch += INCARNATION_EPOCH_GAP;
         let before = self.group(group);
-        // This also fences a promotion by earlier masters that these have never heard of.
-        let incarnation = (before.incarnation + 1).max(self.incarnation);
+        let incarnation = before.incarnation + 1;
         let (promoted, bootstrap_worker) = if promoted { (Some(member), None) } else { (None, Some(member)) };
         self.groups.insert(group, GroupEntry { incarnation, promoted, bootstrap_worker, ..before });
         self.cancel_migrations_to(group);

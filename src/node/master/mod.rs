@@ -24,7 +24,9 @@ use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::{critical_domains, describe_promotion_loss, group_status};
 use crate::cluster::planning::{self, GroupReports};
 use crate::cluster::reports::{apply_reports, is_still_needed};
-use crate::cluster::topology::{DeltaSource, GroupHealth, REMOVAL_REASON_DRAINED, Topology, TopologyReply};
+use crate::cluster::topology::{
+    DeltaSource, GroupHealth, REMOVAL_REASON_DRAINED, REMOVAL_REASON_EXCLUDED, Topology, TopologyReply,
+};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Replica, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
@@ -259,10 +261,14 @@ impl Master {
         let mut voters =
             stats.voters.iter().chain(&stats.outgoing).filter_map(|voter| topology.master_nodes.get(voter));
         let incarnation = topology.group(group).incarnation;
+        // Such a worker has the current incarnation if other masters, which these have replaced, promoted it too.
+        let is_excluded =
+            entry.removal_reason.as_ref().is_some_and(|reason| reason.starts_with(REMOVAL_REASON_EXCLUDED));
         voters.any(|master| master.address == entry.address && master.removal_reason.is_some())
-            || self
-                .is_needed(index, group, Some(report))
-                .unwrap_or_else(|| report.belongs_to(group, incarnation))
+            || !is_excluded
+                && self
+                    .is_needed(index, group, Some(report))
+                    .unwrap_or_else(|| report.belongs_to(group, incarnation))
     }
 
     /// Returns why worker `index` must give up its replica now, if it must.
