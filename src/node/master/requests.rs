@@ -107,6 +107,7 @@ pub async fn register(
     if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
         return Err(cluster_mismatch(node, &request.data, &request.address, cluster, &topology.cluster));
     }
+    master.check_not_stale(&request.address, request.topology_version)?;
     if !is_master {
         check_worker(master, &request)?;
         let named = topology.find_replaced_by_name(&request).map_err(|reply| rejection_error(&reply))?;
@@ -220,7 +221,6 @@ async fn departed_node(
 
 /// Fails if this master is unable, or not yet ready, to decide on the worker's registration.
 fn check_worker(master: &Master, request: &RegisterRequest) -> Result<()> {
-    master.check_not_stale(&request.address, request.topology_version)?;
     if request.accept_data_loss {
         master.check_warmed_up()?;
     }

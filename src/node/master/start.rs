@@ -73,7 +73,11 @@ pub fn serve(
     master.restart_warm_up();
     check_with_workers(node, master, None)?;
     let start_count = master.store.start_count.load(Ordering::Relaxed);
-    let request = RegisterRequest { start_count, ..register_request(node, run_id, &identity) };
+    let request = RegisterRequest {
+        start_count,
+        topology_version: master.topology().version(),
+        ..register_request(node, run_id, &identity)
+    };
     let mut control = ControlLoop::new(Arc::clone(node), request, options.clone());
     await_registration(node, master, &mut control)?;
     master.refresh(node);
