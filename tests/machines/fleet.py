@@ -385,8 +385,8 @@ class Fleet:
 
     @step
     def fill_disk(self):
-        leader, follower, other, *_ = self.any_group()
-        server = self.random.choice([leader, leader, follower])
+        """The server is first a leader with a full disk, and then a follower."""
+        server, other, *_ = self.any_group()
         space = os.statvfs(server.volume)
         sh("fallocate", "-l", space.f_bavail * space.f_frsize - (self.random.choice([3, 30]) << 20), server.volume / "logs")
         time.sleep(DETECTION_TIME)

@@ -225,7 +225,7 @@ impl PromoteArgs {
         output::eprint_line(format!("the cluster has no quorum; this is what {} knows of it:", self.member));
         notes.iter().for_each(|note| output::eprint_line(format!("  - {note}")));
         output::eprint_line(
-            "servers that did not respond must be stopped, not just cut off, or their writes will be lost",
+            "any server that did not respond must be stopped, not just cut off, or its writes will be lost",
         );
         if !self.accept_data_loss {
             output::eprint_line("acknowledged writes that had not reached that server may be lost");
