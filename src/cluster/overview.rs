@@ -449,7 +449,14 @@ mod tests {
                 .collect();
             let members: Vec<&WorkerStatus> = members.iter().collect();
             let leader = members.iter().find_map(|member| member.live_report());
-            let assessment = Assessment { group: 0, members: &members, voters, outgoing_voters: &[], leader };
+            let assessment = Assessment {
+                group: 0,
+                members: &members,
+                voters,
+                outgoing_voters: &[],
+                leader,
+                expected_members: members.len(),
+            };
             assert_eq!(assessment.verdict().1, *expected, "{conditions:?}");
         }
     }

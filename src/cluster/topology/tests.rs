@@ -351,7 +351,7 @@ fn promotion_restarts_a_group_from_one_replica() {
     let five = GroupHealth { voters: vec![0, 1, 2, 8, 9], ..one_closed };
     assert_rejected(promote(&mut topology, 1, &five), "worker 2 is closed");
     let empty = GroupHealth { available: vec![1], ..group_health(&[0, 1, 2], &[]) };
-    assert_rejected(promote(&mut topology, 1, &empty), "has no replica");
+    assert_rejected(promote(&mut topology, 1, &empty), "has no current replica");
     let promoted =
         |removed: &[u32]| TopologyReply::Promoted { group: 0, incarnation: 2, removed: removed.to_vec() };
     assert_eq!(promote(&mut topology, 1, &survivor), Ok(promoted(&[0, 2])));

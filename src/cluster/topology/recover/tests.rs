@@ -66,7 +66,7 @@ fn recovery_starts_from_the_newest_topology() {
     let before = topology();
     let mut old = report_from(&before, 3);
     (old.topology.epoch, old.topology.next_worker_index) = (3, 1);
-    let RecoveredTopology { topology, notes } = recover(&[report_from(&before, 0), old], 7).unwrap();
+    let RecoveredTopology { topology, notes, .. } = recover(&[report_from(&before, 0), old], 7).unwrap();
     assert_eq!((topology.incarnation, topology.epoch, topology.next_worker_index), (8, 1040, 20));
     assert_eq!((&topology.slots, topology.next_migration_id), (&before.slots, 1 + MIGRATION_ID_GAP));
     assert!(topology.masters.is_empty() && topology.master_nodes[&0].removal_reason.is_some());
