@@ -30,7 +30,7 @@ fn rebalance_and_drain_move_slots_between_groups() {
     assert_eq!(slots(), [Some(16384), None]);
     assert_eq!(listed_keys(&first.get("/kv?limit=1000").assert_status(200).json()).len(), 500);
     let output = second.spec.expect_failure().assert_exit(4).stderr;
-    assert!(output.contains("worker 1 was removed"), "{output}");
+    assert!(output.contains("this server was removed: drained"), "{output}");
 }
 
 /// The remaining member must receive every acknowledged write before the voter leaves.

@@ -196,14 +196,15 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
         (leader == 0).then_some(())
     });
 
+    let [first, second, third] = [0, 1, 2].map(|index| group.servers[index].address());
     group.servers[2].stop();
     let output = group.run(&["verify", "1"]).assert_exit(5);
     assert!(
-        output.text().contains("intact; differs from worker 0; not compared with worker 2"),
+        output.text().contains(&format!("intact; differs from {first}; not compared with {third}")),
         "{output:?}"
     );
     let output = group.run(&["verify", "0"]).assert_exit(5);
-    assert!(output.text().contains("1 key unrecoverable; differs from worker 1"), "{output:?}");
+    assert!(output.text().contains(&format!("1 key unrecoverable; differs from {second}")), "{output:?}");
     group.servers[1].put("one against one", "still available");
 
     group.servers[2].restart();
@@ -230,9 +231,10 @@ fn intact_replica_is_not_outvoted_by_damaged_ones() {
         lose_row(&mut group.servers[index]);
         group.wait_stable();
     }
+    let [first, second] = [0, 1].map(|index| group.servers[index].address());
     for arguments in [&["verify", "2"][..], &["verify"]] {
         let output = group.run(arguments).assert_exit(5);
-        assert!(output.text().contains("intact; differs from workers 0, 1"), "{output:?}");
+        assert!(output.text().contains(&format!("intact; differs from {first}, {second}")), "{output:?}");
     }
 }
 
