@@ -84,7 +84,11 @@ pub fn supervise(node: &Node, server: &Server, mut opened: Result<Opened>) {
                 let error = wait_for_failure(node, server, &master);
                 (is_rejection(&error), error)
             }
-            Err(error) => (is_rejection(&error) || error.code() == ErrorCode::Corrupt, error),
+            Err(error) => {
+                // A call to a replica that has failed says only that it has stopped.
+                let error = master.store().poll_failure().unwrap_or(error);
+                (is_rejection(&error) || error.code() == ErrorCode::Corrupt, error)
+            }
         };
         if node.is_stopping() {
             return;
