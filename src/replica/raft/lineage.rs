@@ -1,4 +1,4 @@
-//! The terms of the applied entries, which outlast the log. With them, a member can tell whether an entry of any age
+//! The terms of the applied entries, which outlast the log. With them, a member can tell whether a truncated entry
 //! belongs to its own history, as with the leader epochs of Kafka (KIP-101).
 
 use crate::error::{Error, ErrorCode, Result};

@@ -104,7 +104,7 @@ pub enum Job<S, B> {
     /// Requests were submitted.
     Wake,
     Read(oneshot::Sender<Result<()>>),
-    /// Messages that member `from` sent at commit index `commit`.
+    /// Messages that member `from` sent with `header`.
     Messages {
         from: u64,
         header: Box<Header>,
@@ -209,7 +209,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         Ok(())
     }
 
-    /// Queues messages that member `from` sent at commit index `commit`. `bytes` is their total size.
+    /// Queues messages that member `from` sent with `header`. `bytes` is their total size.
     pub fn receive(&self, from: u64, header: Header, messages: Vec<Message>, bytes: usize) -> Result<()> {
         self.shared.check_open()?;
         let (bytes, limit) = (bytes as u64, scale_to_memory(MAX_MESSAGE_BYTES));
