@@ -3,6 +3,7 @@
 //! Clients may parse a cursor as a double, so it has 53 bits: 16 identify the node whose
 //! [`ScanCursors`](crate::kv::ScanCursors) hold its key, and 37 are random.
 
+use super::RETRY_BACKOFF;
 use crate::access::Caller;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -58,12 +59,9 @@ impl Router {
             return Ok(after);
         }
         self.check_routes()?;
-        let view = self.host.view();
-        let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
-        let others = workers.chain(&view.masters).filter(|address| *address != self.host.address());
-        let (request, mut failure) = (CursorRequest { tenant: caller.tenant(), cursor }, unknown_cursor());
-        // More than one node matches only if their tags collide.
-        for address in others.filter(|address| node_tag(address) == cursor >> RANDOM_BITS) {
+        let request = CursorRequest { tenant: caller.tenant(), cursor };
+        let mut failure = unknown_cursor();
+        for address in &self.find_issuers(cursor).await {
             let _pending = pools::FORWARDS.reserve(caller.tenant(), 1)?;
             match self.client.call::<LookUpCursor>(address, &request, Instant::now() + LOOKUP_TIMEOUT).await {
                 Ok(after) => return Ok(after.to_vec()),
@@ -77,6 +75,29 @@ impl Router {
             }
         }
         Err(failure)
+    }
+
+    /// Returns the other nodes that may have issued `cursor`. There are several only if their tags collide.
+    async fn find_issuers(&self, cursor: u64) -> Vec<String> {
+        let start = Instant::now();
+        if node_tag(self.host.address()) != cursor >> RANDOM_BITS {
+            // The issuer may have joined a moment ago.
+            while self.nodes_with_tag(cursor).is_empty()
+                && !self.host.has_routes_since(start)
+                && start.elapsed() < LOOKUP_TIMEOUT
+            {
+                self.host.request_route_refresh();
+                tokio::time::sleep(RETRY_BACKOFF).await;
+            }
+        }
+        self.nodes_with_tag(cursor)
+    }
+
+    fn nodes_with_tag(&self, cursor: u64) -> Vec<String> {
+        let view = self.host.view();
+        let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
+        let others = workers.chain(&view.masters).filter(|address| *address != self.host.address());
+        others.filter(|address| node_tag(address) == cursor >> RANDOM_BITS).cloned().collect()
     }
 
     /// Returns the key of a cursor that this node issued, for a scan that continues on another node.
