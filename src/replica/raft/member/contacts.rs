@@ -40,6 +40,9 @@ pub(super) struct Contacts {
     /// The headers that began a handshake, and need an answer.
     unanswered: Vec<(u64, Header)>,
     registered: BTreeMap<u64, Run>,
+    /// For how long this member has been able to hear from the others. It is counted in ticks, so it includes neither
+    /// the replay of the log nor a pause of the process.
+    listened_ms: u64,
     has_passed_probation: bool,
     is_greeting_due: bool,
 }
@@ -222,7 +225,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Returns whether a member whose log ends at `last` may get this member's vote.
     pub(super) fn may_elect(&self, now: u64, last: Position) -> bool {
         let is_patient =
-            self.fresh.at.is_none() && now < self.config.now + self.config.probation.millis + PATIENCE_MS;
+            self.fresh.at.is_none() && self.contacts.listened_ms < self.config.probation.millis + PATIENCE_MS;
         let has_more = |(id, Contact { header, .. }): (u64, &Contact)| {
             last.is_behind(header.commit)
                 || is_patient && last.is_behind(header.last) && self.core.membership().voters.contains(&id)
@@ -246,17 +249,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let is_removed = |id| self.desired.as_ref().is_some_and(|desired| desired.removed.contains(id));
         let have_answered = others.iter().all(|id| self.contacts.heard.contains_key(id) || is_removed(id));
         let is_listening =
-            others.is_empty() && now.saturating_sub(self.config.now) < self.config.probation.alone_millis;
+            others.is_empty() && self.contacts.listened_ms < self.config.probation.alone_millis;
         self.contacts.has_passed_probation = self.core.last_index() == 0
             || have_answered && !is_listening
             || self.reachable(now).any(|(_, other)| other.header.leads_quorum)
-            || now >= self.config.now + self.config.probation.millis;
+            || self.contacts.listened_ms >= self.config.probation.millis;
         if self.may_elect(now, self.core.last()) {
             self.core.campaign_if_sole_voter();
         }
     }
 
-    pub(super) fn tick_contacts(&mut self, now: u64) {
+    /// Records that `elapsed_ms` have passed. The host delivers no envelopes until the log has been replayed.
+    pub(super) fn tick_contacts(&mut self, now: u64, elapsed_ms: u64) {
+        self.contacts.listened_ms += if self.has_applied_committed() { elapsed_ms } else { 0 };
         self.contacts.is_greeting_due = true;
         self.end_probation_if_due(now);
     }

@@ -196,13 +196,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             churn: Churn::default(),
             clock: GroupClock::new(config.now, config.wall_clock),
         };
-        member.tick_contacts(config.now);
+        member.tick_contacts(config.now, 0);
         Ok(member)
     }
 
     /// Advances Raft's logical clock. Call it every [`super::core::TICK_MS`].
     pub fn tick(&mut self, now: u64) {
-        self.tick_contacts(now);
+        self.tick_contacts(now, super::core::TICK_MS);
         self.core.tick(now, self.may_elect(now, self.core.last()));
         self.space.of_quorum = self.space_of_quorum(now);
         self.history.tick(now, self.machine.position().index);

@@ -3,6 +3,7 @@
 use super::*;
 use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS, term_number};
 use crate::replica::raft::envelope::Header;
+use crate::replica::raft::outputs::Probation;
 use crate::replica::raft::snapshot::{self, Offer};
 use crate::replica::test_machine::{Reply, Request, TestMachine, initial_rows, put};
 use crate::store::doubles::{MemoryGenerations, SimDisk};
@@ -244,6 +245,21 @@ fn member_with_the_only_copy_of_a_write_stops_when_it_meets_the_other_history() 
         group.commit(0);
         assert_eq!(group.quarantined, [(3, ErrorCode::Diverged)].into(), "{elections} {lost} {added}");
     }
+}
+
+#[test]
+fn old_copy_does_not_lead_after_a_long_replay() {
+    let mut group = Group::configured(1, |config| config);
+    group.commit(1);
+    let (log, generations) = group.disks[&1].snapshot(1).open();
+    let config =
+        MemberConfig { probation: Probation::among_others(), ..MemberConfig::new(1, 1, 7, group.now) };
+    group.members.insert(1, Member::open(config, (), log, generations).unwrap());
+    group.now += 60_000;
+    group.settle();
+    group.tick();
+    assert!(group.members[&1].is_on_probation() && !group.is_leader(1));
+    group.ticks_until(|group| group.is_leader(1));
 }
 
 #[test]
