@@ -4,7 +4,7 @@
 use super::digest::Digest;
 use super::inbox::Submissions;
 use super::watchdog::Watchdog;
-use crate::api::SnapshotProgress;
+use crate::api::{Quarantine, SnapshotProgress};
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
@@ -148,7 +148,7 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    /// Fails with `Closed` or `StorageFailure` if the replica no longer accepts requests.
+    /// Fails with `Closed`, `StorageFailure`, `Outdated` or `Diverged` if the replica no longer accepts requests.
     pub fn check_open(&self) -> Result<()> {
         if self.closing.load(Ordering::Acquire) { Err(self.closed_error()) } else { Ok(()) }
     }
@@ -221,6 +221,10 @@ impl<M: StateMachine> Shared<M> {
         let Some(failure) = self.failure() else {
             return Error::new(ErrorCode::Closed, "this node is closed");
         };
+        // Whoever meets it first, such as the thread that starts the node, must be able to act on a quarantine.
+        if Quarantine::of(&failure).is_some() {
+            return failure;
+        }
         Error::new(ErrorCode::StorageFailure, format!("this node has stopped serving: {}", failure.detail()))
             .hint("check the node's log, disk and data directory")
     }
@@ -258,7 +262,7 @@ impl<M: StateMachine> Shared<M> {
     pub fn fail(&self, error: Error) {
         self.failure.lock().get_or_insert_with(|| {
             // The node reports a quarantine, and what follows from it.
-            if crate::api::Quarantine::of(&error).is_none() {
+            if Quarantine::of(&error).is_none() {
                 log::error!("this node has stopped serving after a fatal error: {error}");
             }
             error
