@@ -200,8 +200,10 @@ class Fleet:
 
     @step
     def roll_back(self):
-        """A server meets the witnesses of its later state, and restarts while they are down."""
+        """A server meets the witnesses of its later state, and restarts while they are down. Its data may fill its disk."""
         server, witnesses, away = self.roll_back_a_quorum_member()
+        if self.maybe():
+            server.fill("worker/ballast", leaving=20 << 20)
         self.start(server)
         time.sleep(3)
         for other in [server, *witnesses]:
@@ -387,8 +389,7 @@ class Fleet:
     def fill_disk(self):
         """The server is first a leader with a full disk, and then a follower."""
         server, other, *_ = self.any_group()
-        space = os.statvfs(server.volume)
-        sh("fallocate", "-l", space.f_bavail * space.f_frsize - (self.random.choice([3, 30]) << 20), server.volume / "logs")
+        server.fill("logs", leaving=self.random.choice([3, 30]) << 20)
         time.sleep(DETECTION_TIME)
         self.check_claims(other)
         assert self.run("status", "--check")[0] != 0, "the status hides a full disk"

@@ -150,6 +150,10 @@ class Server:
         if snapshot:
             sh("cp", "-a", f"{snapshot}/.", self.volume)
 
+    def fill(self, name, leaving):
+        """Creates a file on the volume, so that `leaving` bytes remain free."""
+        sh("fallocate", "-l", shutil.disk_usage(self.volume).free - leaving, self.volume / name)
+
     def route(self, action, others):
         """Adds or deletes rules that drop all packets to `others`."""
         for other in others:

@@ -268,7 +268,9 @@ impl PromoteArgs {
 fn data_loss_warning(view: &ClusterView, plan: &PromoteReply) -> String {
     let PromoteReply { group, index, data_loss, removed, .. } = plan;
     let removals = removed.iter().map(|index| match member::server_name(view, *index) {
-        Some(name) => format!("{name} will set its data aside and join anew"),
+        Some(name) => {
+            format!("{name} will join anew, and keep its present data only while its disk has room for both")
+        }
         None => format!("worker {index} will be removed permanently"),
     });
     let label = member::label(view, *index);

@@ -489,7 +489,7 @@ fn worker_notes(worker: &WorkerStatus) -> String {
         }
         if let Some(path) = &report.set_aside {
             text += &format!(
-                "{label} has set its previous data aside; unless writes are missing, delete it: {path}\n"
+                "{label} keeps its previous data until its disk is full; unless writes are missing, delete it: {path}\n"
             );
         }
         if report.repaired_values > 0 {

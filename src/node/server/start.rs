@@ -92,6 +92,10 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     if worker_dir.is_bootstrapped() {
         await_topology(node);
     }
+    let (keeper, data) = (Arc::clone(node), worker_dir.path().to_owned());
+    spawn_thread("set-aside", move || {
+        keeper.as_worker().iter().for_each(|worker| worker.keep_set_aside(&keeper, &data))
+    })?;
     let _ = node.worker()?.masters.set(union(std::slice::from_ref(&address), &options.peers));
     worker::start::serve(
         node,

@@ -65,7 +65,6 @@ impl Heartbeat {
                 // busy to accept it.
                 worker.apply_view(&node);
                 let start = Instant::now();
-                worker.find_set_aside(&node);
                 match worker.heartbeat.round(&node, worker, &mut request) {
                     Err(error) if awaits_orders(&node, &error) => {
                         log::error!("{error}");

@@ -15,6 +15,7 @@ use super::storage::bootstrap::promote_worker;
 use super::storage::{Lifecycle, Store, has_current_state};
 use super::{Node, NodeStats, SOFTWARE_VERSION};
 use crate::api::{ClusterView, MigrationPhase, Quarantine, WorkerReport};
+use crate::audit;
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Keyspace;
@@ -28,6 +29,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use verify::VerificationRun;
+
+const SET_ASIDE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The permanent identity that the masters assigned to this worker.
 #[derive(Debug, Clone)]
@@ -173,15 +176,24 @@ impl Worker {
         view
     }
 
-    /// Looks for a directory that this server has set aside. Blocks.
-    fn find_set_aside(&self, node: &Node) {
-        let path = node
-            .server
-            .as_ref()
-            .and(node.info())
-            .map(|info| aside_path(&info.data))
-            .filter(|path| path.exists());
-        *self.set_aside.lock() = path.map(|path| path.display().to_string());
+    /// Reports the directory that was set aside next to `data`, for as long as it exists, and deletes it if the disk fills
+    /// up. Otherwise, a server whose data takes half of its disk could never join again. Blocks.
+    pub fn keep_set_aside(&self, node: &Node, data: &Path) {
+        let path = aside_path(data);
+        while path.exists() && !node.is_stopping() {
+            *self.set_aside.lock() = Some(path.display().to_string());
+            if self.store.stats().is_some_and(|stats| stats.is_disk_full) {
+                audit::record(
+                    audit::CLUSTER,
+                    format_args!("deleting {}, because its disk is full", path.display()),
+                );
+                if let Err(error) = std::fs::remove_dir_all(&path) {
+                    return log::error!("cannot delete {}: {error}", path.display());
+                }
+            }
+            std::thread::sleep(SET_ASIDE_POLL_INTERVAL);
+        }
+        *self.set_aside.lock() = None;
     }
 
     /// Returns the status for heartbeats and `/worker`.
