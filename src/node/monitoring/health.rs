@@ -108,14 +108,17 @@ impl Observer {
             is_disk_full,
             ..ReplicaStats::default()
         };
-        if role == "leader" && (role, term) != (self.replication.role, self.replication.term) {
+        let record = |event: &str| {
             let view = node.view();
             let members = view.groups.iter().flat_map(|group| &group.members);
             let name = short_name(node.address(), members.map(|member| member.address.as_str()));
-            audit::record(
-                audit::CLUSTER,
-                format_args!("{name} was elected leader of group {}", node.group().unwrap_or_default()),
-            );
+            audit::record(audit::CLUSTER, format_args!("{name} {event}"));
+        };
+        if role == "leader" && (role, term) != (self.replication.role, self.replication.term) {
+            record(&format!("was elected leader of group {}", node.group().unwrap_or_default()));
+        }
+        if is_disk_full && !self.replication.is_disk_full {
+            record("has a full disk");
         }
         if replication != self.replication {
             self.replication = replication;
