@@ -122,6 +122,10 @@ fn invalid_peer_frames_close_only_their_connection() {
             peer.stream.write_all(&forged).unwrap();
             assert_eq!(peer.assert_closed().map(|error| error.code()), Some(code));
         }
+        let unproven = [PREAMBLE, &frame(Kind::Hello, 0, PROTOCOL_VERSION, hello(id, "")), &forged].concat();
+        let mut peer = Peer::open(node, &unproven);
+        assert_eq!(peer.next().expect("a challenge").kind, Kind::Challenge);
+        peer.assert_closed();
         let older = [PREAMBLE, &frame(Kind::Hello, 0, PROTOCOL_VERSION - 1, hello(id, "")), &forged].concat();
         assert_eq!(Peer::open(node, &older).assert_closed().unwrap().code(), ErrorCode::Conflict);
         let garbled_hello = frame(Kind::Hello, 0, PROTOCOL_VERSION, vec![0xff; 40]);

@@ -116,6 +116,13 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
     wait_until("the survivor has the key", || applied(&survivor).then_some(()));
     let promote = || peers.env.run_at(&survivor, &["promote", &survivor.address(), "--accept-data-loss"]);
     assert!(promote().assert_exit(4).stderr.contains("no promotion is needed"));
+    let recovery = survivor.request(
+        "POST",
+        "/admin/recover",
+        &[("Content-Type", "application/json")],
+        Some(br#"{"dry_run": false}"#),
+    );
+    assert!(recovery.assert_problem(409, "conflict").text().contains("the masters need no recovery"));
 
     [&mut first, &mut second].into_iter().for_each(wipe);
     let empty = [first.spec.launch(), second.spec.launch()];
