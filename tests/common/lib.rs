@@ -45,10 +45,20 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Default timeout for waits, generous enough for a heavily loaded machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Sets a flag when it is dropped, so that scoped threads stop even if the test panics.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
 
 /// Polls `probe` until it returns a value. Panics after [`WAIT_TIMEOUT`].
 pub fn wait_until<T>(description: &str, probe: impl FnMut() -> Option<T>) -> T {

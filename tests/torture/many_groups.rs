@@ -5,7 +5,7 @@
 //! as the source learns of them. The number of groups doubles whenever the slots are balanced, because a group
 //! takes part in only one migration at a time.
 
-use crate::measure::{MIB, StopOnDrop, cpu_seconds, describe_latencies, setting};
+use crate::measure::{MIB, cpu_seconds, describe_latencies, setting};
 use bytes::{Bytes, BytesMut};
 use catstore::internals::cluster::messages::{HeartbeatRequest, RegisterReply, RegisterRequest};
 use catstore::internals::codec::{self, Blob};
@@ -16,7 +16,7 @@ use catstore_client::api::{ClusterView, WorkerReport};
 use catstore_client::error::Error;
 use catstore_harness::http_client::connect_with_timeout;
 use catstore_harness::{
-    Node, TestEnv, WAIT_TIMEOUT, peak_rss_bytes, rss_bytes, sleep_ms, wait_until, wait_up_to,
+    Node, StopOnDrop, TestEnv, WAIT_TIMEOUT, peak_rss_bytes, rss_bytes, sleep_ms, wait_until, wait_up_to,
 };
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

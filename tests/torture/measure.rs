@@ -3,7 +3,6 @@
 use catstore_harness::list_files;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 pub const MIB: f64 = (1 << 20) as f64;
@@ -34,13 +33,4 @@ pub fn describe_latencies(mut latencies: Vec<Duration>) -> String {
     let Some(last) = latencies.len().checked_sub(1) else { return "no requests".to_owned() };
     let [median, p99, longest] = [50, 99, 100].map(|percent| latencies[last * percent / 100]);
     format!("{} requests, p50 {median:.1?}, p99 {p99:.1?}, longest {longest:.1?}", latencies.len())
-}
-
-/// Sets a flag when it is dropped, so that scoped threads stop even if the test panics.
-pub struct StopOnDrop<'a>(pub &'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
 }

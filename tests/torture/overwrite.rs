@@ -7,9 +7,9 @@
 //! | `OVERWRITE_VALUE_KIB` | 16 | The size of one value |
 //! | `OVERWRITE_ORDER` | `shuffled` | `shuffled` overwrites each key once per pass. `uniform` picks every key independently, so that old files still contain some live values. |
 
-use crate::measure::{MIB, StopOnDrop, allocated_bytes, cpu_seconds, setting};
+use crate::measure::{MIB, allocated_bytes, cpu_seconds, setting};
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Cluster, Rng, sleep_ms, wait_until};
+use catstore_harness::{Cluster, Rng, StopOnDrop, sleep_ms, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Instant;
 

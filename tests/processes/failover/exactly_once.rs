@@ -3,7 +3,7 @@
 //! time would fail its version check.
 
 use catstore_client::Client;
-use catstore_harness::{Cluster, Rng, wait_until};
+use catstore_harness::{Cluster, Rng, StopOnDrop, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -67,13 +67,4 @@ fn every_write_is_executed_once_while_the_worker_is_killed() {
     let version = cluster.server.get("/kv/chain%200").version();
     assert!(version <= counts.iter().sum(), "version {version} is too high: a retry was executed twice");
     assert_eq!(cluster.server.put("probe", "x").version(), counts.iter().sum::<u64>() + 1);
-}
-
-/// Stops the writers even if the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }

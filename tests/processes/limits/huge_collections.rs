@@ -8,7 +8,7 @@ use catstore_harness::cgroup::Cgroup;
 use catstore_harness::group::{Group, worker_status};
 use catstore_harness::http_client::read_line;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Node, binary, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
+use catstore_harness::{Node, StopOnDrop, binary, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -289,12 +289,6 @@ impl Target {
 
     /// Runs one phase of a test concurrently with the bystander, and prints its duration.
     fn phase(&self, name: &str, action: impl FnOnce()) {
-        struct StopOnDrop<'a>(&'a AtomicBool);
-        impl Drop for StopOnDrop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
         let (stop, started, port) = (AtomicBool::new(false), Instant::now(), self.follower().port);
         let term = worker_status(self.leader())["term"].clone();
         let slowest = std::thread::scope(|scope| {

@@ -14,11 +14,11 @@ mod client;
 mod resources;
 mod workloads;
 
-use crate::measure::{StopOnDrop, cpu_seconds, describe_latencies, setting};
+use crate::measure::{cpu_seconds, describe_latencies, setting};
 use catstore_harness::fleet::try_get;
 use catstore_harness::watch_workload::list_versions;
 use catstore_harness::watcher::Watcher;
-use catstore_harness::{Fleet, Links, Node, Rng, sleep_ms, wait_until};
+use catstore_harness::{Fleet, Links, Node, Rng, StopOnDrop, sleep_ms, wait_until};
 use client::{Client, Load, Timing};
 use parking_lot::Mutex;
 use resources::{Monitor, Series};

@@ -163,7 +163,7 @@ impl Queue {
     }
 
     pub fn produce(&self, mut client: Client, rate: f64) -> String {
-        let _close = crate::measure::StopOnDrop(&self.is_closed);
+        let _close = catstore_harness::StopOnDrop(&self.is_closed);
         let mut pushed = 0;
         while client.pace(rate) {
             let number = self.jobs.lock().len();
