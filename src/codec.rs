@@ -50,6 +50,23 @@ pub fn decode<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<T> {
     decoded
 }
 
+/// Like [`decode`], for consecutive values that make up all of `source`.
+///
+/// # Errors
+///
+/// Fails if `source` holds anything else.
+pub fn decode_all<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<Vec<T>> {
+    let outer = SOURCE.replace(source.clone());
+    let mut rest = &source[..];
+    let next = || {
+        let decoded = (!rest.is_empty()).then(|| postcard::take_from_bytes(rest))?;
+        Some(decoded.inspect(|(_, after)| rest = after).map(|(value, _)| value))
+    };
+    let decoded = std::iter::from_fn(next).collect();
+    SOURCE.set(outer);
+    decoded
+}
+
 /// Returns the offset of `part` in `source` if `part` is a subslice of `source`. Compares addresses, not contents.
 pub fn position(source: &[u8], part: &[u8]) -> Option<usize> {
     let start = (part.as_ptr() as usize).checked_sub(source.as_ptr() as usize)?;

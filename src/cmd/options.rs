@@ -107,6 +107,10 @@ pub struct NodeArgs {
     #[arg(long, value_name = "DURATION", env = "CATSTORE_MAX_TRANSACTION_TIME", default_value = "10s")]
     #[arg(value_parser = parse_duration)]
     pub max_transaction_time: Duration,
+    /// How long a Redis command waits for a failover before it fails. Keep it below the timeout of the clients
+    #[arg(long, value_name = "DURATION", env = "CATSTORE_COMMAND_TIMEOUT", default_value = "4s")]
+    #[arg(value_parser = parse_command_timeout)]
+    pub command_timeout: Duration,
     /// Log format; json writes one object per line to standard error
     #[arg(long, value_name = "text|json", env = "CATSTORE_LOG_FORMAT", default_value = "text")]
     #[arg(hide_possible_values = true)]
@@ -211,6 +215,7 @@ impl NodeArgs {
             threads: self.threads.map(usize::from),
             cache: self.cache.unwrap_or_else(default_row_cache_size),
             transactions: self.transaction_limits()?,
+            command_timeout: self.command_timeout,
             zone: self.zone.clone(),
             server_group: None,
             sentinel: None,
@@ -270,6 +275,11 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
 /// Parses a duration such as `500ms`, `60s`, `5m`, `2h` or `1d`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     http::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
+}
+
+fn parse_command_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    (1..=60).contains(&timeout.as_secs()).then_some(timeout).ok_or_else(|| "expected 1s to 60s".to_owned())
 }
 
 /// Parses the number of a Redis database.

@@ -23,7 +23,8 @@
 //! - **Page**: a row that holds a node of the tree of a list, sorted set or stream.
 //! - **Batch**: the transactions that are evaluated into one log entry.
 //! - **Group clock**: the time in milliseconds that TTLs are measured in. It is stored in each entry.
-//! - **Session**: the last request, and its reply, of a client that sends request IDs.
+//! - **Session**: the last request, and its reply, of a client that sends request IDs, or of a router.
+//! - **Receipt**: the results of a forwarded request, which a router asks for if it gets no reply.
 //!
 //! # Adding a command
 //!
@@ -63,7 +64,7 @@ pub use txn::chunks::{self, UploadId};
 pub use txn::hashed::{self, ScanOptions};
 pub use txn::{
     Config, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler, ScriptScope, Txn, collection, head,
-    sessions, verify,
+    receipts, sessions, verify,
 };
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};

@@ -275,6 +275,8 @@ pub struct Node {
     pub tokens: Option<TokenFile>,
     /// Whether clients may load and run Lua scripts.
     pub allows_scripts: bool,
+    /// See [`NodeOptions::command_timeout`].
+    pub command_timeout: Duration,
     /// The rate-limited log of failed logins.
     pub failed_logins: FailedLogins,
     /// The TLS configuration, if the node uses TLS.
@@ -393,6 +395,7 @@ impl Node {
             activity: Activity::default(),
             tokens: options.tokens.clone(),
             allows_scripts: !options.no_scripts,
+            command_timeout: options.command_timeout,
             failed_logins: FailedLogins::default(),
             tls: options.tls.clone(),
             host_names: options.host_names(),

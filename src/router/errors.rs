@@ -8,7 +8,7 @@ pub const NO_QUORUM_HINT: &str = "run `catstore status` to see which nodes are d
 
 /// Returns the error for a group without a reachable leader.
 pub fn no_leader(group: u32) -> Error {
-    Error::new(ErrorCode::NoQuorum, format!("group {group} has no quorum: no leader is reachable"))
+    Error::new(ErrorCode::NoQuorum, format!("group {group} has no leader that this node can reach"))
         .hint(NO_QUORUM_HINT)
 }
 

@@ -39,6 +39,7 @@ mod tracking;
 mod watch;
 
 pub use dispatcher::routes::{LocalMember, PeerHints, Routes};
+pub use dispatcher::sessions::Sessions;
 pub use dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
 };
@@ -46,7 +47,6 @@ pub use errors::{NO_QUORUM_HINT, no_leader, no_routes};
 pub use keyspace::delete_prefix::PrefixDeletion;
 pub use metering::metered;
 pub use pipeline::Pipeline;
-pub use pipeline::request_ids::MAX_RETRIED_PIPELINE_LEN;
 pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use scripts::cache as script_cache;
 pub use scripts::compile::compile_script;
@@ -163,7 +163,7 @@ pub struct Router {
     hints: PeerHints,
     script_threads: scripts::threads::ScriptThreads,
     cursors: Arc<ScanCursors>,
-    sessions: pipeline::request_ids::Sessions,
+    sessions: Sessions,
     pubsub: pubsub::PubSub,
     watches: watch::Watches,
     notifier: Arc<notifier::Notifier>,
@@ -197,7 +197,7 @@ impl Router {
             slow_operations: AtomicU64::new(0),
             script_threads: scripts::threads::ScriptThreads::default(),
             cursors,
-            sessions: pipeline::request_ids::Sessions::new(process_id),
+            sessions: Sessions::new(process_id),
             pubsub: pubsub::PubSub::new(process_id),
             watches: watch::Watches::new(),
             notifier: Arc::default(),
@@ -293,7 +293,7 @@ impl Router {
         view: &ClusterView,
         use_routes: impl FnOnce(&Routes<'_>, Option<Error>) -> T,
     ) -> T {
-        let routes = Routes { view, local: None, hints: &self.hints };
+        let routes = Routes { view, local: None, hints: &self.hints, sessions: &self.sessions };
         let state = self.host.replica().map(|replica| {
             let replica = replica?;
             Ok((replica.snapshot()?, leadership(&replica)))

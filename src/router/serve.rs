@@ -104,7 +104,9 @@ impl Router {
             Some(Err(error)) => return AttemptResult::Failed(error),
             share => share,
         };
-        match self.execute_remotely(address, &ExecuteRequest { group, relay: false, request }, deadline).await
+        match self
+            .execute_remotely((leader, address), &ExecuteRequest { group, relay: false, request }, deadline)
+            .await
         {
             AttemptResult::Executed { response, .. } => {
                 AttemptResult::Executed { response, leader: Some(leader) }

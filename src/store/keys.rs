@@ -18,6 +18,7 @@
 //! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
 //! | upload | `04`, slot u16, 16-byte name | an upload in progress |
 //! | garbage | `05`, slot u16, ID u64, part u64 | marks an upload's chunks, or rows of a collection, for deletion |
+//! | receipt part | `06`, session ID, number u32 | a record that holds part of the results of a forwarded request |
 //! | session | `07`, 16-byte ID | the session's last request |
 //! | expiry | `08`, milliseconds u64, user key | empty |
 //! | session age | `0a`, clock u64, session ID | empty |
@@ -42,6 +43,7 @@ const RECORD: u8 = 2;
 const CHUNK: u8 = 3;
 const UPLOAD: u8 = 4;
 const GARBAGE: u8 = 5;
+const RECEIPT_PART: u8 = 6;
 const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
@@ -161,7 +163,7 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 23] = [
+pub static ROW_KINDS: [RowKind; 24] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
@@ -176,6 +178,7 @@ pub static ROW_KINDS: [RowKind; 23] = [
     RowKind::data("chunk", prefixed!(CHUNK), SlotSource::RowKey),
     RowKind::slotted("upload", UPLOADS, SlotSource::RowKey),
     RowKind::slotted("garbage", GARBAGE_ROWS, SlotSource::RowKey),
+    RowKind { holds_value: true, ..RowKind::group("receipt part", prefixed!(RECEIPT_PART)) },
     RowKind {
         purged: false,
         kept_on_clear: true,
@@ -460,6 +463,11 @@ pub fn session(session: &[u8; 16]) -> Vec<u8> {
     with_prefix(SESSION, &[session])
 }
 
+/// Returns a row that holds part of the results of the last request of `session`. Parts are numbered from 0.
+pub fn receipt_part(session: &[u8; 16], number: u32) -> Vec<u8> {
+    with_prefix(RECEIPT_PART, &[session, &number.to_be_bytes()])
+}
+
 /// Returns the row that orders sessions by age. `clock` is the time of the session's first request or, if an
 /// expiry check has visited the session since, the time of the most recent such check.
 pub fn session_age(clock: u64, session: &[u8; 16]) -> Vec<u8> {
@@ -570,6 +578,7 @@ mod tests {
             chunk(259, 1, 2),
             upload(259, &id),
             garbage(259, 1, 0),
+            receipt_part(&id, 1),
             session(&id),
             expiry(1, b"k"),
             session_age(1, &id),

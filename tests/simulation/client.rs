@@ -26,7 +26,7 @@ use catstore::internals::replica::raft::envelope::MASTERS;
 use catstore::internals::replica::{Leader, RaftRole};
 use catstore::internals::router::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,
-    PeerHints, PortionLimits, Routes, WorkerIdentity,
+    PeerHints, PortionLimits, Routes, Sessions, WorkerIdentity,
 };
 use catstore_client::api::ClusterView;
 use catstore_client::error::{Error, ErrorCode};
@@ -37,6 +37,7 @@ pub struct Client {
     number: u64,
     view: ClusterView,
     hints: PeerHints,
+    sessions: Sessions,
     /// Whether the view should be refreshed before the next step.
     needs_route_refresh: bool,
     running: Option<Running>,
@@ -198,6 +199,7 @@ impl Client {
             number,
             view: ClusterView::default(),
             hints: PeerHints::default(),
+            sessions: Sessions::new(number + 1),
             needs_route_refresh: true,
             running: None,
             follow_up: None,
@@ -308,13 +310,7 @@ impl Client {
             272..=304 => generator.multi(),
             400..=439 => return Task::single(generator.collection_read()),
             440..=459 => Transaction::single(generator.script()),
-            460..=484 => {
-                let mut transaction = Transaction::single(generator.blocking());
-                if !transaction.is_read_only() {
-                    (transaction.id, self.replayable) = (Some(self.next_session_id()), None);
-                }
-                return Task::new(transaction, Purpose::Block);
-            }
+            460..=484 => return Task::new(Transaction::single(generator.blocking()), Purpose::Block),
             485.. => generator.collection_write(),
             _ => Transaction::single(generator.write()),
         };
@@ -409,7 +405,7 @@ impl Client {
         let number = self.number;
         while let Some(running) = &mut self.running {
             let local = running.host.and_then(|host| local_member(workers, host));
-            let routes = Routes { view: &self.view, local, hints: &self.hints };
+            let routes = Routes { view: &self.view, local, hints: &self.hints, sessions: &self.sessions };
             let action = running.dispatcher.poll(Duration::from_micros(sys.now), &routes);
             self.needs_route_refresh |=
                 running.dispatcher.take_needs_route_refresh() || self.view.slots.ranges().is_empty();
@@ -442,11 +438,15 @@ impl Client {
         let (client, attempt, pipeline) = (self.number, self.last_attempt, &mut running.pipeline);
         running.attempts.insert(attempt, id);
         pipeline.spans_groups |= *running.first_group.get_or_insert(group) != group;
-        if request.as_blocking().is_none() {
+        let is_blocking = request.as_blocking().is_some();
+        if let Some(Command::Resolve(_)) = request.transactions[0].commands.first() {
+            sys.count("lost attempt resolved");
+        } else if !is_blocking {
             pipeline.was_split |=
                 request.transactions.iter().any(|sent| !pipeline.transactions.contains(sent));
-        } else if sys.bug == Bug::PopWithoutRequestId {
-            request.transactions[0].id = None;
+        }
+        if sys.bug == if is_blocking { Bug::PopWithoutReceipt } else { Bug::WriteWithoutReceipt } {
+            request.receipt = None;
         }
 
         // The connection may also break before the timeout.

@@ -81,8 +81,10 @@ pub enum Bug {
     ReorderedPipeline,
     /// Writes are evaluated even if their slot is frozen.
     WriteToFrozenSlot,
-    /// A blocking pop is sent without its request ID, so a retry loses an element.
-    PopWithoutRequestId,
+    /// A blocking pop leaves no receipt, so an element is lost with its reply.
+    PopWithoutReceipt,
+    /// Any other write leaves no receipt, so it is applied twice if its reply is lost.
+    WriteWithoutReceipt,
     /// Changes to the members of collections are not sent after the copy phase of a migration.
     MemberChangesNotMigrated,
     /// Background cleanup does not delete the members of a dropped collection.
@@ -102,7 +104,7 @@ pub enum Bug {
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 46] = [
+const BUGS: [(Bug, &str); 47] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -140,7 +142,8 @@ const BUGS: [(Bug, &str); 46] = [
     (Bug::TornRead, ""),
     (Bug::ReorderedPipeline, ""),
     (Bug::WriteToFrozenSlot, "migrations"),
-    (Bug::PopWithoutRequestId, ""),
+    (Bug::PopWithoutReceipt, ""),
+    (Bug::WriteWithoutReceipt, "migrations"),
     (Bug::MemberChangesNotMigrated, "migrations"),
     (Bug::MembersLeaked, ""),
     (Bug::ScriptWriteLost, ""),

@@ -118,6 +118,9 @@ impl From<Request> for TaggedRequest {
 impl TaggedRequest {
     fn evaluated(&self, response: &Response) -> Evaluated {
         let executed = |(transaction, result): (&Transaction, &Result<Outcome>)| {
+            if let [Command::Resolve(_)] = transaction.commands[..] {
+                return None;
+            }
             let (pipeline, mut outcome) = (self.pipeline?, result.clone().ok()?);
             outcome.for_each_pin(&mut |pin, _| *pin = kv::Pin::default());
             Some((pipeline, Transaction { wait: None, ..transaction.clone() }, outcome))

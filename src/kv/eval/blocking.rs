@@ -78,8 +78,7 @@ pub fn interest_of(request: &Request) -> Option<(Interest, Keys<'_>)> {
     Some((interest, command.blocking_keys()))
 }
 
-/// Returns whether a blocking command found no data and must keep waiting. In that case it has no reply, and its
-/// request ID is not recorded.
+/// Returns whether a blocking command found no data and must keep waiting. In that case it has no reply and no receipt.
 pub fn is_unserved(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Executed(replies) if replies.is_empty())
 }

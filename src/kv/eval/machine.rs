@@ -11,7 +11,6 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
 use crate::kv::model::migrations::Migrations;
 use crate::kv::model::{Counters, KeyCounts, add_owned};
-use crate::kv::txn::sessions::ClearAllowance;
 use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
@@ -309,14 +308,12 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
 }
 
 fn rows_kept_on_clear(state: &dyn State) -> Result<state::WriteBatch> {
-    let (mut rows, mut allowance) = (state::WriteBatch::default(), ClearAllowance::default());
+    let mut rows = state::WriteBatch::default();
     for (from, to) in keys::ranges(|kind| kind.kept_on_clear) {
-        let visit = |row: &[u8], value: &[u8]| {
-            let is_session = keys::decode_session(row).is_some();
-            rows.put(row.to_vec(), if is_session { allowance.keep(value)? } else { value.to_vec() });
-            Ok(ControlFlow::Continue(()))
-        };
-        state::try_scan(|scan| state.scan(from, to, scan), visit)?;
+        state.scan(from, to, &mut |row, value| {
+            rows.put(row.to_vec(), value.to_vec());
+            ControlFlow::Continue(())
+        })?;
     }
     Ok(rows)
 }

@@ -5,7 +5,7 @@ use super::machine::Snapshot;
 use super::request::{Request, Transaction};
 use super::response::{Response, Stop};
 use crate::access::Caller;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::Result;
 use crate::kv::model::{Failure, Key, Outcome, Reply, Selection};
 use crate::kv::txn::{Budget, Config, Environment, GroupState, Limits, Overlay, Txn};
 use crate::kv::types::command::Command;
@@ -70,6 +70,23 @@ pub fn read(
 ///
 /// Returns the same errors as [`read`].
 pub fn read_until_cancelled(
+    snapshot: &Snapshot,
+    request: &Request,
+    response: &mut Response,
+    clock: u64,
+    budget: ReadBudget,
+    stopwatch: (&dyn Fn() -> u64, Option<&Arc<AtomicBool>>),
+) -> Result<ReadProgress> {
+    let progress = run_reads(snapshot, request, response, clock, budget, stopwatch)?;
+    // A receipt begins with the first transaction of its request, so the writes must be sent in another one.
+    if progress == ReadProgress::NeedsLog && request.receipt.is_some() && !response.results.is_empty() {
+        response.stop = Some(Stop::Yield);
+        return Ok(ReadProgress::Done);
+    }
+    Ok(progress)
+}
+
+fn run_reads(
     snapshot: &Snapshot,
     request: &Request,
     response: &mut Response,
@@ -153,15 +170,7 @@ pub fn inspect<T>(snapshot: &Snapshot, read: impl FnOnce(&mut Txn<'_>) -> Result
     let (state, mut overlay) = (GroupState::of(&snapshot.published), Overlay::default());
     let budget = Budget::full(Limits { reply_bytes: u64::MAX, ..snapshot.published.config.long }, &|| 0);
     let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
-    execute::catch_panic(|| txn.without_writes(read)).map_err(|failure| match failure {
-        Failure::Abort(error)
-        | Failure::AbortAfterCleanup(error)
-        | Failure::Retry(error)
-        | Failure::Storage(error) => error,
-        Failure::Command(_) | Failure::NotOwner(_) | Failure::NeedsFullBudget | Failure::NeedsLog => {
-            Error::new(ErrorCode::Internal, format!("cannot read from the snapshot: {failure:?}"))
-        }
-    })
+    execute::catch_panic(|| txn.without_writes(read)).map_err(Failure::into_error)
 }
 
 fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> {

@@ -4,6 +4,7 @@ use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Key, Reply, RequestLimits, check_value_size};
 use crate::kv::script::Script;
+use crate::kv::txn::receipts::ReceiptId;
 use crate::kv::types::command::Command;
 use crate::kv::types::string::StringCommand;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -27,6 +28,8 @@ pub struct Request {
     pub small_replies_only: bool,
     /// Whether a replica may answer reads from its local state, no matter how stale that state is.
     pub stale: bool,
+    /// If set, the group stores a receipt with the effects of the request.
+    pub receipt: Option<ReceiptId>,
 }
 
 impl Request {
@@ -43,6 +46,7 @@ impl Request {
             reply_target_bytes: usize::MAX,
             small_replies_only: false,
             stale: false,
+            receipt: None,
         }
     }
 
@@ -226,11 +230,6 @@ impl Transaction {
     /// Returns the scripts that the commands run.
     pub fn scripts(&self) -> impl Iterator<Item = &Script> {
         self.commands.iter().filter_map(Command::script)
-    }
-
-    /// Returns whether it is safe to send the transaction again after an unknown outcome.
-    pub fn is_repeatable(&self) -> bool {
-        self.id.is_some() || self.commands.iter().all(Command::is_idempotent)
     }
 
     /// Returns the encoded size in bytes. For a plain `GET` or `SET`, it is an upper bound that is cheaper to compute.

@@ -41,18 +41,8 @@ impl NewRequest {
             let hint = "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session";
             return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
         }
-        let mut has_chunks = false;
-        outcome.for_each_pin(&mut |_, _| has_chunks = true);
         let size = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
-        let config = txn.config();
-        let limit = if transaction.wait.is_some() {
-            config.max_remembered_pop_bytes
-        } else if transaction.has_script() {
-            config.max_remembered_script_bytes
-        } else {
-            config.max_remembered_bytes
-        };
-        let reply = if size <= limit && !has_chunks {
+        let reply = if size <= txn.config().max_remembered_bytes && outcome.chunked_bytes() == 0 {
             Remembered::Outcome(outcome.clone())
         } else if is_batch_outcome(transaction, outcome, self.version_before) {
             Remembered::Batch { version_before: self.version_before }
@@ -97,7 +87,7 @@ pub fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Loo
             let replies = batch_replies(transaction, version_before).flatten().collect();
             return Ok(Lookup::Repeat(Outcome::Executed(replies)));
         }
-        (_, Remembered::TooLarge) => (
+        (_, Remembered::TooLarge | Remembered::Receipt(_)) => (
             ErrorCode::UnknownOutcome,
             "the request was already executed, but its reply was too large to retain",
             "read the keys to check the result",

@@ -25,6 +25,21 @@ pub enum Failure {
     Storage(Error),
 }
 
+impl Failure {
+    /// Converts the failure of work that no client has asked for, and that cannot be deferred.
+    pub fn into_error(self) -> Error {
+        match self {
+            Failure::Abort(error)
+            | Failure::AbortAfterCleanup(error)
+            | Failure::Retry(error)
+            | Failure::Storage(error) => error,
+            Failure::Command(_) | Failure::NotOwner(_) | Failure::NeedsFullBudget | Failure::NeedsLog => {
+                Error::new(ErrorCode::Internal, format!("unexpected failure: {self:?}"))
+            }
+        }
+    }
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         match error.code() {

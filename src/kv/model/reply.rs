@@ -227,6 +227,29 @@ impl Outcome {
         }
     }
 
+    /// Calls `visit` for the contents of each [`Reply::Value`].
+    pub fn for_each_value(&mut self, visit: &mut impl FnMut(&mut ValueData)) {
+        let Outcome::Executed(replies) = self else { return };
+        for reply in replies {
+            reply.for_each_element(&mut |reply| {
+                if let Reply::Value(value) = reply {
+                    visit(&mut value.data);
+                }
+            });
+        }
+    }
+
+    /// Returns the size of the chunked values, which [`Outcome::size`] leaves out.
+    pub fn chunked_bytes(&mut self) -> u64 {
+        let mut bytes = 0;
+        self.for_each_value(&mut |data| {
+            if let ValueData::Chunked(value) = data {
+                bytes += value.size;
+            }
+        });
+        bytes
+    }
+
     /// Calls `visit` for each part of the replies that has yet to be read, and tells it whether that part needs the
     /// snapshot.
     pub fn for_each_pin(&mut self, visit: &mut impl FnMut(&mut Pin, bool)) {

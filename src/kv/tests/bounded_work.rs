@@ -143,20 +143,6 @@ fn pagination_resumes_correctly_with_long_names() {
 }
 
 #[test]
-fn clear_limits_the_total_size_of_preserved_replies() {
-    let mut group = Group::with_config(Config { max_remembered_bytes: MIB, ..Config::default() });
-    group.run(set("large", vec![1; MIB / 2]));
-    let request = |number: u32| with_id(&number.to_string(), [get("large"), increment("n")]);
-    (0..12).for_each(|number| drop(group.transact(request(number)).unwrap()));
-    assert_eq!(group.run(KeyspaceCommand::Flush { database: None }), Reply::Flushed(SlotSet::default()));
-    group.run(KeyspaceCommand::Clear);
-    let errors: Vec<_> = (0..12).filter_map(|number| group.transact(request(number)).err()).collect();
-    assert!(errors.len() == 5 && errors.iter().all(|error| error.code() == ErrorCode::UnknownOutcome));
-    assert_eq!(group.value("n"), None);
-    group.check_counts();
-}
-
-#[test]
 fn published_messages_are_limited() {
     let mut group = Group::with_config(Config { long: Config::default().strict, ..Config::default() });
     let publish = |length, count| vec![command(&format!("PUBLISH {} m", "c".repeat(length))); count];

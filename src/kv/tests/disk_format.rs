@@ -135,6 +135,10 @@ fn keyspace() -> Vec<String> {
         &pipeline([with_id("order", [set("once", "paid"), StringCommand::Get(key("once")).into()])]),
     );
 
+    let receipt = Some(receipts::ReceiptId { session: [7; 16], number: 2 });
+    let swap = [StringCommand::Get(key("renamed")).into(), get("renamed"), set("once", "forwarded")];
+    transcript.record("A receipt", &Request { receipt, ..pipeline([Transaction::atomic(swap)]) });
+
     let upload = |name| UploadId::new(Tenant(258), b"chunked", name);
     let chunk = |name, number| UploadCommand::put_chunk(key("chunked"), upload(name), number, "part".into());
     transcript.run("A chunk that arrives early", chunk("first", 1));

@@ -91,10 +91,6 @@ pub struct Config {
     pub tree: Sizes,
     /// Maximum encoded size of a reply that is remembered for a request ID.
     pub max_remembered_bytes: usize,
-    /// Like `max_remembered_bytes`, but for a blocking command, whose reply is the only copy of a popped element.
-    pub max_remembered_pop_bytes: usize,
-    /// Like `max_remembered_bytes`, but for a script, whose reply often contains a job taken from a queue.
-    pub max_remembered_script_bytes: usize,
     /// How scripts are run.
     pub scripts: ScriptConfig,
     /// The [`NotifyFlags`](crate::kv::model::NotifyFlags) of the cluster, which can change at any time.
@@ -153,8 +149,6 @@ impl Default for Config {
             max_tombstones_per_row: 4,
             tree: Sizes::default(),
             max_remembered_bytes: 256,
-            max_remembered_pop_bytes: 1 << 20,
-            max_remembered_script_bytes: 16 << 10,
             scripts: ScriptConfig::default(),
             notify_flags: Arc::default(),
             scan_cursors: Arc::default(),

@@ -13,6 +13,7 @@ pub mod members;
 mod overlay;
 mod published;
 pub mod quotas;
+pub mod receipts;
 mod records;
 mod scan_cursors;
 pub mod sessions;
@@ -494,10 +495,23 @@ impl<'a> Txn<'a> {
         if fits { Ok(()) } else { Err(self.budget.too_much_data()) }
     }
 
+    /// Returns whether `bytes` more can be written. Defers the transaction if that takes a larger budget.
+    pub fn can_write(&self, bytes: u64) -> Result<bool, Failure> {
+        match self.check_written(bytes).and_then(|()| self.check_work(bytes)) {
+            Err(Failure::NeedsFullBudget) => Err(Failure::NeedsFullBudget),
+            result => Ok(result.is_ok()),
+        }
+    }
+
     fn written_bytes(&self) -> u64 {
         self.overlay
             .pending_bytes()
             .max(self.overlay.pending_row_count() * self.budget.limits().min_row_bytes)
+    }
+
+    /// Returns whether running the transaction again would repeat something.
+    pub fn has_effect(&self) -> bool {
+        self.overlay.has_pending() || !self.overlay.messages.is_empty()
     }
 
     /// Publishes `message` once the transaction has committed.

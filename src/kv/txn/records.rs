@@ -10,7 +10,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{
-    ChunkedValue, CommandError, Failure, Key, KeyCount, NotifyFlags, Pin, Reply, Value, ValueData,
+    ChunkedValue, CommandError, Failure, Key, KeyCount, NotifyFlags, Outcome, Pin, Reply, Value, ValueData,
     check_value_size,
 };
 use crate::store::keys::{self, RowKey};
@@ -247,16 +247,34 @@ impl Txn<'_> {
             let value = self.read_body(meta, body.clone())?;
             return Ok(value[range.start as usize..range.end as usize].to_vec().into());
         };
+        self.read_chunks(entry.slot(), layout, range)
+    }
+
+    /// Reads `range` of a chunked value. The range must lie within the value.
+    fn read_chunks(&self, slot: u16, layout: ChunkLayout, range: Range<u64>) -> Result<Blob, Failure> {
         self.check_work(range.end - range.start)?;
         let chunk_size = u64::from(layout.chunk_size);
         let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
         for number in range.start / chunk_size..range.end.div_ceil(chunk_size) {
-            let chunk = self.load_row_value(&keys::chunk(entry.slot(), layout.upload, number as u32))?;
+            let chunk = self.load_row_value(&keys::chunk(slot, layout.upload, number as u32))?;
             let within =
                 |offset: u64| offset.saturating_sub(number * chunk_size).min(chunk.len() as u64) as usize;
             bytes.extend_from_slice(&chunk[within(range.start)..within(range.end)]);
         }
         Ok(bytes.into())
+    }
+
+    /// Returns a copy of `outcome` that holds the bytes of its chunked values.
+    pub fn inline_values(&self, outcome: &Outcome) -> Result<Outcome, Failure> {
+        let mut outcome = outcome.clone();
+        let mut result = Ok(());
+        outcome.for_each_value(&mut |data| {
+            if let (ValueData::Chunked(value), Ok(())) = (&*data, &result) {
+                let bytes = self.read_chunks(value.slot, value.layout, 0..value.size);
+                result = bytes.map(|bytes| *data = ValueData::Inline(bytes));
+            }
+        });
+        result.map(|()| outcome)
     }
 
     /// Reads the value of a key that a listing has found, without an access check and even if it has expired.

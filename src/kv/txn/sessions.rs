@@ -6,25 +6,16 @@
 
 use super::Txn;
 use super::quotas::{Counted, adjust_quota};
+use super::receipts::{self, StoredResults};
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome};
 use crate::store::keys;
 use serde::{Deserialize, Serialize};
-use std::ops::ControlFlow;
 
 /// How long a session is retained after its last request, in milliseconds on the session clock.
 pub const RETENTION_MS: u64 = 10 * 60 * 1000;
-
-/// An expiry step ends once it has read this many bytes of remembered replies.
-const MAX_EXPIRY_BYTES: usize = 8 << 20;
-
-/// Clearing the keyspace preserves every session, but rows larger than [`SMALL_ROW_BYTES`] are copied in full only
-/// up to this many bytes in total. Both limits take effect when an entry is applied, so all replicas must agree on
-/// them.
-const MAX_BYTES_KEPT_ON_CLEAR: usize = 4 << 20;
-const SMALL_ROW_BYTES: usize = 512;
 
 pub type SessionId = [u8; 16];
 
@@ -51,6 +42,8 @@ pub enum Remembered {
         version_before: u64,
     },
     TooLarge,
+    /// The results of a request that a router has sent.
+    Receipt(StoredResults),
 }
 
 impl Session {
@@ -89,6 +82,8 @@ pub fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Fa
 pub fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failure> {
     let imported = Session::decode(row)?;
     match Session::load(txn, id)? {
+        // A receipt says what its own group has executed.
+        _ if matches!(imported.reply, Remembered::Receipt(_)) => return Ok(()),
         Some(local) if local.number >= imported.number => return Ok(()),
         Some(_) => {}
         None => drop(open(txn, id, imported.tenant)?),
@@ -105,21 +100,14 @@ pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     };
     let (from, to) = keys::session_ages_until(cutoff);
     let rows = txn.scan_keys(&from, &to, txn.config().step_rows)?;
-    let mut reply_bytes = 0;
     for row in &rows {
-        if reply_bytes > MAX_EXPIRY_BYTES {
-            return Ok(true);
-        }
         txn.delete_row(row)?;
         let Some((_, id)) = keys::decode_session_age(row) else { continue };
-        let session = Session::load(txn, &id)?;
-        if let Some(Session { reply: Remembered::Outcome(outcome), .. }) = &session {
-            reply_bytes += outcome.size();
-        }
-        match session {
+        match Session::load(txn, &id)? {
             Some(session) if session.time > cutoff => txn.put(&keys::session_age(session.time, &id), &[])?,
             Some(session) => {
                 txn.delete_row(&keys::session(&id))?;
+                receipts::delete_parts(txn, &id, &session, 0)?;
                 txn.counters_mut().sessions = txn.counters().sessions.saturating_sub(1);
                 adjust_quota(txn, Counted::Sessions, session.tenant, -1)?;
             }
@@ -127,46 +115,4 @@ pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
         }
     }
     Ok(rows.len() >= txn.config().step_rows)
-}
-
-/// Tracks the total size of the large session rows that are copied when the keyspace is cleared.
-#[derive(Default)]
-pub struct ClearAllowance {
-    bytes: usize,
-}
-
-impl ClearAllowance {
-    fn admits(&mut self, row: &[u8]) -> bool {
-        if row.len() <= SMALL_ROW_BYTES {
-            return true;
-        }
-        self.bytes += row.len();
-        self.bytes <= MAX_BYTES_KEPT_ON_CLEAR
-    }
-
-    /// Returns the session row to keep, without its reply if the allowance is exhausted. Such a row still prevents
-    /// the request from running twice.
-    pub fn keep(&mut self, row: &[u8]) -> Result<Vec<u8>> {
-        if self.admits(row) {
-            return Ok(row.to_vec());
-        }
-        postcard::to_allocvec(&Session { reply: Remembered::TooLarge, ..Session::decode(row)? })
-            .map_err(encoding_error)
-    }
-}
-
-/// Returns whether clearing the keyspace would preserve every remembered reply. The caller is responsible for
-/// limiting the number of sessions.
-pub fn can_preserve_on_clear(txn: &Txn<'_>) -> Result<bool, Failure> {
-    if txn.counters().sessions == 0 {
-        return Ok(true);
-    }
-    txn.require_full_budget()?;
-    let (mut allowance, mut fits) = (ClearAllowance::default(), true);
-    // A command that clears the keyspace runs in its own batch, so the view is up to date.
-    txn.view().scan(keys::SESSIONS.0, keys::SESSIONS.1, &mut |_, row| {
-        fits = allowance.admits(row);
-        if fits { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-    })?;
-    Ok(fits)
 }

@@ -16,6 +16,7 @@ use super::upload::UploadCommand;
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::script::Script;
 use crate::kv::txn::Txn;
+use crate::kv::txn::receipts::{self, ReceiptId};
 use serde::{Deserialize, Serialize};
 
 /// A command with typed, validated arguments.
@@ -44,6 +45,8 @@ pub enum Command {
     Publish(crate::kv::model::Message),
     HyperLogLog(HyperLogLogCommand),
     Geo(GeoCommand),
+    /// Asks what has become of a request that got no reply. See [`receipts`].
+    Resolve(ReceiptId),
 }
 
 impl Command {
@@ -62,7 +65,9 @@ impl Command {
             Command::Key(command) => command.keys(),
             Command::Upload(command) => command.keys(),
             Command::Script(command) => command.keys(),
-            Command::Keyspace(_) | Command::Internal(_) | Command::Publish(_) => Keys::new(),
+            Command::Keyspace(_) | Command::Internal(_) | Command::Publish(_) | Command::Resolve(_) => {
+                Keys::new()
+            }
         }
     }
 
@@ -94,14 +99,8 @@ impl Command {
             Command::Upload(command) => command.is_read(),
             Command::Keyspace(command) => command.is_read(),
             Command::Script(command) => command.is_read(),
-            Command::Internal(_) | Command::Publish(_) => false,
+            Command::Internal(_) | Command::Publish(_) | Command::Resolve(_) => false,
         }
-    }
-
-    /// Whether it is safe to execute the command twice, even if other clients write in between.
-    pub fn is_idempotent(&self) -> bool {
-        self.is_read()
-            || matches!(self, Command::Upload(UploadCommand::PutChunk { .. } | UploadCommand::Abort { .. }))
     }
 
     /// Whether the command needs a separate log entry.
@@ -121,7 +120,8 @@ impl Command {
             | Command::Script(_)
             | Command::HyperLogLog(_)
             | Command::Geo(_)
-            | Command::Publish(_) => false,
+            | Command::Publish(_)
+            | Command::Resolve(_) => false,
         }
     }
 
@@ -215,6 +215,7 @@ impl Command {
             Command::Keyspace(command) => command.execute(txn),
             Command::Internal(command) => command.execute(txn),
             Command::Publish(message) => txn.publish(message).map(|()| Reply::Integer(0)),
+            Command::Resolve(id) => receipts::resolve(txn, *id),
         }
     }
 }

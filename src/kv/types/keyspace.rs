@@ -9,7 +9,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
-use crate::kv::txn::{Txn, head, is_expired, sessions};
+use crate::kv::txn::{Txn, head, is_expired};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
 use serde::{Deserialize, Serialize};
@@ -194,8 +194,7 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
         && txn.counters().sessions <= MAX_SESSIONS_FOR_CLEAR
         // An upload does not record its database, so clearing the group would also discard uploads to other
         // databases.
-        && (database.is_none() || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty())
-        && sessions::can_preserve_on_clear(txn)?;
+        && (database.is_none() || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty());
     if can_clear {
         txn.clear();
     }

@@ -43,6 +43,8 @@ pub struct NodeOptions {
     pub no_scripts: bool,
     /// The size and the duration that a transaction may have.
     pub transactions: TransactionLimits,
+    /// How long a Redis command waits for its group to have a leader.
+    pub command_timeout: Duration,
     /// The node's failure domain.
     pub zone: Option<String>,
     /// The name of the group, if the node is one half of a server.
@@ -209,6 +211,7 @@ mod tests {
             cache: 0,
             no_scripts: false,
             transactions: TransactionLimits::default(),
+            command_timeout: Duration::ZERO,
             zone: None,
             server_group: None,
             sentinel: None,

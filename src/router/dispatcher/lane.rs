@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const BACKOFF_STEP: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
-/// How long a repeatable attempt waits for a reply before another member is tried.
+/// How long an attempt waits for a reply before another member is tried.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// If no member of a group replies, the request fails after this many cycles (about a second). That leaves time
 /// to refresh the routes, in case the members have changed their addresses.
@@ -127,8 +127,8 @@ impl Lane {
             }
         }
         let candidate = routes.next_member(self.group, &self.tried, now)?;
-        // A write to an unresponsive member would probably end with an unknown outcome. Responsive members can
-        // relay to it, or will elect another leader.
+        // An unresponsive member would probably use up the time. Responsive members can relay to it, or will elect
+        // another leader.
         if candidate.is_silent && self.has_reply && !stale {
             return None;
         }
@@ -136,7 +136,7 @@ impl Lane {
         Some((index, Destination::Remote(index), candidate.relay && !stale))
     }
 
-    /// Returns the timeout of an attempt that can be repeated on another member.
+    /// Returns the timeout of an attempt on a group that has other members.
     pub(super) fn failover_timeout(&self, remaining: Duration) -> Duration {
         // After a failure, the group may be slow rather than down, so allow it half of the remaining time.
         let timeout =
@@ -222,7 +222,7 @@ impl Lane {
         match &self.last_error {
             // Clients are told about the group, not about one of its members.
             Some(error) if error.code() == ErrorCode::Unreachable => {
-                let detail = format!("group {} has no quorum: {}", self.group, error.detail());
+                let detail = format!("cannot reach the leader of group {}: {}", self.group, error.detail());
                 Error::new(ErrorCode::NoQuorum, detail).hint(NO_QUORUM_HINT)
             }
             Some(error) => error.clone(),

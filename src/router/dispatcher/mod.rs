@@ -15,22 +15,26 @@
 //! | not sent, not the leader, node failure | tries the next member |
 //! | a full queue at the leader | backs off and retries for half of the timeout |
 //! | an `Overloaded` error that is final | also fails the later transactions for that group |
-//! | no reply | retries only if the attempt has only reads, or only writes that are safe to repeat |
+//! | no reply | repeats the reads, or *resolves* an attempt that has writes |
 //!
-//! Once a write may have been applied, no later failure claims that nothing was written.
+//! To resolve an attempt is to ask its group for its [receipt](crate::kv::receipts). Nothing else is sent until that
+//! has arrived. If it never does, the outcome of the writes is unknown.
 
 mod gather;
 mod lane;
 pub(super) mod routes;
+pub(super) mod sessions;
 mod wait;
 
 use self::gather::GatherState;
 use self::lane::{Choice, Lane};
+use self::sessions::Session;
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Atomicity, Outcome, Request, Response, Stop, Transaction};
+use crate::kv::receipts::{ReceiptId, decode_results};
+use crate::kv::{Atomicity, Command, Outcome, Request, Response, Stop, Transaction};
 use routes::{Routes, address_of};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -164,8 +168,8 @@ struct Part {
     transaction: Transaction,
     /// For a share, where each command's reply belongs in the [`GatherState`].
     reply_indices: Vec<usize>,
-    /// Whether this part may have been applied by an attempt that received no reply.
-    maybe_applied: bool,
+    /// The group and the receipt of an attempt that may have executed this part, but received no reply.
+    unresolved: Option<(u32, ReceiptId)>,
     /// Whether this part was last sent according to [`Placement::Assumed`].
     is_assumed: bool,
     /// Whether a group has confirmed that only some of the keys were redirected to it.
@@ -179,7 +183,7 @@ impl Part {
             position,
             transaction,
             reply_indices: Vec::new(),
-            maybe_applied: false,
+            unresolved: None,
             is_assumed: false,
             spans_groups: false,
             is_finished: false,
@@ -207,6 +211,16 @@ enum Placement {
 /// The parts that a round assigns to one group, as indices into [`Dispatcher::parts`].
 type Portion = SmallVec<[usize; 4]>;
 
+/// The groups of a round, each with its portion.
+type Portions = SmallVec<[(u32, Portion); 1]>;
+
+fn add_to_portion(portions: &mut Portions, group: u32, index: usize) {
+    match portions.iter_mut().find(|(other, _)| *other == group) {
+        Some((_, portion)) => portion.push(index),
+        None => portions.push((group, Portion::from_elem(index, 1))),
+    }
+}
+
 /// An attempt of the current round.
 #[derive(Debug)]
 struct InFlight {
@@ -214,8 +228,17 @@ struct InFlight {
     destination: Destination,
     relay: bool,
     portion: Portion,
-    is_repeatable: bool,
+    purpose: Purpose,
     result: Option<AttemptResult>,
+}
+
+/// What an attempt does with its portion, which says what to do if it gets no reply.
+#[derive(Debug, Clone, Copy)]
+enum Purpose {
+    Read,
+    /// It has no receipt if it goes to this node's own replica, which reports the outcome if anyone can.
+    Write(Option<ReceiptId>),
+    Resolve,
 }
 
 /// Decides where and when the transactions of a pipeline are sent. See the module documentation.
@@ -241,6 +264,8 @@ pub struct Dispatcher {
     needs_route_refresh: bool,
     /// Set for a blocking command.
     waiting: Option<WaitState>,
+    /// Held from the first attempt that needs a receipt until the last result is ready.
+    session: Option<Session>,
 }
 
 impl Dispatcher {
@@ -264,6 +289,7 @@ impl Dispatcher {
             lag_ms: Some(0),
             needs_route_refresh: false,
             waiting: None,
+            session: None,
         }
     }
 
@@ -278,6 +304,7 @@ impl Dispatcher {
             while self.parts.front().is_some_and(|part| part.is_finished) {
                 self.parts.pop_front();
             }
+            self.session.take_if(|_| self.parts.is_empty());
             if matches!(self.results.front(), Some(ResultState::Ready { .. })) {
                 return Action::Deliver(self.take_ready());
             }
@@ -306,14 +333,13 @@ impl Dispatcher {
         (now, remaining): (Duration, Duration),
         routes: &Routes<'_>,
     ) {
-        let is_repeatable = is_repeatable(self.parts.iter().map(|part| &part.transaction));
-        let (destination, portion) = (Destination::Local, (0..self.parts.len()).collect());
+        let is_read_only = self.parts.iter().all(|part| part.transaction.is_read_only());
         self.round.push(InFlight {
             group,
-            destination,
+            destination: Destination::Local,
             relay: false,
-            portion,
-            is_repeatable,
+            portion: (0..self.parts.len()).collect(),
+            purpose: if is_read_only { Purpose::Read } else { Purpose::Write(None) },
             result: Some(result),
         });
         (self.deadline, self.view_version) = (Some(now + remaining), routes.view.version());
@@ -386,11 +412,14 @@ impl Dispatcher {
             self.view_version = routes.view.version();
             self.redirects.clear();
         }
-        if !self.plan_wait(now) {
+        let mut portions = self.unresolved_portions();
+        if portions.is_empty() && !self.plan_wait(now) {
             return None;
         }
         let deadline = *self.deadline.get_or_insert(now + self.options.timeout);
-        let mut portions = self.assign_parts(routes);
+        if portions.is_empty() {
+            portions = self.assign_parts(routes);
+        }
         if self.buffered_bytes > MAX_BUFFERED_PORTIONS * self.options.limits.reply_bytes {
             portions.truncate(1);
         }
@@ -402,8 +431,8 @@ impl Dispatcher {
             self.needs_route_refresh |= lane.take_needs_route_refresh();
             match choice {
                 Choice::Send { destination, relay } => {
-                    let attempt =
-                        InFlight { group, destination, relay, portion, is_repeatable: false, result: None };
+                    let purpose = self.purpose_of(&portion, destination, routes);
+                    let attempt = InFlight { group, destination, relay, portion, purpose, result: None };
                     attempts.push(self.start_attempt(attempt, deadline.saturating_sub(now), routes));
                 }
                 Choice::Wait(until) => resume_at = Some(resume_at.map_or(until, |other| other.min(until))),
@@ -428,11 +457,22 @@ impl Dispatcher {
         (!has_failed).then(|| Action::Sleep(resume_at.saturating_sub(now)))
     }
 
+    /// Returns the portions of the attempts that must be resolved.
+    fn unresolved_portions(&self) -> Portions {
+        let mut portions = Portions::new();
+        for (index, part) in self.parts.iter().enumerate().take(self.options.limits.transactions) {
+            if let Some((group, _)) = part.unresolved {
+                add_to_portion(&mut portions, group, index);
+            }
+        }
+        portions
+    }
+
     /// Assigns the leading unfinished parts to groups, splitting or failing those that span groups. The first
     /// portion holds the oldest part.
-    fn assign_parts(&mut self, routes: &Routes<'_>) -> SmallVec<[(u32, Portion); 1]> {
+    fn assign_parts(&mut self, routes: &Routes<'_>) -> Portions {
         let limits = self.options.limits;
-        let mut portions = SmallVec::<[(u32, Portion); 1]>::new();
+        let mut portions = Portions::new();
         let (mut index, mut bytes) = (0, 0);
         while index < self.parts.len().min(limits.transactions) {
             let part = &self.parts[index];
@@ -447,10 +487,7 @@ impl Dispatcher {
             let placement = self.place(part, routes);
             self.parts[index].is_assumed = matches!(placement, Placement::Assumed(_));
             match placement {
-                Placement::Group(group) => match portions.iter_mut().find(|(other, _)| *other == group) {
-                    Some((_, portion)) => portion.push(index),
-                    None => portions.push((group, Portion::from_elem(index, 1))),
-                },
+                Placement::Group(group) => add_to_portion(&mut portions, group, index),
                 // The assumption contradicts the mapping of this round, so the part needs a separate round.
                 Placement::Assumed(group) => {
                     if portions.is_empty() {
@@ -508,7 +545,7 @@ impl Dispatcher {
             return self.finish(index, Err(cross_slot()));
         }
         let Some(part) = self.parts.remove(index) else { return };
-        let Part { position, transaction, mut reply_indices, maybe_applied, spans_groups, .. } = part;
+        let Part { position, transaction, mut reply_indices, spans_groups, .. } = part;
         let result_index = position - self.delivered;
         let mut commands = transaction.commands.into_vec();
         let mut gather_state = match std::mem::replace(&mut self.results[result_index], ResultState::Pending)
@@ -533,7 +570,7 @@ impl Dispatcher {
             }
             let share = shares.entry(group).or_insert_with(|| {
                 let transaction = Transaction { atomicity: Atomicity::PerGroup, ..Transaction::default() };
-                Part { maybe_applied, spans_groups, ..Part::new(position, transaction) }
+                Part { spans_groups, ..Part::new(position, transaction) }
             });
             share.transaction.commands.push(command);
             share.reply_indices.push(reply_index);
@@ -561,27 +598,47 @@ impl Dispatcher {
         &mut self.lanes[index]
     }
 
-    fn start_attempt(&mut self, mut attempt: InFlight, remaining: Duration, routes: &Routes<'_>) -> Attempt {
-        let transactions: Vec<Transaction> =
-            attempt.portion.iter().map(|index| self.parts[*index].transaction.clone()).collect();
-        attempt.is_repeatable = is_repeatable(transactions.iter());
-        let InFlight { group, destination, relay, is_repeatable, .. } = attempt;
+    fn purpose_of(&mut self, portion: &[usize], destination: Destination, routes: &Routes<'_>) -> Purpose {
+        let mut parts = portion.iter().map(|index| &self.parts[*index]);
+        if parts.clone().any(|part| part.unresolved.is_some()) {
+            return Purpose::Resolve;
+        }
+        if parts.all(|part| part.transaction.is_read_only()) {
+            return Purpose::Read;
+        }
+        // A wait can be interrupted at any time.
+        let needs_receipt = destination != Destination::Local || self.waiting.is_some();
+        let next_id = || self.session.get_or_insert_with(|| routes.sessions.acquire()).next_id();
+        Purpose::Write(needs_receipt.then(next_id))
+    }
+
+    fn start_attempt(&mut self, attempt: InFlight, remaining: Duration, routes: &Routes<'_>) -> Attempt {
+        let InFlight { group, destination, relay, purpose, .. } = attempt;
+        let mut parts = attempt.portion.iter().map(|index| &self.parts[*index]);
+        let (transactions, receipt) = match purpose {
+            Purpose::Read => (parts.map(|part| part.transaction.clone()).collect(), None),
+            Purpose::Write(receipt) => (parts.map(|part| part.transaction.clone()).collect(), receipt),
+            Purpose::Resolve => {
+                let resolve = |(_, id)| Transaction::single(Command::Resolve(id));
+                (Vec::from_iter(parts.find_map(|part| part.unresolved).map(resolve)), None)
+            }
+        };
+        let request = Request {
+            reply_target_bytes: self.options.limits.reply_bytes,
+            stale: self.options.stale,
+            receipt,
+            ..Request::new(self.caller.clone(), transactions)
+        };
         let has_alternative = || routes.view.group(group).is_some_and(|group| group.members.len() > 1);
-        let timeout = if let Some(timeout) = self.wait_timeout(remaining) {
-            timeout
-        } else if is_repeatable && destination != Destination::Local && has_alternative() {
+        let timeout = if let Some((_, wait)) = request.as_blocking() {
+            remaining.min(Duration::from_millis(wait.timeout_ms.into()) + self.options.timeout)
+        } else if destination != Destination::Local && has_alternative() {
+            let remaining = remaining.min(self.options.timeout);
             self.lane(group).failover_timeout(remaining)
         } else {
-            remaining
+            remaining.min(self.options.timeout)
         };
         self.round.push(attempt);
-        let request = Request {
-            caller: self.caller.clone(),
-            transactions,
-            reply_target_bytes: self.options.limits.reply_bytes,
-            small_replies_only: false,
-            stale: self.options.stale,
-        };
         Attempt { id: AttemptId(self.round.len() - 1), group, destination, request, relay, timeout }
     }
 
@@ -614,7 +671,8 @@ impl Dispatcher {
         let part = &mut self.parts[index];
         part.is_finished = true;
         self.deadline = None;
-        let result = result.map_err(|error| if part.maybe_applied { retry_failed(error) } else { error });
+        let is_unknown = part.unresolved.take().is_some() && !part.transaction.is_read_only();
+        let result = result.map_err(|error| if is_unknown { unresolved(error) } else { error });
         let result_index = part.position - self.delivered;
         match std::mem::replace(&mut self.results[result_index], ResultState::Pending) {
             ResultState::Gathering(mut gather_state) => {
@@ -640,7 +698,11 @@ impl Dispatcher {
             let (group, destination) = (attempt.group, attempt.destination);
             record_hints(&attempt, &result, self.options.stale, now, routes);
             match result {
-                AttemptResult::Executed { response, .. } => {
+                AttemptResult::Executed { mut response, .. } => {
+                    if matches!(attempt.purpose, Purpose::Resolve) && !response.results.is_empty() {
+                        let Some(results) = self.settle_receipt(&attempt, response) else { continue };
+                        response = Response { results, ..Response::default() };
+                    }
                     if matches!(response.results.last(), Some(Err(error)) if error.code() == ErrorCode::Overloaded)
                     {
                         overloaded.push((group, attempt.portion.clone()));
@@ -679,6 +741,15 @@ impl Dispatcher {
             let error = Error::new(ErrorCode::Overloaded, detail).hint("retry from that command");
             self.fail_group(group, &portion, &error, routes);
         }
+    }
+
+    /// Resolves the parts of `attempt`, and returns the results of those that the lost attempt has executed, if any.
+    fn settle_receipt(&mut self, attempt: &InFlight, response: Response) -> Option<Vec<Result<Outcome>>> {
+        self.lanes.retain(|lane| lane.group() != attempt.group);
+        let results = response.into_reply().and_then(|reply| decode_results(&reply));
+        let results = results.inspect_err(|error| self.fail_portion(&attempt.portion, error)).ok()?;
+        attempt.portion.iter().for_each(|index| self.parts[*index].unresolved = None);
+        Some(results).filter(|results| !results.is_empty())
     }
 
     fn settle_response(
@@ -773,17 +844,17 @@ impl Dispatcher {
         }
     }
 
-    /// Handles an attempt that may have been executed. Writes that cannot be repeated fail with `error`.
+    /// Handles an attempt that may have been executed. If it has no receipt, its writes fail with `error`.
     fn settle_unknown(&mut self, attempt: &InFlight, error: Error) {
+        let Purpose::Write(receipt) = attempt.purpose else { return };
         for &index in &attempt.portion {
-            let is_write = !self.parts[index].transaction.is_read_only();
-            if attempt.is_repeatable {
-                self.parts[index].maybe_applied |= is_write;
-            } else if is_write {
-                self.finish(index, Err(error.clone()));
-            } else {
+            if let Some(id) = receipt {
+                self.parts[index].unresolved = Some((attempt.group, id));
+            } else if self.parts[index].transaction.is_read_only() {
                 let read_error = self.lane(attempt.group).final_error();
                 self.finish(index, Err(read_error));
+            } else {
+                self.finish(index, Err(error.clone()));
             }
         }
     }
@@ -791,12 +862,6 @@ impl Dispatcher {
     fn fail_portion(&mut self, portion: &[usize], error: &Error) {
         portion.iter().for_each(|index| self.finish(*index, Err(error.clone())));
     }
-}
-
-/// Reads and writes must not be repeated together: a read would see the writes that follow it.
-fn is_repeatable<'a>(mut transactions: impl Iterator<Item = &'a Transaction> + Clone) -> bool {
-    transactions.clone().all(Transaction::is_read_only)
-        || transactions.all(|transaction| transaction.is_repeatable() && !transaction.is_read_only())
 }
 
 /// Returns the approximate memory usage of a result.
@@ -850,16 +915,16 @@ fn unknown_outcome(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Er
 }
 
 /// Rewrites the error of a write that an earlier attempt may have applied.
-fn retry_failed(error: Error) -> Error {
+fn unresolved(error: Error) -> Error {
     if error.code() == ErrorCode::UnknownOutcome {
         return error;
     }
     let detail = format!(
-        "the write was sent to a member that did not reply, and the retry failed: {}",
+        "the write was sent to a member that did not reply, and asking for its outcome failed: {}",
         error.detail()
     );
     Error::new(ErrorCode::UnknownOutcome, detail)
-        .hint("check `catstore status`, then retry with the same Catstore-Request-Id or read the key")
+        .hint("check `catstore status`, then read the key, or retry with the same Catstore-Request-Id")
 }
 
 /// Returns the error for a slot without a known owner.

@@ -4,6 +4,7 @@
 //! cluster view and on hints from earlier replies. Both may be stale, which costs an extra round trip but
 //! never affects correctness.
 
+use super::sessions::Sessions;
 use crate::api::{ClusterView, GroupView, MemberView};
 use crate::kv::Published;
 use crate::replica::Leader;
@@ -25,6 +26,8 @@ pub struct Routes<'a> {
     pub local: Option<LocalMember<'a>>,
     /// Hints collected from earlier requests.
     pub hints: &'a PeerHints,
+    /// The node's sessions.
+    pub sessions: &'a Sessions,
 }
 
 /// The state of a worker's own replica.

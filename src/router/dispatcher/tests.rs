@@ -1,9 +1,10 @@
 use super::*;
 use crate::api::slots::SlotTable;
 use crate::api::{ClusterView, GroupView, MemberView, SlotSet, SlotSpan};
+use crate::kv::receipts::encode_result;
 use crate::kv::{Command, Key, KeyCommand, Reply, StringCommand};
 use crate::replica::Leader;
-use crate::router::{LocalMember, PeerHints, WorkerIdentity};
+use crate::router::{LocalMember, PeerHints, Sessions, WorkerIdentity};
 use proptest::prelude::*;
 use smallvec::smallvec;
 
@@ -19,10 +20,6 @@ fn get(name: &str) -> Transaction {
 
 fn increment(name: &str, by: i64) -> Transaction {
     Transaction::single(StringCommand::Increment { key: key(name), by })
-}
-
-fn increment_once(name: &str) -> Transaction {
-    increment(name, 1).with_id(Some(name.to_owned()))
 }
 
 fn delete(names: &[&str]) -> Transaction {
@@ -66,6 +63,19 @@ fn executed(attempt: &Attempt) -> AttemptResult {
     executed_prefix(attempt, usize::MAX, None)
 }
 
+/// Returns the request that `attempt` asks about, if it resolves one.
+fn resolved_id(attempt: &Attempt) -> Option<ReceiptId> {
+    let [Command::Resolve(id)] = attempt.request.transactions[0].commands[..] else { return None };
+    Some(id)
+}
+
+fn receipt(results: &[Result<Outcome>]) -> AttemptResult {
+    let mut encoded = Vec::new();
+    results.iter().for_each(|result| encode_result(result.as_ref(), &mut encoded).unwrap());
+    let results = vec![Ok(Outcome::Executed(smallvec![Reply::Bytes(encoded.into())]))];
+    AttemptResult::Executed { response: Response { results, ..Response::default() }, leader: None }
+}
+
 /// Returns the response of the attempt's group, given that `owner` maps each key to the group that owns it.
 fn executed_by_owner(attempt: &Attempt, owner: impl Fn(&Key) -> u32) -> AttemptResult {
     let mut transactions = attempt.request.transactions.iter().enumerate();
@@ -86,6 +96,7 @@ fn codes(results: &[Result<Outcome>]) -> Vec<Option<ErrorCode>> {
 struct TestNode {
     view: ClusterView,
     hints: PeerHints,
+    sessions: Sessions,
     leader_of_own_group: Option<Leader>,
     options: DispatchOptions,
     now: Duration,
@@ -111,6 +122,7 @@ impl TestNode {
         TestNode {
             view: ClusterView { groups, slots, ..ClusterView::default() },
             hints: PeerHints::default(),
+            sessions: Sessions::new(1),
             leader_of_own_group: None,
             options: DispatchOptions::new(TIMEOUT),
             now: Duration::ZERO,
@@ -126,7 +138,8 @@ impl TestNode {
             is_stuck: false,
             published: None,
         });
-        dispatcher.poll(self.now, &Routes { view: &self.view, local, hints: &self.hints })
+        dispatcher
+            .poll(self.now, &Routes { view: &self.view, local, hints: &self.hints, sessions: &self.sessions })
     }
 
     /// Runs a pipeline. `reply` is called with each attempt and the index of the member it is sent to. An attempt
@@ -236,20 +249,27 @@ fn follower_relays_only_if_the_leader_is_unreachable() {
 }
 
 #[test]
-fn unresponsive_member_causes_failover_only_if_the_attempt_is_repeatable() {
-    use ErrorCode::{NoQuorum, UnknownOutcome};
-    for (transactions, expected) in [
-        (vec![get("a"), get("b")], [None, None]),
-        (vec![increment_once("a"), increment_once("b")], [None, None]),
-        (vec![increment_once("a"), increment("b", 1)], [Some(UnknownOutcome); 2]),
-        (vec![get("a"), increment_once("a")], [Some(NoQuorum), Some(UnknownOutcome)]),
-    ] {
-        let mut node = TestNode::new(&[]);
-        let results = node
-            .run(transactions, |attempt, member| if member == 0 { no_reply() } else { executed(attempt) });
-        assert_eq!(codes(&results), expected);
-        let is_repeated = expected[0].is_none();
-        assert_eq!((node.asked.len(), node.now.as_secs()), if is_repeated { (2, 2) } else { (1, 9) });
+fn pipeline_continues_after_the_receipt_of_a_lost_attempt() {
+    let pipeline = [increment("a", 1), get("b"), increment("c", 1)];
+    let expected: Vec<_> = pipeline.iter().map(echo).collect();
+    for count in 0..=pipeline.len() {
+        let (mut node, mut lost, mut repeated) = (TestNode::new(&[]), None, Vec::new());
+        let results = node.run(pipeline.to_vec(), |attempt, member| match resolved_id(attempt) {
+            None if member == 0 => {
+                lost = attempt.request.receipt;
+                no_reply()
+            }
+            None => {
+                repeated.extend(attempt.request.transactions.clone());
+                executed(attempt)
+            }
+            id => {
+                assert_eq!(id, lost);
+                receipt(&expected[..count])
+            }
+        });
+        assert!(results.iter().flatten().eq(expected.iter().flatten()));
+        assert_eq!((&repeated[..], node.now.as_secs()), (&pipeline[count..], 2));
     }
 }
 
@@ -265,7 +285,7 @@ fn outcome_of_a_possibly_applied_write_stays_unknown() {
         },
     ];
     for rejection in rejections {
-        for (transaction, is_write) in [(increment_once("a"), true), (get("a"), false)] {
+        for (transaction, is_write) in [(increment("a", 1), true), (get("a"), false)] {
             let mut first = Some(no_reply());
             let results =
                 TestNode::new(&[]).run(vec![transaction], |_, _| first.take().unwrap_or_else(rejection));
@@ -445,6 +465,7 @@ proptest! {
         let mut node = TestNode::new(&[]);
         node.options.limits.transactions = portion;
         let (mut events, mut owners) = (events.into_iter(), [0; 5]);
+        let mut receipts = BTreeMap::new();
         let mut applied: [Vec<usize>; 5] = Default::default();
         let index_of = |key: &Key| usize::from(key[0] - b'a');
         let results = node.run(transactions.collect(), |attempt, _| {
@@ -454,6 +475,10 @@ proptest! {
                 1 => return AttemptResult::NotLeader { leader: Some(argument as u32 % 3) },
                 2 | 3 => owners[argument] = 3 - owners[argument],
                 _ => {}
+            }
+            if let Some(id) = resolved_id(attempt) {
+                let results = receipts.get(&(attempt.group, id.number));
+                return receipt(results.map_or(&[], Vec::as_slice));
             }
             let mut result = executed_by_owner(attempt, |key| owners[index_of(key)]);
             let AttemptResult::Executed { response, .. } = &mut result else { unreachable!() };
@@ -468,7 +493,8 @@ proptest! {
                     applied[index_of(key)].push(*by as usize);
                 }
             }
-            if event == 6 && argument == 0 { no_reply() } else { result }
+            receipts.insert((attempt.group, attempt.request.receipt.unwrap().number), response.results.clone());
+            if event == 6 && argument < 2 { no_reply() } else { result }
         });
         for positions in &applied {
             prop_assert!(positions.is_sorted_by(|earlier, later| earlier < later), "{positions:?}");

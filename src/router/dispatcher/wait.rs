@@ -4,12 +4,12 @@
 //! waiter whose router is gone does not stay parked. Each attempt carries the rank that the leader assigned to the
 //! first attempt, so the command keeps its place in the queue.
 //!
-//! An attempt without a reply may have popped an element, or may still do so. All attempts have the same request
-//! ID, so a later one returns that element. If the wait ends after such an attempt, a final, non-blocking attempt
-//! records the outcome under the ID, after which the lost attempt can have no effect.
+//! An attempt without a reply may have popped an element, or may still do so. It is resolved like any other write, even
+//! if the wait has ended meanwhile.
 
 use super::{DispatchOptions, Dispatcher, REPLY_MARGIN};
 use crate::access::Caller;
+use crate::error::Error;
 use crate::kv::{Command, Outcome, Reply, Transaction, Wait};
 use smallvec::smallvec;
 use std::time::Duration;
@@ -43,9 +43,8 @@ impl WaitState {
 }
 
 impl Dispatcher {
-    /// Creates a dispatcher for a transaction whose only command has a [`Command::block_timeout_ms`]. The
-    /// transaction must have a request ID unless it is read-only. A wait that times out delivers
-    /// [`Reply::NilArray`].
+    /// Creates a dispatcher for a transaction whose only command has a [`Command::block_timeout_ms`]. A wait that
+    /// times out delivers [`Reply::NilArray`].
     pub fn blocking(caller: Caller, transaction: Transaction, options: DispatchOptions) -> Dispatcher {
         let timeout_ms = transaction.commands.first().and_then(Command::block_timeout_ms);
         let timeout = timeout_ms.filter(|timeout| *timeout != 0).map(Duration::from_millis);
@@ -58,10 +57,11 @@ impl Dispatcher {
     pub fn interrupt(&mut self) {
         let Some(waiting) = &mut self.waiting else { return };
         (waiting.timeout, self.deadline) = (Some(Duration::ZERO), None);
-        if self.round.iter().any(|attempt| attempt.result.is_none()) {
-            self.round.clear();
+        if self.round.iter().any(|attempt| attempt.result.is_none())
+            && let Some(attempt) = self.round.pop()
+        {
             self.lanes.clear();
-            self.parts.iter_mut().for_each(|part| part.maybe_applied |= !part.transaction.is_read_only());
+            self.settle_unknown(&attempt, Error::unknown_outcome("the wait was interrupted"));
         }
     }
 
@@ -69,7 +69,7 @@ impl Dispatcher {
     pub(super) fn plan_wait(&mut self, now: Duration) -> bool {
         let (Some(waiting), Some(part)) = (&mut self.waiting, self.parts.front_mut()) else { return true };
         let remaining = waiting.remaining(now);
-        if remaining.is_zero() && waiting.rank != 0 && !part.maybe_applied {
+        if remaining.is_zero() && waiting.rank != 0 {
             self.finish(0, Ok(Outcome::Executed(smallvec![Reply::NilArray])));
             return false;
         }
@@ -80,12 +80,6 @@ impl Dispatcher {
         // Allow for two timeouts: one for an attempt that hangs, and one for the retry.
         self.deadline.get_or_insert(now + remaining.min(MAX_OUTAGE) + 2 * self.options.timeout);
         true
-    }
-
-    /// Returns the timeout for an attempt of a blocking command, given the time until the deadline.
-    pub(super) fn wait_timeout(&self, remaining: Duration) -> Option<Duration> {
-        let wait = self.parts.front().filter(|_| self.waiting.is_some())?.transaction.wait?;
-        Some(remaining.min(Duration::from_millis(wait.timeout_ms.into()) + self.options.timeout))
     }
 
     /// Returns whether to keep retrying a group after an ordinary command would have failed.

@@ -1,6 +1,5 @@
 //! Drives the [`Dispatcher`] of a blocking command.
 
-use super::request_ids::RequestId;
 use crate::access::Caller;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{Command, Outcome, Reply, Transaction};
@@ -27,8 +26,7 @@ impl Router {
         options: Options,
         interrupt: impl Future<Output = ()>,
     ) -> Result<Reply> {
-        let id = (!command.is_read()).then(|| self.sessions.next_request());
-        let transaction = Transaction::single(command).with_id(id.as_ref().map(RequestId::to_string));
+        let transaction = Transaction::single(command);
         self.check_transaction(caller, &transaction)?;
         let mut dispatcher =
             Dispatcher::blocking(caller.clone(), transaction, DispatchOptions::new(options.timeout));

@@ -5,7 +5,6 @@
 
 mod blocking;
 mod remote;
-pub(super) mod request_ids;
 
 use super::dispatcher::routes::address_of;
 use super::dispatcher::{
@@ -22,7 +21,6 @@ use crate::error::{ErrorCode, Result};
 use crate::kv::{Outcome, Request, Response, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use futures_util::future::join_all;
-use request_ids::RequestId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -39,7 +37,6 @@ pub struct Pipeline<'a> {
     has_started: bool,
     /// Memory for the replies that the dispatcher holds.
     reservations: Vec<Reservation>,
-    request_ids: Vec<RequestId<'a>>,
 }
 
 impl Router {
@@ -115,7 +112,6 @@ impl Router {
             dispatcher: None,
             has_started: false,
             reservations: Vec::new(),
-            request_ids: Vec::new(),
         }
     }
 
@@ -154,7 +150,7 @@ impl Router {
             }),
             Destination::Remote(index) => match address_of(view, group, index) {
                 Some(address) => {
-                    self.forward(address, ExecuteRequest { group, relay, request }, timeout).await
+                    self.forward((index, address), ExecuteRequest { group, relay, request }, timeout).await
                 }
                 None => AttemptResult::Failed(moved()),
             },
@@ -168,10 +164,15 @@ impl Router {
     }
 
     /// Executes `request` on another node. A read is repeated if its reply had to be dropped for lack of memory.
-    async fn forward(&self, address: &str, request: ExecuteRequest, timeout: Duration) -> AttemptResult {
+    async fn forward(
+        &self,
+        member: (u32, &str),
+        request: ExecuteRequest,
+        timeout: Duration,
+    ) -> AttemptResult {
         let mut memory = None;
         loop {
-            let mut result = self.execute_remotely(address, &request, Instant::now() + timeout).await;
+            let mut result = self.execute_remotely(member, &request, Instant::now() + timeout).await;
             match &mut result {
                 AttemptResult::Executed { response, .. } if request.request.is_read_only() => {
                     match self.admit_read_reply(&request.request.caller, response, &mut memory).await {
@@ -268,11 +269,9 @@ impl Pipeline<'_> {
     }
 
     async fn dispatch(&mut self) -> Option<Vec<Result<Outcome>>> {
-        let Pipeline { router, options, request: Request { caller, transactions, .. }, request_ids, .. } =
-            self;
+        let Pipeline { router, options, request: Request { caller, transactions, .. }, .. } = self;
         let router = *router;
         let dispatcher = self.dispatcher.get_or_insert_with(|| {
-            *request_ids = router.add_request_ids(transactions);
             let mut dispatcher = Dispatcher::new(caller.clone(), std::mem::take(transactions), *options);
             dispatcher.reject(|transaction| router.check_transaction(caller, transaction));
             Box::new(dispatcher)
@@ -307,10 +306,6 @@ impl Pipeline<'_> {
                 Action::Sleep(duration) => tokio::time::sleep(duration).await,
                 Action::Deliver(mut results) => {
                     self.reservations.clear();
-                    // A client that is slow to read the replies must not hold on to the sessions.
-                    if dispatcher.is_done() {
-                        request_ids.clear();
-                    }
                     if dispatcher.buffered_bytes() > UNCHARGED_BYTES {
                         let mut reservation = pools::REPLIES.empty(caller.tenant());
                         reservation.set_unchecked(dispatcher.buffered_bytes());
@@ -338,9 +333,10 @@ impl Pipeline<'_> {
     }
 }
 
-/// Returns whether an attempt has outlasted its deadline only because the leader was busy.
+/// Returns whether an attempt has outlasted its deadline only because the leader was busy. Without a response, it must be
+/// later than a timer can be.
 fn was_extended(has_response: bool, deadline: Instant) -> bool {
-    has_response && Instant::now() + REPLY_MARGIN > deadline
+    if has_response { Instant::now() + REPLY_MARGIN > deadline } else { deadline.elapsed() > REPLY_MARGIN }
 }
 
 fn complete(

@@ -1,26 +1,59 @@
 //! Sends a request to another node without retrying.
 
-use crate::error::ErrorCode;
+use crate::error::{Error, ErrorCode};
 use crate::kv::Transaction;
 use crate::limits::MAX_INLINE_ARGUMENTS;
+use crate::replica::Leader;
 use crate::router::Router;
 use crate::router::dispatcher::AttemptResult;
 use crate::router::endpoints::{Execute, ExecuteBlocking, ExecuteLarge, ExecuteRequest, ExecuteResponse};
 use crate::rpc::CallError;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A larger request is not sent on the connection that other requests share.
 const MAX_SHARED_BYTES: usize = 4 << 20;
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Router {
-    /// Executes `request` on the member at `address`.
+    /// Executes `request` on the member with this index and address. Stops waiting if that member has a successor.
     pub(in crate::router) async fn execute_remotely(
         &self,
-        address: &str,
+        (index, address): (u32, &str),
         request: &ExecuteRequest,
         deadline: Instant,
     ) -> AttemptResult {
+        let mut call = pin!(self.call(address, request, deadline));
+        // Waiters are many, and their connection is closed if it is silent.
+        if request.request.stale || request.request.as_blocking().is_some() {
+            return call.await;
+        }
+        loop {
+            match tokio::time::timeout(LEADER_CHECK_INTERVAL, &mut call).await {
+                Ok(result) => return result,
+                Err(_) if self.has_other_leader(request.group, index) => {
+                    return AttemptResult::NoReply(Error::new(
+                        ErrorCode::Unreachable,
+                        "it is no longer the leader",
+                    ));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns whether this node is a member of `group`, and knows of another leader than member `index`.
+    fn has_other_leader(&self, group: u32, index: u32) -> bool {
+        self.host.identity().is_some_and(|identity| identity.group == group)
+            && self.replica().is_ok_and(|replica| match replica.leader() {
+                Leader::Local => true,
+                Leader::Remote(leader) => leader != index,
+                Leader::Unknown => false,
+            })
+    }
+
+    async fn call(&self, address: &str, request: &ExecuteRequest, deadline: Instant) -> AttemptResult {
         self.forwards.fetch_add(1, Ordering::Relaxed);
         let transactions = request.request.transactions.iter();
         let bytes: usize = transactions.clone().map(Transaction::size).sum();

@@ -8,9 +8,7 @@
 //! - `journal` records the commands for the statistics, the slow log and `MONITOR`.
 //! - `sentinel` answers the discovery commands of Redis Sentinel, on a port of its own.
 //!
-//! Replies are sent in the order of the requests. A command on keys gets a reply within about two seconds of
-//! being submitted, because many clients retry if it takes longer. `docs/redis.md` describes the protocol
-//! for users.
+//! Replies are sent in the order of the requests. `docs/redis.md` describes the protocol for users.
 
 mod blocked;
 mod clients;

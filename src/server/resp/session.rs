@@ -6,6 +6,7 @@ use crate::access::{Caller, Role, Tenant};
 use crate::codec::Blob;
 use crate::kv::CommandError;
 use crate::node::Node;
+use crate::router::Options;
 use crate::server::admission::OpenConnection;
 use std::io;
 use std::sync::Arc;
@@ -98,6 +99,11 @@ impl Session {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
+    }
+
+    /// Returns the options of this client's commands.
+    pub(super) fn options(&self) -> Options {
+        Options::new(self.node.command_timeout)
     }
 
     pub(super) fn check_admin(&self) -> Result<(), CommandError> {

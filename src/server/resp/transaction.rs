@@ -15,13 +15,10 @@ use crate::kv::{
     Atomicity, Command, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
 };
 use crate::limits::{MAX_INLINE_ARGUMENTS, Reservation, UNCHARGED_BYTES, pools};
-use crate::router::Options;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Clients retry after about two seconds without a reply, so a command must be answered sooner.
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(1900);
 /// Memory overhead of a queued argument or a watched key, in bytes.
 const OVERHEAD_BYTES: usize = 64;
 /// The queued commands may have this many arguments for each key that a transaction may have.
@@ -345,8 +342,7 @@ impl TransactionState {
         }
         self.reserve_memory(session, bytes + keys.len() * OVERHEAD_BYTES)?;
         let transaction = Transaction::single(KeyCommand::Versions(keys.clone()));
-        let outcome =
-            session.node.router.execute(session.caller()?, transaction, Options::new(COMMAND_TIMEOUT));
+        let outcome = session.node.router.execute(session.caller()?, transaction, session.options());
         let reply = outcome.await.map_err(|error| from_error(&error))?.into_reply();
         let expected: Option<Vec<Expected>> = match &reply {
             Reply::Array(states) if states.len() == keys.len() => {
@@ -456,7 +452,7 @@ async fn submit(session: &Session, transaction: Transaction) -> Result<Outcome> 
     if transaction.preconditions.is_empty() && transaction.commands.is_empty() {
         return Ok(Outcome::Executed(Default::default()));
     }
-    session.node.router.execute(caller_of(session)?, transaction, Options::new(COMMAND_TIMEOUT)).await
+    session.node.router.execute(caller_of(session)?, transaction, session.options()).await
 }
 
 fn caller_of(session: &Session) -> Result<&Caller> {

@@ -1,7 +1,9 @@
 //! Evaluates requests on the leader, and collects their effects in one log entry.
 
 mod parking;
+mod receipt;
 
+use self::receipt::Receipt;
 use super::machine::{Hints, Keyspace, encode_slots};
 use super::request::{Request, Transaction};
 use super::request_ids::{self, Lookup};
@@ -42,6 +44,8 @@ pub struct Batch<'a> {
     state: GroupState<'a>,
     overlay: Overlay,
     has_effects: bool,
+    /// Whether the last transaction had an effect that its receipt must show, unless it failed.
+    had_effect: bool,
     work_bytes: u64,
     /// Set by a transaction that requires a separate log entry.
     sealed: bool,
@@ -74,6 +78,7 @@ impl<'a> Batch<'a> {
             elapsed_us: context.elapsed_us,
             state,
             has_effects: false,
+            had_effect: false,
             work_bytes: 0,
             sealed: false,
             storage_failure: None,
@@ -83,24 +88,15 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Evaluates a transaction, and either appends its effects to the entry or rolls them back.
+    /// Evaluates a transaction with `body`, and either appends its effects to the entry or rolls them back.
     fn evaluate_transaction(
         &mut self,
-        request: &Request,
-        transaction: &Transaction,
-        budget: &Budget<'_>,
-    ) -> Result<Outcome, Failure> {
-        self.evaluate_with(request, transaction, budget, |txn| execute::run(txn, transaction))
-    }
-
-    /// Like [`Batch::evaluate_transaction`], but runs `body` in place of the transaction's commands.
-    fn evaluate_with(
-        &mut self,
-        request: &Request,
+        (request, receipt): (&Request, Option<&Receipt>),
         transaction: &Transaction,
         budget: &Budget<'_>,
         body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
     ) -> Result<Outcome, Failure> {
+        self.had_effect = false;
         if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
             self.hints.cleanup_started(self.environment.now);
         }
@@ -113,7 +109,16 @@ impl<'a> Batch<'a> {
         let deletions = Some(&mut self.hints.deletions);
         let mut txn =
             Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
-        let result = execute::catch_panic(|| run(&mut txn, transaction, entry_capacity, body));
+        let has_disk_space = || { self.space }.admit(0, true).is_ok();
+        let result = execute::catch_panic(|| {
+            let mut outcome = run(&mut txn, transaction, entry_capacity, body)?;
+            let is_waiting = transaction.wait.is_some() && blocking::is_unserved(&outcome);
+            if let Some(receipt) = receipt.filter(|_| !is_waiting && txn.has_effect()) {
+                receipt.store_with(&mut txn, &mut outcome, has_disk_space)?;
+                self.had_effect = true;
+            }
+            Ok(outcome)
+        });
         let result = result
             .and_then(|outcome| reserve_reply(&txn, request, &outcome, &mut self.memory).map(|()| outcome));
         let changes = txn.into_changes();
@@ -149,6 +154,24 @@ impl<'a> Batch<'a> {
         }
         self.has_effects = true;
         result
+    }
+
+    /// Completes the receipt of `request`. Its effects are in the entry already, so this fails only with the store.
+    fn update_receipt(&mut self, request: &Request, receipt: Receipt) {
+        let budget = Budget::internal(&|| 0);
+        let mut txn =
+            Txn::new(&self.environment, &request.caller, &budget, &self.state, &mut self.overlay, None);
+        let updated = receipt.update(&mut txn).map_err(Failure::into_error);
+        self.space.charge(self.overlay.pending_bytes());
+        if let Err(error) = updated.and_then(|()| self.overlay.commit()) {
+            self.fail(error);
+        }
+    }
+
+    /// Discards the whole batch, and stops the replica.
+    fn fail(&mut self, error: Error) {
+        self.storage_failure = Some(error);
+        self.sealed = true;
     }
 
     /// Appends the rows that summarize the whole batch.
@@ -254,7 +277,6 @@ fn run(
     // The bookkeeping is not charged to the client.
     txn.max_written_bytes = entry_capacity;
     match (&mut result, request) {
-        (Ok(outcome), _) if transaction.wait.is_some() && blocking::is_unserved(outcome) => {}
         (Ok(outcome), Some(request)) => request.remember(txn, transaction, outcome)?,
         (Ok(_) | Err(Failure::AbortAfterCleanup(_)), _) => {}
         (Err(_), _) => return result,
@@ -318,6 +340,7 @@ impl<'a> Batch<'a> {
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
         let (mut reply_bytes, mut channel_bytes, mut memory) = (0, 0, None);
         let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
+        let mut receipt = request.receipt.map(Receipt::new);
         for transaction in &request.transactions {
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
             let is_first = response.results.is_empty();
@@ -326,7 +349,9 @@ impl<'a> Batch<'a> {
             } else {
                 !self.is_full_at(now_us)
             };
-            let is_response_full = reply_bytes > reply_target || channel_bytes >= MAX_CHANNEL_BYTES;
+            let is_response_full = reply_bytes > reply_target
+                || channel_bytes >= MAX_CHANNEL_BYTES
+                || receipt.as_ref().is_some_and(Receipt::is_full) && !transaction.is_read_only();
             if self.sealed || !has_capacity || is_response_full || (exclusive && self.has_effects) {
                 response.stop = Some(Stop::Yield);
                 break;
@@ -337,7 +362,10 @@ impl<'a> Batch<'a> {
                 Some(light) => light,
                 None => &self.budget_for(request, effort),
             };
-            let result = self.evaluate_transaction(request, transaction, budget);
+            let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, budget, |txn| {
+                execute::run(txn, transaction)
+            });
+            let had_effect = self.had_effect && result.is_ok();
             self.sealed = self.is_long || exclusive && self.has_effects;
             reply_bytes += result.as_ref().map_or(0, Outcome::size);
             if result.is_ok() && !self.messages.is_empty() {
@@ -355,11 +383,12 @@ impl<'a> Batch<'a> {
                 log_long_transaction(transaction, now_us, result.is_ok());
             }
             response.cost.add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
+            let position = response.results.len();
             match response.add(result, applied) {
                 Ok(()) => response.cost.work += budget.take_work(),
                 Err(Failure::Storage(error)) => {
                     response.stop = Some(Stop::Retry(error.clone()));
-                    (self.storage_failure, self.sealed) = (Some(error), true);
+                    self.fail(error);
                 }
                 Err(_) if is_first && is_limited => response.results.push(Err(too_expensive_for_a_reader())),
                 // The router runs it on a snapshot next time, where it holds up nobody and can be streamed.
@@ -369,9 +398,18 @@ impl<'a> Batch<'a> {
                 Err(_) if is_first && effort != Effort::Long => return None,
                 Err(_) => response.stop = Some(Stop::Yield),
             }
+            if let Some((receipt, result)) = receipt.as_mut().zip(response.results.get_mut(position))
+                && let Err(error) =
+                    receipt.add(result, had_effect, position + 1 == request.transactions.len())
+            {
+                self.fail(error);
+            }
             if response.stop.is_some() {
                 break;
             }
+        }
+        if let Some(receipt) = receipt.filter(Receipt::is_outdated) {
+            self.update_receipt(request, receipt);
         }
         response.memory = memory;
         Some(response)

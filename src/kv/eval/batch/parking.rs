@@ -4,7 +4,7 @@
 //! together. Waiters that are too expensive to serve there are deferred to the end of the batch, and then to later
 //! batches.
 
-use super::Batch;
+use super::{Batch, Receipt};
 use crate::kv::eval::blocking::{self, Wait};
 use crate::kv::eval::request::Request;
 use crate::kv::eval::response::{Response, Stop};
@@ -41,9 +41,13 @@ impl Batch<'_> {
             return true;
         }
         let (budget, mut resolved) = (self.budget_for(request, effort), None);
-        let result = self.evaluate_with(request, &request.transactions[0], &budget, |txn| {
-            blocking::attempt(txn, command, wait, &mut resolved)
-        });
+        let receipt = request.receipt.map(Receipt::new);
+        let result = self.evaluate_transaction(
+            (request, receipt.as_ref()),
+            &request.transactions[0],
+            &budget,
+            |txn| blocking::attempt(txn, command, wait, &mut resolved),
+        );
         if matches!(result, Err(Failure::NeedsFullBudget)) && effort != Effort::Long {
             return false;
         }
@@ -120,7 +124,8 @@ impl Batch<'_> {
     fn wake(&mut self, candidate: &Candidate, effort: Effort, callers: &mut Callers<'_, Response>) -> Wake {
         let Candidate { position: (rank, ticket), request, key } = candidate;
         let (transaction, budget) = (&request.transactions[0], self.budget_for(request, effort));
-        let result = self.evaluate_with(request, transaction, &budget, |txn| {
+        let receipt = request.receipt.map(Receipt::new);
+        let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, &budget, |txn| {
             blocking::resume(txn, &transaction.commands[0], Some(key))
         });
         match result {
@@ -156,7 +161,7 @@ impl Batch<'_> {
             Ok(()) => {}
             Err(Failure::Storage(error)) => {
                 response.stop = Some(Stop::Retry(error.clone()));
-                (self.storage_failure, self.sealed) = (Some(error), true);
+                self.fail(error);
             }
             Err(_) => response.stop = Some(Stop::Yield),
         }

@@ -1,6 +1,9 @@
 //! Commands on the client's connection.
 
-use super::{Args, CommandResult, Spec, bulk, client_list, excerpt, fields, session, tracking};
+use super::{
+    Args, CommandResult, Handler, NO_KEYS, Spec, bulk, client_list, excerpt, fields, row, session, tracking,
+};
+use crate::error::ErrorCode;
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
 use crate::server::resp::blocked::Unblock;
@@ -8,7 +11,7 @@ use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const ANONYMOUS: &str = "noscript loading stale fast no_auth";
 
@@ -17,7 +20,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("client", -2, "noscript loading stale", client),
     session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))),
     session("hello", -1, ANONYMOUS, hello),
-    session("ping", -1, "fast", ping),
+    row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args)))),
     session("quit", -1, ANONYMOUS, quit),
     session("reset", 1, ANONYMOUS, reset),
     session("select", 2, "loading stale fast", select),
@@ -29,17 +32,23 @@ const DEFAULT_USER: &[u8] = b"default";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
 
-/// `PING` is the health check of Redis clients and proxies, so it fails whenever `/health` does.
-fn ping(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    if args.len() <= 2 {
-        // Clients treat `LOADING` as temporary, and keep retrying.
-        session.node.check_health().map_err(|error| format!("LOADING {error}"))?;
+/// `PING` is the health check of Redis clients and proxies, so it fails whenever `/health` does. Like any other command,
+/// it first waits for an election.
+async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+    if args.len() > 2 {
+        return Err(wrong_arity("ping"));
     }
-    match args.len() {
-        1 => Ok(Reply::Status("PONG".into())),
-        2 => Ok(bulk(args.get(1))),
-        _ => Err(wrong_arity("ping")),
+    let (node, mut deadline) = (&session.node, None);
+    while let Err(error) = node.check_health() {
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + node.command_timeout);
+        if error.code() != ErrorCode::NoQuorum || node.is_cut_off() || Instant::now() >= deadline {
+            // Clients treat `LOADING` as temporary, and keep retrying.
+            return Err(format!("LOADING {error}").into());
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
+    Ok(if args.len() == 1 { Reply::Status("PONG".into()) } else { bulk(args.get(1)) })
 }
 
 /// Validates a client name and copies it, so that the session does not keep the request buffer alive.

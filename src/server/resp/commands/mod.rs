@@ -68,7 +68,7 @@ pub(super) enum Handler {
     Data(fn(&Args<'_>) -> ParseResult),
     /// Answered from the state of the session or the node.
     Session(fn(&mut Session, &Args<'_>) -> CommandResult),
-    /// Like `Session`, but waits for work on another thread.
+    /// Like `Session`, but may have to wait.
     Offloaded(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
     /// Operates on the whole keyspace, and therefore involves every group.
     Keyspace(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),

@@ -5,12 +5,10 @@ use super::{Client, size_of_request};
 use crate::access::Role;
 use crate::kv::{Command, CommandError, Reply};
 use crate::limits::GaugeGuard;
-use crate::router::Options;
 use crate::server::resp::blocked::{Registration, Unblock};
 use crate::server::resp::commands;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::pause::{self, Scope};
-use crate::server::resp::transaction::COMMAND_TIMEOUT;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::io;
@@ -74,7 +72,7 @@ impl Client {
                 _ = stopping.wait_for(|stopping| *stopping) => Interruption::Shutdown,
             }));
         };
-        let options = Options::new(COMMAND_TIMEOUT);
+        let options = self.session.options();
         // Returning early drops this future, which cancels the wait at the leader.
         let mut execution = pin!(node.router.execute_blocking(&caller, command, options, interrupt));
         let mut token_checks = tokio::time::interval(TOKEN_CHECK_INTERVAL);

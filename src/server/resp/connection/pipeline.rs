@@ -9,9 +9,9 @@ use crate::activity::Execution;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Cost, Message, Outcome, Reply, Transaction};
 use crate::latency::micros;
-use crate::router::{MAX_RETRIED_PIPELINE_LEN, Options, Router, metered};
+use crate::router::{Router, metered};
 use crate::server::resp::errors::{error_of, from_error};
-use crate::server::resp::transaction::{COMMAND_TIMEOUT, ExecReplies};
+use crate::server::resp::transaction::ExecReplies;
 use std::collections::VecDeque;
 use std::io;
 use std::pin::pin;
@@ -41,7 +41,6 @@ pub(super) struct Pipeline {
     pending_replies: VecDeque<PendingReply>,
     transactions: Vec<Transaction>,
     has_messages: bool,
-    has_exec: bool,
     /// The number of transactions that the next pipeline is likely to have.
     expected_len: usize,
 }
@@ -75,7 +74,6 @@ impl Pipeline {
 
     #[inline(always)]
     pub(super) fn push_transaction(&mut self, transaction: Transaction, pending: PendingReply) {
-        self.has_exec |= matches!(pending, PendingReply::Exec(_));
         if self.transactions.is_empty() {
             self.transactions.reserve_exact(self.expected_len.max(1));
         }
@@ -83,11 +81,9 @@ impl Pipeline {
         self.pending_replies.push_back(pending);
     }
 
-    /// `bytes` is the size of the requests. `MULTI` blocks stay few enough for the router to retry them.
+    /// `bytes` is the size of the requests.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
-        bytes >= MAX_BYTES
-            || self.pending_replies.len() >= MAX_REQUESTS
-            || self.has_exec && self.transactions.len() >= MAX_RETRIED_PIPELINE_LEN
+        bytes >= MAX_BYTES || self.pending_replies.len() >= MAX_REQUESTS
     }
 
     /// Returns the number of leading requests that can be answered with this many `results`.
@@ -113,7 +109,7 @@ impl Client {
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let (router, transactions) = (&session.node.router, std::mem::take(&mut pipeline.transactions));
         let has_messages = std::mem::take(&mut pipeline.has_messages);
-        (pipeline.has_exec, pipeline.expected_len) = (false, transactions.len().min(IDLE_CAPACITY));
+        pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
             journal.record_failure(session, Duration::ZERO, &CommandError::new(NO_MEMORY));
             for pending in pipeline.pending_replies.drain(..) {
@@ -133,7 +129,7 @@ impl Client {
             transport.pending_request_bytes = 0;
             return Ok(());
         }
-        let mut execution = router.pipeline(caller, transactions, Options::new(COMMAND_TIMEOUT));
+        let mut execution = router.pipeline(caller, transactions, session.options());
         loop {
             let (started, mut cost) = (Instant::now(), Cost::default());
             *active_at = Some(started);
