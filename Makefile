@@ -26,7 +26,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: help setup demo test check deny fix build build-pgo build-checked install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
-    test-deb test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
+    test-deb test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-monitoring test-rdb test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
@@ -49,6 +49,7 @@ help:
 	@echo '  make simulate           Simulate SEEDS=$(SEEDS) random seeds; SEED=N replays one'
 	@echo '  make test-injected-bugs Check that the simulator detects each injected bug, or the one in BUG'
 	@echo '  make torture            Kill, pause and partition nodes for TORTURE_MINUTES=$(TORTURE_MINUTES)'
+	@echo '  make test-failovers     Check that Redis clients get no error and no duplicate while 100 leaders fail'
 	@echo '  make test-fleet         Wipe, roll back, copy and rename servers for STEPS=$(STEPS) steps (needs root)'
 	@echo '  make soak               Check for leaks and lost writes under a mixed load for SOAK_MINUTES=$(SOAK_MINUTES)'
 	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for FUZZ_SECONDS=$(FUZZ_SECONDS)'
@@ -168,6 +169,9 @@ test-injected-bugs: setup
 torture: setup
 	TORTURE_MINUTES='$(TORTURE_MINUTES)' \
 	    $(CHECKED_TEST) --test torture under_random_faults -- --ignored --nocapture
+
+test-failovers: setup
+	$(CHECKED_TEST) --test processes leader_failures:: -- --ignored --nocapture
 
 # STEPS is a number of random steps, or a list of their names.
 test-fleet: build-checked

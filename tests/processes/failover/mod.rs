@@ -3,6 +3,7 @@
 mod exactly_once;
 mod forced_promotion;
 mod graceful_shutdown;
+mod leader_failures;
 mod master_outage;
 mod master_recovery;
 mod network_partition;
