@@ -261,7 +261,7 @@ impl Client {
         let request = request.body("application/octet-stream", position);
         Backoff::up_to(BACKUP_RETRY_DELAY).within(self.timeout / 3).retry(Error::is_transient, || {
             let response = self.send_to_node(&backup.node, &request, MAX_ATTEMPT_TIMEOUT);
-            response.and_then(NodeResponse::bytes).map_err(|failure| failure.error)
+            response.and_then(|response| response.unlimited().bytes()).map_err(|failure| failure.error)
         })
     }
 

@@ -49,7 +49,7 @@ impl Client {
             KeyType::String => {
                 Err(Error::new(ErrorCode::BadRequest, "the key holds a string, not a collection").into())
             }
-            _ => response.json(),
+            _ => response.unlimited().json(),
         }))
     }
 }

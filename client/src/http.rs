@@ -151,7 +151,7 @@ impl Client {
             None => self.exchange(builder.body(()), timeout),
         };
         let response = result.map_err(|error| transport_error(address, request.is_write, error, timeout))?;
-        let response = NodeResponse { address: address.to_owned(), is_write: request.is_write, response };
+        let response = NodeResponse { address: address.to_owned(), is_write: request.is_write, response, limit: MAX_BUFFERED_BYTES };
         // A node that rejects the token does not name its cluster, and an address in the topology may since have
         // passed to another one. Only the nodes through which the client found the cluster are believed.
         if response.status() == StatusCode::UNAUTHORIZED
@@ -204,9 +204,16 @@ pub(crate) struct NodeResponse {
     address: String,
     is_write: bool,
     response: Response<Body>,
+    /// The most bytes that are read into memory.
+    limit: u64,
 }
 
 impl NodeResponse {
+    /// Lifts the limit on the body, for one that may hold an element of a collection.
+    pub fn unlimited(self) -> NodeResponse {
+        NodeResponse { limit: u64::MAX, ..self }
+    }
+
     pub fn status(&self) -> StatusCode {
         self.response.status()
     }
@@ -233,7 +240,7 @@ impl NodeResponse {
     }
 
     fn read(&mut self) -> Result<Vec<u8>, AttemptError> {
-        let bytes = self.response.body_mut().with_config().limit(MAX_BUFFERED_BYTES).read_to_vec();
+        let bytes = self.response.body_mut().with_config().limit(self.limit).read_to_vec();
         bytes.map_err(|error| transport_error(&self.address, self.is_write, error, IO_TIMEOUT))
     }
 

@@ -19,6 +19,6 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = read_file(bytes);
     // Mutated inputs rarely have a valid checksum, so the trailer is left out. The versions are of Redis and Valkey.
     for version in [12, 80] {
-        let _ = read_payload::<DecodeError>(bytes, version, &mut Cursor::new(Vec::new()), &mut |_| Ok(()));
+        let _ = read_payload::<DecodeError>(bytes, version, 1 << 20, &mut Cursor::new(Vec::new()), &mut |_| Ok(()));
     }
 });

@@ -74,6 +74,8 @@ pub(super) struct Leased<R> {
 pub(super) struct ReadPiece {
     pub key: Key,
     pub selection: Selection,
+    /// The read fails if a large element makes the piece exceed this.
+    pub max_bytes: u64,
 }
 
 impl Endpoint for ReadPiece {

@@ -28,7 +28,7 @@ const MAX_QUEUED_NOTIFICATION_BYTES: usize = 48 << 20;
 /// Requests stay in the queue, where they can be withdrawn, while this much output is waiting for the socket.
 const MAX_BACKLOG_BYTES: usize = 128 << 10;
 
-/// Transferring a frame of this size does not count toward the deadlines of forwarded requests.
+/// Transferring a frame of this size does not count toward the deadlines of calls.
 const LARGE_FRAME_BYTES: usize = 4 << 20;
 
 const TICK: Duration = Duration::from_millis(100);
@@ -449,7 +449,7 @@ impl<'a> Driver<'a> {
         let before = std::mem::replace(&mut self.last_tick, (now, written, unread));
         let is_sending = written != before.1 && self.wire.backlog() >= LARGE_FRAME_BYTES;
         let is_receiving = unread != before.2 && unread >= LARGE_FRAME_BYTES;
-        if self.connection.channel.is_forwarding() && (is_sending || is_receiving) {
+        if is_sending || is_receiving {
             self.connection.state.lock().calls.values_mut().for_each(|call| call.deadline += now - before.0);
         }
         let has_calls = !self.connection.state.lock().calls.is_empty();

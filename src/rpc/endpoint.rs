@@ -47,9 +47,9 @@ impl Channel {
         match self {
             Channel::RaftControl | Channel::Control => 4 << 20,
             Channel::RaftAppend => 64 << 20,
-            Channel::Forward | Channel::Wait | Channel::PubSub => 12 << 20,
+            Channel::Forward | Channel::Wait => 12 << 20,
             Channel::Bulk => 32 << 20,
-            Channel::ForwardLarge => MAX_TRANSACTION_BYTES,
+            Channel::ForwardLarge | Channel::PubSub => MAX_TRANSACTION_BYTES,
         }
     }
 
@@ -57,8 +57,8 @@ impl Channel {
     pub const fn max_reply_bytes(self) -> usize {
         match self {
             Channel::RaftControl | Channel::RaftAppend => 1 << 20,
-            Channel::Forward | Channel::ForwardLarge | Channel::Wait => MAX_TRANSACTION_BYTES,
-            Channel::Bulk | Channel::Control | Channel::PubSub => 32 << 20,
+            Channel::Forward | Channel::ForwardLarge | Channel::Wait | Channel::Bulk => MAX_TRANSACTION_BYTES,
+            Channel::Control | Channel::PubSub => 32 << 20,
         }
     }
 

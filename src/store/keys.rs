@@ -28,8 +28,9 @@
 //! | member index | `0e`, slot u16, table u64, subkey | a small value that the data type defines |
 //! | page | `0f`, slot u16, tree u64, number u48 | a page of a tree |
 //! | overflow | `10`, slot u16, tree u64, number u48 | a record that holds a large element of a tree |
+//! | subkey tail | `11`, slot u16, table u64, BLAKE3 hash of the subkey | a record that holds the rest of a long subkey |
 //!
-//! A table of members ends with a [`guard`].
+//! A table of members ends with a [`guard`]. The records of members, overflow rows and tails may have chunks.
 //!
 //! Records sort by user key, so a key prefix maps to a contiguous range of rows. [`ROW_KINDS`] defines how
 //! each kind of row is treated. All ranges in this module are half-open: `from <= row < to`.
@@ -53,6 +54,7 @@ const MEMBER: u8 = 13;
 const MEMBER_INDEX: u8 = 14;
 const PAGE: u8 = 15;
 const OVERFLOW: u8 = 16;
+const TAIL: u8 = 17;
 /// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
 const UPLOAD_COUNT: u8 = b'u';
@@ -163,7 +165,7 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 24] = [
+pub static ROW_KINDS: [RowKind; 25] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
@@ -192,6 +194,7 @@ pub static ROW_KINDS: [RowKind; 24] = [
     RowKind::slotted("member index", prefixed!(MEMBER_INDEX), SlotSource::RowKey),
     RowKind::slotted("page", prefixed!(PAGE), SlotSource::RowKey),
     RowKind::data("overflow", prefixed!(OVERFLOW), SlotSource::RowKey),
+    RowKind::data("subkey tail", prefixed!(TAIL), SlotSource::RowKey),
 ];
 
 /// Selects kinds of rows, for example `|kind| kind.migrates`.
@@ -314,9 +317,40 @@ impl Space {
 /// The number of bytes that precede the subkey in a member's row.
 pub const MEMBER_PREFIX_LEN: usize = 1 + 2 + 8;
 
-/// Returns the row for `subkey`, which must not be empty, in table `id`.
+/// A member's row holds this much of its subkey. The rest is in a row of its own, the *tail*.
+pub const MAX_INLINE_SUBKEY_LEN: usize = 1024;
+
+/// Returns the row for `subkey`, which must not be empty, in table `id`. A subkey that has a tail is cut off, and is
+/// followed by the hash of all of it and by the length of the tail.
 pub fn member(space: Space, slot: u16, id: u64, subkey: &[u8]) -> Vec<u8> {
-    with_prefix(space.prefix(), &[&slot.to_be_bytes(), &id.to_be_bytes(), subkey])
+    let (head, tail) = subkey.split_at(subkey.len().min(MAX_INLINE_SUBKEY_LEN));
+    let mut row = with_prefix(space.prefix(), &[&slot.to_be_bytes(), &id.to_be_bytes(), head]);
+    if !tail.is_empty() {
+        row.extend_from_slice(blake3::hash(subkey).as_bytes());
+        row.extend_from_slice(&(tail.len() as u32).to_be_bytes());
+    }
+    row
+}
+
+/// Returns the row that the member in `row` would have in table `id` of `slot`.
+pub fn moved_member(row: &[u8], slot: u16, id: u64) -> Vec<u8> {
+    with_prefix(row[0], &[&slot.to_be_bytes(), &id.to_be_bytes(), &row[MEMBER_PREFIX_LEN..]])
+}
+
+/// Returns the row and the length of the tail of the member in `row`, if it has one.
+pub fn tail_of(row: &[u8]) -> Option<(Vec<u8>, u64)> {
+    let (hash, length) = row.get(MEMBER_PREFIX_LEN + MAX_INLINE_SUBKEY_LEN..)?.split_last_chunk()?;
+    Some((with_prefix(TAIL, &[&row[1..MEMBER_PREFIX_LEN], hash]), u32::from_be_bytes(*length).into()))
+}
+
+/// Returns the range of the tails of table `id`.
+pub fn tails(slot: u16, id: u64) -> (Vec<u8>, Vec<u8>) {
+    [id, id.saturating_add(1)].map(|id| with_prefix(TAIL, &[&slot.to_be_bytes(), &id.to_be_bytes()])).into()
+}
+
+/// Returns the length of the subkey of the member in `row`, including its tail.
+pub fn subkey_len(row: &[u8]) -> u64 {
+    tail_of(row).map_or((row.len() - MEMBER_PREFIX_LEN) as u64, |(_, tail)| MAX_INLINE_SUBKEY_LEN as u64 + tail)
 }
 
 /// Returns the row that follows all members of table `id`: the empty subkey of the next ID.
@@ -356,9 +390,9 @@ fn tree_row(kind: u8, slot: u16, id: u64, number: u64) -> RowKey {
     RowKey::from_buf_and_len(row, 17)
 }
 
-/// Returns whether `row` is a member, a guard, a page or an overflow row.
+/// Returns whether `row` is a member, a guard, a tail, a page or an overflow row.
 pub fn is_part_of_collection(row: &[u8]) -> bool {
-    matches!(row, [MEMBER | MEMBER_INDEX | PAGE | OVERFLOW, ..])
+    matches!(row, [MEMBER | MEMBER_INDEX | PAGE | OVERFLOW | TAIL, ..])
 }
 
 /// Returns the row of an upload in progress. The client chooses `name`.
@@ -588,6 +622,7 @@ mod tests {
             member(Space::Index, 259, 1, b"a"),
             page(259, 1, 2).to_vec(),
             overflow(259, 1, 2).to_vec(),
+            tail_of(&member(Space::Index, 259, 1, &[0; 2000])).unwrap().0,
         ];
         assert_eq!(rows.len(), ROW_KINDS.len());
         for (row, kind) in rows.iter().zip(&ROW_KINDS) {

@@ -98,6 +98,13 @@ pub struct ChunkLayout {
     pub chunk_size: u32,
 }
 
+impl ChunkLayout {
+    /// Returns the number of chunks of a value that has `size` bytes.
+    pub fn count(self, size: u64) -> u32 {
+        u32::try_from(size.div_ceil(self.chunk_size.into())).unwrap_or(u32::MAX)
+    }
+}
+
 /// The totals of a collection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectionMeta {

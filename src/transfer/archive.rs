@@ -10,7 +10,7 @@
 
 use super::gzip;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::MAX_VALUE_SIZE;
+use crate::kv::{MAX_VALUE_SIZE, TransactionLimits};
 use crate::percent::decode;
 use crate::text;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -33,8 +33,8 @@ const MAX_FILE_NAME_LEN: usize = 255;
 const MAX_USTAR_NAME_LEN: usize = 100;
 /// Maximum size of the headers of one entry. The `tar` crate reads them into memory.
 const MAX_HEADER_BYTES: u64 = 64 << 10;
-/// Maximum size of a part of a collection, which is parsed in memory.
-const MAX_PART_BYTES: u64 = 64 << 20;
+/// No cluster produces a larger part of a collection. In JSON, a byte of an item takes at most six.
+const MAX_PART_BYTES: u64 = 7 * TransactionLimits::MAX_BYTES;
 
 const PAX_KEY: &str = "SCHILY.xattr.user.catstore.key";
 const PAX_CHECKSUM: &str = "SCHILY.xattr.user.catstore.check";

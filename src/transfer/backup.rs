@@ -292,7 +292,7 @@ impl Backup<'_> {
                     let is_selected =
                         self.database.is_none_or(|only| only == split_database(&fragment.info.key).0);
                     if is_live && is_selected && slots.contains(slot(&fragment.info.key)) {
-                        let size = fragment.fragment.size() as u64;
+                        let size = fragment.fragment.content_bytes() as u64;
                         bar.inc(size);
                         check.add(&fragment)?;
                         to.totals = Totals {
@@ -438,10 +438,11 @@ impl ValueWriter {
             Fragment::Items(items) => {
                 let items = items.into_iter().map(|Element(item)| item).collect();
                 let page = CollectionPage { key_type: info.key_type, version, length, items, cursor: None };
-                let json = serde_json::to_vec(&page)?;
-                let (size, part) = (json.len() as u64, Some(PartNumber { number: self.fragments, is_last }));
-                archive.begin_entry(&ArchiveEntry { size, part, ..entry }, crc32fast::hash(&json))?;
-                return archive.write_all(&json).and_then(|()| archive.end_entry(size));
+                // The JSON can be six times as large as the items, so it is produced twice rather than held.
+                let Measured { size, crc } = write_json(Measured::default(), &page)?;
+                let part = Some(PartNumber { number: self.fragments, is_last });
+                archive.begin_entry(&ArchiveEntry { size, part, ..entry }, crc.finalize())?;
+                return write_json(archive, &page)?.end_entry(size);
             }
         };
         if let Some(checksum) = checksum {
@@ -460,6 +461,31 @@ impl ValueWriter {
             }
         }
         if is_last { archive.end_entry(length) } else { Ok(()) }
+    }
+}
+
+fn write_json<W: Write>(out: W, page: &CollectionPage) -> io::Result<W> {
+    let mut out = BufWriter::new(out);
+    serde_json::to_writer(&mut out, page)?;
+    out.into_inner().map_err(io::IntoInnerError::into_error)
+}
+
+/// The size and the checksum of the bytes that were written to it.
+#[derive(Default)]
+struct Measured {
+    size: u64,
+    crc: crc32fast::Hasher,
+}
+
+impl Write for Measured {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.size += bytes.len() as u64;
+        self.crc.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -17,7 +17,7 @@ use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::dump::{Fragment, KeyInfo};
-use crate::kv::types::items::{Element, MAX_ENTRY_FIELDS};
+use crate::kv::types::items::Element;
 use crate::kv::{Expiry, glob};
 use crate::store::record::CHUNK_SIZE;
 use std::collections::BTreeMap;
@@ -30,8 +30,6 @@ use tempfile::SpooledTempFile;
 /// [`ELEMENT_WEIGHT`], which limits a load to about 1,000 elements.
 const LOAD_WEIGHT: usize = 1 << 20;
 const ELEMENT_WEIGHT: usize = 1 << 10;
-/// No cluster stores a larger element. Sending it could exceed the size of a request, which looks like an outage.
-const MAX_ELEMENT_BYTES: usize = 5 << 20;
 /// Without a temporary directory, as in a read-only container, strings up to Redis's limit are kept in memory.
 const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// The TTL of a staging key, which is renewed on every write.
@@ -134,6 +132,8 @@ struct SmallKeys {
 /// [`Loader::rejections`].
 pub struct Loader<'a> {
     client: &'a Client,
+    /// The size of the largest item that the cluster accepts. Sending a larger one would look like an outage.
+    max_item_bytes: usize,
     /// The buffered keys, by group.
     buffered: BTreeMap<Option<u32>, SmallKeys>,
     /// The number of keys that have been written.
@@ -151,9 +151,9 @@ impl<'a> Loader<'a> {
     /// it must hold no secret.
     pub fn new(client: &'a Client, purpose: &str) -> Result<Loader<'a>> {
         let purpose: String = purpose.chars().take(MAX_PURPOSE_CHARS).collect();
-        client.load(None, &[], Some(&purpose))?;
         Ok(Loader {
             client,
+            max_item_bytes: parse_reply(&client.load(None, &[], Some(&purpose))?)?,
             buffered: BTreeMap::new(),
             written: 0,
             if_absent: false,
@@ -169,20 +169,22 @@ impl<'a> Loader<'a> {
             Fragment::Items(items) => items,
         };
         for Element(item) in items {
-            if value.weight >= LOAD_WEIGHT {
+            // A large item has a load of its own.
+            let weight = weight(&item, &value.info.key);
+            if value.weight > 0 && value.weight + weight > LOAD_WEIGHT {
                 self.stage(value)?;
             }
-            let has_too_many_fields =
-                matches!(&item, Item::Entry { fields, .. } if fields.len() > MAX_ENTRY_FIELDS);
-            if has_too_many_fields || item.size() > MAX_ELEMENT_BYTES {
-                value
-                    .omission
-                    .get_or_insert_with(|| Omission::Rejected("one of its elements is too large".to_owned()));
+            if item.size() > self.max_item_bytes {
+                let reason = format!(
+                    "one of its elements takes {} bytes, which is too large for the --max-transaction-size of the \
+                     cluster, or for this token",
+                    item.size()
+                );
+                value.omission.get_or_insert(Omission::Rejected(reason));
             }
             if value.omission.is_some() {
                 break;
             }
-            let weight = weight(&item, &value.info.key);
             value.push(&LoadStep::Item(Element(item)), weight);
         }
         Ok(())
@@ -293,6 +295,11 @@ impl<'a> Loader<'a> {
     }
 
     fn buffer(&mut self, key: SmallKey, weight: usize) -> Result<()> {
+        if weight >= LOAD_WEIGHT {
+            // An earlier value of the same key must not be written later.
+            self.flush()?;
+            return self.write_small(vec![key]);
+        }
         let small = self.buffered.entry(self.client.cached_view().slots.owner(slot(&key.key))).or_default();
         small.weight += weight + 3 * key.key.len() + ELEMENT_WEIGHT;
         small.keys.push(key);
@@ -353,9 +360,7 @@ impl<'a> Loader<'a> {
     fn probe(&self, keys: &[&[u8]]) -> Result<Vec<bool>> {
         let mut load = Vec::new();
         keys.iter().for_each(|key| encode(&LoadStep::Probe(key.to_vec().into()), &mut load));
-        let reply = self.client.load(keys.first().copied(), &load, None)?;
-        serde_json::from_slice(&reply)
-            .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))
+        parse_reply(&self.client.load(keys.first().copied(), &load, None)?)
     }
 
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
@@ -401,6 +406,11 @@ fn omission(result: Result<()>) -> Result<Option<Omission>> {
     }
 }
 
+fn parse_reply<T: serde::de::DeserializeOwned>(reply: &[u8]) -> Result<T> {
+    serde_json::from_slice(reply)
+        .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))
+}
+
 fn encode(step: &LoadStep, load: &mut Vec<u8>) {
     *load = codec::encode_into(step, std::mem::take(load)).expect("every step has a known length");
 }
@@ -417,9 +427,8 @@ fn weight(item: &Item, key: &[u8]) -> usize {
     // Each item of a stream takes commands of its own, which repeat the key.
     let (elements, commands) = match item {
         Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => (1, 0),
-        Item::Entry { fields, .. } => (1 + fields.len() / 16, 1),
         Item::Pending { .. } => (2, 2),
-        Item::Group { .. } | Item::Consumer { .. } | Item::StreamState { .. } => (1, 1),
+        Item::Entry { .. } | Item::Group { .. } | Item::Consumer { .. } | Item::StreamState { .. } => (1, 1),
     };
     item.size() + elements * ELEMENT_WEIGHT + commands * key.len()
 }

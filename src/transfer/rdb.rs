@@ -145,6 +145,10 @@ fn copy_value(
                 key = Err(reason);
                 None
             }
+            (Part::TooLarge, _) => {
+                key = Err("one of its elements is too large".to_owned());
+                None
+            }
             (Part::Omitted(what), _) => {
                 omitted.extend(Some(what).filter(|what| !omitted.contains(what)));
                 None

@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::store::record::CHUNK_SIZE;
 use crate::text;
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 
 /// Which keys of an archive are restored, and how.
 #[derive(Debug)]
@@ -173,10 +173,11 @@ fn read_fragments(
     mut visit: impl FnMut(KeyType, Fragment) -> Result<()>,
 ) -> Result<()> {
     if entry.part.is_some() {
-        let mut json = Vec::new();
-        value.read_to_end(&mut json).map_err(read_error)?;
-        value.verify(entry)?;
-        let page = serde_json::from_slice::<CollectionPage>(&json).ok();
+        let page = match serde_json::from_reader::<_, CollectionPage>(BufReader::new(&mut *value)) {
+            Err(error) if error.is_io() => return Err(read_error(error.into())),
+            page => page.ok(),
+        };
+        skip(entry, value)?;
         let page = page.filter(|page| page.key_type != KeyType::String).ok_or_else(|| {
             archive::corrupt_archive(&format!("part of {} is malformed", text::escape(&entry.key)))
         })?;

@@ -224,7 +224,7 @@ impl Collections {
                     }
                     Ok::<(), rdb::DecodeError>(())
                 };
-                rdb::read_payload(body, version, &mut std::io::Cursor::new(Vec::new()), &mut collect).ok()?;
+                rdb::read_payload(body, version, usize::MAX, &mut std::io::Cursor::new(Vec::new()), &mut collect).ok()?;
                 self.replace(&restore.key, Contents { list, ..Contents::default() });
                 Reply::Ok
             }

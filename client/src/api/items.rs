@@ -143,20 +143,33 @@ impl Item {
         matches!(self, Item::Value(_) | Item::Field { .. } | Item::Scored { .. } | Item::Entry { .. })
     }
 
-    /// Returns the approximate size in bytes.
+    /// Returns the memory that an item with strings of these `lengths` takes, in bytes. All limits on items and on pages
+    /// of items use this measure.
+    pub fn size_of(lengths: impl IntoIterator<Item = usize>) -> usize {
+        const BYTES_PER_STRING: usize = 64;
+        lengths.into_iter().map(|length| BYTES_PER_STRING + length).sum()
+    }
+
+    /// Returns the [size](Item::size_of) of this item.
     pub fn size(&self) -> usize {
-        match self {
-            Item::Value(value) => value.0.len(),
-            Item::Field { field, value } => field.0.len() + value.0.len(),
-            Item::Scored { member, score } => member.0.len() + score.len(),
-            Item::Entry { id, fields } => {
-                id.len() + fields.iter().map(|(field, value)| field.0.len() + value.0.len()).sum::<usize>()
+        Item::size_of(self.lengths())
+    }
+
+    /// Returns the length of each name and value.
+    pub fn lengths(&self) -> impl Iterator<Item = usize> {
+        let (strings, pairs): ([Option<&JsonBytes>; 2], &[_]) = match self {
+            Item::Value(string) | Item::Scored { member: string, .. } | Item::Group { group: string, .. } => {
+                ([Some(string), None], &[])
             }
-            Item::Group { group, last_delivered_id, .. } => group.0.len() + last_delivered_id.len(),
-            Item::Consumer { group, consumer } => group.0.len() + consumer.0.len(),
-            Item::Pending { group, consumer, id, .. } => group.0.len() + consumer.0.len() + id.len(),
-            Item::StreamState { last_id, max_deleted_id, .. } => last_id.len() + max_deleted_id.len(),
-        }
+            Item::Field { field, value } => ([Some(field), Some(value)], &[]),
+            Item::Consumer { group, consumer } | Item::Pending { group, consumer, .. } => {
+                ([Some(group), Some(consumer)], &[])
+            }
+            Item::Entry { fields, .. } => ([None, None], fields),
+            Item::StreamState { .. } => ([None, None], &[]),
+        };
+        let pairs = pairs.iter().flat_map(|(field, value)| [field, value]);
+        strings.into_iter().flatten().chain(pairs).map(|string| string.0.len())
     }
 }
 

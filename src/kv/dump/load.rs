@@ -16,8 +16,8 @@ use crate::kv::types::ttl::Expiry;
 use crate::store::record::CHUNK_SIZE;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of steps and stream fields in a load.
-const MAX_ELEMENTS: usize = 2 * STRICT_REQUEST_KEYS;
+/// The maximum number of steps in a load.
+const MAX_STEPS: usize = 2 * STRICT_REQUEST_KEYS;
 /// The maximum length of a content type together with a content encoding.
 const MAX_CONTENT_TYPE_BYTES: usize = 1024;
 
@@ -51,23 +51,36 @@ pub enum LoadStep {
     Probe(Blob),
 }
 
-/// Parses a load. Returns the number of its elements or of its commands, whichever is greater, and its transaction.
+/// Returns the number of fields if `load` begins with an entry of a stream. They must be counted before they are decoded,
+/// because an empty pair takes 24 times more memory than input.
+fn count_fields(load: &[u8]) -> usize {
+    const ITEM_STEP: u32 = 4;
+    const ENTRY_ITEM: u32 = 3;
+    match postcard::take_from_bytes::<(u32, u32, &str, usize)>(load) {
+        Ok(((ITEM_STEP, ENTRY_ITEM, _id, count), _)) => count,
+        _ => 0,
+    }
+}
+
+/// Parses a load. Returns the memory that its transaction takes in addition to its strings, and the transaction.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
-pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
+pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transaction)> {
     let transaction = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::default() };
-    let (mut builder, mut elements) = (Builder { transaction, target: None, rejects_repeats: false }, 0);
+    let mut builder = Builder { transaction, target: None, rejects_repeats: false };
+    let (mut steps, mut field_bytes) = (0, 0usize);
     while !load.is_empty() {
+        field_bytes = field_bytes.saturating_add(count_fields(load).saturating_mul(Item::size_of([0, 0])));
+        if field_bytes > limits.bytes {
+            return Err(limits.too_many_bytes());
+        }
         let step;
         (step, load) = postcard::take_from_bytes(load).map_err(|_| invalid("the load is malformed"))?;
-        elements += match &step {
-            LoadStep::Item(Element(Item::Entry { fields, .. })) => 1 + fields.len(),
-            _ => 1,
-        };
         builder.add(step)?;
-        if elements > MAX_ELEMENTS || builder.transaction.commands.len() > STRICT_REQUEST_KEYS {
+        steps += 1;
+        if steps > MAX_STEPS || builder.transaction.commands.len() > STRICT_REQUEST_KEYS {
             return Err(RequestLimits::strict(0).too_many_keys());
         }
     }
@@ -75,7 +88,7 @@ pub fn parse(mut load: &[u8]) -> Result<(usize, Transaction)> {
         // There is nothing to roll back, and `AllOrNothing` would discard the replies.
         builder.transaction.atomicity = Atomicity::Atomic;
     }
-    Ok((elements.max(builder.transaction.commands.len()), builder.transaction))
+    Ok((steps * size_of::<Command>() + field_bytes, builder.transaction))
 }
 
 struct Builder {
@@ -170,16 +183,17 @@ mod tests {
         let items = items.into_iter().map(|item| LoadStep::Item(Element(item)));
         let steps = [LoadStep::Replace(b"a".to_vec().into(), key_type)].into_iter().chain(items);
         let load: Vec<u8> = steps.flat_map(|step| crate::codec::encode(&step).unwrap()).collect();
-        parse(&load).map(|(_, transaction)| transaction)
+        parse(&load, &RequestLimits::strict(0)).map(|(_, transaction)| transaction)
     }
 
     #[test]
     fn items_must_be_few() {
         let value = || Item::Value(Default::default());
         assert_eq!(parse_items(KeyType::List, vec![value(); 1000]).unwrap().commands.len(), 2);
-        assert!(parse_items(KeyType::List, vec![value(); MAX_ELEMENTS]).is_err());
-        let fields = vec![Default::default(); STRICT_REQUEST_KEYS + 1];
-        assert!(parse_items(KeyType::Stream, vec![Item::Entry { id: "1-1".into(), fields }]).is_err());
+        assert!(parse_items(KeyType::List, vec![value(); MAX_STEPS]).is_err());
+        let entry = |count| vec![Item::Entry { id: "1-1".into(), fields: vec![Default::default(); count] }];
+        assert!(parse_items(KeyType::Stream, entry(60_000)).is_ok());
+        assert!(parse_items(KeyType::Stream, entry(70_000)).is_err());
     }
 
     #[test]
@@ -191,7 +205,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..11u8, 0..60)) {
-            let _ = parse(&load);
+            let _ = parse(&load, &RequestLimits::strict(0));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The logical form of keys, in which data enters and leaves a cluster. It does not depend on how rows are stored.
 //!
-//! A value of any type and size is a sequence of [`Fragment`]s of bounded size. [`export`] reads fragments from a snapshot,
+//! A value of any type and size is a sequence of [`Fragment`]s of about 1 MiB, or of one larger item. [`export`] reads fragments from a snapshot,
 //! and [`load`] turns them into transactions.
 
 pub mod export;
@@ -37,7 +37,15 @@ impl Fragment {
         Fragment::Items(items.into_iter().map(Element).collect())
     }
 
-    /// Returns the approximate size in bytes.
+    /// Returns the length of the names and values in bytes.
+    pub fn content_bytes(&self) -> usize {
+        match self {
+            Fragment::Bytes(bytes) => bytes.len(),
+            Fragment::Items(items) => items.iter().flat_map(|Element(item)| item.lengths()).sum(),
+        }
+    }
+
+    /// Returns the memory that the fragment takes, in bytes.
     pub fn size(&self) -> usize {
         match self {
             Fragment::Bytes(bytes) => bytes.len(),

@@ -155,9 +155,10 @@ fn run_reads(
 ///
 /// # Errors
 ///
-/// Fails if the store or a value is corrupt.
-pub fn read_piece(snapshot: &Snapshot, key: &Key, selection: &mut Selection) -> Result<Reply> {
-    inspect(snapshot, |txn| pieces::read_piece(txn, key, selection))
+/// [`RequestTooLarge`](crate::error::ErrorCode::RequestTooLarge) if an element makes the piece exceed `max_bytes`. Also
+/// fails if the store or a value is corrupt.
+pub fn read_piece(snapshot: &Snapshot, key: &Key, selection: &mut Selection, max_bytes: u64) -> Result<Reply> {
+    inspect_within(snapshot, max_bytes, |txn| pieces::read_piece(txn, key, selection))
 }
 
 /// Runs `read` on `snapshot` with an admin's permissions, at the time of the snapshot. It must bound its own work.
@@ -166,9 +167,17 @@ pub fn read_piece(snapshot: &Snapshot, key: &Key, selection: &mut Selection) -> 
 ///
 /// The error that `read` failed with.
 pub fn inspect<T>(snapshot: &Snapshot, read: impl FnOnce(&mut Txn<'_>) -> Result<T, Failure>) -> Result<T> {
+    inspect_within(snapshot, u64::MAX, read)
+}
+
+fn inspect_within<T>(
+    snapshot: &Snapshot,
+    reply_bytes: u64,
+    read: impl FnOnce(&mut Txn<'_>) -> Result<T, Failure>,
+) -> Result<T> {
     let (environment, caller) = (environment(snapshot, 0, true), Caller::admin());
     let (state, mut overlay) = (GroupState::of(&snapshot.published), Overlay::default());
-    let budget = Budget::full(Limits { reply_bytes: u64::MAX, ..snapshot.published.config.long }, &|| 0);
+    let budget = Budget::full(Limits { reply_bytes, ..snapshot.published.config.long }, &|| 0);
     let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
     execute::catch_panic(|| txn.without_writes(read)).map_err(Failure::into_error)
 }

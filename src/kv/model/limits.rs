@@ -7,7 +7,7 @@ use std::time::Duration;
 /// The upper bound of `--max-value`, in bytes. Chunks are numbered with 32 bits.
 pub const MAX_VALUE_SIZE: u64 = 1 << 46;
 
-/// The limits on the request of a [restricted](Caller::is_restricted) caller, and on a load.
+/// The limits on the request of a [restricted](Caller::is_restricted) caller.
 const STRICT_REQUEST_BYTES: usize = 8 << 20;
 pub const STRICT_REQUEST_KEYS: usize = 32 << 10;
 
@@ -60,6 +60,12 @@ impl RequestLimits {
 
     pub fn strict(value_bytes: u64) -> RequestLimits {
         RequestLimits { value_bytes, bytes: STRICT_REQUEST_BYTES, keys: STRICT_REQUEST_KEYS }
+    }
+
+    /// Returns the [size](crate::api::Item::size_of) of the largest item of a collection. It leaves room for the keys, pages
+    /// and commands that restoring the item takes.
+    pub fn item_bytes(&self) -> usize {
+        self.bytes.saturating_sub(128 << 10)
     }
 
     /// Checks the number of a command's arguments, including its name, and their total size.

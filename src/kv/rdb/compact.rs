@@ -32,14 +32,16 @@ pub enum Layout {
 pub struct Values<'a> {
     text: Text<'a>,
     layout: Layout,
+    /// A longer string is skipped.
+    pub max_bytes: usize,
 }
 
 impl<'a> Values<'a> {
-    pub fn open(mut text: Text<'a>, layout: Layout) -> Result<Values<'a>, DecodeError> {
+    pub fn open(mut text: Text<'a>, layout: Layout, max_bytes: usize) -> Result<Values<'a>, DecodeError> {
         ensure(text.len == u64::from(u32::from_le_bytes(text.array()?)), "a list has the wrong size")?;
         // The number of elements and the offset of the last one are only hints.
         text.skip(if layout == Layout::Listpack { 2 } else { 6 })?;
-        Ok(Values { text, layout })
+        Ok(Values { text, layout, max_bytes })
     }
 
     pub fn next(&mut self) -> Result<Option<Value>, DecodeError> {
@@ -76,7 +78,7 @@ impl<'a> Values<'a> {
                     0xe0..0xf0 => u16::from_be_bytes([first & 0x0f, text.byte()?]).into(),
                     _ => u32::from_le_bytes(text.array()?).into(),
                 };
-                Value::String(text.bounded(len)?)
+                Value::String(text.bounded(len, self.max_bytes)?)
             }
             0xf5.. => return Err(UNKNOWN_ENCODING),
         };
@@ -92,7 +94,7 @@ impl<'a> Values<'a> {
         let width = match text.byte()? {
             first @ 0x00..=0x80 => {
                 let len = text.length_after(first)?;
-                return Ok(Value::String(text.bounded(len)?));
+                return Ok(Value::String(text.bounded(len, self.max_bytes)?));
             }
             first @ 0xf1..=0xfd => return Ok(Value::Integer((first - 0xf1).into())),
             0xfe => 1,

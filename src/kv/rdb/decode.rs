@@ -10,7 +10,6 @@ use std::io::Read;
 /// A string is passed on in parts of this size.
 const STRING_PART_BYTES: u64 = 1 << 20;
 const FIELD_TTL: &str = "one of its fields has a TTL";
-pub(super) const TOO_LARGE: &str = "one of its elements is too large";
 
 /// A part of a value. The first is `Begin` or `Unsupported`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +21,8 @@ pub enum Part {
     Item(Item),
     /// The value cannot be stored, for this reason. No further parts follow.
     Unsupported(String),
+    /// One of the items exceeds the limit of the reader. No further parts follow.
+    TooLarge,
     /// The value can be stored, but without this part of it.
     Omitted(&'static str),
 }
@@ -33,11 +34,13 @@ pub type Sink<'a, E> = dyn FnMut(Part) -> Result<(), E> + 'a;
 pub(super) struct Output<'a, 's, E> {
     sink: &'a mut Sink<'s, E>,
     pub is_rejected: bool,
+    /// The [size](Item::size) of the largest item.
+    pub max_bytes: usize,
 }
 
 impl<E> Output<'_, '_, E> {
     pub fn send(&mut self, part: Part) -> Result<(), E> {
-        let is_rejection = matches!(part, Part::Unsupported(_));
+        let is_rejection = matches!(part, Part::Unsupported(_) | Part::TooLarge);
         if self.is_rejected {
             return Ok(());
         }
@@ -51,10 +54,7 @@ impl<E> Output<'_, '_, E> {
 
     /// Sends an item. `None` stands for one that has a string that is too long.
     pub fn item(&mut self, item: Option<Item>) -> Result<(), E> {
-        match item {
-            Some(item) => self.send(Part::Item(item)),
-            None => self.reject(TOO_LARGE),
-        }
+        self.send(item.map_or(Part::TooLarge, Part::Item))
     }
 }
 
@@ -62,10 +62,11 @@ impl<E> Output<'_, '_, E> {
 pub(super) fn read_value<E: From<DecodeError>>(
     input: &mut impl Read,
     (dialect, value_type): (Dialect, u8),
+    max_bytes: usize,
     spool: &mut dyn Spool,
     sink: &mut Sink<'_, E>,
 ) -> Result<(), E> {
-    let out = &mut Output { sink, is_rejected: false };
+    let out = &mut Output { sink, is_rejected: false, max_bytes };
     let is_shared = value_type <= types::STREAM_3;
     let is_known = is_shared || (dialect == Dialect::Valkey) == (value_type == types::VALKEY_HASH_WITH_TTLS);
     let key_type = match value_type {
@@ -104,26 +105,26 @@ pub(super) fn read_value<E: From<DecodeError>>(
         types::STRING => read_string(input, out),
         types::SET_INTSET => read_integers(input, out),
         types::LIST_ZIPLIST | types::SORTED_SET_ZIPLIST | types::HASH_ZIPLIST => {
-            read_compact(Values::open(input.text()?, Layout::Ziplist)?, key_type, false, out)
+            read_compact(Values::open(input.text()?, Layout::Ziplist, max_bytes)?, key_type, false, out)
         }
         types::SET_LISTPACK
         | types::SORTED_SET_LISTPACK
         | types::HASH_LISTPACK
         | types::HASH_LISTPACK_WITH_TTLS => {
             let has_ttls = value_type == types::HASH_LISTPACK_WITH_TTLS;
-            read_compact(Values::open(input.text()?, Layout::Listpack)?, key_type, has_ttls, out)
+            read_compact(Values::open(input.text()?, Layout::Listpack, max_bytes)?, key_type, has_ttls, out)
         }
         types::LIST_ZIPLISTS | types::LIST_LISTPACKS => (0..input.length()?).try_for_each(|_| {
             const PLAIN: u64 = 1;
             const PACKED: u64 = 2;
             let layout = if value_type == types::LIST_ZIPLISTS { Layout::Ziplist } else { Layout::Listpack };
             match if layout == Layout::Ziplist { PACKED } else { input.length()? } {
-                PLAIN => out.item(input.string()?.map(value)),
-                PACKED => read_compact(Values::open(input.text()?, layout)?, key_type, false, out),
+                PLAIN => out.item(input.string(max_bytes)?.map(value)),
+                PACKED => read_compact(Values::open(input.text()?, layout, max_bytes)?, key_type, false, out),
                 _ => Err(DecodeError::Malformed("a node of a list has an unknown type").into()),
             }
         }),
-        _ => (0..input.length()?).try_for_each(|_| match read_item(input, value_type)? {
+        _ => (0..input.length()?).try_for_each(|_| match read_item(input, value_type, max_bytes)? {
             (_, true) => out.reject(FIELD_TTL),
             (item, false) => out.item(item),
         }),
@@ -147,7 +148,7 @@ fn scored(member: Option<Vec<u8>>, score: Option<f64>) -> Result<Option<Item>, D
 fn read_string<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'_, '_, E>) -> Result<(), E> {
     let mut text = input.text()?;
     while text.len > 0 {
-        let bytes = text.bounded(text.len.min(STRING_PART_BYTES)).map_err(DecodeError::from)?;
+        let bytes = text.bounded(text.len.min(STRING_PART_BYTES), usize::MAX).map_err(DecodeError::from)?;
         out.send(Part::Bytes(bytes.unwrap_or_default()))?;
     }
     Ok(())
@@ -183,9 +184,9 @@ fn read_compact<E: From<DecodeError>>(
 }
 
 /// Reads an item of a collection that has no compact encoding. Also returns whether it has a TTL.
-fn read_item(input: &mut impl Read, value_type: u8) -> Result<(Option<Item>, bool), DecodeError> {
+fn read_item(input: &mut impl Read, value_type: u8, max_bytes: usize) -> Result<(Option<Item>, bool), DecodeError> {
     let has_ttl = value_type == types::HASH_WITH_TTLS && input.length()? != 0;
-    let first = input.string()?;
+    let first = input.string(max_bytes)?;
     Ok(match value_type {
         types::LIST | types::SET => (first.map(value), false),
         types::SORTED_SET => (scored(first, Some(f64::from_le_bytes(input.array()?)))?, false),
@@ -194,12 +195,12 @@ fn read_item(input: &mut impl Read, value_type: u8) -> Result<(Option<Item>, boo
                 253 => None,
                 254 => Some(f64::INFINITY),
                 255 => Some(f64::NEG_INFINITY),
-                len => input.bounded(len.into())?.and_then(|text| parse_double_leniently(&text)),
+                len => input.bounded(len.into(), usize::MAX)?.and_then(|text| parse_double_leniently(&text)),
             };
             (scored(first, score)?, false)
         }
-        types::VALKEY_HASH_WITH_TTLS => (field(first, input.string()?), input.signed(8)? != -1),
-        _ => (field(first, input.string()?), has_ttl),
+        types::VALKEY_HASH_WITH_TTLS => (field(first, input.string(max_bytes)?), input.signed(8)? != -1),
+        _ => (field(first, input.string(max_bytes)?), has_ttl),
     })
 }
 
@@ -217,7 +218,7 @@ pub(super) fn skip_module_data(input: &mut impl Read) -> Result<(), DecodeError>
             1 | 2 => input.skip_lengths(1)?,
             3 => input.skip(4)?,
             4 => input.skip(8)?,
-            5 => drop(input.string()?),
+            5 => input.skip_string()?,
             _ => return Err(DecodeError::Malformed("the data of a module has an unknown tag")),
         }
     }
@@ -228,7 +229,7 @@ fn skip_array(input: &mut impl Read) -> Result<(), DecodeError> {
     input.skip_lengths(has_cursor.into())?;
     for _ in 0..count {
         match (input.length()?, input.length()?) {
-            (_, 0 | 3) => drop(input.string()?),
+            (_, 0 | 3) => input.skip_string()?,
             (_, 1 | 2) => input.skip(8)?,
             _ => return Err(DecodeError::Malformed("an element of an array has an unknown tag")),
         }

@@ -44,16 +44,18 @@ pub fn verify_payload(payload: &[u8]) -> Option<(&[u8], u16)> {
     is_intact.then_some((body, u16::from_le_bytes([*low, *high])))
 }
 
-/// Decodes what [`verify_payload`] has returned.
+/// Decodes what [`verify_payload`] has returned. It stops at an item whose [size](crate::api::Item::size) exceeds
+/// `max_item_bytes` by much.
 pub fn read_payload<E: From<DecodeError>>(
     mut body: impl Read,
     version: u16,
+    max_item_bytes: usize,
     spool: &mut dyn Spool,
     sink: &mut Sink<'_, E>,
 ) -> Result<(), E> {
     let dialect = if version >= MIN_VALKEY_VERSION { Dialect::Valkey } else { Dialect::Redis };
     let value_type = body.byte().map_err(DecodeError::from)?;
-    read_value(&mut body, (dialect, value_type), spool, sink)
+    read_value(&mut body, (dialect, value_type), max_item_bytes, spool, sink)
 }
 
 /// A reader or a writer that computes the checksum of what passes through it.
@@ -72,7 +74,7 @@ impl<R: Read> Read for Checksummed<R> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyHeader {
     pub database: u64,
-    /// `None` if it is longer than [`MAX_ELEMENT_BYTES`](super::MAX_ELEMENT_BYTES).
+    /// `None` if it is far too long for a key.
     pub name: Option<Vec<u8>>,
     /// In milliseconds since the Unix epoch.
     pub expires_at_ms: Option<u64>,
@@ -117,7 +119,7 @@ impl<R: Read> FileReader<R> {
         loop {
             match input.byte()? {
                 value_type @ ..FIRST_OPCODE => {
-                    let (database, name) = (self.database, input.string()?);
+                    let (database, name) = (self.database, input.string(super::MAX_NAME_BYTES)?);
                     return Ok(Some(Record::Key(KeyHeader { database, name, expires_at_ms, value_type })));
                 }
                 DATABASE => self.database = input.length()?,
@@ -127,9 +129,9 @@ impl<R: Read> FileReader<R> {
                 IDLE_TIME => input.skip_lengths(1)?,
                 DATABASE_SIZES => input.skip_lengths(2)?,
                 SLOT_SIZES => input.skip_lengths(3)?,
-                PROPERTY => drop((input.string()?, input.string()?)),
+                PROPERTY => input.skip_string().and_then(|()| input.skip_string())?,
                 FUNCTION => {
-                    let source = input.string()?.unwrap_or_default();
+                    let source = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
                     let shebang = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
                     let name = crate::text::excerpt(shebang);
                     return Ok(Some(Record::Unsupported(format!("the library of functions \"{name}\""))));
@@ -164,7 +166,8 @@ impl<R: Read> FileReader<R> {
         spool: &mut dyn Spool,
         sink: &mut Sink<'_, E>,
     ) -> Result<(), E> {
-        read_value(&mut self.input, (self.dialect, header.value_type), spool, sink)
+        let max_item_bytes = crate::kv::model::TransactionLimits::MAX_BYTES as usize;
+        read_value(&mut self.input, (self.dialect, header.value_type), max_item_bytes, spool, sink)
     }
 }
 

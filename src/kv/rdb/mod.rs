@@ -1,7 +1,8 @@
 //! The RDB format of Redis and Valkey, for `DUMP`, `RESTORE`, and importing and exporting files.
 //!
 //! Values are decoded and encoded as a stream of [`Item`](crate::api::Item)s, so a huge key needs no more memory than a
-//! small one. Input is not trusted: no length in it is used to allocate more than [`MAX_ELEMENT_BYTES`].
+//! small one. Input is not trusted: the reader says how large an item may be, and memory is allocated only for
+//! bytes that have arrived.
 //!
 //! The format has no specification other than `rdb.c`, `listpack.c` and `ziplist.c` in Redis. Any version since Redis 2.6
 //! can be read. What is written has version 10, that of Redis 7.0, which later servers load too.
@@ -22,8 +23,8 @@ pub use file::{FileReader, FileWriter, KeyHeader, Record, read_payload, seal_pay
 use std::fmt;
 use std::io::{self, Read, Seek, Write};
 
-/// A larger key, element or stream entry is skipped, because no cluster can store it.
-pub const MAX_ELEMENT_BYTES: usize = 5 << 20;
+/// A longer name of a key or source of a function is skipped.
+const MAX_NAME_BYTES: usize = 1 << 20;
 
 /// Temporary storage for the parts of a stream that are needed in another order than they arrive in.
 pub trait Spool: Read + Write + Seek {}

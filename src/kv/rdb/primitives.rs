@@ -1,6 +1,6 @@
 //! Lengths and strings.
 
-use super::{DecodeError, MAX_ELEMENT_BYTES, ensure};
+use super::{DecodeError, ensure};
 use std::io::{self, Read, Write};
 
 /// How far back an LZF reference can point.
@@ -122,19 +122,29 @@ pub trait Input: Read + Sized {
         })
     }
 
-    /// Reads `len` bytes, or skips them and returns `None` if they exceed [`MAX_ELEMENT_BYTES`].
-    fn bounded(&mut self, len: u64) -> io::Result<Option<Vec<u8>>> {
-        if len > MAX_ELEMENT_BYTES as u64 {
+    /// Reads `len` bytes, or skips them and returns `None` if they exceed `max_bytes`.
+    fn bounded(&mut self, len: u64, max_bytes: usize) -> io::Result<Option<Vec<u8>>> {
+        const STEP_BYTES: usize = 1 << 20;
+        if len > max_bytes as u64 {
             return self.skip(len).map(|()| None);
         }
-        let mut bytes = vec![0; len as usize];
-        self.read_exact(&mut bytes).map(|()| Some(bytes))
+        let (mut bytes, len) = (Vec::new(), len as usize);
+        while bytes.len() < len {
+            let start = bytes.len();
+            bytes.resize(len.min(start + STEP_BYTES), 0);
+            self.read_exact(&mut bytes[start..])?;
+        }
+        Ok(Some(bytes))
     }
 
     /// Reads a string like [`Input::bounded`].
-    fn string(&mut self) -> Result<Option<Vec<u8>>, DecodeError> {
+    fn string(&mut self, max_bytes: usize) -> Result<Option<Vec<u8>>, DecodeError> {
         let mut text = self.text()?;
-        Ok(text.bounded(text.len)?)
+        Ok(text.bounded(text.len, max_bytes)?)
+    }
+
+    fn skip_string(&mut self) -> Result<(), DecodeError> {
+        self.string(0).map(drop)
     }
 
     fn skip(&mut self, len: u64) -> io::Result<()> {

@@ -4,11 +4,11 @@
 //! whose IDs are relative to that of the node. See `t_stream.c` in Redis.
 
 use super::compact::{Layout, Values};
-use super::decode::{Output, Part, TOO_LARGE};
+use super::decode::{Output, Part};
 use super::primitives::Input;
-use super::{DecodeError, MAX_ELEMENT_BYTES, Spool, ensure, types};
+use super::{DecodeError, Spool, ensure, types};
 use crate::api::{Item, JsonBytes};
-use crate::kv::model::STRICT_REQUEST_KEYS;
+use crate::kv::model::MAX_KEY_LEN;
 use std::cmp::Ordering;
 use std::io::{Read, SeekFrom};
 
@@ -42,16 +42,16 @@ pub(super) fn read<E: From<DecodeError>>(
 ) -> Result<(), E> {
     let (mut found, mut newest) = (0, 0);
     for _ in 0..input.length()? {
-        let base = input.string()?.and_then(|id| id.try_into().ok()).map(Id::from_be_bytes);
+        let base = input.string(size_of::<Id>())?.and_then(|id| id.try_into().ok()).map(Id::from_be_bytes);
         let base = base.ok_or(DecodeError::Malformed("a node of a stream has an invalid ID"))?;
-        let mut values = Values::open(input.text()?, Layout::Listpack)?;
+        let mut values = Values::open(input.text()?, Layout::Listpack, out.max_bytes)?;
         let is_complete = read_node(&mut values, base, &mut |id, fields| {
             ensure(std::mem::replace(&mut newest, id) < id, "the entries of a stream are out of order")?;
             found += 1;
             out.item(Some(Item::Entry { id: format_id(id), fields }))
         })?;
         if !is_complete {
-            out.reject(TOO_LARGE)?;
+            out.send(Part::TooLarge)?;
             values.skip_rest()?;
         }
     }
@@ -83,7 +83,7 @@ fn read_node<E: From<DecodeError>>(
     let count = values.integer()?.saturating_add(values.integer()?);
     let shared_count = values.integer()?;
     let Some(shared) = read_strings(values, shared_count, 0)? else { return Ok(false) };
-    let shared_bytes = shared.iter().map(|name| name.0.len()).sum();
+    let shared_bytes = Item::size_of(shared.iter().map(|name| name.0.len()));
     ensure(values.integer()? == 0, "a node of a stream has an invalid header")?;
     for _ in 0..count {
         let flags = values.integer()?;
@@ -117,8 +117,8 @@ fn read_strings(
     let mut strings = Vec::new();
     for _ in 0..count {
         let Some(string) = values.expect()?.into_string() else { return Ok(None) };
-        bytes += string.len();
-        if bytes > MAX_ELEMENT_BYTES || strings.len() >= 2 * STRICT_REQUEST_KEYS {
+        bytes += Item::size_of([string.len()]);
+        if bytes > values.max_bytes {
             return Ok(None);
         }
         strings.push(JsonBytes(string));
@@ -133,7 +133,7 @@ fn read_group<E: From<DecodeError>>(
     spool: &mut dyn Spool,
     out: &mut Output<'_, '_, E>,
 ) -> Result<(), E> {
-    let (group, last_delivered_id) = (input.string()?.map(JsonBytes), format_id(read_id(input)?));
+    let (group, last_delivered_id) = (input.string(MAX_KEY_LEN)?.map(JsonBytes), format_id(read_id(input)?));
     let entries_read = if version == types::STREAM_1 { u64::MAX } else { input.length()? };
     let entries_read = Some(entries_read).filter(|count| *count != u64::MAX);
     out.item(group.clone().map(|group| Item::Group { group, last_delivered_id, entries_read }))?;
@@ -143,7 +143,7 @@ fn read_group<E: From<DecodeError>>(
     for number in 0..consumers.saturating_add((version >= types::STREAM_5).into()) {
         let mut consumer = Some(JsonBytes::default());
         if number < consumers {
-            consumer = input.string()?.map(JsonBytes);
+            consumer = input.string(out.max_bytes)?.map(JsonBytes);
             // The times when it was last seen and last active.
             input.skip(if version >= types::STREAM_3 { 16 } else { 8 }).map_err(DecodeError::from)?;
         }
@@ -203,9 +203,9 @@ fn skip_producers(input: &mut impl Read) -> Result<u64, DecodeError> {
     input.skip_lengths(2)?;
     let producers = input.length()?;
     for _ in 0..producers {
-        input.string()?;
+        input.skip_string()?;
         for _ in 0..input.length()? {
-            input.string()?;
+            input.skip_string()?;
             read_id(input)?;
         }
     }

@@ -16,7 +16,7 @@ fn decode(body: &[u8], version: u16) -> Result<Vec<Part>, DecodeError> {
         parts.push(part);
         Ok(())
     };
-    read_payload(body, version, &mut Cursor::new(Vec::new()), &mut collect).map(|()| parts)
+    read_payload(body, version, usize::MAX, &mut Cursor::new(Vec::new()), &mut collect).map(|()| parts)
 }
 
 fn stream(values: Vec<Vec<u8>>) -> Vec<Item> {

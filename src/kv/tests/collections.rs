@@ -119,6 +119,54 @@ fn members_move_away_from_their_tombstones() {
     assert!(has_had_two && tables(&group).len() == 1 && tables(&group) != first);
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    /// Names with tails, and values with chunks.
+    #[test]
+    fn large_elements_are_read_back_and_leave_no_rows(
+        steps in prop::collection::vec((0..9u8, 0..5usize, 0..4usize), 1..40),
+    ) {
+        let config = Config { max_ignored_tombstones: 0, max_tombstones_per_row: 0, ..Config::default() };
+        let mut group = Group::with_config(Config { max_inline_delete_rows: 4, ..config });
+        let text = |length: usize, last: usize| "x".repeat(length) + &last.to_string();
+        let names = [1, 1017, 1018, 2000, 2 * MIB].map(|length| text(length, 0));
+        let mut model = BTreeMap::new();
+        for (number, (step, name, size)) in steps.into_iter().enumerate() {
+            let (name, value) = (&names[name], text([0, MIB - 1, MIB, 3 * MIB][size], number % 10));
+            let lines = match step {
+                0..=4 => {
+                    let pushed = format!("RPUSH list {value}");
+                    let lines = [format!("HSET hash {name} {value}"), format!("ZADD zset 1 {name}"), pushed];
+                    model.insert(name.clone(), value);
+                    lines
+                }
+                5..=7 => {
+                    model.remove(name);
+                    [format!("HDEL hash {name}"), format!("ZREM zset {name}"), "LTRIM list 1 -2".into()]
+                }
+                _ => {
+                    for name in ["hash", "zset", "list"] {
+                        group.multi([copy(name, "other"), delete(name), rename("other", name)]).unwrap();
+                    }
+                    continue;
+                }
+            };
+            group.multi(lines.iter().map(|line| command(line))).unwrap();
+        }
+        garbage(&group);
+        let bytes = |text: &String| Reply::Bytes(text.clone().into());
+        let Reply::Map(fields) = group.run(command("HGETALL hash")) else { panic!() };
+        prop_assert!(fields.len() == model.len());
+        prop_assert!(model.iter().all(|(name, value)| fields.contains(&(bytes(name), bytes(value)))));
+        prop_assert!(group.run(command("ZRANGE zset 0 -1")) == Reply::Array(model.keys().map(bytes).collect()));
+        group.run(command("DEL hash zset list"));
+        group.clean_up_after(1000);
+        group.clean_up_after(1000);
+        prop_assert!(!group.rows().keys().any(|row| keys::kind_of(row).unwrap().migrates));
+    }
+}
+
 #[test]
 fn large_replies_are_streamed_from_their_snapshot() {
     let mut group =
@@ -148,7 +196,7 @@ fn large_replies_are_streamed_from_their_snapshot() {
         let StreamedReply { head, key, mut rest, .. } = *reply;
         let mut found = elements(head);
         while rest.count() > 0 {
-            found.extend(elements(read_piece(&group.snapshot(), &key, &mut rest).unwrap()));
+            found.extend(elements(read_piece(&group.snapshot(), &key, &mut rest, u64::MAX).unwrap()));
         }
         assert_eq!(found, elements(group.run(command(line))), "{line}");
     }

@@ -112,7 +112,7 @@ impl Tree {
             let overflow =
                 Overflow { number: self.allocate(), key_bytes, value_bytes, checksum: checksum(&row) };
             self.unsaved_bytes += overflow.size();
-            self.changes.overflow.insert(overflow.number, Some((row, overflow.checksum)));
+            self.changes.overflow.insert(overflow.number, (row, overflow.checksum));
             encode(&LeafCell { key: prefix, value: &[], overflow: Some(overflow) })
         };
         self.changes.has_new_elements = true;
@@ -310,7 +310,7 @@ impl Tree {
                     self.changes.overflow.remove(&overflow.number);
                     self.unsaved_bytes -= overflow.size();
                 }
-                Some(overflow) => drop(self.changes.overflow.insert(overflow.number, None)),
+                Some(overflow) => self.changes.released.push(overflow),
                 None => {}
             }
         }

@@ -89,8 +89,10 @@ impl Root {
 #[derive(Debug, Default)]
 pub struct Changes {
     pub pages: BTreeMap<u64, Option<Page>>,
-    /// The values of overflow rows, with their checksums.
-    pub overflow: BTreeMap<u64, Option<(Blob, u32)>>,
+    /// The values of the new overflow rows, with their checksums.
+    pub overflow: BTreeMap<u64, (Blob, u32)>,
+    /// The overflow rows to delete.
+    pub released: Vec<Overflow>,
     /// The pages at the top of the subtrees that were removed. The caller must delete all rows of these subtrees,
     /// after it has applied the other changes.
     pub detached: Vec<u64>,
@@ -162,7 +164,7 @@ impl Element<'_> {
 
     fn read(&self, overflow: Overflow) -> Result<Blob, Failure> {
         let value = match self.tree.changes.overflow.get(&overflow.number) {
-            Some(unsaved) => unsaved.clone().ok_or_else(malformed)?.0,
+            Some((unsaved, _)) => unsaved.clone(),
             None => self.store.overflow(self.tree.id, overflow.number)?,
         };
         if value.len() as u64 == overflow.size() { Ok(value) } else { Err(malformed()) }

@@ -45,12 +45,8 @@ impl Rows {
                 None => drop(self.pages.remove(&number).unwrap()),
             }
         }
-        for (number, value) in changes.overflow {
-            match value {
-                Some((value, _)) => drop(self.overflow.insert(number, value)),
-                None => drop(self.overflow.remove(&number).unwrap()),
-            }
-        }
+        self.overflow.extend(changes.overflow.into_iter().map(|(number, (value, _))| (number, value)));
+        changes.released.iter().for_each(|overflow| drop(self.overflow.remove(&overflow.number).unwrap()));
         while let Some(number) = changes.detached.pop() {
             for reference in self.pages.remove(&number).unwrap().references().unwrap() {
                 match reference {

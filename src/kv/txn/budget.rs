@@ -214,8 +214,9 @@ impl<'a> Budget<'a> {
         self.reply_bytes.set(bytes);
     }
 
+    /// Returns the failure for a transaction that holds too many bytes in memory.
     #[cold]
-    fn too_much_memory(&self) -> Failure {
+    pub fn too_much_memory(&self) -> Failure {
         let limit = self.limits.reply_bytes >> 20;
         let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
         self.exceeded(ErrorCode::RequestTooLarge, detail, &self.hint("read less at a time", "size"))

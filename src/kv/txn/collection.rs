@@ -12,18 +12,12 @@ use super::members::{Members, Tables};
 use super::records::KeyEntry;
 use crate::codec::{self, Blob};
 use crate::kv::model::entry::{Change, encoding_error};
-use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, check_value_size, malformed};
+use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::tree::{Root, Sizes, Tree};
 use crate::store::keys::Space;
 use crate::store::record::{CollectionMeta, Meta, ValueType, checksum};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-/// Maximum length of a hash field, or of a member of a set or sorted set. These are part of a row's key.
-pub const MAX_MEMBER_LEN: usize = 256 << 10;
-/// Maximum length of a hash value, list element or stream entry. This ensures that any row fits into one step of a
-/// migration.
-pub const MAX_ELEMENT_LEN: usize = 4 << 20;
 
 /// The part of a header that is specific to a data type. It is rewritten by every change, so it should be small.
 pub trait HeaderState: Default + Serialize + DeserializeOwned {
@@ -186,26 +180,6 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         txn.drop_tree(self.entry.slot(), &root)?;
         self.members.clear(txn)
     }
-}
-
-/// Checks the length of a name that becomes part of a key.
-pub(crate) fn check_member(member: &[u8]) -> Result<(), Failure> {
-    if member.len() <= MAX_MEMBER_LEN {
-        return Ok(());
-    }
-    let text = format!("ERR a member or field name is limited to {} KiB", MAX_MEMBER_LEN >> 10);
-    Err(CommandError::from(text).into())
-}
-
-/// Checks the length of a value that is stored in a collection.
-pub(crate) fn check_element(txn: &Txn<'_>, value: &[u8]) -> Result<(), Failure> {
-    if value.len() > MAX_ELEMENT_LEN {
-        let limit = MAX_ELEMENT_LEN >> 20;
-        let text =
-            format!("ERR an element of a collection is limited to {limit} MiB; store it in a string key");
-        return Err(CommandError::from(text).into());
-    }
-    Ok(check_value_size(value.len() as u64, txn.config().max_value)?)
 }
 
 impl Txn<'_> {

@@ -8,6 +8,7 @@ use crate::kv::model::Failure;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::tree::TreeId;
 use crate::store::keys::{self, Space};
+use crate::store::record::CHUNK_SIZE;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
@@ -86,13 +87,16 @@ impl Garbage {
                         return Ok(ControlFlow::Break(()));
                     }
                     bytes += row.len() as u64;
-                    freed += subkey.len() as u64 + space.value_size(value)?;
-                    rows.push(row.to_vec());
-                    *allowance = if bytes < MAX_CLEANUP_BYTES { *allowance - 1 } else { 0 };
+                    let size = space.value_size(value)?;
+                    let total = keys::subkey_len(row) + size;
+                    freed += total;
+                    rows.push((row.to_vec(), size));
+                    let cost = 1 + (total / CHUNK_SIZE as u64) as u32;
+                    *allowance = if bytes < MAX_CLEANUP_BYTES { allowance.saturating_sub(cost) } else { 0 };
                     Ok(ControlFlow::Continue(()))
                 })?;
-                rows.extend(next.is_none().then(|| keys::guard(*space, slot, id)));
-                rows.iter().try_for_each(|row| txn.delete_row(row))?;
+                rows.extend(next.is_none().then(|| (keys::guard(*space, slot, id), 0)));
+                rows.iter().try_for_each(|(row, size)| txn.delete_member(row, *size).map(drop))?;
                 next.map(|next| *cursor = next).is_none()
             }
             Dropped::Subtrees(stack) => {
@@ -142,7 +146,7 @@ impl Txn<'_> {
         // The keys of a tree's rows are short, but those of a table can make up all of its size.
         let key_bytes = if matches!(rows, Dropped::Members { .. }) { bytes } else { 0 };
         let mut garbage = Garbage { bytes, compact, rows };
-        let is_small = elements <= self.config().max_inline_delete_rows
+        let is_small = elements + bytes / CHUNK_SIZE as u64 <= self.config().max_inline_delete_rows
             && self.overlay.pending_bytes() + key_bytes <= MAX_IMMEDIATE_BYTES;
         if is_small && garbage.delete_some(self, id, &mut { u32::MAX })? {
             return Ok(());

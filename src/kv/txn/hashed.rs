@@ -40,12 +40,12 @@ impl ScanOptions {
         &self,
         txn: &Txn<'_>,
         items: Vec<T>,
-        member: impl Fn(&T) -> Blob,
+        member: impl Fn(&T) -> Result<Blob, Failure>,
     ) -> Result<Vec<T>, Failure> {
         let Some(pattern) = &self.pattern else { return Ok(items) };
         let (mut matcher, mut matching) = (txn.budget.matcher(), Vec::new());
         for item in items {
-            if matcher.matches(pattern, &member(&item))? {
+            if matcher.matches(pattern, &member(&item)?)? {
                 matching.push(item);
             }
         }
@@ -61,8 +61,8 @@ pub(crate) fn subkey(txn: &Txn<'_>, name: &[u8]) -> Result<Vec<u8>, Failure> {
 }
 
 /// Returns the name of the member that `row` belongs to.
-pub(crate) fn name_of(row: &Row) -> Blob {
-    row.subkey_after(POSITION_LEN)
+pub(crate) fn name_of(txn: &Txn<'_>, row: &Row) -> Result<Blob, Failure> {
+    row.subkey_after(txn, POSITION_LEN)
 }
 
 fn position_of(row: &Row) -> u64 {
@@ -123,11 +123,11 @@ pub(crate) fn scan(
     let count = options.count.clamp(1, MAX_PAGE_LEN);
     let (mut rows, mut bytes) = (Vec::new(), 0);
     let next = read_from(txn, members, options.cursor, |row| {
-        bytes += row.subkey().len() as u64 + row.size();
+        bytes += row.subkey_len() + row.size();
         rows.push(row);
         Ok(rows.len() as u64 >= count || bytes >= MAX_PAGE_BYTES)
     })?;
-    Ok((next.unwrap_or(0), options.filter(txn, rows, name_of)?))
+    Ok((next.unwrap_or(0), options.filter(txn, rows, |row| name_of(txn, row))?))
 }
 
 /// Returns random rows, as described for [`pick`].
@@ -148,7 +148,10 @@ pub(crate) fn sample(txn: &Txn<'_>, members: &Members, count: i64) -> Result<Vec
             })?;
         }
     }
-    pick(txn, rows, count)
+    let picked = pick(txn, rows, count)?;
+    // The caller reads the tails of their names.
+    txn.check_work(picked.iter().map(|row| row.subkey_len() - row.subkey().len() as u64).sum())?;
+    Ok(picked)
 }
 
 /// Picks up to `count` distinct candidates at random. A negative count picks exactly that many, with repeats.

@@ -1,5 +1,6 @@
 //! The rows of a collection that are addressed by name: the fields of a hash, the members of a set, the scores of a
-//! sorted set, and the blocks of a string. Each is a row under `space | slot | table ID | subkey`.
+//! sorted set, and the blocks of a string. Each is a row under `space | slot | table ID | subkey`. A long subkey
+//! continues in a [tail](keys::MAX_INLINE_SUBKEY_LEN), and is ordered only by the part before that.
 //!
 //! A scan has to step over the deleted rows (*tombstones*) that no compaction has dropped yet. Two rules bound them:
 //!
@@ -44,14 +45,23 @@ impl Row {
         Ok(Row { size: space.value_size(&contents)?, key, contents, space })
     }
 
-    /// Returns the part of the row's key that follows the table ID.
+    /// Returns the subkey, without its tail.
     pub fn subkey(&self) -> &[u8] {
-        &self.key[keys::MEMBER_PREFIX_LEN..]
+        &self.key[keys::MEMBER_PREFIX_LEN..self.key.len().min(keys::MEMBER_PREFIX_LEN + keys::MAX_INLINE_SUBKEY_LEN)]
     }
 
-    /// Returns the subkey without its first `skipped` bytes.
-    pub fn subkey_after(&self, skipped: usize) -> Blob {
-        Blob(self.key.slice(self.key.len().min(keys::MEMBER_PREFIX_LEN + skipped)..))
+    /// Returns the length of the subkey, including its tail.
+    pub fn subkey_len(&self) -> u64 {
+        keys::subkey_len(&self.key)
+    }
+
+    /// Returns the whole subkey without its first `skipped` bytes.
+    pub fn subkey_after(&self, txn: &Txn<'_>, skipped: usize) -> Result<Blob, Failure> {
+        let head = self.subkey().get(skipped..).unwrap_or_default();
+        Ok(match keys::tail_of(&self.key) {
+            None => Blob(self.key.slice_ref(head)),
+            Some((tail, _)) => [head, &txn.load_row_value(&tail)?].concat().into(),
+        })
     }
 
     /// Returns the size of the value in bytes.
@@ -77,6 +87,9 @@ impl Row {
             return Ok(Blob(self.contents.clone()));
         }
         let (meta, offset) = record::decode_meta(&self.contents)?;
+        if meta.chunks.is_some() {
+            return txn.load_row_value(&self.key);
+        }
         if !meta.indirect {
             record::verify_checksum(&self.contents, &meta, offset)?;
             return Ok(Blob(self.contents.slice(offset..)));
@@ -206,7 +219,12 @@ impl Members {
 
     /// Adds a row, which must not exist.
     pub fn insert(&mut self, txn: &mut Txn<'_>, subkey: &[u8], value: Blob) -> Result<(), Failure> {
-        let key = self.count_new_row(txn, subkey, value.len() as u64)?;
+        let id = self.count_new_row(txn, subkey, (subkey.len() + value.len()) as u64)?;
+        let key = keys::member(self.space, self.slot, id, subkey);
+        if let Some((row, _)) = keys::tail_of(&key) {
+            let tail = &subkey[keys::MAX_INLINE_SUBKEY_LEN..];
+            txn.put_element(&row, Meta { checksum: checksum(tail), ..Meta::default() }, tail.to_vec().into())?;
+        }
         let sequence = if self.space == Space::Values { txn.next_version() } else { 0 };
         self.write(txn, &key, sequence, value)
     }
@@ -222,7 +240,9 @@ impl Members {
         let table = self.table_mut(subkey);
         table.bytes = (table.bytes + value.len() as u64).saturating_sub(old_size);
         let id = table.id;
-        self.write(txn, &keys::member(self.space, self.slot, id, subkey), sequence, value)
+        let key = keys::member(self.space, self.slot, id, subkey);
+        txn.release_element(&key, old_size)?;
+        self.write(txn, &key, sequence, value)
     }
 
     /// Removes a row, which must exist and have a value of `old_size` bytes.
@@ -234,7 +254,7 @@ impl Members {
         table.bytes = table.bytes.saturating_sub(subkey.len() as u64 + old_size);
         table.deletions += 1;
         let id = table.id;
-        txn.delete_row(&keys::member(self.space, self.slot, id, subkey))
+        txn.delete_member(&keys::member(self.space, self.slot, id, subkey), old_size).map(drop)
     }
 
     /// Removes all rows, in the background if there are many.
@@ -257,9 +277,7 @@ impl Members {
             let rows;
             (rows, next) = self.next_rows(txn, &from, MOVES_PER_STEP)?;
             for row in &rows {
-                // The copy may share the stored value, but a Raft snapshot or a migration sends it once per row.
-                txn.budget.charge_work(row.size)?;
-                copy.insert_copy(txn, row)?;
+                copy.adopt(txn, row, Txn::copy_element)?;
             }
         }
         Ok(copy.tables)
@@ -289,10 +307,12 @@ impl Members {
             let (rows, next) = self.next_rows(txn, boundary, step)?;
             let Some((mut old, _)) = self.tables.previous.take() else { break };
             for row in &rows {
-                self.insert_copy(txn, row)?;
-                txn.delete_row(&row.key)?;
+                self.adopt(txn, row, |txn, from, to, _| txn.move_element(from, to))?;
+                if self.space == Space::Index {
+                    txn.delete_row(&row.key)?;
+                }
                 old.rows = old.rows.checked_sub(1).ok_or_else(malformed)?;
-                old.bytes = old.bytes.saturating_sub(row.subkey().len() as u64 + row.size);
+                old.bytes = old.bytes.saturating_sub(row.subkey_len() + row.size);
             }
             match next {
                 Some(boundary) => self.tables.previous = Some((old, boundary)),
@@ -319,24 +339,34 @@ impl Members {
         Ok((rows, next))
     }
 
-    fn insert_copy(&mut self, txn: &mut Txn<'_>, row: &Row) -> Result<(), Failure> {
-        let key = self.count_new_row(txn, row.subkey(), row.size)?;
+    /// Adds a row of another table. `transfer` copies or moves a row in the record format that has the given size.
+    fn adopt<'t>(
+        &mut self,
+        txn: &mut Txn<'t>,
+        row: &Row,
+        transfer: impl Fn(&mut Txn<'t>, &[u8], &[u8], u64) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let id = self.count_new_row(txn, row.subkey(), row.subkey_len() + row.size)?;
+        let key = keys::moved_member(&row.key, self.slot, id);
+        if let Some(((from, size), (to, _))) = keys::tail_of(&row.key).zip(keys::tail_of(&key)) {
+            transfer(txn, &from, &to, size)?;
+        }
         match self.space {
-            Space::Values => txn.copy_value(&row.key, &key),
+            Space::Values => transfer(txn, &row.key, &key, row.size),
             Space::Index => txn.budget.charge_row().and_then(|()| txn.put(&key, &row.contents)),
         }
     }
 
-    /// Counts a row with a value of `size` bytes, and returns its key. Creates the table if necessary.
-    fn count_new_row(&mut self, txn: &mut Txn<'_>, subkey: &[u8], size: u64) -> Result<Vec<u8>, Failure> {
+    /// Counts a row whose subkey and value take `bytes`, and returns the ID of its table, which is created if necessary.
+    fn count_new_row(&mut self, txn: &mut Txn<'_>, subkey: &[u8], bytes: u64) -> Result<u64, Failure> {
         let (space, slot, table) = (self.space, self.slot, self.table_mut(subkey));
         if table.id == 0 {
             table.id = txn.next_version();
             txn.put_guard(space, slot, table.id)?;
         }
         table.rows += 1;
-        table.bytes += subkey.len() as u64 + size;
-        Ok(keys::member(space, slot, table.id, subkey))
+        table.bytes += bytes;
+        Ok(table.id)
     }
 
     fn write(&self, txn: &mut Txn<'_>, key: &[u8], sequence: u64, value: Blob) -> Result<(), Failure> {
@@ -346,7 +376,7 @@ impl Members {
         match self.space {
             Space::Values => {
                 let meta = Meta { version: sequence, checksum: checksum(&value), ..Meta::default() };
-                txn.put_value(key, &meta, value)
+                txn.put_element(key, meta, value)
             }
             Space::Index => txn.budget.charge_work(value.len() as u64).and_then(|()| txn.put(key, &value)),
         }
@@ -354,6 +384,13 @@ impl Members {
 }
 
 impl Txn<'_> {
+    /// Deletes a member whose value has `size` bytes. Returns the number of tails and chunks that it had.
+    pub(super) fn delete_member(&mut self, row: &[u8], size: u64) -> Result<u32, Failure> {
+        let chunks = self.delete_element(row, size)?;
+        let Some((tail, size)) = keys::tail_of(row) else { return Ok(chunks) };
+        Ok(chunks + 1 + self.delete_element(&tail, size)?)
+    }
+
     /// Writes the guard of a table. It must exist whenever another row of the table does.
     pub fn put_guard(&mut self, space: Space, slot: u16, id: u64) -> Result<(), Failure> {
         let row = keys::guard(space, slot, id);

@@ -7,6 +7,7 @@ pub mod cleanup;
 pub mod collection;
 mod config;
 mod deletions;
+mod elements;
 pub mod garbage;
 pub mod hashed;
 pub mod members;

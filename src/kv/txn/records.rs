@@ -202,16 +202,21 @@ impl Txn<'_> {
         }
     }
 
-    /// Reads the value of a row in the record format that is not chunked. The row must exist.
+    /// Reads the value of a row in the record format. The row must exist, and must not be the chunked record of a key.
     pub fn load_row_value(&self, row: &[u8]) -> Result<Blob, Failure> {
         let Stored { meta, body, .. } = self.load(row)?.ok_or_else(missing_part)?;
-        self.read_body(&meta, body)
+        match meta.chunks {
+            Some(layout) => self.read_chunks(keys::decode_slot(row).ok_or_else(missing_part)?, layout, 0..meta.size),
+            None => self.read_body(&meta, body),
+        }
     }
 
-    /// Copies a row that holds a part of a value. If that part is in the value log, only its location is logged.
+    /// Copies a row that holds a part of a value, but not its chunks. If that part is in the value log, only its location
+    /// is logged.
     pub fn copy_value(&mut self, from: &[u8], to: &[u8]) -> Result<(), Failure> {
         let Stored { meta, body, .. } = self.load(from)?.ok_or_else(missing_part)?;
         match body {
+            Body::Inline(_) if meta.chunks.is_some() => self.put(to, &record::encode(&meta, &[])),
             Body::Inline(value) => self.put_value(to, &meta, value),
             Body::Indirect { row, record } => {
                 let header = record::encode(&meta, &[]);
@@ -347,16 +352,30 @@ impl Txn<'_> {
             return self.replace(entry, meta, Body::Inline(value), Change::Set);
         }
         // The chunks use the record's upcoming version as their upload number.
-        let layout = ChunkLayout { upload: self.counters().version + 1, chunk_size: CHUNK_SIZE as u32 };
+        let layout = self.put_chunks(entry.slot(), self.counters().version + 1, &value)?;
+        self.store_chunked(entry, Meta { chunks: Some(layout), ..meta })
+    }
+
+    /// Writes `value` as the chunks of `upload`.
+    pub(super) fn put_chunks(&mut self, slot: u16, upload: u64, value: &Blob) -> Result<ChunkLayout, Failure> {
         for (number, chunk) in (0..).zip(value.chunks(CHUNK_SIZE)) {
             let meta = Meta { checksum: checksum(chunk), ..Meta::default() };
-            self.put_value(
-                &keys::chunk(entry.slot(), layout.upload, number),
-                &meta,
-                Blob(value.0.slice_ref(chunk)),
-            )?;
+            self.put_value(&keys::chunk(slot, upload, number), &meta, Blob(value.0.slice_ref(chunk)))?;
         }
-        self.store_chunked(entry, Meta { chunks: Some(layout), ..meta })
+        Ok(ChunkLayout { upload, chunk_size: CHUNK_SIZE as u32 })
+    }
+
+    /// Copies the chunks of a value of `size` bytes from a slot to another slot and upload.
+    pub(super) fn copy_chunks(
+        &mut self,
+        (from, layout): (u16, ChunkLayout),
+        (to, upload): (u16, u64),
+        size: u64,
+    ) -> Result<ChunkLayout, Failure> {
+        for number in 0..layout.count(size) {
+            self.copy_value(&keys::chunk(from, layout.upload, number), &keys::chunk(to, upload, number))?;
+        }
+        Ok(ChunkLayout { upload, ..layout })
     }
 
     /// Stores a record for chunks that already exist, and returns its version.
@@ -427,10 +446,7 @@ impl Txn<'_> {
             (meta.checksum, body) = (checksum(&header), Body::Inline(header));
         } else if let Some(layout) = &mut meta.chunks {
             // The chunks use the record's upcoming version as their upload number.
-            let upload = std::mem::replace(&mut layout.upload, self.counters().version + 1);
-            for number in 0..meta.size.div_ceil(layout.chunk_size.into()) as u32 {
-                self.copy_value(&keys::chunk(from, upload, number), &keys::chunk(to, layout.upload, number))?;
-            }
+            *layout = self.copy_chunks((from, *layout), (to, self.counters().version + 1), meta.size)?;
         }
         self.replace(destination, meta, body, change).map(drop)
     }
@@ -525,7 +541,7 @@ impl Txn<'_> {
         match (meta.chunks, meta.collection, body) {
             _ if *keeps_rows => Ok(()),
             (Some(layout), ..) => {
-                let end = u32::try_from(meta.size.div_ceil(layout.chunk_size.into())).unwrap_or(u32::MAX);
+                let end = layout.count(meta.size);
                 let rows = Dropped::Chunks { next: 0, end, unreferenced_since: self.counters().version };
                 self.add_garbage(
                     (slot(key), layout.upload),

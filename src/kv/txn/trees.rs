@@ -49,15 +49,13 @@ impl Txn<'_> {
         for (number, page) in changes.pages {
             self.put_page(tree, number, page)?;
         }
-        for (number, value) in changes.overflow {
-            let row = keys::overflow(slot, root.id, number);
+        for overflow in changes.released {
             self.budget.charge_row()?;
-            match value {
-                Some((value, checksum)) => {
-                    self.put_value(&row, &Meta { checksum, ..Meta::default() }, value)?
-                }
-                None => self.delete_row(&row)?,
-            }
+            self.delete_element(&keys::overflow(slot, root.id, overflow.number), overflow.size())?;
+        }
+        for (number, (value, checksum)) in changes.overflow {
+            self.budget.charge_row()?;
+            self.put_element(&keys::overflow(slot, root.id, number), Meta { checksum, ..Meta::default() }, value)?;
         }
         self.drop_subtrees(tree, changes.detached, changes.detached_total)?;
         Ok(root)
@@ -78,8 +76,8 @@ impl Txn<'_> {
         self.drop_rows((tree.slot, tree.number), Dropped::Subtrees(pages), total.count, total.bytes)
     }
 
-    /// Deletes a page with its overflow rows, and adds its children to `stack`. Returns the number of overflow rows,
-    /// and the size of the elements. A damaged page does not fail this, so that its key can still be deleted.
+    /// Deletes a page with its overflow rows, and adds its children to `stack`. Returns the number of those rows
+    /// and their chunks, and the size of the elements. A damaged page does not fail this, so that its key can still be deleted.
     pub(super) fn delete_page(
         &mut self,
         tree: TreeId,
@@ -104,8 +102,8 @@ impl Txn<'_> {
             match reference {
                 Reference::Page(child) => stack.push(child),
                 Reference::Overflow(overflow) => {
-                    self.delete_row(&keys::overflow(tree.slot, tree.number, overflow.number))?;
-                    deleted += 1;
+                    let row = keys::overflow(tree.slot, tree.number, overflow.number);
+                    deleted += 1 + self.delete_element(&row, overflow.size())?;
                 }
             }
         }
@@ -129,10 +127,8 @@ impl Txn<'_> {
                     self.put_page(copy, number, Some(page))?;
                 }
                 Reference::Overflow(overflow) => {
-                    // The copy may share the stored value, but a Raft snapshot or a migration sends it once per row.
-                    self.budget.charge_work(overflow.size())?;
                     let row = |tree: TreeId| keys::overflow(tree.slot, tree.number, overflow.number);
-                    self.copy_value(&row(source), &row(copy))?;
+                    self.copy_element(&row(source), &row(copy), overflow.size())?;
                 }
             }
         }

@@ -10,7 +10,7 @@ use crate::api::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::tree::{self, Page, Reference};
 use crate::store::keys::{self, Space};
-use crate::store::record::{self, Record};
+use crate::store::record::{self, ChunkLayout, Meta, Record};
 use crate::store::state::{State, View, scan_kinds, try_scan};
 use parking_lot::Mutex;
 use std::ops::ControlFlow;
@@ -18,6 +18,8 @@ use std::ops::ControlFlow;
 type Proceed<'a> = &'a dyn Fn() -> Result<()>;
 /// Lists rows like [`State::scan_keys`].
 type ListFn<'a> = dyn Fn(&[u8], &[u8], usize) -> Result<Vec<Vec<u8>>> + 'a;
+/// Returns the size of a row with this key and these contents.
+type SizeFn<'a> = dyn Fn(&[u8], &[u8]) -> Result<u64> + 'a;
 
 /// Verifies every key of a state that nothing writes to. `on_progress` receives the number of bytes read so far.
 ///
@@ -74,19 +76,7 @@ pub fn record_result(
 pub fn check_parts(view: &dyn View, key: &[u8], proceed: Proceed<'_>) -> Result<()> {
     let Some(stored) = view.get(&keys::record(key))? else { return Ok(()) };
     let ((meta, offset), slot) = (record::decode_meta(&stored)?, slot(key));
-    let unrecoverable = |detail: String| Error::new(ErrorCode::ValueUnrecoverable, detail);
-    let compare = |expected: (u64, u64), found: (u64, u64)| match found == expected {
-        true => Ok(()),
-        false => Err(unrecoverable(format!(
-            "the value should consist of {} rows with {} bytes, but this replica has {} rows with {} bytes",
-            expected.0, expected.1, found.0, found.1
-        ))),
-    };
-    if let Some(layout) = meta.chunks {
-        let [from, to] = [layout.upload, layout.upload + 1].map(|upload| keys::chunk(slot, upload, 0));
-        let found = measure(view, Space::Values, (&from, &to), from.len(), proceed)?;
-        return compare((meta.size.div_ceil(layout.chunk_size.into()), meta.size), found);
-    }
+    check_chunks(view, slot, &meta, proceed)?;
     let Some(collection) = meta.collection else { return Ok(()) };
     let (layout, state) =
         Layout::decode(&stored[offset..]).ok_or_else(|| unrecoverable("the header is malformed".into()))?;
@@ -95,16 +85,16 @@ pub fn check_parts(view: &dyn View, key: &[u8], proceed: Proceed<'_>) -> Result<
         if view.get(&keys::guard(space, slot, table.id))?.is_none() {
             return Err(unrecoverable("the row that marks the end of the value is missing".into()));
         }
-        compare((table.rows, table.bytes), measure_table(view, space, (slot, table.id), proceed)?)?;
+        let (from, to) = keys::table_range(space, slot, table.id, &[]);
+        let size_of = |row: &[u8], contents: &[u8]| check_member(view, (space, slot), row, contents, proceed);
+        compare((table.rows, table.bytes), measure(view, (&from, &to), &size_of, proceed)?)?;
         bytes += table.bytes;
     }
     let read_page =
         |number| proceed().and_then(|()| view.get_shared(&keys::page(slot, layout.root.id, number)));
     let describe_overflow = |number| {
-        let stored = view.get(&keys::overflow(slot, layout.root.id, number))?;
-        stored
-            .map(|stored| record::decode_meta(&stored).map(|(meta, _)| (meta.size, meta.checksum)))
-            .transpose()
+        let meta = check_element(view, slot, &keys::overflow(slot, layout.root.id, number), proceed)?;
+        Ok(meta.map(|meta| (meta.size, meta.checksum)))
     };
     bytes += tree::check(&layout.root, &read_page, &describe_overflow)?.0.bytes;
     match bytes == collection.bytes {
@@ -113,33 +103,75 @@ pub fn check_parts(view: &dyn View, key: &[u8], proceed: Proceed<'_>) -> Result<
     }
 }
 
-/// Returns the number of rows in a range, and the size of their values and of their keys beyond `prefix`.
+fn unrecoverable(detail: String) -> Error {
+    Error::new(ErrorCode::ValueUnrecoverable, detail)
+}
+
+/// Compares two pairs of a number of rows and their size.
+fn compare(expected: (u64, u64), found: (u64, u64)) -> Result<()> {
+    match found == expected {
+        true => Ok(()),
+        false => Err(unrecoverable(format!(
+            "the value should consist of {} rows with {} bytes, but this replica has {} rows with {} bytes",
+            expected.0, expected.1, found.0, found.1
+        ))),
+    }
+}
+
+fn chunk_range(slot: u16, layout: ChunkLayout) -> (Vec<u8>, Vec<u8>) {
+    [layout.upload, layout.upload + 1].map(|upload| keys::chunk(slot, upload, 0)).into()
+}
+
+fn check_chunks(view: &dyn View, slot: u16, meta: &Meta, proceed: Proceed<'_>) -> Result<()> {
+    let Some(layout) = meta.chunks else { return Ok(()) };
+    let (from, to) = chunk_range(slot, layout);
+    let found = measure(view, (&from, &to), &|_, chunk| Space::Values.value_size(chunk), proceed)?;
+    compare((layout.count(meta.size).into(), meta.size), found)
+}
+
+/// Checks the chunks of the element in `row`, and returns its metadata if it exists.
+fn check_element(view: &dyn View, slot: u16, row: &[u8], proceed: Proceed<'_>) -> Result<Option<Meta>> {
+    let Some(stored) = view.get(row)? else { return Ok(None) };
+    let (meta, _) = record::decode_meta(&stored)?;
+    check_chunks(view, slot, &meta, proceed).map(|()| Some(meta))
+}
+
+/// Checks the tail and the chunks of a member, and returns the size of its subkey and its value.
+fn check_member(
+    view: &dyn View,
+    (space, slot): (Space, u16),
+    row: &[u8],
+    contents: &[u8],
+    proceed: Proceed<'_>,
+) -> Result<u64> {
+    if let Some((tail, size)) = keys::tail_of(row)
+        && check_element(view, slot, &tail, proceed)?.map(|meta| meta.size) != Some(size)
+    {
+        return Err(unrecoverable("the end of a long name is missing".into()));
+    }
+    if space == Space::Values {
+        check_chunks(view, slot, &record::decode_meta(contents)?.0, proceed)?;
+    }
+    Ok(keys::subkey_len(row) + space.value_size(contents)?)
+}
+
+/// Returns the number of rows in a range, and their total size.
 fn measure(
     view: &dyn View,
-    space: Space,
     (from, to): (&[u8], &[u8]),
-    prefix: usize,
+    size_of: &SizeFn<'_>,
     proceed: Proceed<'_>,
 ) -> Result<(u64, u64)> {
     let (mut rows, mut bytes) = (0, 0);
-    let visit = |row: &[u8], value: &[u8]| {
-        (rows, bytes) = (rows + 1, bytes + (row.len() - prefix) as u64 + space.value_size(value)?);
+    let visit = |row: &[u8], contents: &[u8]| {
+        rows += 1;
+        bytes += size_of(row, contents)?;
         proceed().map(ControlFlow::Continue)
     };
     try_scan(|scan| view.scan(from, to, scan), visit).map(|()| (rows, bytes))
 }
 
-fn measure_table(
-    view: &dyn View,
-    space: Space,
-    (slot, id): (u16, u64),
-    proceed: Proceed<'_>,
-) -> Result<(u64, u64)> {
-    let (from, to) = keys::table_range(space, slot, id, &[]);
-    measure(view, space, (&from, &to), keys::MEMBER_PREFIX_LEN, proceed)
-}
-
-/// Returns the number of members, pages and overflow rows that neither a key nor a garbage row refers to.
+/// Returns the number of members, tails, pages and overflow rows that neither a key nor a garbage row refers to.
 ///
 /// # Errors
 ///
@@ -169,10 +201,14 @@ pub fn count_leaked_rows(
         };
         if keys::is_part_of_collection(row) {
             stored += 1;
+            referenced += u64::from(keys::tail_of(row).is_some());
         } else if let Some((_, id)) = keys::decode_garbage(row) {
             referenced += match Garbage::decode(value)?.rows {
                 Dropped::Chunks { .. } => 0,
-                Dropped::Members { space, .. } => 1 + measure_table(view, space, (slot, id), proceed)?.0,
+                Dropped::Members { space, .. } => {
+                    let (from, to) = keys::table_range(space, slot, id, &[]);
+                    1 + measure(view, (&from, &to), &|_, _| Ok(0), proceed)?.0
+                }
                 Dropped::Subtrees(pages) => {
                     count_tree(slot, id, pages.into_iter().map(Reference::Page).collect())?
                 }
@@ -213,13 +249,12 @@ pub fn read_value(
     let Some(record) = read(&keys::record(key))? else { return Ok(()) };
     let (meta, slot, mut ranges) = (&record.meta, slot(key), Vec::new());
     match meta.chunks {
-        Some(layout) => {
-            ranges.push([layout.upload, layout.upload + 1].map(|id| keys::chunk(slot, id, 0)).into())
-        }
+        Some(layout) => ranges.push(chunk_range(slot, layout)),
         None => stats.lock().bytes += meta.size,
     }
     // Pages and rows in the index space have no checksum other than that of the LevelDB block that holds them.
     if let Some(Layout { tables, root }) = layout_of(record.row()) {
+        ranges.extend(tables.iter().map(|table| keys::tails(slot, table.id)));
         let tables = tables.iter().filter(|_| space_of(meta.value_type) == Space::Values);
         ranges.extend(tables.map(|table| keys::table_range(Space::Values, slot, table.id, &[])));
         let overflow_rows = [root.id, root.id + 1].map(|id| keys::overflow(slot, id, 0).to_vec());
@@ -228,8 +263,9 @@ pub fn read_value(
     while let Some((from, to)) = ranges.pop() {
         let rows = list(&from, &to, PAGE_ROWS)?;
         for row in &rows {
-            let chunk = read(row)?.filter(|_| meta.chunks.is_some());
-            stats.lock().bytes += chunk.map_or(0, |chunk| chunk.meta.size);
+            let Some(part) = read(row)? else { continue };
+            ranges.extend(part.meta.chunks.map(|layout| chunk_range(slot, layout)));
+            stats.lock().bytes += if meta.chunks.is_some() { part.meta.size } else { 0 };
         }
         ranges.extend(rows.get(PAGE_ROWS - 1).map(|last| ([&last[..], &[0]].concat(), to)));
     }

@@ -10,7 +10,7 @@
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, Reply, malformed};
-use crate::kv::txn::collection::{Collection, HeaderState, check_element, check_member};
+use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::kv::txn::hashed::{self, ScanOptions, pick};
 use crate::kv::txn::members::Row;
 use crate::kv::txn::{KeyEntry, Txn};
@@ -59,8 +59,8 @@ impl Field {
         Field { name: name.clone(), location: Location::Packed(value.clone()) }
     }
 
-    fn of_row(row: Row) -> Field {
-        Field { name: hashed::name_of(&row), location: Location::Row(row) }
+    fn of_row(txn: &Txn<'_>, row: Row) -> Result<Field, Failure> {
+        Ok(Field { name: hashed::name_of(txn, &row)?, location: Location::Row(row) })
     }
 
     /// Returns the size of the value in bytes.
@@ -141,7 +141,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             Ok(ControlFlow::Continue(()))
         })?;
         rows.sort_by_cached_key(|(sequence, _)| *sequence);
-        Ok(Some(rows.into_iter().map(|(_, row)| Field::of_row(row)).collect()))
+        rows.into_iter().map(|(_, row)| Field::of_row(txn, row)).collect::<Result<_, _>>().map(Some)
     }
 
     /// Returns all fields if Redis would store them as a listpack or an intset.
@@ -178,7 +178,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         if self.is_packed() {
             return Ok(self.packed_index(txn, name)?.map(|index| Field::packed(&self.packed()[index])));
         }
-        Ok(self.0.members.get(txn, &hashed::subkey(txn, name)?)?.map(Field::of_row))
+        self.0.members.get(txn, &hashed::subkey(txn, name)?)?.map(|row| Field::of_row(txn, row)).transpose()
     }
 
     pub(super) fn contains(&self, txn: &Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
@@ -187,8 +187,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     /// Sets a field, and returns whether it is new.
     pub(super) fn insert(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
-        check_member(name)?;
-        check_element(txn, &value)?;
+        txn.check_element(name, &value)?;
         if self.is_packed() {
             return self.insert_packed(txn, name, value);
         }
@@ -252,7 +251,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         mut visit: impl FnMut(Field) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
         if !self.is_packed() {
-            return self.0.members.scan(txn, &[], |row| visit(Field::of_row(row)));
+            return self.0.members.scan(txn, &[], |row| visit(Field::of_row(txn, row)?));
         }
         for field in self.packed_fields(txn)? {
             if visit(field)?.is_break() {
@@ -277,7 +276,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             None
         } else {
             hashed::read_from(txn, &self.0.members, *cursor, |row| {
-                items.push(convert(&Field::of_row(row))?);
+                items.push(convert(&Field::of_row(txn, row)?)?);
                 Ok(is_full())
             })?
         };
@@ -297,9 +296,9 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             hashed::page_of(self.packed_fields(txn)?, options, name)
         } else {
             let (cursor, rows) = hashed::scan(txn, &self.0.members, options)?;
-            return Ok((cursor, rows.into_iter().map(Field::of_row).collect()));
+            return Ok((cursor, rows.into_iter().map(|row| Field::of_row(txn, row)).collect::<Result<_, _>>()?));
         };
-        Ok((cursor, options.filter(txn, fields, name)?))
+        Ok((cursor, options.filter(txn, fields, |field| Ok(name(field)))?))
     }
 
     /// Returns random fields, as described for [`pick`].
@@ -307,7 +306,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         if self.is_packed() {
             return pick(txn, self.packed_fields(txn)?, count);
         }
-        Ok(hashed::sample(txn, &self.0.members, count)?.into_iter().map(Field::of_row).collect())
+        hashed::sample(txn, &self.0.members, count)?.into_iter().map(|row| Field::of_row(txn, row)).collect()
     }
 
     pub(super) fn save(self, txn: &mut Txn<'_>, event: &'static str) -> Result<(), Failure> {

@@ -14,6 +14,7 @@ use crate::store::record::ValueType;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use serde::{Deserialize, Serialize};
+use std::io;
 use std::ops::ControlFlow;
 
 /// A page ends once its items reach this total size.
@@ -81,8 +82,14 @@ pub fn invalid_cursor() -> Failure {
 impl PageQuery {
     /// Replies with a [`CollectionPage`] in JSON, or nil if the key is absent or a string.
     pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        let Some(page) = self.read(txn)? else { return Ok(Reply::Nil) };
-        txn.bulk(serde_json::to_vec(&page).map_err(|_| malformed())?.into())
+        let Some(page) = txn.with_scratch_memory(|txn| self.read(txn))? else { return Ok(Reply::Nil) };
+        // Escaping can make the JSON six times as large as the items.
+        let mut json = Vec::new();
+        let room = txn.budget.limits().reply_bytes;
+        match serde_json::to_writer(LimitedWriter { output: &mut json, room }, &page) {
+            Ok(()) => txn.bulk(json.into()),
+            Err(_) => Err(txn.budget.too_much_memory()),
+        }
     }
 
     /// Returns the page, or `None` if the key is absent or a string.
@@ -106,6 +113,23 @@ impl PageQuery {
     }
 }
 
+/// Fails instead of writing more than `room` bytes.
+struct LimitedWriter<'a> {
+    output: &'a mut Vec<u8>,
+    room: u64,
+}
+
+impl io::Write for LimitedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.room = self.room.checked_sub(bytes.len() as u64).ok_or(io::ErrorKind::OutOfMemory)?;
+        self.output.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 fn number(cursor: Option<PageCursor>) -> Result<u64, Failure> {
     match cursor {
         None => Ok(0),
@@ -119,7 +143,7 @@ fn elements(reply: Reply) -> Result<Vec<Reply>, Failure> {
 }
 
 fn bytes(reply: Reply) -> Result<JsonBytes, Failure> {
-    if let Reply::Bytes(bytes) = reply { Ok(JsonBytes(bytes.to_vec())) } else { Err(malformed()) }
+    if let Reply::Bytes(bytes) = reply { Ok(JsonBytes(bytes.0.into())) } else { Err(malformed()) }
 }
 
 /// Reads a page of a hash or a set. The scan commands limit its size.
@@ -156,7 +180,7 @@ fn list(
 ) -> Result<Option<PageCursor>, Failure> {
     let list = List::open_or_new(txn, key)?;
     list.tree.scan(txn, index..list.len(), Order::Ascending, |element| {
-        page.push(Item::Value(JsonBytes(element.value()?.to_vec())));
+        page.push(Item::Value(JsonBytes(element.value()?.0.into())));
         index += 1;
         Ok(if page.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;

@@ -8,13 +8,9 @@ use super::stream;
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_double_leniently;
-use crate::kv::model::{CommandError, Failure, Key, Reply, STRICT_REQUEST_KEYS};
+use crate::kv::model::{CommandError, Failure, Key, Reply};
 use crate::kv::txn::Txn;
-use serde::de::{Error as _, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize};
-
-/// The most field-value pairs that a stream entry can have.
-pub const MAX_ENTRY_FIELDS: usize = STRICT_REQUEST_KEYS;
+use serde::{Deserialize, Serialize};
 
 /// An [`Item`] in the binary encoding, which cannot tell the variants apart by their fields as JSON does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +30,6 @@ enum TaggedItem {
     },
     Entry {
         id: String,
-        #[serde(deserialize_with = "bounded_fields")]
         fields: Vec<(JsonBytes, JsonBytes)>,
     },
     Group {
@@ -104,29 +99,4 @@ pub(super) fn add(
         }
     };
     Ok(reply? == Reply::Integer(count) || key_type == KeyType::List)
-}
-
-/// Decodes at most [`MAX_ENTRY_FIELDS`] pairs. An empty pair takes 24 times more memory than input.
-fn bounded_fields<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<(JsonBytes, JsonBytes)>, D::Error> {
-    struct Fields;
-
-    impl<'de> Visitor<'de> for Fields {
-        type Value = Vec<(JsonBytes, JsonBytes)>;
-
-        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(formatter, "at most {MAX_ENTRY_FIELDS} fields")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut pairs: A) -> Result<Self::Value, A::Error> {
-            let fields: Self::Value = std::iter::from_fn(|| pairs.next_element().transpose())
-                .take(MAX_ENTRY_FIELDS + 1)
-                .collect::<Result<_, _>>()?;
-            match fields.len() {
-                ..=MAX_ENTRY_FIELDS => Ok(fields),
-                length => Err(A::Error::invalid_length(length, &self)),
-            }
-        }
-    }
-
-    input.deserialize_seq(Fields)
 }

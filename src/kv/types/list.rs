@@ -4,7 +4,7 @@
 
 use crate::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Order, Reply, Selection, malformed};
-use crate::kv::txn::collection::{Collection, HeaderState, check_element};
+use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::kv::txn::{KeyEntry, Txn};
 use crate::store::record::{ValueType, checksum};
 use serde::{Deserialize, Serialize};
@@ -312,7 +312,7 @@ impl List<'_> {
     }
 
     fn insert(&mut self, txn: &Txn<'_>, index: u64, element: &Blob) -> Result<(), Failure> {
-        check_element(txn, element)?;
+        txn.check_element(&[], element)?;
         self.tree.insert(txn, index, element.clone())
     }
 
@@ -424,7 +424,7 @@ fn get(txn: &mut Txn<'_>, key: &Key, index: Option<i64>) -> Result<Reply, Failur
 fn set(txn: &mut Txn<'_>, key: &Key, index: Option<i64>, element: &Blob) -> Result<Reply, Failure> {
     let mut list = List::open(txn, key)?.ok_or(CommandError::new("ERR no such key"))?;
     let index = list.resolve(index)?.ok_or(CommandError::new("ERR index out of range"))?;
-    check_element(txn, element)?;
+    txn.check_element(&[], element)?;
     list.tree.replace(txn, index, element.clone())?;
     list.save_as(txn, "lset").map(|()| Reply::Ok)
 }

@@ -97,7 +97,9 @@ impl Restore {
             true => Ok(()),
             false => Err(Failure::from(BAD_FORMAT)),
         };
-        rdb::read_payload(body, version, &mut Cursor::new(Vec::new()), &mut |part| {
+        // The payload may be compressed, so an item can be much larger than it.
+        let max_item_bytes = txn.budget.limits().reply_bytes as usize;
+        rdb::read_payload(body, version, max_item_bytes, &mut Cursor::new(Vec::new()), &mut |part| {
             match part {
                 Part::Begin(found) => key_type = found,
                 Part::Bytes(bytes) => {
@@ -118,6 +120,7 @@ impl Restore {
                         format!("ERR the value cannot be restored: {reason}").into(),
                     ));
                 }
+                Part::TooLarge => return Err(txn.budget.too_much_memory()),
                 Part::Omitted(_) => {}
             }
             Ok(())

@@ -23,6 +23,9 @@ pub(super) const SLICE_BYTES: usize = 32 << 10;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_READ_AHEAD_BYTES: u64 = 2 << 20;
+/// How long a larger piece waits for memory.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The guard of a streamed reply on the node that evaluated it.
 struct Source {
@@ -94,7 +97,7 @@ impl PinnedRead for ReadPiece {
     }
 
     fn run(mut self, snapshot: &Snapshot) -> Result<(Reply, Selection)> {
-        let piece = kv::read_piece(snapshot, &self.key, &mut self.selection)?;
+        let piece = kv::read_piece(snapshot, &self.key, &mut self.selection, self.max_bytes)?;
         Ok((piece, self.selection))
     }
 }
@@ -121,7 +124,25 @@ impl Reader {
     ///
     /// Fails if the node that holds the snapshot has stopped or does not reply, or if a value is corrupt.
     pub async fn next_piece(&self, tenant: Tenant, reply: &mut StreamedReply) -> Result<Reply> {
-        let read = ReadPiece { key: reply.key.clone(), selection: reply.rest.clone() };
+        if let Some(piece) = self.read_ahead(tenant, reply).await? {
+            return Ok(piece);
+        }
+        // Like any large read, it starts only if there is room. Clients that are stalled soon make some.
+        drop(tokio::time::timeout(ROOM_TIMEOUT, pools::REPLIES.acquire(tenant, 1)).await);
+        self.read_piece(tenant, reply, u64::MAX).await
+    }
+
+    /// Like [`Reader::next_piece`], but returns `None` if the piece is too large to be held while the client has yet to
+    /// accept the previous one.
+    pub async fn read_ahead(&self, tenant: Tenant, reply: &mut StreamedReply) -> Result<Option<Reply>> {
+        match self.read_piece(tenant, reply, MAX_READ_AHEAD_BYTES).await {
+            Err(error) if error.code() == ErrorCode::RequestTooLarge => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    async fn read_piece(&self, tenant: Tenant, reply: &mut StreamedReply, max_bytes: u64) -> Result<Reply> {
+        let read = ReadPiece { key: reply.key.clone(), selection: reply.rest.clone(), max_bytes };
         let (piece, rest) = self.read(tenant, &reply.pin, read, Some(&pools::PIECE_READS)).await?;
         reply.rest = rest;
         Ok(piece)

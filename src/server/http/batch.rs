@@ -1,6 +1,7 @@
 //! Requests whose body is a transaction: `POST /batch`, with operations on keys in the same slot, and
 //! `POST /admin/load`, with which the CLI restores and imports keys.
 
+use super::body::BodyMemory;
 use super::call::Call;
 use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
 use super::{body, observed, respond};
@@ -12,7 +13,7 @@ use crate::kv::{
     Expected, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
     check_value_size,
 };
-use crate::limits::{Reservation, blocking, pools};
+use crate::limits::{blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use tokio::time::timeout;
@@ -34,8 +35,8 @@ pub struct ParsedBatch {
 pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
     let (options, database, max_value) = (call.options()?, call.database.0, call.node.router.max_value());
-    let (ParsedBatch { transaction, is_check }, _reservation) = parse_body(&mut call, move |body| {
-        parse(body, database, max_value).map(|batch| (batch.is_check.len(), batch))
+    let (ParsedBatch { transaction, is_check }, _reservation) = parse_body(&mut call, MAX_BODY_BYTES, move |body| {
+        parse(body, database, max_value).map(|batch| (batch.is_check.len() * OPERATION_BYTES, batch))
     })
     .await?;
     observed::note_body(call.request, &transaction);
@@ -62,7 +63,7 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
-/// Handles `POST /admin/load`.
+/// Handles `POST /admin/load`. The response to an empty load is the size of the largest item that a load may have.
 pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if let Some(purpose) = call.query.bytes("purpose") {
         call.audited(format!("load keys; the client says: {}", crate::text::excerpt(&purpose)), async {
@@ -71,9 +72,10 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
         .await?;
     }
     let (id, options) = (call.unconditional_request_id("remove the header")?, call.options()?);
-    let (transaction, _reservation) = parse_body(&mut call, load::parse).await?;
+    let limits = call.node.router.request_limits(call.caller);
+    let (transaction, _memory) = parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits)).await?;
     if transaction.commands.is_empty() {
-        return Ok(HttpResponse::NoContent().finish());
+        return Ok(respond::json(&limits.item_bytes(), false));
     }
     observed::note_body(call.request, &transaction);
     // Probes are safe to repeat, and their replies could be too large to remember.
@@ -93,13 +95,14 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
-/// Reads the body and parses it on another thread, because that can take milliseconds. `parse` also returns the
-/// number of operations, for which memory is reserved.
+/// Reads a body of up to `limit` bytes and parses it on another thread, because that can take milliseconds. `parse` also
+/// returns the memory that its result takes beyond the size of the body.
 async fn parse_body<T: Send + 'static>(
     call: &mut Call<'_>,
+    limit: usize,
     parse: impl FnOnce(&[u8]) -> Result<(usize, T)> + Send + 'static,
-) -> Result<(T, Reservation)> {
-    let (body, mut reservation) = body::read(call, MAX_BODY_BYTES).await?;
+) -> Result<(T, BodyMemory)> {
+    let (body, mut memory) = body::read(call, limit).await?;
     let permit = timeout(call.timeout()?, pools::BATCH_PARSERS.acquire(call.caller.tenant(), 1)).await;
     let permit = permit.map_err(|_| {
         Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
@@ -107,9 +110,9 @@ async fn parse_body<T: Send + 'static>(
     })?;
     blocking(move || {
         let _permit = permit;
-        let (operations, parsed) = parse(&body)?;
-        reservation.grow(operations * OPERATION_BYTES)?;
-        Ok((parsed, reservation))
+        let (bytes, parsed) = parse(&body)?;
+        memory.grow(bytes)?;
+        Ok((parsed, memory))
     })
     .await
 }

@@ -101,13 +101,31 @@ impl<'a> BodyReader<'a> {
     }
 }
 
-/// Reads a complete body of at most `limit` bytes. Hold the reservation while the bytes are in use.
+/// Pays for a body, and for what it is parsed into.
+pub struct BodyMemory {
+    reservation: Reservation,
+    /// Set if the request may exceed the pool.
+    overdraft: Option<Reservation>,
+}
+
+impl BodyMemory {
+    /// Reserves `more` bytes, or fails with [`ErrorCode::Overloaded`].
+    pub fn grow(&mut self, more: usize) -> Result<()> {
+        if self.overdraft.is_none() {
+            return self.reservation.grow_or_overdraw(more);
+        }
+        self.reservation.set_unchecked(self.reservation.amount() + more);
+        Ok(())
+    }
+}
+
+/// Reads a complete body of at most `limit` bytes. Hold its memory while the bytes are in use.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::RequestTooLarge`], [`ErrorCode::RequestTimeout`], [`ErrorCode::Overloaded`], [`ErrorCode::BadRequest`]
 /// if the body is truncated, or [`ErrorCode::Closed`] if the node is stopping.
-pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, Reservation)> {
+pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, BodyMemory)> {
     let check_length = |length: u64| {
         if length <= limit as u64 {
             return Ok(());
@@ -115,13 +133,21 @@ pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, Reserva
         Err(Error::new(ErrorCode::RequestTooLarge, format!("the request body exceeds {limit} bytes"))
             .hint("split it into smaller requests"))
     };
-    let (mut reader, mut reservation) = (BodyReader::take(call), pools::REQUESTS.empty(call.caller.tenant()));
-    check_length(reader.length.unwrap_or(0))?;
+    let (mut reader, tenant) = (BodyReader::take(call), call.caller.tenant());
+    let length = reader.length.unwrap_or(0);
+    check_length(length)?;
+    let mut memory = BodyMemory { reservation: pools::REQUESTS.empty(tenant), overdraft: None };
     let mut bytes = Vec::new();
+    // A body that may be larger than any share waits for its turn, like such a request of the Redis protocol.
+    if length > pools::REQUESTS.limit() as u64 / 4 {
+        let turn = tokio::time::timeout(call.timeout()?, pools::OVERDRAFTS.acquire(tenant, 1)).await;
+        memory.overdraft = Some(turn.map_err(|_| pools::OVERDRAFTS.exhausted(1))?);
+        bytes.reserve_exact(length as usize);
+    }
     while let Some(slice) = reader.next().await? {
         check_length(reader.received)?;
-        reservation.grow(slice.len())?;
+        memory.grow(slice.len())?;
         bytes.extend_from_slice(&slice);
     }
-    Ok((bytes, reservation))
+    Ok((bytes, memory))
 }

@@ -251,25 +251,27 @@ impl Transport {
         Ok(())
     }
 
-    /// Writes a reply piece by piece. The next piece is read while the current one is being written. As for a chunked
-    /// value, a failure closes the connection.
+    /// Writes a reply piece by piece. The next piece is read while the current one is being written, unless it is large.
+    /// As for a chunked value, a failure closes the connection.
     async fn write_streamed(&mut self, mut reply: StreamedReply, resp3: bool) -> io::Result<()> {
         let (node, tenant, pending_bytes) = (Arc::clone(&self.node), self.tenant, self.pending_reply_bytes);
         let (mut piece, mut total) = (std::mem::replace(&mut reply.head, Reply::Nil), Some(reply.count));
         let (is_string, head_bytes) = (matches!(piece, Reply::Bytes(_)), piece.size());
+        let other_bytes = pending_bytes.saturating_sub(head_bytes);
+        let failed = |error| {
+            log::warn!("cannot complete a reply: {error}");
+            io::Error::other(error)
+        };
         if is_string {
             write_number(&mut self.output, b'$', reply.count as i64);
         }
         loop {
-            self.pending_reply_bytes = pending_bytes.saturating_sub(head_bytes) + 2 * piece.size();
+            self.pending_reply_bytes = other_bytes + 2 * piece.size();
             let read = async {
-                if reply.rest.count() == 0 {
-                    return Ok(None);
+                match reply.rest.count() {
+                    0 => Ok(None),
+                    _ => node.router.reader.read_ahead(tenant, &mut reply).await.map_err(failed),
                 }
-                let next = node.router.reader.next_piece(tenant, &mut reply).await;
-                next.map(Some)
-                    .inspect_err(|error| log::warn!("cannot complete a reply: {error}"))
-                    .map_err(io::Error::other)
             };
             let write = async {
                 match piece {
@@ -279,8 +281,15 @@ impl Transport {
                     }
                 }
             };
-            let (Some(next), ()) = futures_util::future::try_join(read, write).await? else { break };
-            piece = next;
+            piece = match futures_util::future::try_join(read, write).await? {
+                (Some(next), ()) => next,
+                (None, ()) if reply.rest.count() == 0 => break,
+                (None, ()) => {
+                    self.pending_reply_bytes = other_bytes;
+                    self.charge_output();
+                    node.router.reader.next_piece(tenant, &mut reply).await.map_err(failed)?
+                }
+            };
         }
         if is_string {
             self.output.extend_from_slice(b"\r\n");

@@ -25,7 +25,7 @@ const MIN_RATE: u32 = 16 << 10;
 const MAX_STRING_BYTES: u64 = 512 << 20;
 /// The memory that a reply may take, unless a whole string was asked for. A larger reply is skipped.
 const MAX_REPLY_BYTES: u64 = 64 << 20;
-/// The size at which skipping gives up. No page of elements that catstore can store is this large.
+/// The size at which skipping gives up.
 const MAX_SKIPPED_BYTES: u64 = 9 << 30;
 /// The memory that each element of a reply is assumed to take, apart from its contents.
 const ELEMENT_BYTES: u64 = 128;

@@ -5,6 +5,7 @@ use super::ledger::{Expiry, WriteCount};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::MAX_KEY_LEN;
 use crate::kv::dump::Fragment;
 use crate::text;
 use crate::tls::CaBundle;
@@ -22,16 +23,12 @@ const SMALL_COLLECTION_LEN: usize = 128;
 /// The estimated sizes of the largest key that is read with one command, and of the replies to a pipeline of such keys.
 const MAX_WHOLE_BYTES: usize = 4 << 20;
 const PIPELINE_BYTES: usize = 32 << 20;
-/// What an element adds to such an estimate, apart from its contents.
-const ELEMENT_OVERHEAD: usize = 64;
 /// The pages of a larger collection are sized to hold about this many bytes.
 const PAGE_BYTES: usize = 1 << 20;
 const FIRST_PAGE_LEN: usize = 32;
 const MAX_PAGE_LEN: usize = 2000;
 /// A scan may return this many more items than twice the announced number, and this many empty pages in a row.
 const SCAN_SLACK: u64 = 50_000;
-/// Every consumer and pending entry repeats the name of its group, so a huge name is refused early.
-const MAX_GROUP_NAME_BYTES: usize = 1 << 20;
 /// Maximum number of other databases that are mentioned.
 const MAX_DATABASE_NOTES: usize = 32;
 
@@ -294,7 +291,7 @@ impl Source {
                     if self.may_have_field_ttls(key_type) =>
                 {
                     let items = || fields.iter().map(|element| &element.0);
-                    hash_bytes += items().map(|item| item.size() + ELEMENT_OVERHEAD).sum::<usize>();
+                    hash_bytes += items().map(Item::size).sum::<usize>();
                     if hash_bytes > PIPELINE_BYTES {
                         remaining.push(name);
                     } else {
@@ -349,10 +346,7 @@ impl Source {
 
     /// Reads a string with one command, so that the result cannot mix two values. Redis limits strings to 512 MiB.
     pub fn read_string(&mut self, name: &[u8]) -> Result<Vec<u8>, ReadError> {
-        let mut get = Pipeline::default();
-        get.push(cmd("GET").arg(name));
-        self.send(&get)?;
-        match self.connection.receive_string().map_err(|error| self.connection_error(&error))? {
+        match self.call_for_one(cmd("GET").arg(name))? {
             Value::BulkString(value) => Ok(value),
             Value::Nil => Err(ReadError::Deleted),
             reply => Err(reply_error(&reply)),
@@ -401,13 +395,22 @@ impl Source {
 
     /// Runs the command that reads `limit` elements, and lowers `limit` until the reply is small enough.
     fn read_page(&mut self, limit: &mut usize, command: impl Fn(usize) -> Cmd) -> Result<Value> {
-        loop {
+        while *limit > 1 {
             let reply = self.call(&command(*limit))?;
-            if *limit == 1 || error_text(&reply).is_none_or(|error| error != REPLY_TOO_LARGE) {
+            if error_text(&reply).is_none_or(|error| error != REPLY_TOO_LARGE) {
                 return Ok(reply);
             }
             *limit = limit.div_ceil(16);
         }
+        self.call_for_one(&command(1))
+    }
+
+    /// Runs a command that returns one string or element, which may be as long as Redis allows.
+    fn call_for_one(&mut self, command: &Cmd) -> Result<Value> {
+        let mut pipeline = Pipeline::default();
+        pipeline.push(command);
+        self.send(&pipeline)?;
+        self.connection.receive_string().map_err(|error| self.connection_error(&error))
     }
 
     /// Reads a stream. Consumer groups are read before the entries, so that entries consumed during the import are
@@ -415,7 +418,7 @@ impl Source {
     fn read_stream(&mut self, name: &[u8], sink: &mut Sink<'_>) -> Result<(), ReadError> {
         for mut info in self.query::<Vec<Info>>(cmd("XINFO").arg("GROUPS").arg(name))? {
             let group = JsonBytes(field(&mut info, "name")?);
-            if group.0.len() > MAX_GROUP_NAME_BYTES {
+            if group.0.len() > MAX_KEY_LEN {
                 return Err(ReadError::Unreadable("the name of a consumer group is too long".to_owned()));
             }
             let last_delivered_id = field(&mut info, "last-delivered-id")?;
@@ -598,7 +601,7 @@ fn decode_start(reply: Value, key_type: KeyType, limit: usize, length: usize) ->
     let length = items.len().saturating_add(missing);
     Ok(match missing {
         0 => Start::Whole(Fragment::items(items)),
-        _ => Start::Partial { length, bytes: length.saturating_mul(size + ELEMENT_OVERHEAD) },
+        _ => Start::Partial { length, bytes: length.saturating_mul(size) },
     })
 }
 
@@ -611,7 +614,7 @@ fn decode_stream(mut info: Info) -> Result<(Vec<Item>, usize), ReadError> {
             (field(&mut info, "consumers")?, field(&mut info, "pending")?);
         // Every item repeats the name, so they could be much larger than the reply.
         repeated_bytes += group.0.len() * (consumers.len() + pending.len());
-        if repeated_bytes > PIPELINE_BYTES || group.0.len() > MAX_GROUP_NAME_BYTES {
+        if repeated_bytes > PIPELINE_BYTES || group.0.len() > MAX_KEY_LEN {
             return Err(ReadError::Changed);
         }
         missing =

@@ -487,7 +487,7 @@ fn scan(txn: &mut Txn<'_>, key: &Key, options: &ScanOptions) -> Result<Reply, Fa
         options.cursor == 0 && set.len() <= SMALL_COLLECTION_LEN && set.tree.size()? <= MAX_ORDERED_BYTES;
     let (cursor, members) = if is_small || set.is_packed() {
         let members = set.at_ranks(txn, 0..set.len(), Order::Ascending)?;
-        (0, options.filter(txn, members, |member| member.name.clone())?)
+        (0, options.filter(txn, members, |member| Ok(member.name.clone()))?)
     } else {
         let (cursor, rows) = hashed::scan(txn, &set.members, options)?;
         (cursor, rows.iter().map(|row| Member::from_row(txn, row)).collect::<Result<_, _>>()?)

@@ -5,7 +5,7 @@ use crate::codec::Blob;
 use crate::kv::model::{Failure, Order, malformed};
 use crate::kv::tree::Element;
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::{Collection, HeaderState, check_member};
+use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::kv::txn::hashed::{self, SMALL_COLLECTION_LEN};
 use crate::kv::txn::members::Row;
 use crate::store::record::ValueType;
@@ -37,7 +37,7 @@ pub(in crate::kv::types) struct Member {
 
 impl Member {
     pub(super) fn from_row(txn: &Txn<'_>, row: &Row) -> Result<Member, Failure> {
-        Ok(Member { name: hashed::name_of(row), score: score_of(&row.value(txn)?) })
+        Ok(Member { name: hashed::name_of(txn, row)?, score: score_of(&row.value(txn)?) })
     }
 
     fn from_element(element: &Element<'_>) -> Result<Member, Failure> {
@@ -84,7 +84,8 @@ impl SortedSet<'_> {
         old: Option<f64>,
         score: f64,
     ) -> Result<(), Failure> {
-        check_member(name)?;
+        // The name is in the tree, and in its row.
+        txn.check_item([name.len(); 2])?;
         if let Some(old) = old {
             self.remove_from_tree(txn, name, old)?;
         }

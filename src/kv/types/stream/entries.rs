@@ -3,9 +3,8 @@
 use super::id::{StreamId, ranks_of_ids};
 use super::{Deferred, Header, NO_SUCH_KEY, Stream, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, malformed};
+use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, check_value_size, malformed};
 use crate::kv::tree::Element;
-use crate::kv::txn::collection::check_element;
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range, RangeInclusive};
@@ -185,8 +184,10 @@ pub(super) fn append(
     id: NewId,
     fields: &[Blob],
 ) -> Result<StreamId, Failure> {
-    let (id, fields) = (choose_id(id, stream.state.last_id, txn.wall_clock())?, encode(&fields)?);
-    check_element(txn, &fields)?;
+    let id = choose_id(id, stream.state.last_id, txn.wall_clock())?;
+    txn.check_item(fields.iter().map(|string| string.len()))?;
+    let fields = encode(&fields)?;
+    check_value_size(fields.len() as u64, txn.config().max_value)?;
     stream.tree.append(txn, &id.key(ENTRIES), fields)?;
     let header = &mut stream.state;
     if header.len == 0 {

@@ -3,10 +3,10 @@
 use super::id::{StreamId, TreeKey, ranks_of_ids, with_number};
 use super::{Deferred, Stream, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, Order, Reply, malformed};
+use crate::error::{Error, ErrorCode};
+use crate::kv::model::{CommandError, Failure, Key, MAX_KEY_LEN, Order, Reply, malformed};
 use crate::kv::tree::Element;
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::check_member;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -126,7 +126,11 @@ impl Group {
         if Group::open(txn, stream, name)?.is_some() {
             return Err(CommandError::new("BUSYGROUP Consumer Group name already exists").into());
         }
-        check_member(name)?;
+        // A backup repeats the name for each pending entry.
+        if name.len() > MAX_KEY_LEN {
+            let detail = format!("the name of a consumer group is limited to {MAX_KEY_LEN} bytes");
+            return Err(Error::new(ErrorCode::RequestTooLarge, detail).into());
+        }
         let state = GroupState { number: allocate_number(stream), last_delivered, entries_read };
         Group { name: name.clone(), state }.save(txn, stream)
     }
@@ -219,7 +223,8 @@ impl Group {
         stream: &mut Stream<'_>,
         name: &Blob,
     ) -> Result<Consumer, Failure> {
-        check_member(name)?;
+        // The name is stored once more with each delivery.
+        txn.check_item([self.name.len(), name.len(), name.len()])?;
         let known = self.consumer(txn, stream, name)?;
         stream.state.has_new_consumer |= known.is_none();
         let number = known.map_or_else(|| allocate_number(stream), |known| known.number);
