@@ -53,7 +53,7 @@ pub use model::number::{
 };
 pub use model::{
     ChunkedValue, CommandError, Cost, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount,
-    Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_PAYLOAD_LEN, MAX_VALUE_SIZE, Message,
+    Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_VALUE_SIZE, Message,
     NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply,
     RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel,
     check_value_size, glob,

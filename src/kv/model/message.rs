@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum length of a channel name in bytes.
 pub const MAX_CHANNEL_LEN: usize = 1024;
-/// Maximum length of a message's payload in bytes.
-pub const MAX_PAYLOAD_LEN: usize = 4 << 20;
 
 /// Maximum total length of the channel names that one transaction publishes to under a strict budget. Delivery takes
 /// one round trip per 2 KiB of names.
@@ -64,12 +62,7 @@ impl Message {
     /// [`ErrorCode::Forbidden`] or [`ErrorCode::RequestTooLarge`].
     pub fn check(&self, caller: &Caller) -> Result<()> {
         caller.check_role(Role::Write)?;
-        check_channel(caller, &self.channel)?;
-        if self.payload.len() > MAX_PAYLOAD_LEN {
-            let detail = format!("a message is limited to {} MiB", MAX_PAYLOAD_LEN >> 20);
-            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("store it, and publish its key"));
-        }
-        Ok(())
+        check_channel(caller, &self.channel)
     }
 }
 

@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A subscriber with a larger backlog is disconnected. Scaled down on machines with little memory.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
+/// A payload of this size makes up most of the buffer that it arrived in.
+const MIN_SHARED_PAYLOAD_BYTES: usize = 8 << 20;
 /// The memory usage of a subscription, excluding its name.
 const SUBSCRIPTION_OVERHEAD: usize = 384;
 const MAX_PATTERN_LEN: usize = 256;
@@ -127,7 +129,10 @@ impl Hub {
             // The original is a slice of a connection's buffer, and would keep all of it alive.
             let message = copy.get_or_insert_with(|| Message {
                 channel: message.channel.to_vec().into(),
-                payload: message.payload.to_vec().into(),
+                payload: match message.payload.len() {
+                    ..MIN_SHARED_PAYLOAD_BYTES => message.payload.to_vec().into(),
+                    MIN_SHARED_PAYLOAD_BYTES.. => message.payload.clone(),
+                },
                 is_sharded: message.is_sharded,
             });
             let readers = set.mailboxes.values().filter(|mailbox| message.is_readable_by(&mailbox.caller));

@@ -103,10 +103,12 @@ impl Mailbox {
         }
     }
 
-    /// Appends a delivery, or closes the mailbox if it already holds `max_bytes`. Returns whether it was appended.
+    /// Appends a delivery, or closes the mailbox if it already holds `max_bytes` besides the delivery that is being sent.
+    /// Returns whether it was appended.
     pub(super) fn push(&self, shared: &Arc<SharedDelivery>, max_bytes: usize) -> bool {
         let mut queue = self.queue.lock();
-        if queue.is_closed || queue.bytes >= max_bytes {
+        let in_transit = queue.deliveries.front().map_or(0, |shared| shared.bytes);
+        if queue.is_closed || queue.bytes - in_transit >= max_bytes {
             drop(queue);
             self.close();
             return false;

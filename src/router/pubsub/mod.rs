@@ -40,8 +40,8 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 /// After a call to a node fails, publishers stop waiting for that node for this multiple of the call's duration.
 const PENALTY_FACTOR: u32 = 20;
-/// The limits of one batch, which bound the time that a node needs to match and deliver it. They are large enough
-/// for any single message.
+/// The limits of one batch, which bound the time that a node needs to match and deliver it. A larger message is a
+/// batch of its own.
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_CHANNEL_BYTES: usize = 2048;
 const MAX_BATCH_BYTES: usize = 5 << 20;
@@ -92,6 +92,15 @@ enum PubSubOperation {
     /// Returns the source of a script.
     FetchScript(Tenant, Blob),
     FlushScripts(Tenant),
+}
+
+impl PubSubOperation {
+    /// Returns the time that is allowed for copying the messages.
+    fn copy_time(&self) -> Duration {
+        const BYTES_PER_MS: usize = 50_000;
+        let PubSubOperation::Publish(messages) = self else { return Duration::ZERO };
+        Duration::from_millis((messages.iter().map(Message::size).sum::<usize>() / BYTES_PER_MS) as u64)
+    }
 }
 
 /// The result of an [`PubSubOperation`] on one node.
@@ -200,13 +209,18 @@ impl Router {
             return vec![Err(error); messages.len()];
         }
         // Reserve memory for one copy of the messages per peer connection.
-        let bytes = messages.iter().map(Message::size).sum::<usize>().min(MAX_BATCH_BYTES);
+        let sizes = || messages.iter().map(Message::size);
+        let bytes = sizes().sum::<usize>().min(MAX_BATCH_BYTES);
         let mut reservation = None;
         if bytes > UNCHARGED_BYTES {
             let reservation = reservation.insert(pools::REQUESTS.empty(caller.tenant()));
-            if let Err(error) = reservation.grow(bytes) {
+            // A larger message is paid for by its request, which may be overdrawn.
+            if sizes().all(|size| size <= MAX_BATCH_BYTES)
+                && let Err(error) = reservation.grow(bytes)
+            {
                 return vec![Err(error); messages.len()];
             }
+            let bytes = sizes().fold(bytes, usize::max);
             reservation.set_unchecked(bytes * nodes_of(&self.host.view()).count().saturating_sub(1).max(1));
         }
         let checks: Vec<Result<()>> = messages.iter().map(|message| message.check(caller)).collect();
@@ -455,8 +469,8 @@ impl Router {
         let started = Instant::now();
         let is_suspect = link.lock().suspect_until.is_some_and(|until| started < until);
         if !is_suspect {
-            let error = match self.client.call::<Broadcast>(address, &request(), started + PEER_TIMEOUT).await
-            {
+            let deadline = started + PEER_TIMEOUT + operation.copy_time();
+            let error = match self.client.call::<Broadcast>(address, &request(), deadline).await {
                 Ok(response) => return Some(Ok(response)),
                 Err(CallError::Remote(error)) => return Some(Err(error)),
                 Err(error) => error,
