@@ -52,7 +52,7 @@ impl From<Error> for Failure {
 
 impl From<CommandError> for Failure {
     fn from(error: CommandError) -> Failure {
-        Failure::Command(error)
+        error.as_abort().map_or(Failure::Command(error), Failure::Abort)
     }
 }
 

@@ -162,6 +162,21 @@ impl CommandError {
     pub const WRONG_TYPE: CommandError =
         CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
 
+    /// A key is longer than [`MAX_KEY_LEN`](super::MAX_KEY_LEN).
+    pub const KEY_TOO_LONG: CommandError = CommandError::new("ERR key length must be at most 4096 bytes");
+    /// The source of a script is too long.
+    pub const SCRIPT_TOO_LONG: CommandError = CommandError::new("ERR the script exceeds 262144 bytes");
+    /// A command that describes the server has too many arguments.
+    pub const TOO_MANY_ARGUMENTS: CommandError = CommandError::new("ERR the command takes at most 1024 arguments");
+
+    /// Returns the error that aborts the whole transaction, if this one is about a limit that Redis does not have.
+    /// Applications do not expect it, and would be left halfway through their script or `MULTI`.
+    pub fn as_abort(&self) -> Option<Error> {
+        let is_limit = [Self::KEY_TOO_LONG, Self::SCRIPT_TOO_LONG, Self::TOO_MANY_ARGUMENTS].contains(self);
+        let detail = self.0.strip_prefix("ERR ").filter(|_| is_limit)?;
+        Some(Error::new(ErrorCode::RequestTooLarge, format!("{detail}; nothing was written")))
+    }
+
     /// Creates an error with a static message.
     pub const fn new(text: &'static str) -> CommandError {
         CommandError(Cow::Borrowed(text))

@@ -5,6 +5,7 @@ use super::items;
 use super::ttl::Expiry;
 use crate::api::KeyType;
 use crate::codec::Blob;
+use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::rdb::{self, DecodeError, Encoder, Part};
@@ -116,9 +117,8 @@ impl Restore {
                     step.push(item);
                 }
                 Part::Unsupported(reason) => {
-                    return Err(Failure::Command(
-                        format!("ERR the value cannot be restored: {reason}").into(),
-                    ));
+                    let detail = format!("the value cannot be restored: {reason}");
+                    return Err(Error::new(ErrorCode::BadRequest, detail).into());
                 }
                 Part::TooLarge => return Err(txn.budget.too_much_memory()),
                 Part::Omitted(_) => {}

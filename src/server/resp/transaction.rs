@@ -427,6 +427,11 @@ async fn execute_queued(
                 Some(commands::execute_locally(session, spec, &arguments).await.unwrap_or_else(Reply::Error))
             }
         };
+        if let Some(Reply::Error(error)) = &reply
+            && let Some(error) = error.as_abort()
+        {
+            return Err(error);
+        }
         reply_bytes += reply.as_ref().map_or(0, Reply::size);
         if reply_bytes > limits.bytes {
             return Err(limits.too_many_bytes());

@@ -4,7 +4,7 @@ use crate::access::Tenant;
 use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_ms;
 use crate::codec::Blob;
-use crate::kv::{CommandError, Expiry, Key, MAX_KEY_LEN, ScanOptions, parse_double, parse_integer};
+use crate::kv::{CommandError, Expiry, Key, ScanOptions, parse_double, parse_integer};
 use crate::server::resp::errors::SYNTAX;
 use crate::server::resp::session::Session;
 use bytes::Bytes;
@@ -86,10 +86,7 @@ impl<'a> Args<'a> {
     }
 
     pub(super) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
-        Key::new(database, self.blob(index)).map_err(|_| {
-            format!("ERR key length must be at most {MAX_KEY_LEN} bytes, got {}", self.get(index).len())
-                .into()
-        })
+        Key::new(database, self.blob(index)).map_err(|_| CommandError::KEY_TOO_LONG)
     }
 
     pub(in crate::server::resp) fn keys(&self, indexes: Range<usize>) -> Result<Vec<Key>, CommandError> {
@@ -192,7 +189,7 @@ impl<'a> Args<'a> {
     pub(super) fn check_count(&self) -> Result<(), CommandError> {
         const MAX_ARGUMENTS: usize = 1024;
         if self.len() - 1 > MAX_ARGUMENTS {
-            return Err(format!("ERR '{}' takes at most {MAX_ARGUMENTS} arguments", self.name()).into());
+            return Err(CommandError::TOO_MANY_ARGUMENTS);
         }
         Ok(())
     }
