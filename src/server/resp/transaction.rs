@@ -405,6 +405,7 @@ async fn execute_queued(
     let mut deferred = None;
     let (mut turn_started, mut scripts) = (Instant::now(), BTreeSet::new());
     let limits = session.node.router.request_limits(caller_of(session)?);
+    let mut memory = pools::REPLIES.empty(session.tenant());
     transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {
         let reply = match spec.handler {
@@ -435,6 +436,9 @@ async fn execute_queued(
         reply_bytes += reply.as_ref().map_or(0, Reply::size);
         if reply_bytes > limits.bytes {
             return Err(limits.too_many_bytes());
+        }
+        if reply_bytes > UNCHARGED_BYTES {
+            memory.grow_or_overdraw(reply_bytes - memory.amount())?;
         }
         replies.push(reply);
         if turn_started.elapsed() > TURN {
