@@ -28,6 +28,7 @@ use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber, metered};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use std::io;
 use std::pin::pin;
@@ -432,6 +433,7 @@ impl Client {
                 self.transport.pending_request_bytes += block.bytes;
                 (block.transaction, PendingReply::Exec(Box::new(block.replies)))
             }
+            _ if self.answer_in_pipeline(spec, arguments, size) => return None,
             _ => return Some(Request::Local(spec)),
         };
         let size = size + transaction.script_bytes();
@@ -444,6 +446,23 @@ impl Client {
             None => self.pipeline.push_transaction(transaction, pending),
         }
         None
+    }
+
+    /// Answers a command that does not depend on the earlier ones, so that it need not wait for their commit. Returns
+    /// `false` for any other command.
+    #[inline(never)]
+    fn answer_in_pipeline(&mut self, spec: &'static Spec, arguments: &Arguments, size: usize) -> bool {
+        let is_plain = self.subscriber.is_none() && self.tracking.is_none() && size <= UNCHARGED_BYTES;
+        if !matches!(spec.name, "select" | "ping" | "echo") || !is_plain || self.pipeline.is_empty() {
+            return false;
+        }
+        let Some(reply) = commands::execute_locally(&mut self.session, spec, arguments).now_or_never() else {
+            return false;
+        };
+        self.transport.pending_request_bytes += size;
+        self.pipeline.push(PendingReply::Ready(reply.unwrap_or_else(Reply::Error)));
+        self.listing.settings.lock().database = self.session.database;
+        true
     }
 
     /// Executes the pipeline, and then answers a request that is unknown, forbidden or has the wrong size.
