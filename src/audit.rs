@@ -1,5 +1,5 @@
-//! The audit trail: a log line for each request that deletes or replaces many keys, and for each change of the topology.
-//! The most recent lines are also kept in memory, for `GET /events`.
+//! The audit trail: a log line for each request that deletes or replaces many keys or that affects other clients, and
+//! for each change of the topology. The most recent lines are also kept in memory, for `GET /events`.
 
 use crate::clock::wall_clock_ms;
 use parking_lot::Mutex;

@@ -8,6 +8,7 @@ use crate::kv::CommandError;
 use crate::node::Node;
 use crate::router::Options;
 use crate::server::admission::OpenConnection;
+use crate::server::auth::describe_client;
 use std::io;
 use std::sync::Arc;
 
@@ -104,6 +105,11 @@ impl Session {
     /// Returns the options of this client's commands.
     pub(super) fn options(&self) -> Options {
         Options::new(self.node.command_timeout)
+    }
+
+    /// Writes an audit line that names this client and `what`.
+    pub(super) fn audit(&self, what: impl std::fmt::Display) {
+        crate::audit::record(describe_client(&self.node, &self.connection), what);
     }
 
     pub(super) fn check_admin(&self) -> Result<(), CommandError> {

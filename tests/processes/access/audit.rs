@@ -8,6 +8,9 @@ fn the_log_says_who_did_what_and_from_where() {
     let mut redis = WRITER.connect(cluster.gateway());
     let address = redis.0.get_ref().local_addr().unwrap();
     redis.pipeline(&["FLUSHALL", "SELECT 3", "MULTI", "FLUSHDB", "EXEC", "SET session/1 x"]);
+    let kill = format!("CLIENT KILL {address}");
+    let settings = "CONFIG SET notify-keyspace-events KEA slowlog-max-len 7";
+    ADMIN.connect(cluster.gateway()).pipeline(&["CLIENT PAUSE 1 WRITE", &kill, settings]);
     for line in [
         "backup keys.tar",
         "delete --db 3 --prefix session/\nforged --yes",
@@ -24,6 +27,10 @@ fn the_log_says_who_did_what_and_from_where() {
     for (who, what) in [
         ("write token", &*format!("from {address}: FLUSHALL")),
         ("write token", "FLUSHDB of database 3"),
+        ("admin token", "CLIENT PAUSE 1 WRITE"),
+        ("admin token", &*format!("CLIENT KILL of the client at {address}")),
+        ("admin token", "CONFIG SET notify-keyspace-events"),
+        ("admin token", "CONFIG SET slowlog-max-len 7"),
         ("admin token", "forged"),
         ("admin token", "clear group 0"),
         ("admin token", "restore from a backup of cluster"),

@@ -118,6 +118,11 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
             && kind.is_none_or(|kind| kind == Some(client.is_subscriber()))
             && !(skips_self && client.id == session.id)
     });
+    match &selected[..] {
+        [] => {}
+        [client] => session.audit(format_args!("CLIENT KILL of the client at {}", client.address)),
+        clients => session.audit(format_args!("CLIENT KILL of {} clients", clients.len())),
+    }
     for client in &selected {
         // A blocked client closes its connection itself, when its wait has ended and it finds that it is not listed.
         session.node.activity.clients.remove(client.id);

@@ -167,7 +167,7 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
             })?);
         } else if let Some(setting) = SlowLogSetting::parse(&name, value)? {
             session.check_admin()?;
-            slow_log.push(setting);
+            slow_log.push((setting, format!("CONFIG SET {name} {}", super::excerpt(value))));
         } else if !settings(ENCODING_SETTINGS).any(|(known, _)| known == name)
             && !settings(SETTINGS).any(|(known, current)| known == name && current.as_bytes() == value)
         {
@@ -178,9 +178,17 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
         }
     }
     if let Some(flags) = notifications {
+        let before = session.node.view().notify_flags;
         session.node.set_notifications(session.caller()?, flags).await.map_err(|error| from_error(&error))?;
+        // A token for some databases changes nothing, and applications repeat the setting whenever they connect.
+        if flags.0 != before && session.caller()?.check_database(None).is_ok() {
+            session.audit(format_args!("CONFIG SET {NOTIFICATIONS_SETTING} \"{flags}\""));
+        }
     }
-    slow_log.into_iter().for_each(|setting| setting.apply(&session.node.activity.slow_log));
+    for (setting, command) in slow_log {
+        session.audit(command);
+        setting.apply(&session.node.activity.slow_log);
+    }
     Ok(Reply::Ok)
 }
 
@@ -190,6 +198,7 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
         "SET" if args.len() > 2 && args.len().is_multiple_of(2) => return config_set(session, args).await,
         "RESETSTAT" if args.len() == 2 => {
             session.check_admin()?;
+            session.audit("CONFIG RESETSTAT");
             session.node.activity.statistics.lock().reset();
             return Ok(Reply::Ok);
         }
