@@ -6,7 +6,7 @@
 //! The child's standard output is a socket that carries *frames*: a 32-bit length, followed by that many bytes. A
 //! request is source text. A response is bytecode or a syntax error, followed by a byte that says which.
 
-use super::{CompileError, Compiled, MAX_BYTECODE_BYTES, STACK_BYTES, Unfinished, compile_here};
+use super::{CPU_TIME, CompileError, Compiled, MAX_BYTECODE_BYTES, STACK_BYTES, Unfinished, compile_here};
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::{self, ErrorKind, Read, Write};
@@ -88,7 +88,7 @@ impl Process {
     /// Ends the child after `error` has interrupted a request, and determines the cause.
     fn diagnose(mut self, error: &io::Error) -> Unfinished {
         if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
-            return Unfinished::Timeout;
+            return Unfinished::Unavailable;
         }
         // This does not change the status of a child that is already exiting.
         let _ = self.child.kill();
@@ -96,6 +96,7 @@ impl Process {
             Ok((Some(libc::SIGSEGV | libc::SIGABRT | libc::SIGBUS | libc::SIGILL | libc::SIGTRAP), _)) => {
                 return Unfinished::Crashed;
             }
+            Ok((Some(libc::SIGPROF), _)) => return Unfinished::Timeout,
             Ok((_, status)) => log::warn!("the script compiler ended unexpectedly ({status})"),
             Err(_) => log::warn!("the script compiler ended unexpectedly ({error})"),
         }
@@ -187,12 +188,26 @@ pub fn run_compiler() -> io::Result<()> {
 
 fn serve(mut socket: &UnixStream) -> io::Result<()> {
     loop {
-        let (mut response, kind) = match compile_here(&read_frame(&mut socket)?) {
+        let source = read_frame(&mut socket)?;
+        limit_cpu_time(CPU_TIME)?;
+        let (mut response, kind) = match compile_here(&source) {
             Ok(bytecode) => (bytecode, BYTECODE),
             Err(message) => (message.into_bytes(), SYNTAX_ERROR),
         };
+        limit_cpu_time(Duration::ZERO)?;
         response.push(kind);
         write_frame(&mut socket, &response)?;
+    }
+}
+
+/// Makes `SIGPROF` end this process once it has used `time` from now on. Zero removes the limit.
+fn limit_cpu_time(time: Duration) -> io::Result<()> {
+    let timeval = |time: Duration| libc::timeval { tv_sec: time.as_secs() as _, tv_usec: time.subsec_micros() as _ };
+    let timer = libc::itimerval { it_interval: timeval(Duration::ZERO), it_value: timeval(time) };
+    // SAFETY: `timer` is valid for the call, and the previous value is not asked for.
+    match unsafe { libc::setitimer(libc::ITIMER_PROF, &timer, std::ptr::null_mut()) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
     }
 }
 

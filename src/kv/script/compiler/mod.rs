@@ -21,8 +21,10 @@ use std::sync::LazyLock;
 use std::thread::Builder;
 use std::time::Duration;
 
-/// How long the compiler may take.
-const TIMEOUT: Duration = Duration::from_millis(500);
+/// The CPU time that the compiler may take.
+const CPU_TIME: Duration = Duration::from_millis(500);
+/// How long a node waits for a compiler that is not getting that time.
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The compiler is recursive. This stack size is ample for its limit of 1,000 nesting levels.
 const STACK_BYTES: usize = 16 << 20;
 /// Maximum size of a script's bytecode. It bounds the time that loading takes, during which there is no checkpoint.
@@ -75,10 +77,11 @@ pub enum CompileError {
 /// The reason why the compiler gave no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unfinished {
+    /// The compiler has used up its CPU time.
     Timeout,
     /// The compiler crashed, usually because it ran out of memory or stack.
     Crashed,
-    /// The process could not be started, or something else killed it. The script is not at fault.
+    /// The process could not be started, did not get to run in time, or was killed. The script is not at fault.
     Unavailable,
 }
 
@@ -89,7 +92,7 @@ impl From<Unfinished> for Error {
             Error::new(ErrorCode::RequestTooLarge, detail).hint("simplify the script")
         };
         match reason {
-            Unfinished::Timeout => too_complex(&format!("did not finish within {} ms", TIMEOUT.as_millis())),
+            Unfinished::Timeout => too_complex(&format!("did not finish within {} ms", CPU_TIME.as_millis())),
             Unfinished::Crashed => too_complex("ran out of memory or stack, or crashed"),
             Unfinished::Unavailable => {
                 Error::new(ErrorCode::Overloaded, "the script compiler is not available; nothing was written")

@@ -6,7 +6,7 @@ mod cjson;
 mod cmsgpack;
 mod structs;
 
-use super::compiler::{self, CompileError, Compiled, Unfinished};
+use super::compiler::{self, CompileError, Compiled};
 use super::meter::{Meter, Stopped};
 use super::{MAX_SOURCE_BYTES, convert, sha1_hex};
 use crate::access::Tenant;
@@ -234,7 +234,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         match context.compile(&source) {
             Ok(bytecode) => Ok((Some(load(lua, &bytecode, "=string")?), None)),
             Err(CompileError::Syntax(message)) => Ok((None, Some(format!("string:{message}")))),
-            Err(CompileError::Unfinished(Unfinished::Timeout)) => Err(context.meter.stop(Stopped::Time)),
+            Err(CompileError::Unfinished(_)) if context.meter.remaining_us() == 0 => Err(context.meter.stop(Stopped::Time)),
             Err(CompileError::Unfinished(reason)) => Err(context.meter.stop(Stopped::Compiler(reason))),
         }
     })?;

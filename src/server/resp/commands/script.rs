@@ -14,7 +14,7 @@ use crate::router::{compile_script, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use bytes::Bytes;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
 const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
@@ -34,8 +34,6 @@ pub(super) const COMMANDS: &[Spec] = &[
     ),
 ];
 
-/// How long `SCRIPT LOAD` may take, including its wait for a compiler.
-const LOAD_TIMEOUT: Duration = Duration::from_millis(1500);
 /// `SCRIPT EXISTS` asks the other nodes about this many scripts at a time.
 const DIGESTS_PER_QUERY: usize = 1024;
 
@@ -98,7 +96,7 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
         ("LOAD", 3) => {
             let script = Script::new(args.get(2))?;
             if script_cache::get(args.tenant, script.digest().as_bytes()).is_none() {
-                let deadline = Instant::now() + LOAD_TIMEOUT;
+                let deadline = Instant::now() + session.node.command_timeout;
                 let compiled = compile_script(session.caller()?, &script, deadline).await;
                 if let Some(syntax_error) = compiled.map_err(|error| from_error(&error))? {
                     return Err(syntax_error);
