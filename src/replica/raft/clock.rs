@@ -11,9 +11,11 @@
 //!
 //! All times are in milliseconds.
 
-/// A wall clock is followed as long as it agrees with the monotonic clock to within this margin. The margin must exceed
-/// the usual delay of a heartbeat, or every failover would leave out that much time.
+/// A wall clock is followed as long as it agrees with the monotonic clock to within this margin.
 const TOLERANCE: i64 = 500;
+/// How far a new leader's wall clock may be ahead of its predecessor's heartbeats. Beyond this, the difference is left
+/// out, although it may be only the delay of a heartbeat.
+const TAKEOVER_TOLERANCE: i64 = 5;
 /// How long a member may take to work off the heartbeats that queued up while it was paused.
 const BACKLOG: u64 = 2000;
 const DAY: i64 = 24 * 3600 * 1000;
@@ -81,9 +83,9 @@ impl GroupClock {
 
     /// Reads the clock on the leader of `term`, which must have applied all entries of earlier terms.
     pub fn read(&mut self, now: u64, term: u64, logged: GroupTime) -> GroupTime {
-        let (last, expected) = match self.last {
-            (last_term, last) if last_term == term => (last, now.saturating_add_signed(self.running)),
-            _ => (logged, self.take_over(now, logged)),
+        let (last, expected, max_ahead) = match self.last {
+            (last_term, last) if last_term == term => (last, now.saturating_add_signed(self.running), TOLERANCE),
+            _ => (logged, self.take_over(now, logged), TAKEOVER_TOLERANCE),
         };
         let (wall_clock, mut wall_offset) = (now as i64 + self.wall, last.wall_offset);
         let error = wall_clock - wall_offset - expected as i64;
@@ -91,6 +93,8 @@ impl GroupClock {
             let (seconds, side) =
                 (error.abs() as f64 / 1000.0, if error > 0 { "ahead of" } else { "behind" });
             log::warn!("the wall clock is {seconds:.1} s {side} the expected time; no TTL is shortened");
+        }
+        if !(-TOLERANCE..=max_ahead).contains(&error) {
             wall_offset += error;
         }
         let time = GroupTime { clock: (wall_clock - wall_offset).max(last.clock as i64) as u64, wall_offset };
@@ -142,9 +146,12 @@ mod tests {
 
     #[test]
     fn new_leader_with_a_wrong_wall_clock_continues_from_the_last_heartbeat() {
-        let mut clock = GroupClock::new(0, EPOCH + 400 * DAY);
-        clock.follow(5000, EPOCH + HOUR);
-        assert_eq!(read(&mut clock, 5050, EPOCH + 400 * DAY).clock, EPOCH + HOUR + 50);
+        for error in [20, 400, 400 * DAY] {
+            let mut clock = GroupClock::new(0, EPOCH + error);
+            clock.follow(5000, EPOCH + 5000);
+            assert_eq!(read(&mut clock, 5050, EPOCH + 5050 + error).clock, EPOCH + 5050);
+            assert_eq!(read(&mut clock, 6000, EPOCH + 6000 + error).clock, EPOCH + 6000);
+        }
     }
 
     #[test]
