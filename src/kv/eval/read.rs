@@ -127,7 +127,8 @@ fn run_reads(
             execute::admit(&txn, transaction)?;
             execute::run(&mut txn, transaction)
         });
-        if environment.saw_unlogged_expiry.get() && !matches!(result, Err(Failure::Storage(_))) {
+        let is_repeated = matches!(result, Err(Failure::Storage(_) | Failure::NeedsFullBudget));
+        if environment.saw_unlogged_expiry.get() && !is_repeated {
             return Ok(ReadProgress::NeedsLog);
         }
         reply_bytes += result.as_ref().map_or(0, Outcome::size);

@@ -131,17 +131,23 @@ pub fn is_expired(meta: &Meta, clock: u64) -> bool {
 }
 
 impl Txn<'_> {
+    /// Returns whether a record has expired. If the log does not show that yet, it will have to.
+    #[inline]
+    pub fn has_expired(&self, meta: &Meta) -> bool {
+        let expired = is_expired(meta, self.now());
+        if expired && !is_expired(meta, self.logged_clock()) {
+            self.environment.saw_unlogged_expiry.set(true);
+        }
+        expired
+    }
+
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
     #[inline]
     pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
         self.check_access(key)?;
         let row = keys::record_inline(key);
         let stored = self.load(&row)?;
-        let is_expired_at = |clock| stored.as_ref().is_some_and(|stored| is_expired(&stored.meta, clock));
-        let expired = is_expired_at(self.now());
-        if expired && !is_expired_at(self.logged_clock()) {
-            self.environment.saw_unlogged_expiry.set(true);
-        }
+        let expired = stored.as_ref().is_some_and(|stored| self.has_expired(&stored.meta));
         if let Some(last) = &mut self.last_counted
             && std::mem::replace(last, key.as_ptr().addr()) != key.as_ptr().addr()
         {

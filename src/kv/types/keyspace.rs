@@ -9,7 +9,7 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
-use crate::kv::txn::{Txn, head, is_expired};
+use crate::kv::txn::{Txn, head};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
 use serde::{Deserialize, Serialize};
@@ -160,9 +160,7 @@ fn list_entry(
 ) -> Result<Option<ListEntry>, Failure> {
     let key = keys::record_key(row).unwrap_or_default();
     let (meta, _) = record::decode_meta(value)?;
-    // Expiry is checked against the clock recorded in the log, so that listing keys never requires appending a log
-    // entry.
-    if is_expired(&meta, txn.logged_clock()) || txn.slots().owner(slot(key)).is_none() {
+    if txn.slots().owner(slot(key)).is_none() || txn.has_expired(&meta) {
         return Ok(None);
     }
     let value = match meta.value_type {

@@ -122,16 +122,17 @@ impl Router {
             let mut progress =
                 read(replica, &snapshot, request, &mut response, ReadBudget::Small, clock, None)?;
             drop(snapshot);
-            if progress == ReadProgress::OutOfBudget && response.results.is_empty() {
+            let is_large = progress == ReadProgress::OutOfBudget && response.results.is_empty();
+            if is_large {
                 (response, progress) = self.read_large(replica, Arc::clone(request), clock, deadline).await?;
             }
-            if progress != ReadProgress::NeedsLog
-                || request.caller.role != Role::Read
-                || clock == Clock::Logged
-            {
+            let next = request.transactions.get(response.results.len());
+            let is_read_stopped = progress == ReadProgress::NeedsLog && next.is_some_and(Transaction::is_read_only);
+            let suits_the_log = !is_large && request.caller.role != Role::Read;
+            if !is_read_stopped || suits_the_log || clock == Clock::Logged {
                 return Ok((response, progress));
             }
-            // The read may have found an expiry that is not logged yet. A read token gets little time on the replica
+            // The read may have found an expiry that is not logged yet. It would not get enough time on the replica
             // thread, so the expiry is logged without the read.
             replica.submit(Request::internal(InternalCommand::Cleanup), deadline).await?;
             clock = Clock::Logged;
