@@ -325,6 +325,23 @@ fn full_disk_rejects_only_transactions_that_add_data() {
 }
 
 #[test]
+fn collections_can_be_drained_on_a_full_disk() {
+    use bounded_work::command;
+    let mut group = Group::new();
+    let fill = |n| ["ZADD z # m#", "SADD s m#", "RPUSH l m#", "HSET h m# v", "XADD x #-1 f v"].map(|line| {
+        command(&line.replace('#', &format!("{n}")))
+    });
+    group.multi((1..=3000).flat_map(fill).chain([command("XGROUP CREATE x g 0")])).unwrap();
+    group.space = DiskAdmission::new(Some(FreeSpace { bytes: 100 << 20, inodes: 1000 }), 1 << 30);
+    let lines = "ZPOPMIN z 2100;ZREMRANGEBYRANK z 0 700;SMOVE s t m1;SPOP s 2500;LTRIM l 5 -2000;LREM l 0 m9;\
+        HDEL h m1;XREADGROUP GROUP g one COUNT 9 STREAMS x >;XAUTOCLAIM x g two 0 0;XCLAIM x g three 0 1-1;\
+        XACK x g 1-1;XGROUP SETID x g 0;XGROUP DELCONSUMER x g two;XDEL x 5-1;XTRIM x MAXLEN 9";
+    lines.split(';').for_each(|line| assert!(!matches!(group.run(command(line)), Reply::Error(_)), "{line}"));
+    let long_name = format!("XREADGROUP GROUP g {} STREAMS x >", "n".repeat(1000));
+    assert_eq!(group.multi([command(&long_name)]).unwrap_err().code(), ErrorCode::DiskFull);
+}
+
+#[test]
 fn every_key_access_checks_permissions() {
     let mut group = Group::new();
     for (role, command) in [

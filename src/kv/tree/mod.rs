@@ -223,6 +223,11 @@ impl Tree {
         self.is_changed
     }
 
+    /// Keeps the changes so far from counting as [new elements](Changes::has_new_elements), unless one is large.
+    pub fn excuse_small_elements(&mut self) {
+        self.changes.has_new_elements = !self.changes.overflow.is_empty();
+    }
+
     /// Returns the rank of `key` like [`slice::binary_search`]: the error is the rank that it would have.
     pub fn search(&self, store: &dyn PageStore, key: &[u8]) -> Result<Result<u64, u64>, Failure> {
         let (_, first, found) = self.descend(store, key)?;

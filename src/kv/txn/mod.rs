@@ -566,6 +566,14 @@ impl<'a> Txn<'a> {
         self.grows = true;
     }
 
+    /// Runs `action`, which only moves data, so that it is not rejected if the disk is nearly full.
+    pub fn without_growth<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
+        let grows = self.grows;
+        let result = action(self);
+        self.grows = grows;
+        result
+    }
+
     /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
     pub fn clear(&mut self) {
         let Counters { index, term, version, clock, sessions, session_clock, wall_offset, .. } =

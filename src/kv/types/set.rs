@@ -140,7 +140,9 @@ impl SetCommand {
         match self {
             Self::Add { key, members } => add(txn, key, members),
             Self::Remove { key, members } => Members::open(txn, key)?.remove_and_save(txn, members),
-            Self::Move { from, to, member } => move_member(txn, from, to, member).map(Reply::from_bool),
+            Self::Move { from, to, member } => {
+                txn.without_growth(|txn| move_member(txn, from, to, member)).map(Reply::from_bool)
+            }
             Self::Length(key) => Ok(Reply::Integer(Members::open(txn, key)?.len() as i64)),
             Self::Members(key) => {
                 let set = Members::open(txn, key)?;

@@ -118,7 +118,7 @@ impl SortedSet<'_> {
         if removed > SMALL_COLLECTION_LEN.max(2 * (self.len() - removed)) {
             self.tree.remove_range(txn, ranks)?;
             self.members.clear(txn)?;
-            return self.add_rows_if_large(txn);
+            return txn.without_growth(|txn| self.add_rows_if_large(txn));
         }
         if !self.is_packed() {
             self.update_rows(txn, ranks.clone(), |set, txn, member| set.remove_row(txn, &member.name))?;

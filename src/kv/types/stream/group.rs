@@ -384,7 +384,9 @@ pub(super) fn execute(
         (GroupAction::SetId { position, entries_read }, Some(mut group)) => {
             group.state.last_delivered = position.clone()?.unwrap_or(stream.state.last_id);
             group.state.entries_read = *entries_read;
-            group.save(txn, &mut stream).map(|()| Reply::Ok)?
+            group.save(txn, &mut stream)?;
+            stream.tree.excuse_small_elements();
+            Reply::Ok
         }
         (GroupAction::CreateConsumer(consumer), Some(group)) => {
             if group.consumer(txn, &stream, consumer)?.is_some() {

@@ -79,7 +79,9 @@ fn open<'k>(txn: &mut Txn<'_>, key: &'k Key, name: &Blob) -> Result<(Stream<'k>,
     Ok((stream, group))
 }
 
-pub(super) fn save_if_changed(txn: &mut Txn<'_>, stream: Stream<'_>) -> Result<(), Failure> {
+pub(super) fn save_if_changed(txn: &mut Txn<'_>, mut stream: Stream<'_>) -> Result<(), Failure> {
+    // Consumers must be able to work off the backlog that has filled the disk.
+    stream.tree.excuse_small_elements();
     match (stream.tree.is_changed(), stream.state.has_new_consumer) {
         (false, _) => Ok(()),
         (true, false) => stream.save(txn),
