@@ -99,6 +99,7 @@ impl Response {
             Err(Failure::NotOwner(slot)) => {
                 self.stop = Some(Stop::NotOwner { slot, new_owner: applied.migrations.new_owner_of(slot) });
             }
+            Err(Failure::Throttled) => self.stop = Some(Stop::Throttled),
             Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),
             Err(failure @ (Failure::NeedsFullBudget | Failure::NeedsLog | Failure::Storage(_))) => {
                 return Err(failure);

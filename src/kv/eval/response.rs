@@ -57,8 +57,10 @@ pub enum Stop {
         /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
         new_owner: Option<u32>,
     },
-    /// A slot is frozen or throttled, or a value is being repaired. Submit the rest again after a backoff.
+    /// A slot is frozen, or a value is being repaired. Submit the rest again after a backoff.
     Retry(Error),
+    /// Like `Retry`, but the group is working off a backlog, so waiting for it is not a failure.
+    Throttled,
     /// A blocking command found nothing during its [`super::blocking::Wait`]. Submit it again to continue waiting.
     Blocked {
         /// The command's rank among the waiters, to be passed to the next attempt.
@@ -75,6 +77,10 @@ impl Stop {
             Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),
             Stop::NotOwner { slot, .. } => not_owner(slot),
             Stop::Retry(error) => error,
+            Stop::Throttled => {
+                Error::new(ErrorCode::Migrating, "writes are throttled until a migration has caught up")
+                    .hint("retry in a moment")
+            }
             Stop::Blocked { .. } => {
                 Error::new(ErrorCode::DeadlineExceeded, "the blocking command found nothing")
             }

@@ -1,7 +1,7 @@
 //! Records the changes that client transactions make to migrating slots.
 
 use crate::kv::model::Failure;
-use crate::kv::model::migrations::OutPhase;
+use crate::kv::model::migrations::{OutPhase, Throttle};
 use crate::kv::txn::Txn;
 use crate::store::keys;
 
@@ -28,7 +28,10 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
-    let first = txn.migrations().outbox_end;
-    txn.migrations_mut().outbox_end += rows.len() as u64;
+    let (first, count) = (txn.migrations().outbox_end, rows.len() as u64);
+    txn.migrations_mut().outbox_end += count;
+    if let Some(throttle) = txn.migrations_mut().throttle.as_mut().filter(|_| count > Throttle::MAX_SMALL_CHANGES) {
+        throttle.bulk_changes += count;
+    }
     (first..).zip(rows).try_for_each(|(number, row)| txn.put(&keys::outbox(number), &row))
 }

@@ -151,7 +151,8 @@ fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
 fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
     if is_in_phase(txn, id, OutPhase::Transferring) {
         let expires = txn.now().saturating_add(duration_ms);
-        txn.migrations_mut().throttle = (duration_ms > 0).then_some(Throttle { limit, expires });
+        let bulk_changes = txn.migrations().throttle.map_or(0, |throttle| throttle.bulk_changes);
+        txn.migrations_mut().throttle = (duration_ms > 0).then_some(Throttle { limit, expires, bulk_changes });
     }
 }
 

@@ -17,6 +17,8 @@ pub enum Failure {
     NotOwner(u16),
     /// The transaction may succeed after a backoff. Later transactions in the same request must wait for it.
     Retry(Error),
+    /// The transaction must wait until a migration has caught up.
+    Throttled,
     /// The transaction exceeds a reduced budget, and has to run again with the full one.
     NeedsFullBudget,
     /// A read cannot be answered from a snapshot.
@@ -33,7 +35,7 @@ impl Failure {
             | Failure::AbortAfterCleanup(error)
             | Failure::Retry(error)
             | Failure::Storage(error) => error,
-            Failure::Command(_) | Failure::NotOwner(_) | Failure::NeedsFullBudget | Failure::NeedsLog => {
+            Failure::Command(_) | Failure::NotOwner(_) | Failure::Throttled | Failure::NeedsFullBudget | Failure::NeedsLog => {
                 Error::new(ErrorCode::Internal, format!("unexpected failure: {self:?}"))
             }
         }

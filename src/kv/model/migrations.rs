@@ -128,6 +128,14 @@ pub struct Throttle {
     pub limit: u64,
     /// The time on the group clock at which the limit expires, so that an unresponsive target cannot block writes.
     pub expires: u64,
+    /// How much of the outbox large transactions have added while the throttle was in effect. It does not count against
+    /// small ones, so that only the heavy writer waits.
+    pub bulk_changes: u64,
+}
+
+impl Throttle {
+    /// A transaction that changes more rows than this is large.
+    pub const MAX_SMALL_CHANGES: u64 = 256;
 }
 
 impl Outgoing {

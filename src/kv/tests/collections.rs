@@ -261,6 +261,18 @@ fn scan_returns_each_member_once() {
 }
 
 #[test]
+fn throttle_holds_up_the_heavy_writer_but_not_the_others() {
+    let mut group = Group::new();
+    group.run(migrate(migration::Step::Begin { id: 1, slots: SlotSet::all(), to: 1 }));
+    group.run(migrate(migration::Step::Throttle { id: 1, limit: 10, duration_ms: 60_000 }));
+    let mut is_throttled = |command| {
+        matches!(group.submit(&pipeline([Transaction::single(command)])).stop, Some(Stop::Throttled))
+    };
+    assert_eq!([add("a", 1000), add("b", 1000)].map(&mut is_throttled), [false, true]);
+    assert_eq!((0..20).filter(|_| !is_throttled(increment("n"))).count(), 10);
+}
+
+#[test]
 fn srandmember_rejects_a_huge_count() {
     let mut group = Group::new();
     group.run(add("a", 3));

@@ -126,7 +126,10 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let slice = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
     let (mut allowance, mut slices) = (slice, 1);
     for row in next_rows(txn, keys::GARBAGE_ROWS)? {
-        let Some((slot, id)) = keys::decode_garbage(&row).filter(|(slot, _)| txn.serves(*slot)) else {
+        // The deletions would keep a migration from catching up.
+        let is_throttled = |slot| txn.active_throttle().is_some() && txn.migrations().records_changes_to(slot);
+        let is_due = |(slot, _): &(u16, u64)| txn.serves(*slot) && !is_throttled(*slot);
+        let Some((slot, id)) = keys::decode_garbage(&row).filter(is_due) else {
             continue;
         };
         let Some(mut garbage) = txn.get(&row)?.map(|row| Garbage::decode(&row)).transpose()? else {

@@ -30,7 +30,7 @@ pub use records::{KeyEntry, is_expired, store_plain};
 pub use scan_cursors::ScanCursors;
 
 use super::model::entry::{Change, Instruction};
-use super::model::migrations::Migrations;
+use super::model::migrations::{Migrations, Throttle};
 use super::model::{
     Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags, Pin, Reply, Selection,
     StreamedReply, add_owned, migrating,
@@ -95,6 +95,15 @@ pub struct StateChanges {
     pub grows: bool,
 }
 
+/// How the [`Throttle`] of a migration applies to a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Throttling {
+    Exempt,
+    /// It is a client's write, and has not accessed a migrating slot yet.
+    Unchecked,
+    MustStaySmall,
+}
+
 /// A transaction that is being evaluated. It reads the applied state merged with the earlier writes of its
 /// batch, and charges its budget for every access.
 ///
@@ -110,8 +119,7 @@ pub struct Txn<'a> {
     pub deletions: Option<&'a mut DeletionHistory>,
     /// The limit on the bytes that the transaction adds to the log entry.
     pub max_written_bytes: u64,
-    /// Whether the transaction is a client write that has not yet been checked by [`throttle`].
-    pub may_throttle: bool,
+    pub throttling: Throttling,
     touched_migrating_slot: bool,
     /// See [`Txn::take_written_rows`].
     rows_taken: Savepoint,
@@ -150,7 +158,7 @@ impl<'a> Txn<'a> {
             },
             deletions,
             max_written_bytes: budget.limits().written_bytes,
-            may_throttle: false,
+            throttling: Throttling::Exempt,
             touched_migrating_slot: false,
             has_chunked_reply: false,
             inlines_values: false,
@@ -344,11 +352,24 @@ impl<'a> Txn<'a> {
         }
         if self.migrations().records_changes_to(slot) {
             self.touched_migrating_slot = true;
-            if std::mem::take(&mut self.may_throttle) {
-                throttle(self, slot)?;
+            if self.throttling == Throttling::Unchecked {
+                self.throttling = self.check_throttle()?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the throttle of the outgoing migration, if the outbox has reached its limit.
+    fn active_throttle(&self) -> Option<Throttle> {
+        let Migrations { throttle, outbox_end, .. } = *self.migrations();
+        throttle.filter(|throttle| outbox_end >= throttle.limit && self.now() < throttle.expires)
+    }
+
+    /// Decides whether a client may write to a migrating slot now.
+    fn check_throttle(&self) -> Result<Throttling, Failure> {
+        let Some(throttle) = self.active_throttle() else { return Ok(Throttling::Exempt) };
+        let has_room = self.migrations().outbox_end < throttle.limit.saturating_add(throttle.bulk_changes);
+        if has_room && self.budget.is_reduced() { Ok(Throttling::MustStaySmall) } else { Err(Failure::Throttled) }
     }
 
     /// Returns whether the transaction accessed a key in a slot whose changes are being recorded for a migration.
@@ -492,6 +513,11 @@ impl<'a> Txn<'a> {
 
     /// Checks that the writes so far and `more_bytes` fit into the budget.
     fn check_written(&self, more_bytes: u64) -> Result<(), Failure> {
+        if self.throttling == Throttling::MustStaySmall
+            && self.overlay.pending_row_count() > Throttle::MAX_SMALL_CHANGES
+        {
+            return Err(Failure::Throttled);
+        }
         let fits = self.written_bytes() + more_bytes <= self.max_written_bytes;
         if fits { Ok(()) } else { Err(self.budget.too_much_data()) }
     }
@@ -614,21 +640,3 @@ impl<'a> Txn<'a> {
 }
 
 type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure> + 'a;
-
-/// Checks whether a client may write to `slot` now.
-///
-/// # Errors
-///
-/// Returns [`Failure::Retry`] if the slot is migrating and the outbox has reached the limit set by its
-/// [`Throttle`](super::model::migrations::Throttle).
-fn throttle(txn: &Txn<'_>, slot: u16) -> Result<(), Failure> {
-    let migrations = txn.migrations();
-    let is_limited = migrations
-        .throttle
-        .is_some_and(|throttle| migrations.outbox_end >= throttle.limit && txn.now() < throttle.expires);
-    if !is_limited || !migrations.records_changes_to(slot) {
-        return Ok(());
-    }
-    let detail = format!("writes to slot {slot} are throttled until its migration has caught up");
-    Err(Failure::Retry(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment")))
-}

@@ -11,6 +11,7 @@
 //! | results | continues after them, and restarts the timeout |
 //! | [`Stop::NotOwner`] | follows the redirect, or waits for newer routes |
 //! | [`Stop::Retry`], or there is no leader | backs off and retries until the timeout |
+//! | [`Stop::Throttled`] | backs off, and restarts the timeout |
 //! | [`Stop::Blocked`] | sends the blocking command again, until its own timeout |
 //! | not sent, not the leader, node failure | tries the next member |
 //! | a full queue at the leader | backs off and retries for half of the timeout |
@@ -808,6 +809,12 @@ impl Dispatcher {
             }
             Some(Stop::Blocked { rank, resolved }) => self.continue_wait(rank, resolved),
             Some(Stop::Retry(error)) => self.lane(group).back_off(error, now, deadline),
+            Some(stop @ Stop::Throttled) => {
+                self.deadline = None;
+                let deadline = now + self.options.timeout + REPLY_MARGIN;
+                self.lane(group).back_off(stop.into_error(), now, deadline);
+                self.lane(group).mark_progress();
+            }
             Some(Stop::Yield) | None if made_progress => {}
             Some(Stop::Yield) | None => {
                 let error = Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress");

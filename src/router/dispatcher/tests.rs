@@ -323,6 +323,16 @@ fn retry_duration_depends_on_the_kind_of_failure() {
 }
 
 #[test]
+fn throttled_write_waits_beyond_its_timeout() {
+    let (mut node, mut rejections) = (TestNode::new(&[]), 0..1000);
+    let results = node.run(vec![increment("a", 1)], |attempt, _| match rejections.next() {
+        Some(_) => executed_prefix(attempt, 0, Some(Stop::Throttled)),
+        None => executed(attempt),
+    });
+    assert!(codes(&results) == [None] && node.now > 2 * TIMEOUT);
+}
+
+#[test]
 fn member_uses_the_leader_reported_by_its_own_replica() {
     let mut node = TestNode::new(&[]);
     for (leader, asked, code) in [

@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
 use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome};
-use crate::kv::txn::{Budget, Environment, GroupState, Limits, Overlay, Published, Txn};
+use crate::kv::txn::{Budget, Environment, GroupState, Limits, Overlay, Published, Throttling, Txn};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
@@ -271,11 +271,12 @@ fn run(
         txn.max_written_bytes = entry_capacity;
     } else {
         txn.max_written_bytes = txn.max_written_bytes.min(entry_capacity);
-        txn.may_throttle = !transaction.is_read_only();
+        txn.throttling = if transaction.is_read_only() { Throttling::Exempt } else { Throttling::Unchecked };
     }
     let mut result = body(txn);
     // The bookkeeping is not charged to the client.
     txn.max_written_bytes = entry_capacity;
+    txn.throttling = Throttling::Exempt;
     match (&mut result, request) {
         (Ok(outcome), Some(request)) => request.remember(txn, transaction, outcome)?,
         (Ok(_) | Err(Failure::AbortAfterCleanup(_)), _) => {}
