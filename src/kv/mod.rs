@@ -45,7 +45,7 @@ pub mod types;
 
 pub use eval::{
     Atomicity, Batch, Expected, Keyspace, Precondition, Publications, ReadBudget, ReadProgress, Request,
-    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled,
+    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled, too_expensive_for_a_reader,
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 pub use model::number::{

@@ -10,7 +10,7 @@ mod request_ids;
 mod response;
 mod waiters;
 
-pub use batch::Batch;
+pub use batch::{Batch, too_expensive_for_a_reader};
 pub use blocking::Wait;
 pub use machine::{Keyspace, Snapshot, initial_rows};
 pub use read::{ReadBudget, ReadProgress, inspect, read, read_piece, read_until_cancelled};

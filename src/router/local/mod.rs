@@ -13,7 +13,7 @@ use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Request,
+    self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Reply, Request,
     Response, Snapshot, Stop, Transaction,
 };
 use crate::limits::{GaugeGuard, Pool, Reservation, UNCHARGED_BYTES, blocking, pools};
@@ -60,6 +60,9 @@ impl Router {
         mut request: Arc<Request>,
         deadline: Instant,
     ) -> Result<Response> {
+        if request.caller.role == Role::Read && request.as_blocking().is_some() {
+            return Box::pin(self.wait_as_reader(replica, request, deadline)).await;
+        }
         // The reason to stop after the last transaction of `request`.
         let mut final_stop = None;
         if needs_compiler(&request) {
@@ -106,6 +109,29 @@ impl Router {
             committed.results.splice(..0, response.results);
         }
         Ok(Response { lag_ms: response.lag_ms.or(Some(0)), stop: committed.stop.or(final_stop), ..committed })
+    }
+
+    /// Executes a blocking command of a read token. It gets only the light budget on the replica's thread, so a larger
+    /// reply is read from a snapshot.
+    async fn wait_as_reader(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        mut request: Arc<Request>,
+        deadline: Instant,
+    ) -> Result<Response> {
+        let max_keys = replica.snapshot()?.published.config.light.rows as usize;
+        let rejected = match request.transactions[0].keys().count() > max_keys {
+            true => Response { results: vec![Err(kv::too_expensive_for_a_reader())], ..Response::default() },
+            false => replica.submit(Arc::clone(&request), deadline).await?,
+        };
+        if !matches!(&rejected.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded) {
+            return Ok(rejected);
+        }
+        Arc::make_mut(&mut request).transactions[0].wait = None;
+        let (read, _) = self.read_locally(replica, &request, deadline).await?;
+        let is_empty = |replies: &[Reply]| matches!(replies, [Reply::Nil | Reply::NilArray]);
+        let has_data = matches!(&read.results[..], [Ok(Outcome::Executed(replies))] if !is_empty(replies));
+        Ok(if has_data { read } else { rejected })
     }
 
     /// Runs the leading reads of `request` on a snapshot.

@@ -244,7 +244,8 @@ fn log_long_transaction(transaction: &Transaction, time_us: u64, has_succeeded: 
     );
 }
 
-fn too_expensive_for_a_reader() -> Error {
+/// Returns the error for a request of a read token that exceeds the light budget.
+pub fn too_expensive_for_a_reader() -> Error {
     Error::new(
         ErrorCode::Overloaded,
         "this read has to run among the writes, and is too expensive for a read token",
@@ -292,7 +293,8 @@ impl<'a> Batch<'a> {
     /// Returns the budget for one transaction of `request`.
     fn budget_for(&self, request: &Request, effort: Effort) -> Budget<'a> {
         let config = &self.environment.applied.config;
-        match effort {
+        // A read token must never hold up writes.
+        match if request.caller.role == Role::Read { Effort::Light } else { effort } {
             Effort::Light => Budget::reduced(config.light, self.elapsed_us),
             Effort::Heavy => Budget::reduced(config.heavy, self.elapsed_us),
             Effort::Long => {
@@ -333,7 +335,6 @@ impl<'a> Batch<'a> {
     ) -> Option<Response> {
         let applied: &Published = self.environment.applied;
         let config = &applied.config;
-        // A read token must never hold up writes, so it does not get the full budget here.
         let is_limited = request.caller.role == Role::Read;
         let light = (effort == Effort::Light || is_limited).then(|| self.budget_for(request, Effort::Light));
         let reply_target = request.reply_target_bytes.min(config.strict.reply_bytes as usize);

@@ -4,7 +4,8 @@
 //! together. Waiters that are too expensive to serve there are deferred to the end of the batch, and then to later
 //! batches.
 
-use super::{Batch, Receipt};
+use super::{Batch, Receipt, too_expensive_for_a_reader};
+use crate::access::Role;
 use crate::kv::eval::blocking::{self, Wait};
 use crate::kv::eval::request::Request;
 use crate::kv::eval::response::{Response, Stop};
@@ -42,14 +43,18 @@ impl Batch<'_> {
         }
         let (budget, mut resolved) = (self.budget_for(request, effort), None);
         let receipt = request.receipt.map(Receipt::new);
-        let result = self.evaluate_transaction(
+        let mut result = self.evaluate_transaction(
             (request, receipt.as_ref()),
             &request.transactions[0],
             &budget,
             |txn| blocking::attempt(txn, command, wait, &mut resolved),
         );
-        if matches!(result, Err(Failure::NeedsFullBudget)) && effort != Effort::Long {
-            return false;
+        if matches!(result, Err(Failure::NeedsFullBudget)) {
+            if request.caller.role == Role::Read {
+                result = Err(Failure::Abort(too_expensive_for_a_reader()));
+            } else if effort != Effort::Long {
+                return false;
+            }
         }
         self.sealed |= self.is_long;
         if result.as_ref().is_ok_and(blocking::is_unserved) {
@@ -131,7 +136,7 @@ impl Batch<'_> {
         match result {
             Ok(outcome) if blocking::is_unserved(&outcome) => Wake::StillWaiting,
             Err(Failure::NeedsFullBudget) if effort == Effort::Light => Wake::NeedsFullBudget,
-            // The router submits it again, and it then becomes a long transaction.
+            // The router submits it again, and it then becomes a long transaction or a read from a snapshot.
             Err(Failure::NeedsFullBudget) => {
                 callers.responses.push((*ticket, blocked(*rank, None)));
                 Wake::Completed
