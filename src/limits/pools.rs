@@ -56,6 +56,7 @@ pools! {
     SCRIPT_THREADS: Tasks(2), "read-only scripts in progress";
     /// Each needs a process.
     COMPILERS: Tasks(4), "scripts being compiled";
+    PATTERN_MATCHERS: Tasks(2), "notifications being matched against slow patterns";
     LOG_READS: Tasks(4), "log reads for watchers";
     CURSOR_CHECKS: Tasks(16), "checks of watch cursors";
     /// Each one adds work to every command.

@@ -154,7 +154,7 @@ impl Router {
                     _ = tokio::time::timeout(TICK, self.notifier.wake.notified()) => {}
                 }
             }
-            self.deliver_events(&events).await?;
+            self.deliver_events(&events);
             must_sync |= events.iter().any(|event| event.kind == EventKind::Cleared);
             if events.iter().any(|event| event.kind == EventKind::Synced) {
                 syncing = None;
@@ -168,7 +168,7 @@ impl Router {
         Ok(())
     }
 
-    async fn deliver_events(&self, events: &[Event]) -> Result<()> {
+    fn deliver_events(&self, events: &[Event]) {
         let (flags, mut changes, mut messages) = (self.notify_flags(), Vec::new(), Vec::new());
         for event in events {
             match &event.kind {
@@ -183,6 +183,8 @@ impl Router {
             }
         }
         self.tracking.invalidate(&changes);
-        self.pubsub.deliver(&messages, None).await.map(drop)
+        if !messages.is_empty() {
+            self.pubsub.notify(&messages);
+        }
     }
 }

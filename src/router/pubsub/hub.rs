@@ -1,6 +1,7 @@
 //! The subscriptions of this node's clients.
 
 use super::mailbox::{Delivery, Mailbox, SharedDelivery};
+use super::notifications::Listeners;
 use crate::access::{Caller, Tenant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -14,12 +15,12 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A subscriber with a larger backlog is disconnected. Scaled down on machines with little memory.
-const MAX_BACKLOG_BYTES: usize = 32 << 20;
+pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// A payload of this size makes up most of the buffer that it arrived in.
 const MIN_SHARED_PAYLOAD_BYTES: usize = 8 << 20;
 /// The memory usage of a subscription, excluding its name.
@@ -66,7 +67,12 @@ pub(super) struct TopicQuery {
     pub tenant: Tenant,
 }
 
-type SubscriberId = (Tenant, u64);
+pub(super) type SubscriberId = (Tenant, u64);
+type Audience = RangeInclusive<SubscriberId>;
+
+pub(super) fn subscribers_of(tenant: Tenant) -> Audience {
+    (tenant, 0)..=(tenant, u64::MAX)
+}
 
 /// The subscribers of one channel or pattern.
 struct SubscriberSet {
@@ -84,6 +90,8 @@ pub(super) struct Hub {
     /// Indexed by [`Topic`]. Network threads wait for this lock, so it is never held while a pattern is matched.
     topics: RwLock<[BTreeMap<Blob, SubscriberSet>; Topic::ALL.len()]>,
     mailboxes: Mutex<BTreeMap<SubscriberId, Arc<Mailbox>>>,
+    /// A tenant is never removed, but the token file has few of them.
+    pub(super) listeners: Mutex<BTreeMap<Tenant, Listeners>>,
     next_id: AtomicU64,
     /// The subscribers that have sent `MONITOR`, and whether there are any. Every request reads the latter.
     monitors: RwLock<BTreeMap<SubscriberId, Arc<Mailbox>>>,
@@ -94,31 +102,37 @@ impl Hub {
     /// Queues each message for its subscribers, and returns the number of receivers per message. Stops before the
     /// message for which pattern matching would exceed `max_steps`.
     pub(super) fn publish(&self, messages: &[Message], max_steps: u64) -> Vec<u64> {
+        self.publish_to((Tenant(0), 0)..=(Tenant(u64::MAX), u64::MAX), messages, max_steps)
+    }
+
+    /// Like [`Hub::publish`], for some of the subscribers.
+    pub(super) fn publish_to(&self, audience: Audience, messages: &[Message], max_steps: u64) -> Vec<u64> {
         let mut matcher = glob::limited_to(max_steps);
         let publish = |message: &Message| {
             let mut matching = Vec::new();
             let patterns =
-                if message.is_sharded { Vec::new() } else { self.candidate_patterns(&message.channel) };
+                if message.is_sharded { Vec::new() } else { self.candidate_patterns(&audience, &message.channel) };
             for (pattern, literal_len) in patterns {
                 if matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]).ok()? {
                     matching.push(pattern);
                 }
             }
-            Some(self.deliver(message, matching))
+            Some(self.deliver(&audience, message, matching))
         };
         messages.iter().map_while(publish).collect()
     }
 
     /// Returns the patterns whose literal prefix matches `channel`, each with the length of that prefix.
-    fn candidate_patterns(&self, channel: &[u8]) -> Vec<(Blob, usize)> {
+    fn candidate_patterns(&self, audience: &Audience, channel: &[u8]) -> Vec<(Blob, usize)> {
         let [_, patterns, _] = &*self.topics.read();
         let candidates =
             patterns.iter().filter(|(pattern, set)| channel.starts_with(&pattern[..set.literal_len]));
+        let candidates = candidates.filter(|(_, set)| set.mailboxes.range(audience.clone()).next().is_some());
         candidates.map(|(pattern, set)| (pattern.clone(), set.literal_len)).collect()
     }
 
     /// Queues `message` for the subscribers of its channel and of the `matching` patterns, and counts them.
-    fn deliver(&self, message: &Message, matching: Vec<Blob>) -> u64 {
+    fn deliver(&self, audience: &Audience, message: &Message, matching: Vec<Blob>) -> u64 {
         let [channels, patterns, shard_channels] = &*self.topics.read();
         let channels = if message.is_sharded { shard_channels } else { channels };
         let exact = channels.get(&message.channel).map(|set| (None, set));
@@ -135,7 +149,8 @@ impl Hub {
                 },
                 is_sharded: message.is_sharded,
             });
-            let readers = set.mailboxes.values().filter(|mailbox| message.is_readable_by(&mailbox.caller));
+            let mailboxes = set.mailboxes.range(audience.clone()).map(|(_, mailbox)| mailbox);
+            let readers = mailboxes.filter(|mailbox| message.is_readable_by(&mailbox.caller));
             receivers +=
                 self.enqueue(&Delivery { pattern, message: message.clone() }, &readers.collect::<Vec<_>>());
         }
@@ -179,7 +194,7 @@ impl Hub {
         let mut mailboxes: Vec<Arc<Mailbox>> = self
             .mailboxes
             .lock()
-            .range((holder, 0)..=(holder, u64::MAX))
+            .range(subscribers_of(holder))
             .map(|(_, mailbox)| mailbox.clone())
             .collect();
         mailboxes.sort_by_cached_key(|mailbox| Reverse(mailbox.backlog()));
@@ -311,6 +326,7 @@ impl Subscriber {
         if self.interest.is_none() && topic.covers_notifications(name) {
             self.interest = Some(router.register_interest(Purpose::Notifications));
             router.await_notifier().await;
+            self.hub.add_listener(self.id, &self.mailbox);
         }
     }
 
@@ -377,6 +393,7 @@ impl Drop for Subscriber {
         if self.is_monitor() {
             self.hub.update_monitors(|monitors| drop(monitors.remove(&self.id)));
         }
+        self.hub.remove_listener(self.id);
         self.hub.mailboxes.lock().remove(&self.id);
         self.mailbox.close();
     }

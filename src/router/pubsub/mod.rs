@@ -12,6 +12,7 @@
 
 mod hub;
 mod mailbox;
+mod notifications;
 
 pub use hub::{Subscriber, Topic};
 pub use mailbox::{Delivery, Mailbox};
@@ -151,9 +152,14 @@ impl PubSub {
         PubSub { id, hub: Arc::default(), links, epochs, arrival_order, slow_delivery }
     }
 
+    /// See [`Hub::notify`].
+    pub(super) fn notify(&self, messages: &[Message]) {
+        self.hub.notify(messages);
+    }
+
     /// Delivers a batch to this node's subscribers, and returns the number of receivers per message. `turn` is held
     /// until then, even if the future is dropped.
-    pub(super) async fn deliver(
+    async fn deliver(
         &self,
         messages: &[Message],
         turn: Option<OwnedMutexGuard<()>>,
