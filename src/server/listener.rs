@@ -17,6 +17,7 @@ use actix_web::App;
 use actix_web::dev::{AppConfig, Server, ServerHandle, Service, ServiceFactory, fn_factory, fn_service};
 use actix_web::rt::System;
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use rustix::net::sockopt;
 use rustix::process::{Resource, getrlimit};
 use std::cell::RefCell;
@@ -100,20 +101,22 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command));
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
     let sentinel_admission = Arc::new(Admission::new(permits / 10, None));
-    let capacity =
-        admission.capacity() + options.sentinel.as_ref().map_or(0, |_| sentinel_admission.capacity());
 
     let mut server = Server::build()
         .workers(threads)
-        .max_concurrent_connections((capacity + ACCEPT_HEADROOM).div_ceil(threads))
+        .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
         .disable_signals();
     for socket in &sockets {
         let (node, admission, handler) = (Arc::clone(node), Arc::clone(&admission), Arc::clone(&handler));
         let factory = move || service(Arc::clone(&node), Arc::clone(&admission), Arc::clone(&handler));
         server = server.listen("catstore", socket.try_clone().map_err(failed)?, factory).map_err(failed)?;
     }
+    // Sentinel clients need no token, so they have a thread of their own.
+    let mut sentinel_server = None;
     if let Some(options) = &options.sentinel {
         let (sentinel, failed) = (Sentinel::start(node, options)?, failed_on(options.port));
+        let capacity = sentinel_admission.capacity() + ACCEPT_HEADROOM;
+        let mut server = Server::build().workers(1).max_concurrent_connections(capacity).disable_signals();
         for socket in bind(host, options.port).map_err(failed)? {
             let shared = (Arc::clone(node), Arc::clone(&sentinel_admission), Arc::clone(&sentinel));
             let factory = move || {
@@ -122,9 +125,10 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
             };
             server = server.listen("sentinel", socket, factory).map_err(failed)?;
         }
+        sentinel_server = Some(server.run());
     }
     let server = server.run();
-    let handle = server.handle();
+    let handles = sentinel_server.iter().chain([&server]).map(Server::handle).collect();
     let thread = spawn_thread("http", {
         let (node, admission) = (Arc::clone(node), Arc::clone(&admission));
         let sentinel_admission = Arc::clone(&sentinel_admission);
@@ -132,6 +136,9 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
             let system = System::new();
             system.runtime().spawn(admission.enforce());
             system.runtime().spawn(sentinel_admission.enforce());
+            if let Some(server) = sentinel_server {
+                system.runtime().spawn(server);
+            }
             if let Err(error) = system.block_on(server) {
                 log::error!("HTTP server error: {error}");
             }
@@ -142,7 +149,7 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     Ok(Box::new(Listener {
         node,
         port,
-        handle,
+        handles,
         thread,
         sockets,
         admission,
@@ -179,7 +186,7 @@ fn client_permits(open_files: Option<u64>, memory: usize) -> usize {
 struct Listener {
     node: Arc<Node>,
     port: u16,
-    handle: ServerHandle,
+    handles: Vec<ServerHandle>,
     thread: JoinHandle<()>,
     /// Duplicates of the sockets that actix accepts from.
     sockets: Vec<TcpListener>,
@@ -206,7 +213,7 @@ impl node::Listener for Listener {
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
     /// request was executed. They are therefore accepted and sent an error stating that the request was not executed.
     fn stop_accepting(&mut self) {
-        let mut paused = pin!(self.handle.pause());
+        let mut paused = pin!(join_all(self.handles.iter().map(ServerHandle::pause)));
         wait_until(Instant::now() + COMMAND_TIMEOUT, || paused.as_mut().now_or_never().is_some());
         thread::sleep(ACCEPTOR_DELAY);
         // Respond only after every socket is shut down, because a client may reconnect immediately.
@@ -226,7 +233,7 @@ impl node::Listener for Listener {
 
     fn stop(self: Box<Self>) {
         // The call sends the command; the future only waits for it.
-        drop(self.handle.stop(false));
+        self.handles.iter().for_each(|handle| drop(handle.stop(false)));
         wait_until(Instant::now() + COMMAND_TIMEOUT, || self.thread.is_finished());
     }
 }

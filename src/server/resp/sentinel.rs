@@ -58,6 +58,8 @@ pub struct Sentinel {
     named: Mutex<BTreeMap<(u32, String), Instant>>,
     /// Each element holds the messages for all services of one group.
     switches: broadcast::Sender<Arc<Vec<String>>>,
+    /// See [`Sentinel::rest_after`].
+    owed_rest: Mutex<Duration>,
 }
 
 impl Sentinel {
@@ -72,6 +74,7 @@ impl Sentinel {
             last_leaders: Mutex::default(),
             named: Mutex::default(),
             switches: broadcast::channel(16).0,
+            owed_rest: Mutex::default(),
         });
         let repeat = |name, interval, step: fn(&Sentinel)| {
             let sentinel = Arc::clone(&sentinel);
@@ -149,6 +152,17 @@ impl Sentinel {
     fn has_leader(&self, name: &str) -> bool {
         let view = self.view();
         group_of(&view, name).and_then(|group| leader(&view, group)).is_some()
+    }
+
+    /// Blocks the thread of the Sentinel clients, so that they use at most a quarter of a CPU together.
+    fn rest_after(&self, work: Duration) {
+        /// What receiving and answering a request is assumed to cost.
+        const IO_TIME: Duration = Duration::from_micros(20);
+        let mut owed = self.owed_rest.lock();
+        *owed += 3 * (work + IO_TIME);
+        if *owed >= Duration::from_millis(1) {
+            std::thread::sleep(std::mem::take(&mut *owed));
+        }
     }
 
     fn can_answer(&self) -> bool {
@@ -270,6 +284,7 @@ pub(in crate::server) async fn serve(sentinel: &Sentinel, socket: Socket) -> io:
     loop {
         loop {
             arguments.clear();
+            let started = Instant::now();
             let is_last = match parser.next(true, &mut arguments) {
                 Ok(false) => break,
                 Ok(true) if !sentinel.can_answer() => return Ok(()),
@@ -285,10 +300,12 @@ pub(in crate::server) async fn serve(sentinel: &Sentinel, socket: Socket) -> io:
                     true
                 }
             };
+            sentinel.rest_after(started.elapsed());
             client.flush().await?;
             if is_last {
                 return Ok(());
             }
+            tokio::task::yield_now().await;
         }
         let mut input = (&mut client.socket).take(READ_BYTES);
         tokio::select! {
