@@ -39,8 +39,8 @@ thread_local! {
 /// A node's handle for calling other nodes. Clones share their connections.
 ///
 /// Connections are opened on demand. [`Channel::Forward`] and [`Channel::Wait`] connections belong to the calling
-/// thread, so that a forwarded request stays on one thread. All others run on a background thread, which exits when
-/// the last clone is dropped.
+/// thread, so that a forwarded request stays on one thread. Raft messages have a background thread that nothing else
+/// uses, and the other channels share a second one. Both exit when the last clone is dropped.
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -55,8 +55,25 @@ struct Shared {
     /// Incremented when `identity` changes.
     generation: AtomicU64,
     pool: Mutex<Pool>,
-    background: Handle,
-    _stop_background: oneshot::Sender<()>,
+    background: Background,
+    raft: Background,
+}
+
+/// A thread that runs tasks until this is dropped.
+struct Background {
+    handle: Handle,
+    _stop: oneshot::Sender<()>,
+}
+
+impl Background {
+    fn start(name: &str) -> Result<Background> {
+        let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
+        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let thread = std::thread::Builder::new().name(name.to_owned());
+        thread.spawn(move || runtime.block_on(stopped)).map_err(failed)?;
+        Ok(Background { handle, _stop: stop })
+    }
 }
 
 #[derive(Clone, Default, PartialEq)]
@@ -98,19 +115,11 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::Io`] if the background thread cannot be started.
+    /// Returns [`ErrorCode::Io`] if a background thread cannot be started.
     pub fn new(
         ca_bundle: Option<&Arc<CaBundle>>,
         token: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Result<Client> {
-        let failed = |error| Error::new(ErrorCode::Io, "cannot start the rpc thread").cause(error);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        let background = runtime.handle().clone();
-        let (stop, stopped) = oneshot::channel();
-        std::thread::Builder::new()
-            .name("rpc".to_owned())
-            .spawn(move || runtime.block_on(stopped))
-            .map_err(failed)?;
         let shared = Shared {
             id: NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed),
             tls: ca_bundle.map(|bundle| bundle.client_config().into()),
@@ -118,8 +127,8 @@ impl Client {
             identity: Mutex::default(),
             generation: AtomicU64::new(0),
             pool: Mutex::default(),
-            background,
-            _stop_background: stop,
+            background: Background::start("rpc")?,
+            raft: Background::start("rpc-raft")?,
         };
         Ok(Client { shared: Arc::new(shared), sends_cluster: true })
     }
@@ -129,9 +138,9 @@ impl Client {
         Client { shared: Arc::clone(&self.shared), sends_cluster: false }
     }
 
-    /// Runs `task` on the thread of the connections that do not belong to a calling thread.
-    pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-        self.shared.background.spawn(task)
+    /// Runs `task` on the thread that sends Raft messages.
+    pub fn spawn_with_raft<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        self.shared.raft.handle.spawn(task)
     }
 
     /// Sets this node's cluster ID. All subsequent requests carry it, and are rejected by nodes of other clusters.
@@ -265,10 +274,7 @@ impl Client {
         previous: Option<&PoolEntry>,
     ) -> PoolEntry {
         let now = Instant::now();
-        let max_backoff = match key.channel {
-            Channel::RaftControl | Channel::RaftAppend => MAX_RAFT_BACKOFF,
-            _ => MAX_CALL_BACKOFF,
-        };
+        let max_backoff = if key.channel.is_raft() { MAX_RAFT_BACKOFF } else { MAX_CALL_BACKOFF };
         let (started, backoff) = match previous.filter(|entry| !entry.connection.was_established()) {
             Some(failed) => (now.max(failed.started + failed.backoff), max_backoff.min(2 * failed.backoff)),
             None => (now, max_backoff / 8),
@@ -288,7 +294,8 @@ impl Client {
         let task = Arc::clone(&connection).run(started - now, connecting);
         match placement {
             Placement::CallingThread => tokio::spawn(task),
-            Placement::Background => self.shared.background.spawn(task),
+            Placement::Background if key.channel.is_raft() => self.shared.raft.handle.spawn(task),
+            Placement::Background => self.shared.background.handle.spawn(task),
         };
         PoolEntry { key, connection, generation, started, backoff }
     }

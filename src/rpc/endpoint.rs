@@ -62,6 +62,10 @@ impl Channel {
         }
     }
 
+    pub const fn is_raft(self) -> bool {
+        matches!(self, Channel::RaftControl | Channel::RaftAppend)
+    }
+
     /// Returns whether the channel carries the requests of clients.
     pub const fn is_forwarding(self) -> bool {
         matches!(self, Channel::Forward | Channel::ForwardLarge | Channel::Wait)

@@ -49,10 +49,11 @@ impl Node {
             reregister(stream).map_err(|error| Error::new(ErrorCode::Io, error.to_string()))
         };
         let served = match rpc::accept(stream, &Service(self), admit).await {
-            // A network thread can be held up by a client, and a late heartbeat causes an election.
-            Ok(mut accepted) if accepted.channel() == Channel::RaftControl => {
+            // A client can hold up a network thread. A late heartbeat causes an election, and a late append delays
+            // every write.
+            Ok(mut accepted) if accepted.channel().is_raft() => {
                 let (node, (_running, stopped)) = (Arc::clone(self), oneshot::channel::<()>());
-                let task = self.peers.client().spawn(async move {
+                let task = self.peers.client().spawn_with_raft(async move {
                     reattach(accepted.stream())?;
                     let service = RaftService(Service(&node));
                     tokio::select! {
@@ -147,10 +148,6 @@ impl rpc::Service for Service<'_> {
             | Method::Cursor
             | Method::PubSub
             | Method::Changes => node.router.serve(request).await,
-            Method::RaftAppend => {
-                receive_raft(node, peer, &request.decode::<RaftAppend>()?)?;
-                Ok(RpcReply::new::<RaftAppend>(&()))
-            }
             // Boxed to keep the future small for the frequent methods above.
             _ => {
                 Box::pin(async {
@@ -171,7 +168,7 @@ impl rpc::Service for Service<'_> {
     }
 }
 
-/// Serves [`Channel::RaftControl`].
+/// Serves the channels of Raft.
 struct RaftService<'a>(Service<'a>);
 
 impl rpc::Service for RaftService<'_> {
@@ -188,7 +185,11 @@ impl rpc::Service for RaftService<'_> {
     }
 
     async fn handle(&self, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
-        receive_raft(self.0.0, peer, &request.decode::<RaftControl>()?)?;
+        let envelope = match request.method {
+            Method::RaftAppend => request.decode::<RaftAppend>()?,
+            _ => request.decode::<RaftControl>()?,
+        };
+        receive_raft(self.0.0, peer, &envelope)?;
         Ok(RpcReply::new::<RaftControl>(&()))
     }
 }
