@@ -146,7 +146,8 @@ impl<L: RaftLog> Core<L> {
             election_tick: ELECTION_TICKS,
             heartbeat_tick: HEARTBEAT_TICKS,
             max_size_per_msg: MAX_MESSAGE,
-            max_inflight_msgs: 64,
+            // One step may read all of them from the log, and sends no heartbeat meanwhile.
+            max_inflight_msgs: 16,
             check_quorum: true,
             pre_vote: true,
             max_uncommitted_size: MAX_UNCOMMITTED,

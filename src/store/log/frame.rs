@@ -5,12 +5,13 @@
 //!
 //! | Bytes | Content |
 //! |---|---|
-//! | 8 | header tag: BLAKE3 of the [`Salt`] and the next 16 bytes, truncated |
+//! | 8 | header tag: BLAKE3 of the [`Salt`] and the next 12 bytes, truncated |
 //! | 4 | length of the metadata |
 //! | 4 | length of the data |
-//! | 4 | CRC-32C of the data |
 //! | 4 | CRC-32C of the metadata |
 //! | variable | the metadata ([`FrameMeta`], encoded with postcard), then the data of all entries |
+//!
+//! The metadata has a checksum for each entry, so an entry is read without the rest of its frame.
 //!
 //! Recovery looks for frames in the stale part of a recycled segment, which may hold client-controlled bytes. The
 //! tag covers a fixed number of bytes and is verified before any length is used, so rejecting a block takes
@@ -22,11 +23,12 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::ops::Range;
 
 /// Frame alignment: one sector, the unit that a disk writes atomically.
 pub(super) const BLOCK_SIZE: usize = 512;
 const TAG_SIZE: usize = 8;
-const HEADER_SIZE: usize = TAG_SIZE + 16;
+const HEADER_SIZE: usize = TAG_SIZE + 12;
 /// Size of the first read of a frame, which usually covers all of its metadata.
 const INITIAL_READ_SIZE: usize = BLOCK_SIZE;
 /// Upper bound on the metadata size. A frame holds at most a few thousand entries.
@@ -53,6 +55,9 @@ pub(super) struct EntryMeta {
     context: serde_bytes::ByteBuf,
     /// Length of the entry's data, in bytes.
     pub(super) length: u32,
+    /// The CRC-32C of that data.
+    #[serde(with = "postcard::fixint::le")]
+    checksum: u32,
 }
 
 /// The contents of a frame apart from the entries' data.
@@ -67,14 +72,13 @@ pub(super) struct FrameMeta {
     pub(super) entries: Vec<EntryMeta>,
 }
 
-/// A frame whose header and metadata are valid. [`Frame::read_data`] verifies the data.
+/// A frame whose header and metadata are valid. [`Frame::read_entries`] verifies the data.
 pub(super) struct Frame {
     pub(super) meta: FrameMeta,
     /// The file offset of the first entry's data.
     pub(super) data_offset: u32,
     /// The file offset of the next frame.
     pub(super) end: u32,
-    checksum: u32,
 }
 
 impl LogState {
@@ -107,11 +111,15 @@ impl EntryMeta {
             kind: entry.get_entry_type() as u8,
             context: entry.context.to_vec().into(),
             length: entry.data.len() as u32,
+            checksum: crc32c::crc32c(&entry.data),
         }
     }
 
-    /// Rebuilds the entry at `index`. Returns `None` if the entry type is unknown.
-    pub(super) fn to_entry(&self, index: u64, data: Vec<u8>) -> Option<Entry> {
+    /// Rebuilds the entry at `index`. Returns `None` if `data` is corrupt, or if the entry type is unknown.
+    fn to_entry(&self, index: u64, data: Vec<u8>) -> Option<Entry> {
+        if crc32c::crc32c(&data) != self.checksum {
+            return None;
+        }
         let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
         let entry_type = kinds.into_iter().find(|kind| *kind as u8 == self.kind)?;
         let (data, context) = (data.into(), self.context.to_vec().into());
@@ -143,7 +151,6 @@ fn tag(Salt(secret, segment, offset): Salt, fields: &[u8]) -> [u8; TAG_SIZE] {
 pub(super) struct Header {
     meta_length: usize,
     data_length: u32,
-    data_checksum: u32,
     meta_checksum: u32,
 }
 
@@ -152,30 +159,23 @@ impl Header {
     /// `salt`.
     pub(super) fn parse(block: &[u8], salt: Salt) -> Option<Header> {
         let (found, fields) = block.get(..HEADER_SIZE)?.split_at(TAG_SIZE);
-        let numbers: [[u8; 4]; 4] = fields.as_chunks().0.try_into().ok()?;
-        let [meta_length, data_length, data_checksum, meta_checksum] = numbers.map(u32::from_le_bytes);
+        let numbers: [[u8; 4]; 3] = fields.as_chunks().0.try_into().ok()?;
+        let [meta_length, data_length, meta_checksum] = numbers.map(u32::from_le_bytes);
         let meta_length = meta_length as usize;
         let is_valid = (1..=MAX_META_SIZE).contains(&meta_length) && found == tag(salt, fields);
-        is_valid.then_some(Header { meta_length, data_length, data_checksum, meta_checksum })
+        is_valid.then_some(Header { meta_length, data_length, meta_checksum })
     }
 }
 
 /// Replaces the contents of `buffer` with a frame's header and metadata. The caller appends the entries' data
 /// and the padding.
-pub(super) fn encode(
-    buffer: &mut Vec<u8>,
-    salt: Salt,
-    meta: &FrameMeta,
-    entries: &[Entry],
-) -> io::Result<()> {
+pub(super) fn encode(buffer: &mut Vec<u8>, salt: Salt, meta: &FrameMeta) -> io::Result<()> {
     buffer.clear();
     buffer.resize(HEADER_SIZE, 0);
     postcard::to_io(meta, &mut *buffer).map_err(io::Error::other)?;
     let meta_end = buffer.len();
-    let length: usize = entries.iter().map(|entry| entry.data.len()).sum();
-    let checksum = entries.iter().fold(0, |checksum, entry| crc32c::crc32c_append(checksum, &entry.data));
-    let numbers =
-        [(meta_end - HEADER_SIZE) as u32, length as u32, checksum, crc32c::crc32c(&buffer[HEADER_SIZE..])];
+    let length: u32 = meta.entries.iter().map(|entry| entry.length).sum();
+    let numbers = [(meta_end - HEADER_SIZE) as u32, length, crc32c::crc32c(&buffer[HEADER_SIZE..])];
     for (number, field) in numbers.into_iter().zip(buffer[TAG_SIZE..HEADER_SIZE].chunks_exact_mut(4)) {
         field.copy_from_slice(&number.to_le_bytes());
     }
@@ -189,7 +189,7 @@ pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<O
     let mut bytes = vec![0; INITIAL_READ_SIZE];
     let read = file.read_at(&mut bytes, offset.into())?;
     let Some(header) = Header::parse(&bytes[..read], salt) else { return Ok(None) };
-    let Header { meta_length, data_length: length, data_checksum: checksum, meta_checksum } = header;
+    let Header { meta_length, data_length: length, meta_checksum } = header;
     if HEADER_SIZE + meta_length > bytes.len() {
         bytes.resize(HEADER_SIZE + meta_length, 0);
         if file.read_at(&mut bytes, offset.into())? < HEADER_SIZE + meta_length {
@@ -206,16 +206,32 @@ pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<O
         return Ok(None);
     };
     let meta: Option<FrameMeta> = postcard::from_bytes(&bytes[HEADER_SIZE..HEADER_SIZE + meta_length]).ok();
-    Ok(meta.map(|meta| Frame { meta, data_offset, end, checksum }))
+    Ok(meta.map(|meta| Frame { meta, data_offset, end }))
 }
 
 impl Frame {
-    /// Reads the concatenated data of all entries. Returns `None` if it is truncated or fails its checksum.
-    pub(super) fn read_data(&self, file: &dyn DiskFile) -> io::Result<Option<Vec<u8>>> {
-        let length: usize = self.meta.entries.iter().map(|entry| entry.length as usize).sum();
-        let mut data = vec![0; length];
-        let read = file.read_at(&mut data, self.data_offset.into())?;
-        Ok((read == length && crc32c::crc32c(&data) == self.checksum).then_some(data))
+    /// Reads the entries with these `indexes`. Returns `None` if one is missing, truncated or fails its checksum.
+    pub(super) fn read_entries(&self, file: &dyn DiskFile, indexes: Range<u64>) -> io::Result<Option<Vec<Entry>>> {
+        let position = |index: u64| index.wrapping_sub(self.meta.first_index) as usize;
+        let Some(wanted) = self.meta.entries.get(position(indexes.start)..position(indexes.end)) else {
+            return Ok(None);
+        };
+        let length_of = |entries: &[EntryMeta]| entries.iter().map(|entry| entry.length as usize).sum::<usize>();
+        let offset = u64::from(self.data_offset) + length_of(&self.meta.entries[..position(indexes.start)]) as u64;
+        let mut data = vec![0; length_of(wanted)];
+        if file.read_at(&mut data, offset)? < data.len() {
+            return Ok(None);
+        }
+        let mut rest = &data[..];
+        let rebuild = |(index, meta): (u64, &EntryMeta)| {
+            meta.to_entry(index, rest.split_off(..meta.length as usize)?.to_vec())
+        };
+        Ok(indexes.zip(wanted).map(rebuild).collect())
+    }
+
+    /// Returns the indexes of all entries.
+    pub(super) fn indexes(&self) -> Range<u64> {
+        self.meta.first_index..self.meta.first_index + self.meta.entries.len() as u64
     }
 }
 
@@ -238,7 +254,7 @@ mod tests {
 
     fn frame() -> Vec<u8> {
         let (mut buffer, entry) = (Vec::new(), Entry { data: b"happy".to_vec().into(), ..Entry::default() });
-        encode(&mut buffer, salt(9, 8, 512), &sample_meta(), std::slice::from_ref(&entry)).unwrap();
+        encode(&mut buffer, salt(9, 8, 512), &sample_meta()).unwrap();
         buffer.extend_from_slice(&entry.data);
         buffer.resize(BLOCK_SIZE, 0);
         buffer
@@ -248,7 +264,9 @@ mod tests {
     fn golden_frame() {
         let frame = frame();
         assert_eq!(frame.len(), BLOCK_SIZE);
-        assert_eq!(&frame[HEADER_SIZE..HEADER_SIZE + 29], b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05happy\x00");
+        assert_eq!(&frame[HEADER_SIZE..HEADER_SIZE + 23], b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05");
+        let rest = [&crc32c::crc32c(b"happy").to_le_bytes()[..], b"happy\0"].concat();
+        assert!(frame[HEADER_SIZE + 23..].starts_with(&rest));
     }
 
     #[test]
@@ -257,16 +275,16 @@ mod tests {
         file.write_at(&frame(), 512).unwrap();
         let found = read(&file, salt(9, 8, 512), 512).unwrap().unwrap();
         assert_eq!((&found.meta, found.end), (&sample_meta(), 1024));
-        assert_eq!(found.read_data(&file).unwrap().as_deref(), Some(&b"happy"[..]));
+        assert_eq!(found.read_entries(&file, 7..8).unwrap().unwrap()[0].data[..], *b"happy");
         for (secret, segment, offset) in [(8, 8, 512), (9, 7, 512), (9, 8, 1024)] {
             assert!(read(&file, salt(secret, segment, offset), 512).unwrap().is_none());
         }
-        for bit in 0..8 * (HEADER_SIZE + 27) {
+        for bit in 0..8 * (HEADER_SIZE + 32) {
             let mut corrupted = frame();
             corrupted[bit / 8] ^= 1 << (bit % 8);
             file.write_at(&corrupted, 512).unwrap();
             let found = read(&file, salt(9, 8, 512), 512).unwrap();
-            let data = found.and_then(|frame| frame.read_data(&file).unwrap());
+            let data = found.and_then(|frame| frame.read_entries(&file, 7..8).unwrap());
             assert_eq!(data, None, "bit {bit}");
         }
     }

@@ -28,6 +28,7 @@ use crate::store::value_log::ValuePointer;
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum size of an entry's data plus context, in bytes.
@@ -58,6 +59,22 @@ struct EntryLocation {
     frame: u32,
     /// The file offset of the entry's data.
     data: u32,
+    length: u32,
+}
+
+/// Some of the entries of the frame at `offset` of a segment.
+struct FramePart {
+    segment: u32,
+    offset: u32,
+    indexes: Range<u64>,
+}
+
+impl FramePart {
+    /// Returns `None` if the frame or an entry is invalid.
+    fn read(&self, file: &dyn DiskFile, secret: u64) -> io::Result<Option<Vec<Entry>>> {
+        let frame = frame::read(file, salt(secret, self.segment, self.offset), self.offset)?;
+        frame.map_or(Ok(None), |frame| frame.read_entries(file, self.indexes.clone()))
+    }
 }
 
 struct Segment {
@@ -142,7 +159,7 @@ fn entry_locations(
 ) -> impl Iterator<Item = EntryLocation> {
     entries.iter().scan(data, move |next, entry| {
         let data = std::mem::replace(next, *next + entry.length);
-        Some(EntryLocation { term: entry.term, segment, frame, data })
+        Some(EntryLocation { term: entry.term, segment, frame, data, length: entry.length })
     })
 }
 
@@ -361,7 +378,7 @@ impl SegmentLog {
         // Only the last frame can have torn data. Earlier frames were synced, so their data is verified when
         // it is read, at which point it may be repairable from another replica.
         if let Some((begin, frame)) = frames.last().filter(|_| is_last)
-            && frame.read_data(&*file).map_err(read_error)?.is_none()
+            && frame.read_entries(&*file, frame.indexes()).map_err(read_error)?.is_none()
         {
             end = *begin;
             frames.pop();
@@ -481,7 +498,7 @@ impl SegmentLog {
         let mut buffer = std::mem::take(&mut self.buffer);
         let Some(segment) = self.segments.back_mut() else { return Err(io::ErrorKind::NotFound.into()) };
         let (number, offset) = (segment.number, segment.end);
-        frame::encode(&mut buffer, salt(self.secret, number, offset), meta, entries)?;
+        frame::encode(&mut buffer, salt(self.secret, number, offset), meta)?;
         let (data, mut begin) = (offset + buffer.len() as u32, offset);
         for entry in entries {
             // Write large entries directly instead of copying them into the buffer.
@@ -598,62 +615,37 @@ impl SegmentLog {
         self.locations.get(index.checked_sub(self.truncated.0 + 1)? as usize)
     }
 
-    /// Reads entries from disk.
-    fn read(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>> {
-        let (mut entries, mut bytes): (Vec<Entry>, u64) = (Vec::new(), 0);
-        let mut frame: Option<(EntryLocation, Vec<Entry>)> = None;
-        for index in low..high {
-            let location = self.locations[(index - self.truncated.0 - 1) as usize];
-            let found = match frame
-                .take_if(|(read, _)| (read.segment, read.frame) == (location.segment, location.frame))
-            {
-                Some((_, found)) => found,
-                None => self.read_entries(location)?,
-            };
-            let missing = || {
-                corruption_error(
-                    &self.disk.path(&segment_file_name(location.segment)),
-                    format!("entry {index} is missing"),
-                )
-            };
-            let entry = found.iter().find(|entry| entry.index == index).ok_or_else(missing)?.clone();
-            frame = Some((location, found));
-            bytes += entry.data.len() as u64 + 16;
-            if bytes > max_bytes && !entries.is_empty() {
+    /// Returns the parts of frames that hold the entries from `low` on: at least one entry, and then as many as fit into
+    /// `max_bytes`.
+    fn plan_read(&self, low: u64, high: u64, max_bytes: u64) -> Vec<FramePart> {
+        let (mut parts, mut bytes) = (Vec::<FramePart>::new(), 0);
+        for (index, location) in (low..high).map_while(|index| Some((index, self.location(index)?))) {
+            bytes += u64::from(location.length) + 16;
+            if bytes > max_bytes && !parts.is_empty() {
                 break;
             }
-            entries.push(entry);
+            match parts.last_mut() {
+                Some(part) if (part.segment, part.offset) == (location.segment, location.frame) => part.indexes.end += 1,
+                _ => parts.push(FramePart { segment: location.segment, offset: location.frame, indexes: index..index + 1 }),
+            }
         }
-        Ok(entries)
+        parts
     }
 
-    /// Reads all entries of the frame that contains the given location.
-    fn read_entries(
-        &self,
-        EntryLocation { segment: number, frame: offset, .. }: EntryLocation,
-    ) -> Result<Vec<Entry>> {
-        let path = self.disk.path(&segment_file_name(number));
-        let corrupt =
-            || corruption_error(&path, format!("checksum mismatch in the frame at offset {offset}"));
-        let segment = self.segments.iter().find(|segment| segment.number == number).ok_or_else(corrupt)?;
-        let read = || -> io::Result<Option<(Frame, Vec<u8>)>> {
-            let frame = frame::read(&*segment.file, salt(self.secret, number, offset), offset)?;
-            let Some(frame) = frame else { return Ok(None) };
-            Ok(frame.read_data(&*segment.file)?.map(|data| (frame, data)))
-        };
-        let found = read().map_err(|cause| {
-            Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path.display())).cause(cause)
-        })?;
-        let (frame, data) = found.ok_or_else(corrupt)?;
-        let mut rest = &data[..];
-        (frame.meta.first_index..)
-            .zip(&frame.meta.entries)
-            .map(|(index, meta)| {
-                let (data, tail) = rest.split_at(meta.length as usize);
-                rest = tail;
-                meta.to_entry(index, data.to_vec()).ok_or_else(corrupt)
-            })
-            .collect()
+    /// Reads entries from disk.
+    fn read(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        for part in self.plan_read(low, high, max_bytes) {
+            let path = || self.disk.path(&segment_file_name(part.segment));
+            let corrupt =
+                || corruption_error(&path(), format!("checksum mismatch in the frame at offset {}", part.offset));
+            let segment = self.segments.iter().find(|segment| segment.number == part.segment).ok_or_else(corrupt)?;
+            let found = part.read(&*segment.file, self.secret).map_err(|cause| {
+                Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path().display())).cause(cause)
+            })?;
+            entries.extend(found.ok_or_else(corrupt)?);
+        }
+        Ok(entries)
     }
 }
 
