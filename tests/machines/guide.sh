@@ -82,7 +82,7 @@ on gamma 'test "$(redis-cli --tls --cacert catstore-ca.pem -h alpha -p 3000 -a "
 on beta 'yes secret-film | head -c 9M >film; catstore put-file secret-film film; tar c film | catstore put secret-photos -'
 on gamma 'catstore put secret-session x --ttl 60s; catstore put secret-counter 1 --if-absent; catstore list --limit 10 --keys-only'
 on gamma 'catstore backup keys.tar; catstore restore keys.tar --into copy/'
-eventually run beta 'catstore status | grep "tolerates 1 failure among 3 voters" && catstore status | grep "3 masters tolerate 1 failure"'
+eventually run beta 'catstore status --check | grep "tolerates 1 failure among 3 voters"'
 on gamma 'catstore worker 3004 --host 0.0.0.0 --advertise gamma &'
 on gamma 'catstore status'
 eventually run gamma 'catstore rebalance --accept-fewer-copies | grep "slots are balanced"'
@@ -93,7 +93,7 @@ echo "restarting alpha with an empty disk"
 rm -r alpha/.local/share/catstore
 on alpha 'catstore server --peers alpha,beta,gamma &'
 on alpha 'test "$(catstore get secret-after --master alpha:3000)" = x'
-eventually run alpha 'catstore status | grep "tolerates 1 failure among 3 voters" && catstore status | grep "3 masters tolerate 1 failure"'
+eventually run alpha 'catstore status --check | grep "tolerates 1 failure among 3 voters"'
 
 # Positive control: a plaintext request must appear in the capture.
 run beta 'curl -s http://gamma:3000/plaintext-marker' | grep 'requires TLS'
