@@ -209,7 +209,7 @@ test-rdb: setup
 
 test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \
-	    $(CHECKED_TEST) --test processes huge_collections:: -- \
+	    $(CHECKED_TEST) --test processes -- huge_collections:: extreme_shapes:: \
 	    --ignored --nocapture --test-threads 1
 
 test-job-loss: build-checked

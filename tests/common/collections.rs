@@ -93,7 +93,7 @@ fn describe(redis: &mut Redis, key: &str) -> Vec<Value> {
     let sorted = |reply: Value, width: usize| {
         let mut groups: Vec<Value> =
             elements(reply).chunks(width).map(|group| Value::Array(group.to_vec())).collect();
-        groups.sort_by_cached_key(|group| format!("{group:?}"));
+        groups.sort();
         groups
     };
     // Times are compared in units of ten minutes.

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::process::Stdio;
 
 /// A RESP2 reply.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     Nil,
     Simple(String),

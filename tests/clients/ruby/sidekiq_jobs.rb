@@ -1,4 +1,4 @@
-# Tests an immediate, a scheduled and a retried job with Sidekiq. The worker process loads this file too.
+# Tests an immediate, a scheduled and a large retried job with Sidekiq. The worker process loads this file too.
 require "securerandom"
 require "sidekiq"
 require "sidekiq/api"
@@ -16,7 +16,7 @@ class CreateFile
   sidekiq_options queue: QUEUE
   sidekiq_retry_in { 1 }
 
-  def perform(path, flaky = false)
+  def perform(path, flaky = false, _payload = nil)
     if flaky && !File.exist?("#{path}.attempted")
       File.write("#{path}.attempted", "")
       raise "first attempt"
@@ -31,7 +31,7 @@ Dir.mktmpdir do |directory|
   paths = %w[immediate scheduled retried].map { |name| File.join(directory, name) }
   CreateFile.perform_async(paths[0])
   CreateFile.perform_in(1, paths[1])
-  CreateFile.perform_async(paths[2], true)
+  CreateFile.perform_async(paths[2], true, "x" * (5 << 20))
   worker = spawn("sidekiq", "-r", File.expand_path(__FILE__), "-q", QUEUE, "-c", "2", "-t", "2")
   begin
     Timeout.timeout(120) do

@@ -1,6 +1,7 @@
 //! Moving data in and out.
 
 mod backup_restore;
+mod extreme_shapes;
 mod malicious_archives;
 mod rdb_files;
 mod redis_import;
