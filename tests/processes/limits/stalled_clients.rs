@@ -1,11 +1,14 @@
 //! Hundreds of clients use every feature that holds memory, and never read a reply. No node exceeds its memory limit.
+//!
+//! The requests with large replies are found by trying every command and every endpoint that a node lists, so a new one
+//! is covered without a change to this test.
 
 use catstore_harness::cgroup::Cgroup;
 use catstore_harness::http_client::{connect, encode_request};
 use catstore_harness::node_process::NodeSpec;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_WRITER, TenantCluster, Token, WRITER};
-use catstore_harness::{peak_rss_bytes, wait_until};
+use catstore_harness::{Node, peak_rss_bytes, wait_until};
 use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
@@ -51,16 +54,134 @@ fn insist(port: u16, token: Token, command: &[&str]) {
     });
 }
 
-#[test]
-fn no_node_is_killed_at_1_gib() {
-    let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
-    cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(1024 * MIB).to_string()));
+/// Starts a server in each of `cgroups`.
+fn start_within(cgroups: &[Cgroup], memory: usize) -> TenantCluster {
+    cgroups.iter().for_each(|cgroup| cgroup.set_limit(&memory.to_string()));
     let mut unused = cgroups.iter();
-    let mut cluster = TenantCluster::start_with(3, |spec| {
+    TenantCluster::start_with(cgroups.len(), |spec| {
         // Return freed memory to the system, as the allocator of a release build does.
         NodeSpec { cgroup_procs: unused.next().map(Cgroup::procs_file), ..spec }
             .env("MALLOC_MMAP_THRESHOLD_", "131072")
-    });
+    })
+}
+
+/// A reply of this size is large.
+const LARGE_BYTES: usize = 16 << 10;
+/// The data types, and how to add the element `#` to the key `t/TYPE`.
+const FIXTURES: [(&str, &str); 6] = [
+    ("string", "APPEND t/string #"),
+    ("hash", "HSET t/hash # #"),
+    ("list", "RPUSH t/list #"),
+    ("set", "SADD t/set #"),
+    ("sortedset", "ZADD t/sortedset 1 #"),
+    ("stream", "XADD t/stream * f #"),
+];
+/// The arguments to try. `%` stands for a key.
+const ARGUMENTS: &str = ",%,% 0 -1,% - +,% + -,% -inf +inf,% +inf -inf,% 0,% 9,% -9,% %,1 %,% ALPHA,STREAMS % 0,\
+    1 % LEFT,1 % MIN,% % LEFT LEFT,% x GET,*,0 COUNT 999,DOCS,LIST,GET -1,ALL";
+
+fn elements(value: &Value) -> &[Value] {
+    if let Value::Array(elements) = value { elements } else { &[] }
+}
+
+/// Returns for each command a request with a large reply, if there is one, and the size of the reply. The
+/// request restores the key that it may change.
+fn large_commands(node: &Node) -> Vec<(Vec<u8>, usize)> {
+    let (mut redis, mut found) = (WRITER.connect(node), Vec::new());
+    for row in elements(&redis.call(&["COMMAND"])) {
+        let [name, _, flags, ..] = elements(row) else { panic!("{row:?}") };
+        let (name, flags) = (name.text(), flags.text());
+        let ends_the_probe = ["flush", "subscribe", "multi", "exec", "discard", "watch", "monitor"];
+        if flags.contains("no_auth") || ends_the_probe.iter().any(|part| name.contains(part)) {
+            continue;
+        }
+        // In a transaction, no command blocks.
+        let mut probe = |arguments: &str, kind: &str| {
+            let key = format!("t/{kind}");
+            let copy = ["DEL t/copy".to_owned(), format!("COPY {key} t/copy")];
+            let (setup, key) = if flags.contains("write") { (&copy[..], "t/copy") } else { (&[][..], &*key) };
+            let line = format!("{name} {}", arguments.replace('%', key));
+            let lines: Vec<&str> = setup.iter().map(String::as_str).chain([line.trim_end()]).collect();
+            let reply = match redis.transaction(&lines) {
+                Value::Array(mut replies) => replies.pop()?,
+                _ => return None,
+            };
+            let request = lines.iter().flat_map(|line| encode_command(&line.split(' ').collect::<Vec<_>>()));
+            (!matches!(reply, Value::Error(_))).then(|| (request.collect(), reply.text().len()))
+        };
+        let valid: Vec<&str> =
+            ARGUMENTS.split(',').filter(|arguments| probe(arguments, "none").is_some()).collect();
+        let attempts = valid.iter().flat_map(|arguments| FIXTURES.map(|(kind, _)| (arguments, kind)));
+        let mut replies = attempts.filter_map(|(arguments, kind)| probe(arguments, kind));
+        found.extend(replies.find(|(_, size)| *size >= LARGE_BYTES));
+    }
+    found
+}
+
+/// Like [`large_commands`], for the endpoints that only read.
+fn large_endpoints(node: &Node) -> Vec<(Vec<u8>, usize)> {
+    let (document, bearer) = (WRITER.get(node, "/openapi.json").json(), WRITER.bearer());
+    let mut paths = vec!["/kv?values=true".to_owned()];
+    for (template, methods) in document["paths"].as_object().unwrap() {
+        let changes_or_streams =
+            ["delete", "close", "put", "watch"].iter().any(|part| template.contains(part));
+        if methods["get"].is_object() && !changes_or_streams {
+            paths.extend(FIXTURES.map(|(kind, _)| template.replace("{key}", &format!("t/{kind}"))));
+        }
+    }
+    paths.dedup();
+    let probe = |path: &String| {
+        let request = encode_request(node.port, "GET", path, &[("Authorization", &bearer)], None);
+        (request, WRITER.get(node, path).body.len())
+    };
+    paths
+        .iter()
+        .filter(|path| !path.contains('{'))
+        .map(probe)
+        .filter(|(_, size)| *size >= LARGE_BYTES)
+        .collect()
+}
+
+#[test]
+fn no_command_or_endpoint_escapes_the_limit_on_replies() {
+    // Together, the clients of one request ask for more memory than the node has.
+    const MEMORY: usize = 256 * MIB;
+    const CLIENTS: usize = 24;
+    const BYTES_PER_CLIENT: usize = 12 * MIB;
+    let Some(cgroup) = Cgroup::new("memory") else { return };
+    let mut cluster = start_within(std::slice::from_ref(&cgroup), MEMORY);
+    let server = &mut cluster.servers[0];
+    for letter in ["a", "b", "c", "d"] {
+        let replies = ADMIN
+            .connect(server)
+            .pipeline(&FIXTURES.map(|(_, line)| line.replace('#', &letter.repeat(60_000))));
+        assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))));
+    }
+    let (commands, endpoints) = (large_commands(server), large_endpoints(server));
+    assert!(commands.len() > 40 && endpoints.len() > 8, "{} and {}", commands.len(), endpoints.len());
+    let repeated = |(request, size): &(Vec<u8>, usize)| request.repeat(BYTES_PER_CLIENT / size);
+    let redis = |request: &(Vec<u8>, usize)| {
+        let [auth, multi, exec] = [&["AUTH", WRITER.secret][..], &["MULTI"], &["EXEC"]].map(encode_command);
+        [auth, multi, repeated(request), exec, repeated(request)].concat()
+    };
+    for bytes in commands.iter().map(redis).chain(endpoints.iter().map(repeated)) {
+        let _clients = [(); CLIENTS].map(|()| send_without_reading(server.port, &bytes));
+        insist(server.port, BYSTANDER, &["INCR", "b/count"]);
+        // Wait until the node has done all that it will do for them.
+        let mut peak = 0;
+        wait_until("the node's memory stops growing", || {
+            catstore_harness::sleep_ms(100);
+            assert_eq!(server.exit_code(), None, "killed by {:.200}", bytes.escape_ascii().to_string());
+            (std::mem::replace(&mut peak, peak_rss_bytes(server.pid())) == peak).then_some(())
+        });
+    }
+    println!("{} commands, peak memory: {} MiB", commands.len(), peak_rss_bytes(server.pid()) >> 20);
+}
+
+#[test]
+fn no_node_is_killed_at_1_gib() {
+    let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
+    let mut cluster = start_within(&cgroups, 1024 * MIB);
     // The requests to the second worker are forwarded.
     let ports = [cluster.servers[0].port, cluster.servers[1].port];
     let large = "x".repeat(MIB);
