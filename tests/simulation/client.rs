@@ -151,7 +151,9 @@ impl World {
                     Some(Stop::NotOwner { .. }) => self.sys.count("request sent to wrong group"),
                     Some(Stop::Yield) => self.sys.count("pipeline yielded"),
                     Some(Stop::Blocked { .. }) => self.sys.count("blocking command renewed"),
-                    Some(Stop::Retry(_) | Stop::Throttled) => self.sys.count("request deferred by a migration"),
+                    Some(Stop::Retry(_) | Stop::Throttled) => {
+                        self.sys.count("request deferred by a migration")
+                    }
                     None => {}
                 }
                 AttemptResult::Executed { response, leader: relayed_to.and_then(index_of) }

@@ -224,7 +224,14 @@ impl Collections {
                     }
                     Ok::<(), rdb::DecodeError>(())
                 };
-                rdb::read_payload(body, version, usize::MAX, &mut std::io::Cursor::new(Vec::new()), &mut collect).ok()?;
+                rdb::read_payload(
+                    body,
+                    version,
+                    usize::MAX,
+                    &mut std::io::Cursor::new(Vec::new()),
+                    &mut collect,
+                )
+                .ok()?;
                 self.replace(&restore.key, Contents { list, ..Contents::default() });
                 Reply::Ok
             }

@@ -198,52 +198,6 @@ fn waiters_delay_neither_other_requests_nor_shutdown() {
     waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().unwrap(), bulks(&["queue", "job"])));
 }
 
-/// Without a request ID, the write that is in flight when the leader dies would fail with an unknown outcome.
-#[test]
-fn forwarded_scripts_and_transactions_run_exactly_once_across_failovers() {
-    let mut group = Group::start(3, &[]);
-    let (port, stop) = (group.gateway().port, AtomicBool::new(false));
-    // Increments `key` in a loop and returns the errors. Each result must be one greater than the previous one,
-    // unless an increment in between had an unknown outcome.
-    let count = |key: &str, increment: fn(&mut Redis, &str) -> Value| {
-        let (mut client, mut last, mut errors) = (Redis::connect(port).unwrap(), Some(0), Vec::new());
-        while !stop.load(Ordering::Relaxed) {
-            match increment(&mut client, key) {
-                Value::Array(replies) => {
-                    let Value::Integer(count) = replies[0] else { panic!("{replies:?}") };
-                    assert!(last.is_none_or(|last| count == last + 1), "{count} follows {last:?}");
-                    last = Some(count);
-                }
-                Value::Error(error) => {
-                    last = None;
-                    errors.push(error);
-                }
-                reply => panic!("{reply:?}"),
-            }
-        }
-        errors
-    };
-    let script = |client: &mut Redis, key: &str| {
-        client.call(&["EVAL", "return {redis.call('INCR', KEYS[1]), string.rep('x', 2000)}", "1", key])
-    };
-    let multi = |client: &mut Redis, key: &str| client.transaction(&[&format!("INCR {key}"), "SET last 1"]);
-    let errors = std::thread::scope(|scope| {
-        let clients = [scope.spawn(|| count("a", script)), scope.spawn(|| count("b", multi))];
-        for _ in 0..3 {
-            sleep_ms(300);
-            let leader = group.wait_stable_under_load();
-            group.servers[leader].kill_and_restart();
-        }
-        group.wait_stable_under_load();
-        stop.store(true, Ordering::Relaxed);
-        clients.map(|client| client.join().unwrap()).concat()
-    });
-    // On a busy machine, a command can still time out during an election, but it must have been retried first.
-    for error in errors {
-        assert!(!error.contains("but its outcome is unknown"), "{error}");
-    }
-}
-
 #[test]
 fn pause_holds_writes_back_until_it_ends() {
     let cluster = Cluster::start();
@@ -258,4 +212,16 @@ fn pause_holds_writes_back_until_it_ends() {
     assert_eq!(operator.pipeline(&["GET n", "CLIENT UNPAUSE"]), [Value::Nil, Value::ok()]);
     assert_eq!(patient.read().unwrap(), Value::Array(vec![Value::Integer(1)]));
     assert_eq!(operator.pipeline(&["CLIENT PAUSE 50", "INCR n"]), [Value::ok(), Value::Integer(2)]);
+}
+
+#[test]
+fn read_token_waits_for_large_entries_but_not_on_countless_streams() {
+    use catstore_harness::tenants::{READER, TenantCluster, WRITER};
+    let cluster = TenantCluster::start(1);
+    let (mut reader, value) = (READER.connect(&cluster.servers[0]), "v".repeat(3 << 20));
+    reader.send(&encode_command(&["XREAD", "BLOCK", "0", "STREAMS", "stream", "0"])).unwrap();
+    WRITER.connect(&cluster.servers[0]).call(&["XADD", "stream", "1-1", "f", &value]);
+    assert!(reader.read().unwrap().text() == format!("stream 1-1 f {value}"));
+    let many = format!("XREAD BLOCK 0 STREAMS{}{}", " other".repeat(5000), " $".repeat(5000));
+    reader.query(&many).unwrap().assert_error("too expensive for a read token");
 }

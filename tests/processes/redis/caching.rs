@@ -153,6 +153,22 @@ fn notifications_continue_after_a_failover() {
 }
 
 #[test]
+fn slow_patterns_delay_only_the_notifications_of_their_tenant() {
+    let cluster = TenantCluster::start(1);
+    let node = &cluster.servers[0];
+    let mut admin =
+        connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KA"]);
+    let mut other = connect(node, &[&format!("AUTH {}", BYSTANDER.secret), "PSUBSCRIBE __key*"]);
+    let mut slow = connect(node, &[&format!("AUTH {}", PREFIX_READER.secret), "PSUBSCRIBE __key*:t/last"]);
+    (0..20).for_each(|number| drop(slow.query(&format!("PSUBSCRIBE __key*{}b{number}", "a".repeat(240)))));
+    // Matching these takes minutes.
+    let pairs: String = (0..2000).map(|number| format!(" t/{number}{} v", "a".repeat(4000))).collect();
+    admin.pipeline(&[&format!("MSET{pairs}"), "SET t/last 1", "SET b/key 1"]);
+    assert_eq!(next_payload(&mut other), bulk("set"));
+    assert_eq!(slow.query("PING").unwrap().text(), "pong ");
+}
+
+#[test]
 fn token_with_a_prefix_hears_only_of_its_own_keys() {
     let cluster = TenantCluster::start(1);
     let (node, log_in) = (&cluster.servers[0], format!("AUTH {}", PREFIX_READER.secret));

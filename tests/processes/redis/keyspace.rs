@@ -306,3 +306,14 @@ fn a_ttl_does_not_grow_between_reads() {
     // A node may correct its first reading of the clocks.
     assert!(ttls.windows(2).filter(|pair| pair[0] < pair[1]).count() <= 1);
 }
+
+#[test]
+fn listings_hide_a_key_as_soon_as_it_has_expired() {
+    let cluster = Cluster::start();
+    let mut client = connect(&cluster.server);
+    for command in ["SCAN 0", "KEYS *", "RANDOMKEY"] {
+        client.query("SET lease 1 PX 1").unwrap();
+        catstore_harness::sleep_ms(5);
+        assert!(!client.query(command).unwrap().text().contains("lease"), "{command}");
+    }
+}

@@ -49,6 +49,42 @@ fn oversized_requests_are_rejected_before_they_reach_the_log() {
     nodes[1].put("after", "1").assert_status(201);
 }
 
+#[test]
+fn limit_aborts_the_whole_script_or_transaction() {
+    let env = TestEnv::new();
+    let server = env.server(&["--max-value", "1MiB"]);
+    let mut client = Redis::connect(server.port).unwrap();
+    let (name, value) = ("n".repeat(5000), "v".repeat(2 * MIB));
+    for command in [
+        format!("SET {name} 1"),
+        format!("RPUSH list {value}"),
+        format!("PUBLISH {name} 1"),
+        format!("XGROUP CREATE stream {name} 0 MKSTREAM"),
+        format!("INFO{}", " all".repeat(2000)),
+    ] {
+        client.transaction(&["INCR before", &command]).assert_error("EXECABORT");
+        let script = ["EVAL", "redis.call('INCR', 'before') redis.pcall(unpack(ARGV))", "0"];
+        client.call(&script.into_iter().chain(command.split(' ')).collect::<Vec<_>>()).assert_error("ERR");
+        assert_eq!(client.query("DBSIZE").unwrap(), Value::Integer(0), "{command:.20}");
+    }
+}
+
+#[test]
+fn large_elements_and_messages_pass_through_a_follower() {
+    let env = TestEnv::new();
+    let [leader, follower] = start_limited(&env);
+    let (mut client, large) = (Redis::connect(follower.port).unwrap(), "x".repeat(13 * MIB));
+    let elements = ["a", &large, "b", &large];
+    elements.iter().for_each(|element| drop(client.call(&["RPUSH", "list", element])));
+    let expected = Value::Array(elements.map(|element| Value::Bulk(element.into())).into());
+    assert!(client.query("LRANGE list 0 -1").unwrap() == expected);
+
+    let mut subscriber = Redis::connect(leader.port).unwrap();
+    subscriber.query("SUBSCRIBE news").unwrap();
+    client.call(&["PUBLISH", "news", &large]);
+    assert!(subscriber.read().unwrap().text() == format!("message news {large}"));
+}
+
 /// Bloom filters and the pipelines of redis-py, which are transactions by default, look like this.
 #[test]
 fn transaction_may_have_many_commands_on_one_key() {
