@@ -151,7 +151,12 @@ impl Client {
             None => self.exchange(builder.body(()), timeout),
         };
         let response = result.map_err(|error| transport_error(address, request.is_write, error, timeout))?;
-        let response = NodeResponse { address: address.to_owned(), is_write: request.is_write, response, limit: MAX_BUFFERED_BYTES };
+        let response = NodeResponse {
+            address: address.to_owned(),
+            is_write: request.is_write,
+            response,
+            limit: MAX_BUFFERED_BYTES,
+        };
         // A node that rejects the token does not name its cluster, and an address in the topology may since have
         // passed to another one. Only the nodes through which the client found the cluster are believed.
         if response.status() == StatusCode::UNAUTHORIZED

@@ -45,7 +45,8 @@ pub mod types;
 
 pub use eval::{
     Atomicity, Batch, Expected, Keyspace, Precondition, Publications, ReadBudget, ReadProgress, Request,
-    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled, too_expensive_for_a_reader,
+    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled,
+    too_expensive_for_a_reader,
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 pub use model::number::{
@@ -53,10 +54,9 @@ pub use model::number::{
 };
 pub use model::{
     ChunkedValue, CommandError, Cost, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount,
-    Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_VALUE_SIZE, Message,
-    NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply,
-    RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel,
-    check_value_size, glob,
+    Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS,
+    Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply, RequestLimits,
+    Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel, check_value_size, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;

@@ -67,7 +67,8 @@ struct Background {
 
 impl Background {
     fn start(name: &str) -> Result<Background> {
-        let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
+        let failed =
+            |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
         let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
         let thread = std::thread::Builder::new().name(name.to_owned());
@@ -139,7 +140,10 @@ impl Client {
     }
 
     /// Runs `task` on the thread that sends Raft messages.
-    pub fn spawn_with_raft<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    pub fn spawn_with_raft<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
         self.shared.raft.handle.spawn(task)
     }
 

@@ -350,7 +350,8 @@ pub fn tails(slot: u16, id: u64) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the length of the subkey of the member in `row`, including its tail.
 pub fn subkey_len(row: &[u8]) -> u64 {
-    tail_of(row).map_or((row.len() - MEMBER_PREFIX_LEN) as u64, |(_, tail)| MAX_INLINE_SUBKEY_LEN as u64 + tail)
+    tail_of(row)
+        .map_or((row.len() - MEMBER_PREFIX_LEN) as u64, |(_, tail)| MAX_INLINE_SUBKEY_LEN as u64 + tail)
 }
 
 /// Returns the row that follows all members of table `id`: the empty subkey of the next ID.

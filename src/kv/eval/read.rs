@@ -158,7 +158,12 @@ fn run_reads(
 ///
 /// [`RequestTooLarge`](crate::error::ErrorCode::RequestTooLarge) if an element makes the piece exceed `max_bytes`. Also
 /// fails if the store or a value is corrupt.
-pub fn read_piece(snapshot: &Snapshot, key: &Key, selection: &mut Selection, max_bytes: u64) -> Result<Reply> {
+pub fn read_piece(
+    snapshot: &Snapshot,
+    key: &Key,
+    selection: &mut Selection,
+    max_bytes: u64,
+) -> Result<Reply> {
     inspect_within(snapshot, max_bytes, |txn| pieces::read_piece(txn, key, selection))
 }
 

@@ -30,7 +30,9 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     }
     let (first, count) = (txn.migrations().outbox_end, rows.len() as u64);
     txn.migrations_mut().outbox_end += count;
-    if let Some(throttle) = txn.migrations_mut().throttle.as_mut().filter(|_| count > Throttle::MAX_SMALL_CHANGES) {
+    if let Some(throttle) =
+        txn.migrations_mut().throttle.as_mut().filter(|_| count > Throttle::MAX_SMALL_CHANGES)
+    {
         throttle.bulk_changes += count;
     }
     (first..).zip(rows).try_for_each(|(number, row)| txn.put(&keys::outbox(number), &row))

@@ -152,7 +152,8 @@ fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
     if is_in_phase(txn, id, OutPhase::Transferring) {
         let expires = txn.now().saturating_add(duration_ms);
         let bulk_changes = txn.migrations().throttle.map_or(0, |throttle| throttle.bulk_changes);
-        txn.migrations_mut().throttle = (duration_ms > 0).then_some(Throttle { limit, expires, bulk_changes });
+        txn.migrations_mut().throttle =
+            (duration_ms > 0).then_some(Throttle { limit, expires, bulk_changes });
     }
 }
 

@@ -35,9 +35,11 @@ impl Failure {
             | Failure::AbortAfterCleanup(error)
             | Failure::Retry(error)
             | Failure::Storage(error) => error,
-            Failure::Command(_) | Failure::NotOwner(_) | Failure::Throttled | Failure::NeedsFullBudget | Failure::NeedsLog => {
-                Error::new(ErrorCode::Internal, format!("unexpected failure: {self:?}"))
-            }
+            Failure::Command(_)
+            | Failure::NotOwner(_)
+            | Failure::Throttled
+            | Failure::NeedsFullBudget
+            | Failure::NeedsLog => Error::new(ErrorCode::Internal, format!("unexpected failure: {self:?}")),
         }
     }
 }

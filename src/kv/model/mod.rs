@@ -20,9 +20,7 @@ pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CL
 pub use failure::{Failure, malformed, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN};
 pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, TransactionLimits, check_value_size};
-pub use message::{
-    MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message, check_channel,
-};
+pub use message::{MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message, check_channel};
 pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};
 pub use reply::{ChunkedValue, CommandError, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
 pub use selection::{Order, Selection, StreamedReply};

@@ -167,7 +167,8 @@ impl CommandError {
     /// The source of a script is too long.
     pub const SCRIPT_TOO_LONG: CommandError = CommandError::new("ERR the script exceeds 262144 bytes");
     /// A command that describes the server has too many arguments.
-    pub const TOO_MANY_ARGUMENTS: CommandError = CommandError::new("ERR the command takes at most 1024 arguments");
+    pub const TOO_MANY_ARGUMENTS: CommandError =
+        CommandError::new("ERR the command takes at most 1024 arguments");
 
     /// Returns the error that aborts the whole transaction, if this one is about a limit that Redis does not have.
     /// Applications do not expect it, and would be left halfway through their script or `MULTI`.

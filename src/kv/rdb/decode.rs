@@ -184,7 +184,11 @@ fn read_compact<E: From<DecodeError>>(
 }
 
 /// Reads an item of a collection that has no compact encoding. Also returns whether it has a TTL.
-fn read_item(input: &mut impl Read, value_type: u8, max_bytes: usize) -> Result<(Option<Item>, bool), DecodeError> {
+fn read_item(
+    input: &mut impl Read,
+    value_type: u8,
+    max_bytes: usize,
+) -> Result<(Option<Item>, bool), DecodeError> {
     let has_ttl = value_type == types::HASH_WITH_TTLS && input.length()? != 0;
     let first = input.string(max_bytes)?;
     Ok(match value_type {

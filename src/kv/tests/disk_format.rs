@@ -129,7 +129,8 @@ fn keyspace() -> Vec<String> {
     ] {
         transcript.redis(0, line);
     }
-    transcript.run("A long member", SetCommand::Add { key: key("set"), members: vec![vec![b'X'; 1030].into()] });
+    transcript
+        .run("A long member", SetCommand::Add { key: key("set"), members: vec![vec![b'X'; 1030].into()] });
     transcript.redis(5, "SET database five");
     transcript.record(
         "A request ID",

@@ -328,9 +328,10 @@ fn full_disk_rejects_only_transactions_that_add_data() {
 fn collections_can_be_drained_on_a_full_disk() {
     use bounded_work::command;
     let mut group = Group::new();
-    let fill = |n| ["ZADD z # m#", "SADD s m#", "RPUSH l m#", "HSET h m# v", "XADD x #-1 f v"].map(|line| {
-        command(&line.replace('#', &format!("{n}")))
-    });
+    let fill = |n| {
+        ["ZADD z # m#", "SADD s m#", "RPUSH l m#", "HSET h m# v", "XADD x #-1 f v"]
+            .map(|line| command(&line.replace('#', &format!("{n}"))))
+    };
     group.multi((1..=3000).flat_map(fill).chain([command("XGROUP CREATE x g 0")])).unwrap();
     group.space = DiskAdmission::new(Some(FreeSpace { bytes: 100 << 20, inodes: 1000 }), 1 << 30);
     let lines = "ZPOPMIN z 2100;ZREMRANGEBYRANK z 0 700;SMOVE s t m1;SPOP s 2500;LTRIM l 5 -2000;LREM l 0 m9;\

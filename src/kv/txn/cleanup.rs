@@ -127,7 +127,8 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let (mut allowance, mut slices) = (slice, 1);
     for row in next_rows(txn, keys::GARBAGE_ROWS)? {
         // The deletions would keep a migration from catching up.
-        let is_throttled = |slot| txn.active_throttle().is_some() && txn.migrations().records_changes_to(slot);
+        let is_throttled =
+            |slot| txn.active_throttle().is_some() && txn.migrations().records_changes_to(slot);
         let is_due = |(slot, _): &(u16, u64)| txn.serves(*slot) && !is_throttled(*slot);
         let Some((slot, id)) = keys::decode_garbage(&row).filter(is_due) else {
             continue;

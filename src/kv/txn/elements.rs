@@ -24,7 +24,8 @@ impl Txn<'_> {
         if size <= limit {
             return Ok(());
         }
-        let detail = format!("an element of a collection is limited to {limit} bytes, but this one takes {size}");
+        let detail =
+            format!("an element of a collection is limited to {limit} bytes, but this one takes {size}");
         let hint = "store it in a string key, or raise --max-transaction-size on every node";
         Err(Error::new(ErrorCode::RequestTooLarge, detail).hint(hint).into())
     }

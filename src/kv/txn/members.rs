@@ -47,7 +47,8 @@ impl Row {
 
     /// Returns the subkey, without its tail.
     pub fn subkey(&self) -> &[u8] {
-        &self.key[keys::MEMBER_PREFIX_LEN..self.key.len().min(keys::MEMBER_PREFIX_LEN + keys::MAX_INLINE_SUBKEY_LEN)]
+        &self.key[keys::MEMBER_PREFIX_LEN
+            ..self.key.len().min(keys::MEMBER_PREFIX_LEN + keys::MAX_INLINE_SUBKEY_LEN)]
     }
 
     /// Returns the length of the subkey, including its tail.
@@ -223,7 +224,11 @@ impl Members {
         let key = keys::member(self.space, self.slot, id, subkey);
         if let Some((row, _)) = keys::tail_of(&key) {
             let tail = &subkey[keys::MAX_INLINE_SUBKEY_LEN..];
-            txn.put_element(&row, Meta { checksum: checksum(tail), ..Meta::default() }, tail.to_vec().into())?;
+            txn.put_element(
+                &row,
+                Meta { checksum: checksum(tail), ..Meta::default() },
+                tail.to_vec().into(),
+            )?;
         }
         let sequence = if self.space == Space::Values { txn.next_version() } else { 0 };
         self.write(txn, &key, sequence, value)

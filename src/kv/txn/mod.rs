@@ -369,7 +369,11 @@ impl<'a> Txn<'a> {
     fn check_throttle(&self) -> Result<Throttling, Failure> {
         let Some(throttle) = self.active_throttle() else { return Ok(Throttling::Exempt) };
         let has_room = self.migrations().outbox_end < throttle.limit.saturating_add(throttle.bulk_changes);
-        if has_room && self.budget.is_reduced() { Ok(Throttling::MustStaySmall) } else { Err(Failure::Throttled) }
+        if has_room && self.budget.is_reduced() {
+            Ok(Throttling::MustStaySmall)
+        } else {
+            Err(Failure::Throttled)
+        }
     }
 
     /// Returns whether the transaction accessed a key in a slot whose changes are being recorded for a migration.

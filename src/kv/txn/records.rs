@@ -212,7 +212,9 @@ impl Txn<'_> {
     pub fn load_row_value(&self, row: &[u8]) -> Result<Blob, Failure> {
         let Stored { meta, body, .. } = self.load(row)?.ok_or_else(missing_part)?;
         match meta.chunks {
-            Some(layout) => self.read_chunks(keys::decode_slot(row).ok_or_else(missing_part)?, layout, 0..meta.size),
+            Some(layout) => {
+                self.read_chunks(keys::decode_slot(row).ok_or_else(missing_part)?, layout, 0..meta.size)
+            }
             None => self.read_body(&meta, body),
         }
     }
@@ -363,7 +365,12 @@ impl Txn<'_> {
     }
 
     /// Writes `value` as the chunks of `upload`.
-    pub(super) fn put_chunks(&mut self, slot: u16, upload: u64, value: &Blob) -> Result<ChunkLayout, Failure> {
+    pub(super) fn put_chunks(
+        &mut self,
+        slot: u16,
+        upload: u64,
+        value: &Blob,
+    ) -> Result<ChunkLayout, Failure> {
         for (number, chunk) in (0..).zip(value.chunks(CHUNK_SIZE)) {
             let meta = Meta { checksum: checksum(chunk), ..Meta::default() };
             self.put_value(&keys::chunk(slot, upload, number), &meta, Blob(value.0.slice_ref(chunk)))?;

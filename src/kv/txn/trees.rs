@@ -55,7 +55,11 @@ impl Txn<'_> {
         }
         for (number, (value, checksum)) in changes.overflow {
             self.budget.charge_row()?;
-            self.put_element(&keys::overflow(slot, root.id, number), Meta { checksum, ..Meta::default() }, value)?;
+            self.put_element(
+                &keys::overflow(slot, root.id, number),
+                Meta { checksum, ..Meta::default() },
+                value,
+            )?;
         }
         self.drop_subtrees(tree, changes.detached, changes.detached_total)?;
         Ok(root)

@@ -296,7 +296,10 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             hashed::page_of(self.packed_fields(txn)?, options, name)
         } else {
             let (cursor, rows) = hashed::scan(txn, &self.0.members, options)?;
-            return Ok((cursor, rows.into_iter().map(|row| Field::of_row(txn, row)).collect::<Result<_, _>>()?));
+            return Ok((
+                cursor,
+                rows.into_iter().map(|row| Field::of_row(txn, row)).collect::<Result<_, _>>()?,
+            ));
         };
         Ok((cursor, options.filter(txn, fields, |field| Ok(name(field)))?))
     }

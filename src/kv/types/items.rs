@@ -20,39 +20,13 @@ pub struct Element(#[serde(with = "TaggedItem")] pub Item);
 #[serde(remote = "Item")]
 enum TaggedItem {
     Value(JsonBytes),
-    Field {
-        field: JsonBytes,
-        value: JsonBytes,
-    },
-    Scored {
-        member: JsonBytes,
-        score: String,
-    },
-    Entry {
-        id: String,
-        fields: Vec<(JsonBytes, JsonBytes)>,
-    },
-    Group {
-        group: JsonBytes,
-        last_delivered_id: String,
-        entries_read: Option<u64>,
-    },
-    Consumer {
-        group: JsonBytes,
-        consumer: JsonBytes,
-    },
-    Pending {
-        group: JsonBytes,
-        consumer: JsonBytes,
-        id: String,
-        delivered_at: u64,
-        deliveries: u64,
-    },
-    StreamState {
-        last_id: String,
-        entries_added: u64,
-        max_deleted_id: String,
-    },
+    Field { field: JsonBytes, value: JsonBytes },
+    Scored { member: JsonBytes, score: String },
+    Entry { id: String, fields: Vec<(JsonBytes, JsonBytes)> },
+    Group { group: JsonBytes, last_delivered_id: String, entries_read: Option<u64> },
+    Consumer { group: JsonBytes, consumer: JsonBytes },
+    Pending { group: JsonBytes, consumer: JsonBytes, id: String, delivered_at: u64, deliveries: u64 },
+    StreamState { last_id: String, entries_added: u64, max_deleted_id: String },
 }
 
 /// Adds `items` to `key`, and returns whether all of them were new. A stream is created even if there are none.

@@ -84,7 +84,9 @@ impl GroupClock {
     /// Reads the clock on the leader of `term`, which must have applied all entries of earlier terms.
     pub fn read(&mut self, now: u64, term: u64, logged: GroupTime) -> GroupTime {
         let (last, expected, max_ahead) = match self.last {
-            (last_term, last) if last_term == term => (last, now.saturating_add_signed(self.running), TOLERANCE),
+            (last_term, last) if last_term == term => {
+                (last, now.saturating_add_signed(self.running), TOLERANCE)
+            }
             _ => (logged, self.take_over(now, logged), TAKEOVER_TOLERANCE),
         };
         let (wall_clock, mut wall_offset) = (now as i64 + self.wall, last.wall_offset);

@@ -13,8 +13,8 @@ use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Reply, Request,
-    Response, Snapshot, Stop, Transaction,
+    self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Reply,
+    Request, Response, Snapshot, Stop, Transaction,
 };
 use crate::limits::{GaugeGuard, Pool, Reservation, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::{BUSY_GRACE_MS, Replica};
@@ -153,7 +153,8 @@ impl Router {
                 (response, progress) = self.read_large(replica, Arc::clone(request), clock, deadline).await?;
             }
             let next = request.transactions.get(response.results.len());
-            let is_read_stopped = progress == ReadProgress::NeedsLog && next.is_some_and(Transaction::is_read_only);
+            let is_read_stopped =
+                progress == ReadProgress::NeedsLog && next.is_some_and(Transaction::is_read_only);
             let suits_the_log = !is_large && request.caller.role != Role::Read;
             if !is_read_stopped || suits_the_log || clock == Clock::Logged {
                 return Ok((response, progress));

@@ -110,8 +110,11 @@ impl Hub {
         let mut matcher = glob::limited_to(max_steps);
         let publish = |message: &Message| {
             let mut matching = Vec::new();
-            let patterns =
-                if message.is_sharded { Vec::new() } else { self.candidate_patterns(&audience, &message.channel) };
+            let patterns = if message.is_sharded {
+                Vec::new()
+            } else {
+                self.candidate_patterns(&audience, &message.channel)
+            };
             for (pattern, literal_len) in patterns {
                 if matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]).ok()? {
                     matching.push(pattern);
@@ -191,12 +194,8 @@ impl Hub {
             return memory;
         }
         let holder = pool.largest_holder().unwrap_or(tenant);
-        let mut mailboxes: Vec<Arc<Mailbox>> = self
-            .mailboxes
-            .lock()
-            .range(subscribers_of(holder))
-            .map(|(_, mailbox)| mailbox.clone())
-            .collect();
+        let mut mailboxes: Vec<Arc<Mailbox>> =
+            self.mailboxes.lock().range(subscribers_of(holder)).map(|(_, mailbox)| mailbox.clone()).collect();
         mailboxes.sort_by_cached_key(|mailbox| Reverse(mailbox.backlog()));
         // The margin keeps this from running for every message.
         let is_short = || !pool.admits(tenant, bytes + pool.limit() / 16);

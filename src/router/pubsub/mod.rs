@@ -159,11 +159,7 @@ impl PubSub {
 
     /// Delivers a batch to this node's subscribers, and returns the number of receivers per message. `turn` is held
     /// until then, even if the future is dropped.
-    async fn deliver(
-        &self,
-        messages: &[Message],
-        turn: Option<OwnedMutexGuard<()>>,
-    ) -> Result<Vec<u64>> {
+    async fn deliver(&self, messages: &[Message], turn: Option<OwnedMutexGuard<()>>) -> Result<Vec<u64>> {
         let mut counts = self.hub.publish(messages, MAX_INLINE_STEPS);
         if counts.len() < messages.len() {
             let guards = (turn, Arc::clone(&self.slow_delivery).lock_owned().await);

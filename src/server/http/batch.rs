@@ -35,10 +35,11 @@ pub struct ParsedBatch {
 pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
     let (options, database, max_value) = (call.options()?, call.database.0, call.node.router.max_value());
-    let (ParsedBatch { transaction, is_check }, _reservation) = parse_body(&mut call, MAX_BODY_BYTES, move |body| {
-        parse(body, database, max_value).map(|batch| (batch.is_check.len() * OPERATION_BYTES, batch))
-    })
-    .await?;
+    let (ParsedBatch { transaction, is_check }, _reservation) =
+        parse_body(&mut call, MAX_BODY_BYTES, move |body| {
+            parse(body, database, max_value).map(|batch| (batch.is_check.len() * OPERATION_BYTES, batch))
+        })
+        .await?;
     observed::note_body(call.request, &transaction);
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
@@ -73,7 +74,8 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     }
     let (id, options) = (call.unconditional_request_id("remove the header")?, call.options()?);
     let limits = call.node.router.request_limits(call.caller);
-    let (transaction, _memory) = parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits)).await?;
+    let (transaction, _memory) =
+        parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits)).await?;
     if transaction.commands.is_empty() {
         return Ok(respond::json(&limits.item_bytes(), false));
     }

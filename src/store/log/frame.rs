@@ -211,13 +211,19 @@ pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<O
 
 impl Frame {
     /// Reads the entries with these `indexes`. Returns `None` if one is missing, truncated or fails its checksum.
-    pub(super) fn read_entries(&self, file: &dyn DiskFile, indexes: Range<u64>) -> io::Result<Option<Vec<Entry>>> {
+    pub(super) fn read_entries(
+        &self,
+        file: &dyn DiskFile,
+        indexes: Range<u64>,
+    ) -> io::Result<Option<Vec<Entry>>> {
         let position = |index: u64| index.wrapping_sub(self.meta.first_index) as usize;
         let Some(wanted) = self.meta.entries.get(position(indexes.start)..position(indexes.end)) else {
             return Ok(None);
         };
-        let length_of = |entries: &[EntryMeta]| entries.iter().map(|entry| entry.length as usize).sum::<usize>();
-        let offset = u64::from(self.data_offset) + length_of(&self.meta.entries[..position(indexes.start)]) as u64;
+        let length_of =
+            |entries: &[EntryMeta]| entries.iter().map(|entry| entry.length as usize).sum::<usize>();
+        let offset =
+            u64::from(self.data_offset) + length_of(&self.meta.entries[..position(indexes.start)]) as u64;
         let mut data = vec![0; length_of(wanted)];
         if file.read_at(&mut data, offset)? < data.len() {
             return Ok(None);
@@ -264,7 +270,10 @@ mod tests {
     fn golden_frame() {
         let frame = frame();
         assert_eq!(frame.len(), BLOCK_SIZE);
-        assert_eq!(&frame[HEADER_SIZE..HEADER_SIZE + 23], b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05");
+        assert_eq!(
+            &frame[HEADER_SIZE..HEADER_SIZE + 23],
+            b"\x01\x07\x80\x08\x06\x03\x01\x06\x04\x08\x01\x08\x02\x05\x04\x02\x09\x07\x01\x03\x00\x00\x05"
+        );
         let rest = [&crc32c::crc32c(b"happy").to_le_bytes()[..], b"happy\0"].concat();
         assert!(frame[HEADER_SIZE + 23..].starts_with(&rest));
     }

@@ -625,8 +625,14 @@ impl SegmentLog {
                 break;
             }
             match parts.last_mut() {
-                Some(part) if (part.segment, part.offset) == (location.segment, location.frame) => part.indexes.end += 1,
-                _ => parts.push(FramePart { segment: location.segment, offset: location.frame, indexes: index..index + 1 }),
+                Some(part) if (part.segment, part.offset) == (location.segment, location.frame) => {
+                    part.indexes.end += 1
+                }
+                _ => parts.push(FramePart {
+                    segment: location.segment,
+                    offset: location.frame,
+                    indexes: index..index + 1,
+                }),
             }
         }
         parts
@@ -637,11 +643,14 @@ impl SegmentLog {
         let mut entries = Vec::new();
         for part in self.plan_read(low, high, max_bytes) {
             let path = || self.disk.path(&segment_file_name(part.segment));
-            let corrupt =
-                || corruption_error(&path(), format!("checksum mismatch in the frame at offset {}", part.offset));
-            let segment = self.segments.iter().find(|segment| segment.number == part.segment).ok_or_else(corrupt)?;
+            let corrupt = || {
+                corruption_error(&path(), format!("checksum mismatch in the frame at offset {}", part.offset))
+            };
+            let segment =
+                self.segments.iter().find(|segment| segment.number == part.segment).ok_or_else(corrupt)?;
             let found = part.read(&*segment.file, self.secret).map_err(|cause| {
-                Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path().display())).cause(cause)
+                Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path().display()))
+                    .cause(cause)
             })?;
             entries.extend(found.ok_or_else(corrupt)?);
         }

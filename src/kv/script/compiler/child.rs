@@ -202,7 +202,8 @@ fn serve(mut socket: &UnixStream) -> io::Result<()> {
 
 /// Makes `SIGPROF` end this process once it has used `time` from now on. Zero removes the limit.
 fn limit_cpu_time(time: Duration) -> io::Result<()> {
-    let timeval = |time: Duration| libc::timeval { tv_sec: time.as_secs() as _, tv_usec: time.subsec_micros() as _ };
+    let timeval =
+        |time: Duration| libc::timeval { tv_sec: time.as_secs() as _, tv_usec: time.subsec_micros() as _ };
     let timer = libc::itimerval { it_interval: timeval(Duration::ZERO), it_value: timeval(time) };
     // SAFETY: `timer` is valid for the call, and the previous value is not asked for.
     match unsafe { libc::setitimer(libc::ITIMER_PROF, &timer, std::ptr::null_mut()) } {

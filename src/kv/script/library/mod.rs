@@ -234,7 +234,9 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         match context.compile(&source) {
             Ok(bytecode) => Ok((Some(load(lua, &bytecode, "=string")?), None)),
             Err(CompileError::Syntax(message)) => Ok((None, Some(format!("string:{message}")))),
-            Err(CompileError::Unfinished(_)) if context.meter.remaining_us() == 0 => Err(context.meter.stop(Stopped::Time)),
+            Err(CompileError::Unfinished(_)) if context.meter.remaining_us() == 0 => {
+                Err(context.meter.stop(Stopped::Time))
+            }
             Err(CompileError::Unfinished(reason)) => Err(context.meter.stop(Stopped::Compiler(reason))),
         }
     })?;

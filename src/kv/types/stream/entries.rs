@@ -3,7 +3,9 @@
 use super::id::{StreamId, ranks_of_ids};
 use super::{Deferred, Header, NO_SUCH_KEY, Stream, decode, encode, integer};
 use crate::codec::Blob;
-use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, check_value_size, malformed};
+use crate::kv::model::{
+    CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, check_value_size, malformed,
+};
 use crate::kv::tree::Element;
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};

@@ -214,7 +214,8 @@ fn pause_clients(session: &Session, args: &Args<'_>) -> CommandResult {
     let timeout =
         args.integer(2).map_err(|_| CommandError::new("ERR timeout is not an integer or out of range"))?;
     let timeout = u64::try_from(timeout).map_err(|_| CommandError::new("ERR timeout is negative"))?;
-    session.audit(format_args!("CLIENT PAUSE {timeout} {}", if scope == Scope::All { "ALL" } else { "WRITE" }));
+    session
+        .audit(format_args!("CLIENT PAUSE {timeout} {}", if scope == Scope::All { "ALL" } else { "WRITE" }));
     pause::begin(scope, Duration::from_millis(timeout));
     Ok(Reply::Ok)
 }
