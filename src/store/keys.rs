@@ -635,8 +635,8 @@ mod tests {
             };
             assert_eq!(slot_of(row), slot, "{}", kind.name);
         }
-        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[13], &[17])]);
-        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..]), (&[13], &[17])]);
+        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[13], &[18])]);
+        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..]), (&[13], &[18])]);
     }
 
     #[test]
