@@ -45,8 +45,8 @@ fn messages_reach_every_node_in_order_and_only_after_the_commit() {
 
         publisher.pipeline(&["WATCH key", "INCR key"]);
         assert_eq!(publisher.transaction(&["PUBLISH news aborted"]), Value::Nil);
-        let too_large = format!("PUBLISH news {}", "x".repeat(5 << 20));
-        publisher.transaction(&["PUBLISH news aborted", &too_large]).assert_error("limited to 4 MiB");
+        let too_large = format!("PUBLISH {} message", "x".repeat(2000));
+        publisher.transaction(&["PUBLISH news aborted", &too_large]).assert_error("limited to 1024 bytes");
         let replies = publisher.transaction(&["SET key 1", "PUBLISH news committed"]);
         assert_eq!(replies, Value::Array(vec![Value::ok(), Value::Integer(5)]));
         for subscriber in &mut subscribers {

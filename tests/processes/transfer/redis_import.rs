@@ -58,13 +58,13 @@ fn imports_every_type_into_two_groups() {
 
 #[test]
 fn reports_keys_that_cannot_be_imported() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let (_server, address, mut source) = start_redis(&cluster.env);
     let (too_long, small): (String, Vec<String>) =
-        ("x".repeat(5 << 20), (0..2000).map(|n| n.to_string()).collect());
+        ("x".repeat(17 << 20), (0..2000).map(|n| n.to_string()).collect());
     source.pipeline(&["SELECT 2", "SET good 1", "HSET fine a b"]);
     source.call(&["SET", &too_long[..5000], "long name"]);
-    source.call(&["SADD", "bad-set", "a", &too_long[..300 << 10]]);
+    source.call(&["SADD", "bad-set", "a", &too_long]);
     source.call(&[&["RPUSH".to_owned(), "bad-list".to_owned()], &small[..], &[too_long]].concat());
     let mut target = Redis::connect(cluster.server.port).unwrap();
     target.pipeline(&["SELECT 2", "SET bad-list old", "SET bad-set old"]);
