@@ -50,7 +50,7 @@ impl Fleet {
         fleet
     }
 
-    fn empty(links: Links) -> Fleet {
+    pub fn empty(links: Links) -> Fleet {
         let net = (links == Links::Proxied).then(Net::new);
         Fleet { members: Vec::new(), masters: Vec::new(), net, env: TestEnv::new() }
     }

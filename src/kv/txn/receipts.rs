@@ -81,7 +81,10 @@ pub fn store(
 ///
 /// [`Failure::Abort`] with [`ErrorCode::UnknownOutcome`] if they are not known.
 pub fn resolve(txn: &mut Txn<'_>, id: ReceiptId) -> Result<Reply, Failure> {
-    let lost = || Error::unknown_outcome("the write was applied, but its reply was lost in a failover");
+    let lost = || {
+        Error::new(ErrorCode::UnknownOutcome, "the write was applied, but its reply was lost in a failover")
+            .hint("do not repeat it")
+    };
     let session = match Session::load(txn, &id.session)? {
         Some(session) if session.number == id.number => session,
         Some(session) if session.number > id.number => {

@@ -17,7 +17,8 @@ const MAX_SHARED_BYTES: usize = 4 << 20;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Router {
-    /// Executes `request` on the member with this index and address. Stops waiting if that member has a successor.
+    /// Executes `request` on the member with this index and address. Stops waiting if that member is silent, and has a
+    /// successor. One that has merely handed over still replies, also if the receipt had no room for the results.
     pub(in crate::router) async fn execute_remotely(
         &self,
         (index, address): (u32, &str),
@@ -32,7 +33,7 @@ impl Router {
         loop {
             match tokio::time::timeout(LEADER_CHECK_INTERVAL, &mut call).await {
                 Ok(result) => return result,
-                Err(_) if self.has_other_leader(request.group, index) => {
+                Err(_) if self.is_replaced(request.group, index) => {
                     return AttemptResult::NoReply(Error::new(
                         ErrorCode::Unreachable,
                         "it is no longer the leader",
@@ -43,13 +44,16 @@ impl Router {
         }
     }
 
-    /// Returns whether this node is a member of `group`, and knows of another leader than member `index`.
-    fn has_other_leader(&self, group: u32, index: u32) -> bool {
+    /// Returns whether this node is a member of `group`, and hears from another leader but not from member `index`.
+    fn is_replaced(&self, group: u32, index: u32) -> bool {
         self.host.identity().is_some_and(|identity| identity.group == group)
-            && self.replica().is_ok_and(|replica| match replica.leader() {
-                Leader::Local => true,
-                Leader::Remote(leader) => leader != index,
-                Leader::Unknown => false,
+            && self.replica().is_ok_and(|replica| {
+                let has_successor = match replica.leader() {
+                    Leader::Local => true,
+                    Leader::Remote(leader) => leader != index,
+                    Leader::Unknown => false,
+                };
+                has_successor && !replica.stats().in_contact.contains(&index)
             })
     }
 

@@ -3,6 +3,7 @@
 //! freed.
 
 use catstore_harness::node_process::kv;
+use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{Fleet, Links, Node, free_port, wait_up_to};
@@ -116,4 +117,29 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
     std::fs::remove_file(ballast).expect("remove the ballast file");
     workload.wait_for_progress(50);
     recover_and_check(fleet, workload);
+}
+
+/// The disks regain space at different times, so the leader hands over, and has no room for the receipts of the pops.
+#[test]
+fn draining_full_disks_loses_no_element() {
+    let mut fleet = Fleet::empty(Links::Direct);
+    fleet.add_master();
+    let mut disks = Vec::new();
+    for number in 0..3 {
+        let Some(disk) = Tmpfs::mount(fleet.env.path(format!("disk{number}")), "size=600m") else { return };
+        let args = ["--master", &fleet.master_list(), "--clone", "0", "--command-timeout", "30s"];
+        let spec = fleet.env.node_spec("worker", free_port(), &args);
+        fleet.members.push(spec.data(&disk.path.join("worker")).spawn());
+        disks.push(disk);
+    }
+    fleet.wait_for_voters(3);
+    let mut redis = Redis::connect(fleet.members[fleet.followers(fleet.leader())[0]].port).unwrap();
+    let job = "x".repeat(20 << 20);
+    let pushes = std::iter::repeat_with(|| redis.call(&["RPUSH", "jobs", &job]));
+    let count = pushes.take_while(|reply| matches!(reply, Value::Integer(_))).count();
+    assert!(count > 10);
+    for _ in 0..count {
+        let reply = redis.call(&["LPOP", "jobs"]);
+        assert!(matches!(reply, Value::Bulk(_)), "{reply:?}");
+    }
 }
