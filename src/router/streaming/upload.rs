@@ -173,7 +173,10 @@ impl Router {
             })
         });
         if let Err(error) = writes.try_buffered(CHUNKS_IN_FLIGHT).try_collect::<()>().await {
-            self.discard_upload(caller, key, upload, options).await;
+            // The client must not wait for a second timeout.
+            if !error.code().is_unavailable() {
+                self.discard_upload(caller, key, upload, options).await;
+            }
             return Err(error);
         }
         let (checksum, ttl) = (Some(checksum.finalize()), Ttl::from_millis(ttl_ms));

@@ -24,7 +24,7 @@ use crate::error::Result;
 use crate::kv::{Command, CommandError, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::Node;
-use crate::router::{DEFAULT_TIMEOUT, Options, Put, Subscriber, metered};
+use crate::router::{Put, Subscriber, metered};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -645,8 +645,9 @@ impl Client {
         let put =
             Put { key: set.key, content_type: String::new(), ttl_ms, condition: set.condition, id: None };
         let (length, body) = (set.value.len() as u64, futures_util::stream::iter([Ok(set.value.0)]));
-        let (router, options) = (&self.session.node.router, Options::new(DEFAULT_TIMEOUT));
-        let uploaded = router.upload(self.session.caller()?, put, Some(length), body, options).await;
+        let router = &self.session.node.router;
+        let uploaded =
+            router.upload(self.session.caller()?, put, Some(length), body, self.session.options()).await;
         let (reply, _) = uploaded.map_err(|error| from_error(&error))?;
         Ok(match command {
             Command::String(StringCommand::Set(_)) => reply,
