@@ -910,7 +910,10 @@ fn describe_destination(attempt: &InFlight, routes: &Routes<'_>) -> String {
 }
 
 fn unreachable(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Error {
-    let detail = format!("{} is unreachable: {}", describe_destination(attempt, routes), cause.detail());
+    let mut detail = format!("{} is unreachable", describe_destination(attempt, routes));
+    if !cause.detail().ends_with("is unreachable") {
+        detail = format!("{detail}: {}", cause.detail());
+    }
     Error::new(ErrorCode::Unreachable, detail)
 }
 
