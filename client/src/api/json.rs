@@ -181,9 +181,13 @@ impl Serialize for JsonBytes {
         if !serializer.is_human_readable() {
             return serializer.serialize_bytes(&self.0);
         }
+        // JSON takes six bytes for a control character.
+        let controls = || self.0.iter().filter(|byte| **byte < b' ' && !byte.is_ascii_whitespace()).count();
         match std::str::from_utf8(&self.0) {
-            Ok(text) => serializer.serialize_str(text),
-            Err(_) => Encoded { base64: BASE64.encode(&self.0) }.serialize(serializer),
+            Ok(text) if text.len() <= 1 << 20 || controls() <= text.len() / 16 => {
+                serializer.serialize_str(text)
+            }
+            Ok(_) | Err(_) => Encoded { base64: BASE64.encode(&self.0) }.serialize(serializer),
         }
     }
 }

@@ -80,14 +80,17 @@ pub fn invalid_cursor() -> Failure {
 }
 
 impl PageQuery {
-    /// Replies with a [`CollectionPage`] in JSON, or nil if the key is absent or a string.
+    /// Replies with a [`CollectionPage`] as a line of JSON, or nil if the key is absent or a string.
     pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let Some(page) = txn.with_scratch_memory(|txn| self.read(txn))? else { return Ok(Reply::Nil) };
-        // Escaping can make the JSON six times as large as the items.
+        // Escaping can make the JSON several times as large as the items.
         let mut json = Vec::new();
         let room = txn.budget.limits().reply_bytes;
         match serde_json::to_writer(LimitedWriter { output: &mut json, room }, &page) {
-            Ok(()) => txn.bulk(json.into()),
+            Ok(()) => {
+                json.push(b'\n');
+                txn.bulk(json.into())
+            }
             Err(_) => Err(txn.budget.too_much_memory()),
         }
     }

@@ -20,7 +20,7 @@ pub async fn read(call: &Call<'_>, query: PageQuery, stale: bool) -> Result<(Htt
     };
     match &replies[..] {
         [Reply::Value(value), Reply::Bytes(page)] => {
-            let mut response = respond::collection(&value.meta, page, call.request.headers());
+            let mut response = respond::collection(&value.meta, page.0.clone(), call.request.headers());
             if let Some(ttl) = value.ttl_ms {
                 response.headers_mut().insert(respond::TTL, ttl.into());
             }

@@ -136,12 +136,12 @@ pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse
 
 /// Evaluates the conditional headers of a collection read, and returns `page` if the conditions are met. Ranges are
 /// ignored.
-pub fn collection(meta: &Meta, page: &[u8], headers: &HeaderMap) -> HttpResponse {
+pub fn collection(meta: &Meta, page: Bytes, headers: &HeaderMap) -> HttpResponse {
     let matches_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), meta.version));
     let mut response = match (matches_version(IF_MATCH), matches_version(IF_NONE_MATCH)) {
         (Some(false), _) => return version_mismatch(meta.version),
         (_, Some(true)) => HttpResponse::new(StatusCode::NOT_MODIFIED),
-        _ => json_bytes(page.to_vec()),
+        _ => HttpResponse::Ok().content_type("application/json").body(page),
     };
     describe_key(&mut response, meta);
     response.headers_mut().insert(LENGTH, meta.collection.map_or(0, |rows| rows.length).into());
