@@ -153,6 +153,9 @@ impl From<String> for CommandError {
     }
 }
 
+/// How the text of a [`CommandError::limit`] ends.
+const NOTHING_WRITTEN: &str = ", which is a limit of catstore; nothing was written";
+
 impl CommandError {
     /// A value or an argument is not a 64-bit integer.
     pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
@@ -162,20 +165,16 @@ impl CommandError {
     pub const WRONG_TYPE: CommandError =
         CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
 
-    /// A key is longer than [`MAX_KEY_LEN`](super::MAX_KEY_LEN).
-    pub const KEY_TOO_LONG: CommandError = CommandError::new("ERR key length must be at most 4096 bytes");
-    /// The source of a script is too long.
-    pub const SCRIPT_TOO_LONG: CommandError = CommandError::new("ERR the script exceeds 262144 bytes");
-    /// A command that describes the server has too many arguments.
-    pub const TOO_MANY_ARGUMENTS: CommandError =
-        CommandError::new("ERR the command takes at most 1024 arguments");
+    /// Creates the error for a limit that Redis does not have. Applications do not expect it, and would be left halfway
+    /// through their script or `MULTI`, so it aborts the whole transaction.
+    pub fn limit(detail: impl std::fmt::Display) -> CommandError {
+        format!("ERR {detail}{NOTHING_WRITTEN}").into()
+    }
 
-    /// Returns the error that aborts the whole transaction, if this one is about a limit that Redis does not have.
-    /// Applications do not expect it, and would be left halfway through their script or `MULTI`.
+    /// Returns the error that aborts the transaction, if this one is about a [limit](CommandError::limit).
     pub fn as_abort(&self) -> Option<Error> {
-        let is_limit = [Self::KEY_TOO_LONG, Self::SCRIPT_TOO_LONG, Self::TOO_MANY_ARGUMENTS].contains(self);
-        let detail = self.0.strip_prefix("ERR ").filter(|_| is_limit)?;
-        Some(Error::new(ErrorCode::RequestTooLarge, format!("{detail}; nothing was written")))
+        let detail = self.0.strip_prefix("ERR ").filter(|detail| detail.ends_with(NOTHING_WRITTEN))?;
+        Some(Error::new(ErrorCode::RequestTooLarge, detail))
     }
 
     /// Creates an error with a static message.

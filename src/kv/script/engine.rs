@@ -135,7 +135,7 @@ impl Engine {
             }
         };
         let bytecode = compiled.map_err(|error| match error {
-            CompileError::Syntax(message) => Failure::Command(compiler::syntax_error(&message)),
+            CompileError::Syntax(message) => compiler::syntax_error(&message).into(),
             CompileError::Unfinished(reason) => Failure::Abort(reason.into()),
         })?;
         if bytecode.len() > LIGHT_BYTECODE_BYTES {

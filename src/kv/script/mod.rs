@@ -61,7 +61,7 @@ impl Script {
     /// Fails if the script is too long or has an invalid shebang line.
     pub fn new(source: &[u8]) -> Result<Script, CommandError> {
         if source.len() > MAX_SOURCE_BYTES {
-            return Err(CommandError::SCRIPT_TOO_LONG);
+            return Err(CommandError::limit(format_args!("the script exceeds {MAX_SOURCE_BYTES} bytes")));
         }
         let no_writes = parse_shebang(source)?;
         Ok(Script { digest: sha1_hex(source), source: source.to_vec().into(), no_writes })

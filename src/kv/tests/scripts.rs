@@ -97,7 +97,7 @@ fn checkpoints_preserve_control_flow_and_line_numbers() {
         ("@native local function f() end", "~uses @native"),
         (
             "return select(2, loadstring('if false then local f = @[native] function() end end'))",
-            "~uses @native",
+            "~loadstring is too complex",
         ),
         ("--!native\n--!optimize 2\nreturn math.abs(-1)", "1"),
         ("return (", "~-ERR Error compiling script (new function): user_script:1:"),
@@ -276,9 +276,9 @@ fn known_crash_inputs_are_handled_safely() {
         ("return select('#', ('x'):rep(1e5):byte(2^31, -1))", "0"),
         ("return ('x'):rep(1e5):byte(0/0, -1)", "~string slice too long"),
         // CVE-2022-24834: sizes and nesting in cjson and cmsgpack.
-        ("return cjson.decode(('['):rep(1e6))", "~too many nested"),
-        ("local t = {} t[1] = t return cjson.encode(t)", "~excessive nesting"),
-        ("return cmsgpack.unpack(('\\145'):rep(1e6))", "~Too many nested"),
+        ("return cjson.decode(('['):rep(1e6))", "~levels of nesting"),
+        ("local t = {} t[1] = t return cjson.encode(t)", "~levels of nesting"),
+        ("return cmsgpack.unpack(('\\145'):rep(1e6))", "~levels of nesting"),
         ("return cmsgpack.unpack('\\221\\255\\255\\255\\255')", "~Missing bytes"),
         ("return cmsgpack.unpack('\\219\\255\\255\\255\\255')", "~Missing bytes"),
         ("return cmsgpack.unpack('\\129\\192\\1')", "~index is nil"),
@@ -295,8 +295,8 @@ fn known_crash_inputs_are_handled_safely() {
         ("local function f() return 1 + f() end return f()", "~stack overflow"),
         ("local function f() return (('x'):gsub('.', f)) end return f()", "~stack overflow"),
         (
-            "local t = {} t[1] = t local function f() pcall(cjson.encode, t) pcall(cjson.decode, ('['):rep(999)) \
-             return (('x'):gsub('.', f)) end return f()",
+            "local t = {} for i = 1, 127 do t = {t} end \
+             local function f() cjson.decode(cjson.encode(t)) return (('x'):gsub('.', f)) end return f()",
             "~stack overflow",
         ),
         ("local t = {} t[1] = t return t", "~reached lua stack limit"),
@@ -500,4 +500,18 @@ fn tokens_do_not_share_a_virtual_machine() {
     };
     assert!(heap_kib(1, "ARGV[1] = ('x'):rep(4e6)") > 3000);
     assert!(heap_kib(2, "") < 1000);
+}
+
+#[test]
+fn limits_that_redis_lacks_abort_the_script() {
+    let attacks = [
+        "cjson.decode(('['):rep(200) .. (']'):rep(200))",
+        "local t = {} for i = 1, 200 do t = {t} end cjson.encode(t)",
+        "cmsgpack.unpack(('\\145'):rep(200) .. '\\1')",
+        "local function f(n) if n > 0 then return f(n - 1) end end f(30000)",
+        "(('a'):rep(300)):find(('a?'):rep(300))",
+        "local t = {} for i = 1, 9000 do t[i] = `'{i}'` end loadstring('return {' .. table.concat(t, ',') .. '}')",
+        "redis.pcall('randomkey')",
+    ];
+    assert_aborted(group(), "nothing was written", &attacks);
 }

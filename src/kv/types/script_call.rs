@@ -73,7 +73,7 @@ impl ScriptCall {
 
 fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Result<Reply, Failure> {
     if command.is_exclusive() || matches!(command, Command::Script(_) | Command::Internal(_)) {
-        return Err(CommandError::new("ERR This Redis command is not allowed from script").into());
+        return Err(CommandError::limit("this command is not allowed from script").into());
     }
     if read_only && !command.is_read() {
         return Err(CommandError::new("ERR Write commands are not allowed from read-only scripts.").into());

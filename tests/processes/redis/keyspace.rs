@@ -281,7 +281,7 @@ fn expensive_arguments_are_rejected() {
         (vec!["KEYS", &backtracking], "too expensive"),
         (vec!["SCAN", "0", "COUNT", "100", "MATCH", &backtracking], "too expensive"),
         (vec!["PUBSUB", "CHANNELS", &long], "exceeds 2048 bytes"),
-        (vec!["CONFIG", "GET", &long], "limited to 256 bytes"),
+        (vec!["CONFIG", "GET", &long], "exceeds 256 bytes"),
         (vec!["CLIENT", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["HELLO", "2", "SETNAME", &long], "longer than 1024 bytes"),
         (vec!["SCRIPT", "LOAD", &long.repeat(3)], "exceeds 262144 bytes"),

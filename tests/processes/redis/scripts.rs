@@ -97,7 +97,7 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
         assert_eq!(redis.query("SET other 1").unwrap(), Value::ok());
     }
     // The deepest recursion that a script can cause must not overflow the stack of the replica thread.
-    let recursion = "local t = {} t[1] = t \
+    let recursion = "local t = {} for i = 1, 127 do t = {t} end \
         local function f() pcall(cjson.encode, t) return (('x'):gsub('.', f)) end return f()";
     redis.call(&["EVAL", recursion, "0"]).assert_error("ERR");
     // On a busy machine, the script can run out of time before it runs out of stack.

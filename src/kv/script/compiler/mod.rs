@@ -147,10 +147,12 @@ fn compile_here(source: &[u8]) -> Result<Vec<u8>, String> {
         mlua::Error::SyntaxError { message, .. } => message,
         error => format!("1: {error}"),
     })?;
-    let bytecode = bytecode::add_checkpoints(&compiled)
-        .ok_or("1: the script uses @native, has too many strings, or one of its blocks is too long")?;
+    let limit = |detail: &str| CommandError::limit(detail).0.replacen("ERR", "1:", 1);
+    let bytecode = bytecode::add_checkpoints(&compiled).ok_or_else(|| {
+        limit("the script uses @native, has too many strings, or one of its blocks is too long")
+    })?;
     if bytecode.len() > MAX_BYTECODE_BYTES {
-        return Err(format!("1: the compiled script exceeds {} MiB", MAX_BYTECODE_BYTES >> 20));
+        return Err(limit(&format!("the compiled script exceeds {} MiB", MAX_BYTECODE_BYTES >> 20)));
     }
     Ok(bytecode)
 }

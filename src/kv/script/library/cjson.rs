@@ -122,6 +122,7 @@ impl Encoder<'_> {
     }
 
     fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+        self.context.check_depth(depth)?;
         if depth > self.settings.encode_depth {
             return fail(format_args!("Cannot serialise, excessive nesting ({depth})"));
         }
@@ -241,6 +242,7 @@ impl<'a> Decoder<'a> {
 
     /// Decodes the rest of an array or an object, which ends with `close`.
     fn table(&mut self, close: u8, depth: usize) -> mlua::Result<Value> {
+        self.context.check_depth(depth)?;
         if depth > self.context.json.get().decode_depth {
             let at = self.position;
             return fail(format_args!("Found too many nested data structures ({depth}) at character {at}"));

@@ -1,6 +1,6 @@
 //! The `cmsgpack` library: MessagePack without the binary and extension types.
 
-use super::{Context, MAX_DEPTH, MAX_RESULTS, Module, array_shape, fail};
+use super::{Context, MAX_RESULTS, Module, array_shape, fail};
 use crate::kv::script::convert::number;
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
@@ -189,9 +189,7 @@ impl<'a> Decoder<'a> {
 
     /// Decodes the entries of an array or a map. `length` is untrusted, so it is not used to preallocate the table.
     fn table(&mut self, length: usize, is_map: bool, depth: usize) -> mlua::Result<Value> {
-        if depth > MAX_DEPTH {
-            return fail("Too many nested data structures in input.");
-        }
+        self.context.check_depth(depth)?;
         let table = self.lua.create_table()?;
         for index in 1..=length {
             let key = if is_map { self.value(depth)? } else { Value::Number(index as f64) };

@@ -86,6 +86,16 @@ impl Context {
         Ok(())
     }
 
+    /// Checks that an encoder or a decoder may enter a table at `depth`.
+    fn check_depth(&self, depth: usize) -> mlua::Result<()> {
+        if depth > MAX_DEPTH {
+            return Err(self
+                .meter
+                .stop(Stopped::Size("an encoded value may have at most 128 levels of nesting")));
+        }
+        Ok(())
+    }
+
     /// Returns a number in `0.0..1.0`, from the SplitMix64 generator.
     fn random(&self) -> f64 {
         let mut bits = self.random_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -188,6 +198,9 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
             "if a pattern contains a character set, its length times the string's length must not exceed 2^26";
         Err::<(), _>(context.meter.stop(Stopped::Size(limit)))
     })?;
+    host.define("too_deep", |_, context, ()| {
+        Err::<(), _>(context.meter.stop(Stopped::Size("stack overflow, or pattern too complex")))
+    })?;
     host.define("check_arguments", |_, context, arguments: Variadic<Value>| {
         let lengths = arguments.iter().filter_map(Value::as_string).map(|string| string.as_bytes().len());
         if lengths.sum::<usize>() > context.max_string_bytes.get() {
@@ -233,6 +246,9 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         }
         match context.compile(&source) {
             Ok(bytecode) => Ok((Some(load(lua, &bytecode, "=string")?), None)),
+            Err(CompileError::Syntax(message)) if compiler::syntax_error(&message).as_abort().is_some() => {
+                Err(context.meter.stop(Stopped::Size("the argument of loadstring is too complex")))
+            }
             Err(CompileError::Syntax(message)) => Ok((None, Some(format!("string:{message}")))),
             Err(CompileError::Unfinished(_)) if context.meter.remaining_us() == 0 => {
                 Err(context.meter.stop(Stopped::Time))

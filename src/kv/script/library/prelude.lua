@@ -48,6 +48,11 @@ local function caught(problem)
         and (find(problem, "stack", 1, true) or find(problem, "too many results", 1, true)) then
         host.out_of_memory()
     end
+    -- Redis has tail calls, and its matcher has no limit on its depth.
+    if type(problem) == "string" and #problem < 256
+        and (find(problem, "stack overflow$") or find(problem, "pattern too complex$")) then
+        host.too_deep()
+    end
     return problem
 end
 

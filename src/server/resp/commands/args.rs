@@ -86,7 +86,8 @@ impl<'a> Args<'a> {
     }
 
     pub(super) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
-        Key::new(database, self.blob(index)).map_err(|_| CommandError::KEY_TOO_LONG)
+        Key::new(database, self.blob(index))
+            .map_err(|_| CommandError::limit("key length must be at most 4096 bytes"))
     }
 
     pub(in crate::server::resp) fn keys(&self, indexes: Range<usize>) -> Result<Vec<Key>, CommandError> {
@@ -189,7 +190,9 @@ impl<'a> Args<'a> {
     pub(super) fn check_count(&self) -> Result<(), CommandError> {
         const MAX_ARGUMENTS: usize = 1024;
         if self.len() - 1 > MAX_ARGUMENTS {
-            return Err(CommandError::TOO_MANY_ARGUMENTS);
+            return Err(CommandError::limit(format_args!(
+                "the command takes at most {MAX_ARGUMENTS} arguments"
+            )));
         }
         Ok(())
     }

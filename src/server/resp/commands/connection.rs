@@ -54,7 +54,9 @@ async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
 /// Validates a client name and copies it, so that the session does not keep the request buffer alive.
 fn client_name(name: &[u8]) -> Result<Arc<str>, CommandError> {
     if name.len() > MAX_NAME_BYTES {
-        return Err(format!("ERR Client names cannot be longer than {MAX_NAME_BYTES} bytes.").into());
+        return Err(CommandError::limit(format_args!(
+            "a client name cannot be longer than {MAX_NAME_BYTES} bytes"
+        )));
     }
     if !name.iter().all(u8::is_ascii_graphic) {
         return Err(CommandError::new(

@@ -137,7 +137,9 @@ fn keys_of(args: &Args<'_>) -> Result<(&'static Spec, Vec<Reply>), CommandError>
 fn keys_with_flags(args: &Args<'_>) -> CommandResult {
     let (spec, keys) = keys_of(args)?;
     if keys.len() > MAX_KEYS_WITH_FLAGS {
-        return Err(format!("ERR GETKEYSANDFLAGS is limited to {MAX_KEYS_WITH_FLAGS} keys").into());
+        return Err(CommandError::limit(format_args!(
+            "GETKEYSANDFLAGS takes at most {MAX_KEYS_WITH_FLAGS} keys"
+        )));
     }
     let has_option = |start, option| (start..args.len()).any(|index| args.option(index) == option);
     // The flags of these commands depend on their arguments.

@@ -160,7 +160,7 @@ pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall
         ("scan", _) => super::keyspace::parse_scan(&args).map(ScriptCall::Scan),
         ("dbsize", _) => Ok(ScriptCall::Size),
         ("info", _) => super::server::info_in_script(&args),
-        _ => Err(NOT_ALLOWED),
+        (name, _) => Err(CommandError::limit(format_args!("the command {name} is not allowed from script"))),
     }
 }
 

@@ -209,7 +209,9 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     }
     args.check_count()?;
     if args.rest(2).iter().any(|pattern| pattern.len() > MAX_CONFIG_PATTERN_BYTES) {
-        return Err(format!("ERR a CONFIG GET pattern is limited to {MAX_CONFIG_PATTERN_BYTES} bytes").into());
+        return Err(CommandError::limit(format_args!(
+            "a CONFIG GET pattern exceeds {MAX_CONFIG_PATTERN_BYTES} bytes"
+        )));
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
