@@ -88,8 +88,6 @@ pub const KEY_COUNTS: RowRange = (&[META, KEY_COUNT], &[META, KEY_COUNT + 1]);
 pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
 /// Uploads in progress.
 pub const UPLOADS: RowRange = (&[UPLOAD], &[UPLOAD + 1]);
-/// The range of the session rows.
-pub const SESSIONS: RowRange = (&[SESSION], &[SESSION + 1]);
 /// Markers for chunks and collection rows that no longer belong to a value.
 pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
 
