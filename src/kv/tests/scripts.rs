@@ -296,7 +296,7 @@ fn known_crash_inputs_are_handled_safely() {
         ("local function f() return (('x'):gsub('.', f)) end return f()", "~stack overflow"),
         (
             "local t = {} for i = 1, 127 do t = {t} end \
-             local function f() cjson.decode(cjson.encode(t)) return (('x'):gsub('.', f)) end return f()",
+             local function f() pcall(cjson.encode, t) return (('x'):gsub('.', f)) end return f()",
             "~stack overflow",
         ),
         ("local t = {} t[1] = t return t", "~reached lua stack limit"),
