@@ -511,7 +511,7 @@ fn limits_that_redis_lacks_abort_the_script() {
         "local function f(n) if n > 0 then return f(n - 1) end end f(30000)",
         "(('a'):rep(300)):find(('a?'):rep(300))",
         "local t = {} for i = 1, 9000 do t[i] = `'{i}'` end loadstring('return {' .. table.concat(t, ',') .. '}')",
-        "redis.pcall('randomkey')",
+        "redis.pcall('flushall')",
     ];
     assert_aborted(group(), "nothing was written", &attacks);
 }

@@ -27,6 +27,7 @@ pub enum ScriptCall {
     Scan(KeyScan),
     /// `DBSIZE`.
     Size,
+    RandomKey,
     /// `INFO`. If the second field is set, the lines of the `Keyspace` section are appended to the text.
     Info(String, bool),
 }
@@ -61,6 +62,7 @@ impl ScriptCall {
             ScriptCall::Keys(pattern) => keys(txn, scope.database, pattern),
             ScriptCall::Scan(arguments) => scan(txn, scope.database, &arguments),
             ScriptCall::Size => size(txn, scope.database),
+            ScriptCall::RandomKey => random_key(txn, scope.database),
             ScriptCall::Info(mut text, with_keyspace) => {
                 if with_keyspace {
                     describe_keyspace(txn, &mut text);
@@ -148,6 +150,25 @@ fn scan(txn: &mut Txn<'_>, database: u8, scan: &KeyScan) -> Result<Reply, Failur
     let (found, after) = list(txn, database, scan, after)?;
     let cursor = after.map_or(0, |after| cursors.issue_to_script(tenant, split_database(&after).1));
     Ok(Reply::Array(vec![Reply::Bytes(cursor.to_string().into()), Reply::Array(found)]))
+}
+
+/// Chooses among the keys that follow a random first byte or, if there are none, among the first keys.
+fn random_key(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
+    check_whole_database(txn, database, "RANDOMKEY")?;
+    let random = txn.random();
+    let scan = KeyScan { cursor: 0, pattern: "*".into(), count: 100, type_name: None };
+    let (mut found, _) = list(txn, database, &scan, Some(stored_key(database, &[random as u8]).into()))?;
+    let mut after = None;
+    // A page is empty if all of its keys have expired.
+    while found.is_empty() {
+        txn.budget.check_time()?;
+        (found, after) = list(txn, database, &scan, after)?;
+        if after.is_none() {
+            break;
+        }
+    }
+    let index = (random >> 8) as usize % found.len().max(1);
+    Ok(found.into_iter().nth(index).unwrap_or(Reply::Nil))
 }
 
 fn size(txn: &Txn<'_>, database: u8) -> Result<Reply, Failure> {

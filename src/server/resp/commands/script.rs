@@ -159,8 +159,9 @@ pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall
         ("keys", _) => Ok(ScriptCall::Keys(args.blob(1))),
         ("scan", _) => super::keyspace::parse_scan(&args).map(ScriptCall::Scan),
         ("dbsize", _) => Ok(ScriptCall::Size),
+        ("randomkey", _) => Ok(ScriptCall::RandomKey),
         ("info", _) => super::server::info_in_script(&args),
-        (name, _) => Err(CommandError::limit(format_args!("the command {name} is not allowed from script"))),
+        (name, _) => Err(CommandError::limit(format_args!("the {name} command is not allowed from script"))),
     }
 }
 
