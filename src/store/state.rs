@@ -116,6 +116,11 @@ pub trait State: Send + Sync {
         Ok(self.get(row)?.map(Bytes::from))
     }
 
+    /// Returns `true` only if `row` has not existed since the state was opened. Never reads the disk.
+    fn never_had(&self, _row: &[u8]) -> bool {
+        false
+    }
+
     /// Visits the rows with `from <= row < to` in byte order, as of one point in time. The value log is
     /// pinned during the scan. After an error, the rows visited so far are valid but incomplete.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
@@ -138,8 +143,8 @@ pub trait State: Send + Sync {
         self.write_owned(batch)
     }
 
-    /// Returns how many full write buffers are waiting for a background write to finish. The writer should pause
-    /// before this reaches [`MAX_WRITE_BACKLOG`].
+    /// Returns by how many eighths the write buffer has outgrown its size while it waits for a background write. The writer
+    /// should pause before this reaches [`MAX_WRITE_BACKLOG`].
     fn write_backlog(&self) -> usize {
         0
     }

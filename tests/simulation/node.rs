@@ -238,7 +238,7 @@ impl<M: SimMachine> Node<M> {
             now: if sys.bug == Bug::VoteAfterRestart { now.saturating_sub(10_000) } else { now },
             flush_bytes: self.log_limits.0,
             retained_log_bytes: self.log_limits.1,
-            memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 3000) as usize },
+            memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 20_000) as usize },
             history: sys.history,
             run: Run { starts: self.generation, id: sys.random.next_u64() },
             probation: if self.is_rolled_back { Probation::among_others() } else { Probation::default() },

@@ -15,8 +15,9 @@ use crate::system::{scale_to_memory, spawn};
 use raft::eraftpb::Message;
 use std::sync::Arc;
 
-/// The size of the memtable on a machine with enough memory.
-const MEMTABLE_BYTES: usize = 4 << 20;
+/// The size of the memtable on a machine with enough memory. It holds about 150,000 small rows. The first scan sorts
+/// them, and a drain writes them as one batch, so more would cause pauses.
+const MEMTABLE_BYTES: usize = 48 << 20;
 
 /// How long a member that starts waits for the others to tell it what they have seen of it.
 #[derive(Debug, Clone, Copy)]

@@ -7,6 +7,8 @@ use crate::store::keys::COUNTERS_ROW;
 use crate::store::record;
 use crate::store::state::{GenerationBuilder, Generations, State, View, Visitor, WriteBatch};
 use crate::store::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
@@ -82,7 +84,13 @@ pub struct MemoryGenerations {
 
 impl MemoryGenerations {
     fn state(&self, number: u32) -> MemoryState {
-        MemoryState { disk: self.disk.clone(), epoch: self.epoch, number, values: self.values.clone() }
+        MemoryState {
+            disk: self.disk.clone(),
+            epoch: self.epoch,
+            number,
+            values: self.values.clone(),
+            deleted: Mutex::default(),
+        }
     }
 }
 
@@ -153,6 +161,7 @@ struct MemoryState {
     epoch: u64,
     number: u32,
     values: Arc<ValueLog>,
+    deleted: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl MemoryState {
@@ -204,7 +213,13 @@ impl State for MemoryState {
         self.view()?.scan(from, to, visit)
     }
 
+    fn never_had(&self, row: &[u8]) -> bool {
+        self.get(row).is_ok_and(|value| value.is_none()) && !self.deleted.lock().contains(row)
+    }
+
     fn write(&self, batch: &WriteBatch) -> Result<()> {
+        let deleted = batch.changes.iter().filter(|(_, value)| value.is_none());
+        self.deleted.lock().extend(deleted.map(|(row, _)| row.clone()));
         if self.disk.lock().split_batches && batch.changes.len() > 1 {
             let is_counters = |(row, _): &(Vec<u8>, _)| row == &COUNTERS_ROW;
             let (counters, changes) = batch.changes.iter().cloned().partition(is_counters);

@@ -479,7 +479,7 @@ impl State for LevelDbState {
         if let Some(value) = self.cache.get(row) {
             return Ok(Some(value));
         }
-        if self.filter.is_definitely_absent(root_key(row)) {
+        if self.never_had(row) {
             return Ok(None);
         }
         // Another thread may be reading the same row from the disk, and a probe must not wait for it.
@@ -496,6 +496,10 @@ impl State for LevelDbState {
                 Ok(found)
             }
         }
+    }
+
+    fn never_had(&self, row: &[u8]) -> bool {
+        self.filter.is_definitely_absent(root_key(row))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {

@@ -5,8 +5,9 @@
 //! into the state as one sorted batch. After a crash the state is at a batch boundary, and the remaining
 //! writes are replayed from the log.
 //!
-//! Tables keep every version of a row, so a view is just the two tables, a sequence number in the active one,
-//! and a view of the underlying state as of the last drain. Neither views nor scans cause a drain.
+//! Tables keep the versions of a row that a view can see, so a view is just the two tables, a sequence number in the
+//! active one, and a view of the underlying state as of the last drain. Neither views nor scans cause a drain. Rows that
+//! are overwritten again and again do not fill a table, and those of a queue are gone before they reach the state.
 
 mod table;
 #[cfg(test)]
@@ -67,7 +68,7 @@ struct Layers {
 }
 
 impl Layers {
-    fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Vec<u8>>> {
+    fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Bytes>> {
         self.active.get(row, sequence).or_else(|| self.immutable.as_ref()?.get(row, Sequence::MAX))
     }
 
@@ -77,7 +78,7 @@ impl Layers {
 }
 
 impl Memtable {
-    /// Wraps `state` with a buffer of about `limit` bytes. Memory usage can double during a drain.
+    /// Wraps `state` with a buffer of about `limit` bytes. Memory usage is a few times that during a drain.
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
         let base = state.unpinned_view();
         let layers = Layers { active: Arc::default(), immutable: None, base, rotations: 0 };
@@ -129,7 +130,7 @@ impl Memtable {
         let memtable = self.this.upgrade().ok_or_else(closing)?;
         let pin = self.value_log().pin();
         let layers = self.layers.read();
-        Ok(MemtableView { memtable, sequence: layers.active.sequence(), layers: layers.clone(), _pin: pin })
+        Ok(MemtableView { memtable, sequence: layers.active.begin_read(), layers: layers.clone(), _pin: pin })
     }
 
     /// Starts a drain in the background, unless one has been requested already.
@@ -146,7 +147,7 @@ impl Memtable {
 impl State for Memtable {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
         let buffered = self.layers.read().get(row, Sequence::MAX);
-        buffered.map_or_else(|| self.state.get(row), Ok)
+        buffered.map_or_else(|| self.state.get(row), |value| Ok(value.map(Vec::from)))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
@@ -154,11 +155,20 @@ impl State for Memtable {
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<()> {
+        self.write_owned(batch.clone())
+    }
+
+    fn write_owned(&self, batch: WriteBatch) -> Result<()> {
         if let Some(error) = self.state.failure() {
             return Err(error);
         }
-        let size = self.layers.read().active.write(batch);
-        if size >= MAX_WRITE_BACKLOG * self.limit {
+        let layers = self.layers.read();
+        let is_draining = |row: &[u8]| {
+            layers.immutable.as_ref().is_some_and(|table| table.get(row, Sequence::MAX).is_some())
+        };
+        let size = layers.active.write(batch, |row| !is_draining(row) && self.state.never_had(row));
+        drop(layers);
+        if size >= 2 * self.limit {
             // Draining has fallen behind, so stall the writer.
             return self.drain();
         }
@@ -189,7 +199,7 @@ impl State for Memtable {
         if !self.drain_requested.load(SeqCst) {
             return 0;
         }
-        self.layers.read().active.size() / self.limit.max(1)
+        self.layers.read().active.size().saturating_sub(self.limit) * MAX_WRITE_BACKLOG / self.limit.max(1)
     }
 
     fn flush(&self) -> Result<()> {
@@ -230,7 +240,7 @@ struct MemtableView {
     memtable: Arc<Memtable>,
     layers: Arc<Layers>,
     /// The sequence number of the last batch in the active table that is visible to this view.
-    sequence: Sequence,
+    sequence: Arc<Sequence>,
     _pin: ValueLogPin,
 }
 
@@ -247,7 +257,7 @@ impl MemtableView {
             return Ok(());
         }
         let immutable = self.layers.immutable.as_deref().map(|table| (table, Sequence::MAX));
-        let tables = std::iter::once((&*self.layers.active, self.sequence)).chain(immutable);
+        let tables = std::iter::once((&*self.layers.active, *self.sequence)).chain(immutable);
         let cursors = tables.map(|(table, sequence)| TableCursor::new(table, sequence, (from, to)));
         let mut buffered = BufferedRows { cursors: cursors.collect(), tombstones: 0 };
         let mut flow = ControlFlow::Continue(());
@@ -274,8 +284,8 @@ impl View for MemtableView {
     }
 
     fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
-        if let Some(value) = self.layers.get(row, self.sequence) {
-            return Ok(value.map(Bytes::from));
+        if let Some(value) = self.layers.get(row, *self.sequence) {
+            return Ok(value);
         }
         // Prefer the state, which has a row cache. Its result is valid if no newer table has begun to drain by
         // the time the read completes.
@@ -294,8 +304,8 @@ impl View for MemtableView {
 
     fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         // If the base lacks the guard, its iterator would run on to whichever row comes next.
-        let is_new =
-            self.layers.get(guard, self.sequence).is_some() && self.layers.base()?.get(guard)?.is_none();
+        let is_new = self.memtable.state.never_had(guard)
+            || self.layers.get(guard, *self.sequence).is_some() && self.layers.base()?.get(guard)?.is_none();
         self.merge(from, guard, is_new, visit)
     }
 

@@ -1,4 +1,4 @@
-//! An in-memory table that stores multiple versions of each row.
+//! An in-memory table that stores the versions of each row that a reader can still see.
 //!
 //! Rows live in a hash map, so inserts and point lookups do not pay for ordering. The ordered index is built
 //! by scans, incrementally, and only for the rows that share their first byte with the scanned range: a scan
@@ -6,11 +6,13 @@
 
 use crate::store::keys::RowKey;
 use crate::store::state::WriteBatch;
+use bytes::Bytes;
 use foldhash::HashMap;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
+use std::sync::{Arc, Weak};
 
 /// The number of batches written to a table. A reader at sequence number `n` sees the first `n` batches.
 pub(super) type Sequence = u32;
@@ -19,77 +21,120 @@ pub(super) type Sequence = u32;
 const MAX_ROWS_PER_LOCK: usize = 128;
 /// Number of rows in a cursor's first page. Most scans stop early; for longer ones, the page size keeps doubling.
 const FIRST_PAGE_ROWS: usize = 4;
+/// The memory of a row apart from its key and its versions: room in the hash map, and in the ordered index.
+const ROW_OVERHEAD: usize = 96;
+/// Maximum number of old versions that a write frees in addition to as many as it makes, so that the end of a long
+/// read does not stall it.
+const MAX_EXTRA_FREED: usize = 1024;
 
-/// A range of a byte buffer. Tables are drained long before they reach 4 GiB.
-#[derive(Clone, Copy)]
-struct Span {
-    start: u32,
-    end: u32,
-}
-
-impl Span {
-    fn append(buffer: &mut Vec<u8>, bytes: &[u8]) -> Span {
-        let start = buffer.len() as u32;
-        buffer.extend_from_slice(bytes);
-        Span { start, end: buffer.len() as u32 }
-    }
-
-    fn of(self, buffer: &[u8]) -> &[u8] {
-        &buffer[self.start as usize..self.end as usize]
-    }
-}
-
-#[derive(Clone, Copy)]
 struct Version {
     /// The batch that wrote this version, counted from 1.
     sequence: Sequence,
     /// `None` if the row was deleted.
-    value: Option<Span>,
-    /// The position of the previous version in [`Rows::superseded`].
+    value: Option<Bytes>,
+    /// The number of the previous version in [`Rows::superseded`]. It is freed once no reader predates `sequence`.
     previous: Option<u32>,
+}
+
+impl Version {
+    fn size(&self) -> usize {
+        size_of::<Version>() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The rows that share their first byte.
+#[derive(Default)]
+struct Partition {
+    /// The rows that were added or removed, and that the ordered index does not reflect yet.
+    changed: VecDeque<RowKey>,
+    /// The number of changes that it does reflect.
+    indexed: usize,
+    /// The memory of `changed`, in bytes.
+    size: usize,
 }
 
 #[derive(Default)]
 struct Rows {
     latest: HashMap<RowKey, Version>,
-    superseded: Vec<Version>,
-    /// The keys, grouped by their first byte, in insertion order.
-    keys: Vec<Vec<Span>>,
-    /// All keys and values. Using a single buffer avoids thousands of small allocations that would have to be
-    /// freed on another thread.
-    buffer: Vec<u8>,
-    /// The size of all changes so far, in bytes.
+    /// The older versions, each with the batch that replaced it. The first one has the number `freed`.
+    superseded: VecDeque<(Sequence, Version)>,
+    freed: u32,
+    /// The deletions that some reader may predate.
+    deletions: VecDeque<(Sequence, RowKey)>,
+    /// Scans take the changes without blocking other readers.
+    partitions: Vec<Mutex<Partition>>,
+    /// The approximate memory of the rows and their versions, in bytes.
     size: usize,
     sequence: Sequence,
 }
 
+fn size_of_key(row: &[u8]) -> usize {
+    size_of::<RowKey>() + row.len()
+}
+
 impl Rows {
-    fn insert(&mut self, row: &[u8], value: Option<&[u8]>) {
-        self.size += row.len() + value.map_or(0, <[u8]>::len);
-        let value = value.map(|value| Span::append(&mut self.buffer, value));
+    fn insert(&mut self, row: &[u8], value: Option<Bytes>) {
+        if value.is_none() {
+            self.deletions.push_back((self.sequence, RowKey::from_slice(row)));
+        }
         let mut version = Version { sequence: self.sequence, value, previous: None };
+        self.size += version.size();
         match self.latest.entry(RowKey::from_slice(row)) {
             Entry::Occupied(mut entry) => {
-                version.previous = Some(self.superseded.len() as u32);
-                self.superseded.push(entry.insert(version));
+                version.previous = Some(self.freed.wrapping_add(self.superseded.len() as u32));
+                self.superseded.push_back((self.sequence, entry.insert(version)));
             }
             Entry::Vacant(entry) => {
                 entry.insert(version);
-                let partition = partition_of(row);
-                if self.keys.len() <= partition {
-                    self.keys.resize_with(partition + 1, Vec::new);
-                }
-                self.keys[partition].push(Span::append(&mut self.buffer, row));
+                self.size += ROW_OVERHEAD + row.len();
+                self.record_change(RowKey::from_slice(row));
             }
         }
     }
 
-    fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<&[u8]>> {
+    fn record_change(&mut self, row: RowKey) {
+        let partition = partition_of(&row);
+        if self.partitions.len() <= partition {
+            self.partitions.resize_with(partition + 1, Mutex::default);
+        }
+        let partition = self.partitions[partition].get_mut();
+        partition.size += size_of_key(&row);
+        partition.changed.push_back(row);
+    }
+
+    fn total_size(&self) -> usize {
+        self.size + self.partitions.iter().map(|partition| partition.lock().size).sum::<usize>()
+    }
+
+    /// Frees up to `limit` versions that no reader from `oldest` on can see, and as many deleted rows that hide nothing.
+    fn prune(&mut self, oldest: Sequence, limit: usize, hides_nothing: impl Fn(&[u8]) -> bool) {
+        let superseded = std::iter::from_fn(|| self.superseded.pop_front_if(|(at, _)| *at <= oldest));
+        for (_, version) in superseded.take(limit) {
+            self.freed = self.freed.wrapping_add(1);
+            self.size -= version.size();
+        }
+        for _ in 0..limit {
+            let Some((at, row)) = self.deletions.pop_front_if(|(at, _)| *at <= oldest) else { break };
+            if let Entry::Occupied(entry) = self.latest.entry(row)
+                && entry.get().sequence == at
+                && entry.get().value.is_none()
+                && hides_nothing(entry.key())
+            {
+                let (row, version) = entry.remove_entry();
+                self.size -= ROW_OVERHEAD + row.len() + version.size();
+                if self.partitions[partition_of(&row)].get_mut().indexed > 0 {
+                    self.record_change(row);
+                }
+            }
+        }
+    }
+
+    fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<&Bytes>> {
         let mut version = self.latest.get(row)?;
         while version.sequence > sequence {
-            version = &self.superseded[version.previous? as usize];
+            version = &self.superseded[version.previous?.wrapping_sub(self.freed) as usize].1;
         }
-        Some(version.value.map(|value| value.of(&self.buffer)))
+        Some(version.value.as_ref())
     }
 }
 
@@ -97,89 +142,134 @@ fn partition_of(row: &[u8]) -> usize {
     row.first().copied().map_or(0, usize::from)
 }
 
-#[derive(Default)]
-struct OrderedIndex {
-    rows: BTreeSet<RowKey>,
-    /// How many of each partition's [`Rows::keys`] are in `rows`.
-    indexed: BTreeMap<usize, usize>,
-}
-
-/// An append-only table that keeps every version of its rows.
+/// A table of rows. Reading it at a sequence number requires the result of [`Table::begin_read`].
 #[derive(Default)]
 pub(super) struct Table {
     rows: RwLock<Rows>,
     /// Must be locked before `rows`. [`Table::write`] never takes this lock.
-    index: Mutex<OrderedIndex>,
+    index: Mutex<BTreeSet<RowKey>>,
+    /// The sequence numbers of the readers, in ascending order. Must be locked after `rows`.
+    readers: Mutex<Vec<Weak<Sequence>>>,
 }
 
 impl Table {
     /// Creates an empty table with enough capacity for the contents of this one.
     pub(super) fn successor(&self) -> Table {
-        let rows = self.rows.read();
-        let latest = HashMap::with_capacity_and_hasher(rows.latest.len(), Default::default());
-        let rows = Rows { latest, buffer: Vec::with_capacity(rows.buffer.len()), ..Rows::default() };
-        Table { rows: RwLock::new(rows), index: Mutex::default() }
+        let latest = HashMap::with_capacity_and_hasher(self.rows.read().latest.len(), Default::default());
+        Table { rows: RwLock::new(Rows { latest, ..Rows::default() }), ..Table::default() }
     }
 
-    /// Applies `batch` atomically, and returns the table's size in bytes.
-    pub(super) fn write(&self, batch: &WriteBatch) -> usize {
+    /// Applies `batch` atomically, and returns the table's size in bytes. `hides_nothing` tells whether the sources below
+    /// this table lack a row, so that its deletion can be forgotten.
+    pub(super) fn write(&self, batch: WriteBatch, hides_nothing: impl Fn(&[u8]) -> bool) -> usize {
         let mut rows = self.rows.write();
+        let oldest =
+            self.readers.lock().iter().find_map(Weak::upgrade).map_or(rows.sequence, |oldest| *oldest);
+        rows.prune(oldest, batch.changes.len() + MAX_EXTRA_FREED, hides_nothing);
         rows.sequence += 1;
-        for (row, value) in &batch.changes {
-            rows.insert(row, value.as_deref());
+        for (row, value) in batch.changes {
+            rows.insert(&row, value.map(Bytes::from));
         }
-        rows.size
+        rows.total_size()
     }
 
-    /// Returns the size of all changes so far, in bytes.
+    /// Returns the approximate memory of the table, in bytes.
     pub(super) fn size(&self) -> usize {
-        self.rows.read().size
+        self.rows.read().total_size()
     }
 
     pub(super) fn sequence(&self) -> Sequence {
         self.rows.read().sequence
     }
 
+    /// Returns the current sequence number. The table keeps its versions for as long as the result lives.
+    pub(super) fn begin_read(&self) -> Arc<Sequence> {
+        let rows = self.rows.read();
+        let sequence = Arc::new(rows.sequence);
+        let mut readers = self.readers.lock();
+        readers.retain(|reader| reader.strong_count() > 0);
+        readers.push(Arc::downgrade(&sequence));
+        sequence
+    }
+
     /// Returns the state of `row` at `sequence`: `None` if it was not written, `Some(None)` if it was deleted.
-    pub(super) fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Vec<u8>>> {
-        self.rows.read().get(row, sequence).map(|value| value.map(<[u8]>::to_vec))
+    pub(super) fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Bytes>> {
+        self.rows.read().get(row, sequence).map(Option::<&Bytes>::cloned)
     }
 
     /// Returns the latest version of every row, in key order. This blocks writers, so call it only on a table
     /// that is no longer being written.
     pub(super) fn to_batch(&self) -> WriteBatch {
         let rows = self.rows.read();
-        let mut sorted: Vec<_> = rows.latest.iter().map(|(row, version)| (&row[..], version.value)).collect();
+        let mut sorted: Vec<_> =
+            rows.latest.iter().map(|(row, version)| (&row[..], &version.value)).collect();
         sorted.sort_unstable_by_key(|(row, _)| *row);
-        let copy = |value: Span| value.of(&rows.buffer).to_vec();
-        WriteBatch {
-            changes: sorted.into_iter().map(|(row, value)| (row.to_vec(), value.map(copy))).collect(),
-        }
+        let changes =
+            sorted.into_iter().map(|(row, value)| (row.to_vec(), value.as_deref().map(<[u8]>::to_vec)));
+        WriteBatch { changes: changes.collect() }
     }
 
     /// Indexes the existing rows of all partitions that overlap `from..to`.
     fn update_index(&self, from: &[u8], to: &[u8]) {
-        for partition in partition_of(from)..=partition_of(to) {
-            let Some(count) = self.rows.read().keys.get(partition).map(Vec::len) else { return };
-            if count == 0 || (partition > 0 && to == [partition as u8]) {
+        for number in partition_of(from)..=partition_of(to) {
+            let progress = |partition: &Mutex<Partition>| {
+                let partition = partition.lock();
+                (partition.indexed, partition.changed.len())
+            };
+            let mut index = self.index.lock();
+            let Some((indexed, changed)) = self.rows.read().partitions.get(number).map(progress) else {
+                return;
+            };
+            if number > 0 && to == [number as u8] {
                 continue;
             }
-            loop {
-                let index = &mut *self.index.lock();
-                let indexed = index.indexed.entry(partition).or_default();
-                if *indexed >= count {
-                    break;
-                }
-                let end = count.min(*indexed + MAX_ROWS_PER_LOCK);
-                let keys: Vec<RowKey> = {
-                    let rows = self.rows.read();
-                    let spans = &rows.keys[partition][*indexed..end];
-                    spans.iter().map(|key| RowKey::from_slice(key.of(&rows.buffer))).collect()
-                };
-                index.rows.extend(keys);
-                *indexed = end;
+            let mut has_more = changed > 0;
+            while has_more {
+                has_more = self.index_page(&mut index, number) < indexed + changed;
+                MutexGuard::bump(&mut index);
             }
         }
+    }
+
+    /// Adds the next changes of a partition to `index`, and returns how many it reflects now.
+    fn index_page(&self, index: &mut BTreeSet<RowKey>, number: usize) -> usize {
+        let rows = self.rows.read();
+        let mut partition = rows.partitions[number].lock();
+        let count = partition.changed.len().min(MAX_ROWS_PER_LOCK);
+        let page: Vec<_> =
+            partition.changed.drain(..count).map(|row| (rows.latest.contains_key(&row), row)).collect();
+        partition.size -= page.iter().map(|(_, row)| size_of_key(row)).sum::<usize>();
+        partition.indexed += count;
+        let indexed = partition.indexed;
+        drop(partition);
+        drop(rows);
+        for (exists, row) in page {
+            if exists {
+                index.insert(row)
+            } else {
+                index.remove(&row)
+            };
+        }
+        indexed
+    }
+}
+
+/// A range of the buffer of a [`TableCursor`].
+#[derive(Clone, Copy)]
+struct Span {
+    start: usize,
+    end: usize,
+}
+
+impl Span {
+    fn append(buffer: &mut Vec<u8>, bytes: &[u8]) -> Span {
+        let start = buffer.len();
+        buffer.extend_from_slice(bytes);
+        Span { start, end: buffer.len() }
+    }
+
+    fn of(self, buffer: &[u8]) -> &[u8] {
+        &buffer[self.start..self.end]
     }
 }
 
@@ -244,7 +334,7 @@ impl<'a> TableCursor<'a> {
             self.position = 0;
             let index = self.table.index.lock();
             let lower = self.resume_after.as_deref().map_or(Bound::Included(self.from), Bound::Excluded);
-            let mut keys = index.rows.range::<[u8], _>((lower, Bound::Excluded(self.to)));
+            let mut keys = index.range::<[u8], _>((lower, Bound::Excluded(self.to)));
             let rows = self.table.rows.read();
             for remaining in (0..self.page_rows).rev() {
                 let Some(key) = keys.next() else {

@@ -88,13 +88,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn views_match_a_model(seed: u64, limit in 0..3000usize, spawn in 0..3usize) {
+    fn views_match_a_model(seed: u64, limit in 0..40_000usize, spawn in 0..3usize) {
         let spawn = [BACKGROUND, |work| work(), drop][spawn];
         check_against_model(disk().open().1.live(), limit, spawn, seed);
     }
 
     #[test]
-    fn views_of_leveldb_match_a_model_during_drains(seed: u64, limit in 0..1000usize) {
+    fn views_of_leveldb_match_a_model_during_drains(seed: u64, limit in 0..20_000usize) {
         let dir = tempfile::tempdir().unwrap();
         check_against_model(create(dir.path(), &WriteBatch::default()).1.live(), limit, BACKGROUND, seed);
     }
@@ -151,4 +151,19 @@ fn write_after_a_failed_drain_returns_the_error() {
     memtable.write(&rows(&[("A", Some("1"))])).unwrap();
     assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().code(), ErrorCode::StorageFailure);
     assert_eq!(memtable.view().unwrap().get(b"A").unwrap().unwrap(), b"1");
+}
+
+#[test]
+fn hot_rows_and_the_rows_of_a_queue_do_not_reach_the_state() {
+    let disk = disk();
+    let memtable = Memtable::new(disk.open().1.live(), 10_000, |work| work());
+    let mut published = memtable.view().unwrap();
+    for number in 1..1000 {
+        let [head, tail] = [number - 1, number].map(|number| format!("queue{number}"));
+        memtable.write(&rows(&[("hot", Some(&tail)), (&head, None), (&tail, Some("job"))])).unwrap();
+        assert_eq!(published.get(tail.as_bytes()).unwrap(), None);
+        published = memtable.view().unwrap();
+        assert_eq!(published.scan_keys(b"q", b"r", 9).unwrap(), [tail.as_bytes()]);
+    }
+    assert_eq!(disk.row(b"hot"), None);
 }

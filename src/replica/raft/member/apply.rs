@@ -15,7 +15,9 @@ use crate::store::state::{Generations, WriteBatch};
 use raft::eraftpb::{Entry, EntryType};
 
 /// The cost of replaying one row change, in the units of [`MemberConfig::flush_bytes`](super::MemberConfig).
-const REPLAY_COST_PER_ROW: u64 = 512;
+const REPLAY_COST_PER_ROW: u64 = 32;
+/// The cost of reading an entry, whatever its size. Replaying the entries between two flushes takes about a second.
+const REPLAY_COST_PER_ENTRY: u64 = 1024;
 /// The number of entry bytes that count as one unit of replay cost. Entry bytes are mostly values, which a replay
 /// only reads. If they were counted in full, large values would cause several flushes per second.
 const REPLAY_BYTES_PER_COST: u64 = 4;
@@ -78,7 +80,9 @@ pub(super) struct AppliedParts<M> {
 }
 
 fn replay_cost(entry_bytes: usize, batch: &WriteBatch) -> u64 {
-    REPLAY_COST_PER_ROW * batch.changes.len() as u64 + entry_bytes as u64 / REPLAY_BYTES_PER_COST
+    REPLAY_COST_PER_ENTRY
+        + REPLAY_COST_PER_ROW * batch.changes.len() as u64
+        + entry_bytes as u64 / REPLAY_BYTES_PER_COST
 }
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
