@@ -12,10 +12,8 @@ GROUP_COUNT ?= 1000
 MEMBERS ?= 10000000
 DATA_DIR = $${XDG_DATA_HOME:-$$HOME/.local/share}/catstore
 
-# The build target that `install` and `deb` depend on, and the binary that it produces.
-RELEASE_BUILD = $(if $(filter 1,$(PGO)),build-pgo,build)
 CARGO_TARGET = $$($(CARGO) metadata --locked --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
-RELEASE_BIN = $(if $(filter 1,$(PGO)),target/pgo/catstore,$(CARGO_TARGET)/release/catstore)
+RELEASE_BIN = $(CARGO_TARGET)/release/catstore
 
 # All long suites share one build. Some measure memory, so it has the allocator of the release binary.
 CHECKED_TEST = $(CARGO) test --locked --profile checked --features jemalloc
@@ -24,7 +22,7 @@ CHECKED_BIN = $(or $(CATSTORE_BIN),$(CARGO_TARGET)/checked/catstore)
 # Find a toolchain that scripts/setup has just installed.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help setup demo test check deny fix build build-pgo build-checked install uninstall deb \
+.PHONY: help setup demo test check deny fix build build-checked install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
     test-deb test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-monitoring test-rdb test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
@@ -38,10 +36,9 @@ help:
 	@echo
 	@echo 'Building and installing:'
 	@echo '  make build              Build the release binary, target/release/catstore'
-	@echo '  make build-pgo          Build it with profile-guided optimization (about 15 minutes)'
-	@echo '  make install            Install under PREFIX=$(PREFIX); PGO=1 uses the PGO build'
+	@echo '  make install            Install under PREFIX=$(PREFIX)'
 	@echo '  make uninstall          Remove the installed files and keep the data'
-	@echo '  make deb                Build a Debian package in target/; PGO=1 uses the PGO build'
+	@echo '  make deb                Build a Debian package in target/'
 	@echo
 	@echo 'Long suites:'
 	@echo '  make qualify            Run all of them (hours), or those in SUITES; continues after an interruption'
@@ -126,16 +123,11 @@ fix: setup
 build: setup
 	$(CARGO) build --locked --release --features jemalloc
 
-build-pgo: setup
-	@scripts/cargo-pgo build --locked --release --features jemalloc
-	@install -m 755 "target/pgo/$$(rustc -vV | sed -n 's/^host: //p')/release/catstore" target/pgo/catstore
-	@echo 'built target/pgo/catstore'
-
 # `cargo build` would enable different features in some dependencies than `cargo test`, and rebuild them.
 build-checked: setup
 	@[ -n '$(CATSTORE_BIN)' ] || $(CHECKED_TEST) --no-run --test torture
 
-install: $(RELEASE_BUILD)
+install: build
 	@packaging/install "$(RELEASE_BIN)" '$(DESTDIR)$(PREFIX)'
 	@echo 'installed $(DESTDIR)$(PREFIX)/bin/catstore'
 	@case ":$$PATH:" in *:'$(PREFIX)/bin':*) ;; *) echo 'note: $(PREFIX)/bin is not on your PATH' ;; esac
@@ -152,7 +144,7 @@ uninstall:
 	    echo "no data found in $(DATA_DIR)"; \
 	fi
 
-deb: $(RELEASE_BUILD)
+deb: build
 	@scripts/setup deb
 	@packaging/build-deb "$(RELEASE_BIN)"
 
