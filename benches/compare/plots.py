@@ -4,6 +4,7 @@ import matplotlib
 from matplotlib.figure import Figure as Canvas
 from matplotlib.ticker import EngFormatter, NullLocator
 
+from .cloud import LOSSES, ROUND_TRIP_US, SYNC_US
 from .results import number
 from .sections import VALUE_SIZES
 from .system import MIB
@@ -11,13 +12,11 @@ from .system import MIB
 # The Okabe-Ito palette, which readers with color vision deficiency can distinguish.
 COLORS = {
     "catstore": "#0072b2",
-    "Redis": "#d55e00",
-    "Redis everysec": "#edb999",
+    "Redis 8": "#d55e00",
     "Kvrocks": "#009e73",
     "etcd": "#777777",
 }
-LABELS = {"Redis": "Redis, always", "Redis everysec": "Redis, everysec*"}
-FOOTNOTE = "* Less durable: acknowledges writes before they are on disk."
+CLOUD_COLORS = {**COLORS, "Redis, WAITAOF": "#d55e00", "Redis, usual": "#edb999"}
 STYLE = {
     "font.size": 9,
     "axes.titlesize": 10,
@@ -30,29 +29,30 @@ STYLE = {
 }
 
 
-def _overview(results):
-    cases = results.headlines()
-    if not cases:
+def _cloud(results):
+    fixed, many = results.case("cloud", "2,000 a second"), results.case("cloud", "50 clients")
+    if not many.columns:
         return None
-    rows = (len(cases) + 1) // 2
-    canvas = Canvas(figsize=(9, 0.7 + 1.45 * rows), layout="constrained")
-    for index, case in enumerate(cases):
-        axes = canvas.add_subplot(rows, 2, index + 1)
-        figures = {server: figure for server in COLORS if (figure := case.figure(server))}
-        for position, (server, figure) in enumerate(figures.items()):
-            errors = [[figure.median - figure.low], [figure.high - figure.median]]
-            axes.barh(position, figure.median, xerr=errors, color=COLORS[server], error_kw={"linewidth": 0.8})
-            label = {"xytext": (4, 0), "textcoords": "offset points", "va": "center"}
-            axes.annotate(number(figure.median), (figure.high, position), **label)
-        labels = {"Redis": "Redis, 1 server"} if case.section == "replicas" else LABELS
-        axes.set_yticks(range(len(figures)), [labels.get(server, server) for server in figures])
-        axes.set(xticks=[], ylim=(len(COLORS), -0.5))
-        axes.set_title(case.title, loc="left", fontweight="bold")
+    panels = [
+        (fixed, "p50_ms", "Median at 2,000 writes/s, in ms (lower is better)"),
+        (many, "rate", "Writes/s of 50 clients (higher is better)"),
+    ]
+    canvas = Canvas(figsize=(9, 2.8), layout="constrained")
+    for axes, (case, field, title) in zip(canvas.subplots(1, 2, sharey=True), panels):
+        for position, server in enumerate(LOSSES):
+            if figure := case.figure(server, field):
+                errors = [[figure.median - figure.low], [figure.high - figure.median]]
+                axes.barh(position, figure.median, xerr=errors, color=CLOUD_COLORS[server], error_kw={"linewidth": 0.8})
+                label = {"xytext": (4, 0), "textcoords": "offset points", "va": "center"}
+                axes.annotate(number(figure.median), (figure.high, position), **label)
+        axes.set_yticks(range(len(LOSSES)), [f"{server}\ncan lose: {loss}" for server, loss in LOSSES.items()])
+        axes.set(xticks=[], ylim=(len(LOSSES) - 0.5, -0.5))
+        axes.set_title(title, loc="left", fontweight="bold", fontsize=9)
         axes.margins(x=0.2)
         axes.tick_params(length=0)
         axes.spines[:].set_visible(False)
-    canvas.suptitle("Requests per second with 50 connections (higher is better)")
-    canvas.supxlabel(FOOTNOTE, fontsize=8)
+    delays = f"{SYNC_US / 1000:g} ms per sync, {ROUND_TRIP_US / 1000:g} ms between replicas"
+    canvas.suptitle(f"Three replicas ({delays}), and what a failover can lose")
     return canvas
 
 
@@ -91,11 +91,10 @@ def _curves(results):
         for axes, cases in (by_size, sizes), (by_connections, connections):
             for server, color in COLORS.items():
                 points = {x: case.figure(server) for x, case in cases.items()}
-                _line(axes, points, color=color, label=LABELS.get(server, server))
+                _line(axes, points, color=color, label=server)
         _finish(by_size, f"{name}/s by value size", {size: label for label, size in VALUE_SIZES.items()})
         _finish(by_connections, f"{name}/s by connection count", {count: str(count) for count in connections})
     canvas.legend(*by_size.get_legend_handles_labels(), loc="outside upper center", ncols=len(COLORS))
-    canvas.supxlabel(FOOTNOTE, fontsize=8)
     return canvas
 
 
@@ -131,7 +130,7 @@ def _scale(results):
 
 
 PLOTS = {
-    "overview": (_overview, "Throughput of catstore, Redis, Kvrocks and etcd in typical workloads"),
+    "cloud": (_cloud, "Write latency and throughput of catstore, Redis and etcd with three replicas"),
     "curves": (_curves, "GET and SET throughput by value size and by number of connections"),
     "scale": (_scale, "Throughput and memory by number of keys, and throughput by number of groups"),
 }

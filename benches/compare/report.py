@@ -6,16 +6,16 @@ import re
 import sys
 from pathlib import Path
 
-from . import plots
+from . import cloud, plots
 from .results import Results, number
 from .runner import Settings, log
 from .sections import COMPARISON, SCALE
-from .system import GIB, KIB, MIB
+from .system import GIB, MIB
 
 TEMPLATES = Path(__file__).parent
 THROUGHPUT_SECTIONS = "strings", "connections", "replicas", "collections", "leaderboard", "bullmq", "mixed"
-REDIS_PEERS = "Redis", "Redis 8", "Valkey"
-DURABLE_PEERS = *REDIS_PEERS, "Kvrocks", "etcd", "cp"
+REDIS_PEERS = "Redis 7", "Redis 8", "Valkey"
+DURABLE_PEERS = *REDIS_PEERS, "Redis, WAITAOF", "Kvrocks", "etcd", "cp"
 # Smaller differences are within the noise of a shared machine.
 THROUGHPUT_LOSS, COST_LOSS = 0.95, 1.5
 # If the single-threaded load generator uses more than this fraction of a CPU, it may be the bottleneck.
@@ -40,8 +40,9 @@ def _with_spread(case, column, field="rate"):
 
 
 def _throughput(case, column):
+    text = _with_spread(case, column) if column == "catstore" else _value(case, column, "rate")
     generator = case.figure(column, "generator_cpu")
-    return _with_spread(case, column) + ("†" if generator and generator.median > GENERATOR_SATURATED else "")
+    return text + ("†" if generator and generator.median > GENERATOR_SATURATED else "")
 
 
 def _ratio(case, peer):
@@ -57,33 +58,41 @@ def _fastest_redis(case):
     return min(REDIS_PEERS, key=lambda peer: case.ratio(peer) or math.inf)
 
 
+def _cloud_table(results):
+    alone, fixed, many = (results.case("cloud", title) for title in ("1 client", "2,000 a second", "50 clients"))
+    rows = [
+        [server, loss, _value(alone, server, "p50_ms"), _value(fixed, server, "p50_ms")]
+        + [_value(fixed, server, "p99_ms"), _throughput(many, server)]
+        for server, loss in cloud.LOSSES.items()
+        if server in many.columns
+    ]
+    header = ["Server", "A failover can lose", "1 client: median (ms)", "2,000 a second: median (ms)", "p99 (ms)"]
+    return _table([*header, "50 clients: writes/s"], rows)
+
+
 def _main_table(results):
-    others = ["Redis everysec", "Kvrocks", "etcd"]
     rows = [
         [case.title, _throughput(case, "catstore"), _ratio(case, _fastest_redis(case))]
-        + [_throughput(case, peer) for peer in (*REDIS_PEERS, *others)]
+        + [_throughput(case, peer) for peer in (_fastest_redis(case), "Kvrocks", "etcd")]
         for case in results.cases(*THROUGHPUT_SECTIONS)
-        if case.cause
     ]
-    header = ["Requests/s", "catstore", "Ratio", *REDIS_PEERS, "Redis `everysec` (less durable)", *others[1:]]
-    return _table(header, rows)
+    return _table(["Requests/s", "catstore", "Ratio to Redis", "Redis", "Kvrocks", "etcd"], rows)
 
 
 def _cost_table(results):
-    servers = ["catstore", *REDIS_PEERS, "Kvrocks", "etcd"]
-    cases = results.headlines()
-    rows = [[case.title, _pair(case, servers, "cpu_us"), _pair(case, servers, "p99_ms")] for case in cases]
-    return _table([" / ".join(servers), "Server CPU per request (µs)", "p99 latency (ms)"], rows)
+    rows = [
+        [case.title, *(_pair(case, ["catstore", _fastest_redis(case)], field) for field in ("cpu_us", "p99_ms"))]
+        for case in results.headlines()
+    ]
+    return _table(["catstore / Redis", "Server CPU per request (µs)", "p99 latency (ms)"], rows)
 
 
 def _disk_table(results):
-    servers = ["catstore", "Kvrocks"]
     rows = [
-        [case.title, *(_throughput(case, server) for server in servers), _ratio(case, "Kvrocks")]
-        + [_pair(case, servers, "p99_ms"), _pair(case, servers, "read_bytes", KIB)]
+        [case.title, _throughput(case, "catstore"), _throughput(case, "Kvrocks"), _ratio(case, "Kvrocks")]
         for case in results.cases("disk")
     ]
-    return _table(["Requests/s", *servers, "Ratio", "p99 (ms)", "Disk reads per request (KiB)"], rows)
+    return _table(["Requests/s", "catstore", "Kvrocks", "Ratio"], rows)
 
 
 def _file_table(results):
@@ -106,22 +115,12 @@ def _footprint_table(results):
 
 def _key_table(results):
     load, sizes, restart = (results.case("keys", title) for title in ("Load", "Memory per key", "Restart time"))
-    warm, cold = ([results.case("keys", name + suffix) for name in ("GET", "SET")] for suffix in ("", ", cold"))
-
-    def pair(cases, field, unit=1):
-        return lambda keys: " / ".join(_value(case, keys, field, unit) for case in cases)
-
+    cases = [results.case("keys", name + suffix) for suffix in ("", ", cold") for name in ("GET", "SET")]
     cells = {
-        "Load rate (keys/s)": lambda keys: _value(load, keys, "rate"),
-        **{f"{case.title} (requests/s)": functools.partial(_throughput, case) for case in warm + cold},
-        "CPU per GET / SET (µs)": pair(warm, "cpu_us"),
-        "CPU per GET / SET, cold (µs)": pair(cold, "cpu_us"),
-        "p99 GET / SET (ms)": pair(warm, "p99_ms"),
-        "p99 GET / SET, cold (ms)": pair(cold, "p99_ms"),
-        "Disk reads per GET / SET, cold (KiB)": pair(cold, "read_bytes", KIB),
+        "Load (keys/s)": lambda keys: _value(load, keys, "rate"),
+        **{f"{case.title} (requests/s)": functools.partial(_throughput, case) for case in cases},
         "Memory (MiB)": lambda keys: _value(sizes, keys, "memory", MIB),
-        "Memory per key (bytes)": lambda keys: _value(sizes, keys, "memory_per_key"),
-        "Restart time (s)": lambda keys: _with_spread(restart, keys, "seconds"),
+        "Restart time (s)": lambda keys: _value(restart, keys, "seconds"),
     }
     rows = [[title, *map(cell, load.columns)] for title, cell in cells.items()] if load.columns else []
     return _table(["Keys", *(f"{int(keys):,}" for keys in load.columns)], rows, "bench-scale")
@@ -130,16 +129,16 @@ def _key_table(results):
 def _group_table(results):
     cases = results.cases("groups")
     counts = cases[0].columns if cases else []
-    rows = [[case.title, *(_with_spread(case, count) for count in counts)] for case in cases]
+    rows = [[case.title, *(_value(case, count, "rate") for count in counts)] for case in cases]
     header = [f"{count} group" + "s" * (count != "1") for count in counts]
     return _table(["Requests/s", *header], rows, "bench-scale")
 
 
 def _losses_of(case):
-    """Yields `(cause, description)` for each metric where a server with the same durability beats catstore."""
-    title = case.title + ", with a memory limit" * (case.section == "disk")
+    """Yields `(cause, how many times worse, description)` for each metric where a durable server beats catstore."""
+    title = case.title + ", in three zones" * (case.section == "cloud")
     if case.failed("catstore"):
-        yield "failures", title
+        yield "failures", 0, title
     for field in "rate", "memory_per_key", "seconds", "p99_ms":
         cause = "latency" if field == "p99_ms" else case.cause
         ratios = {peer: ratio for peer in DURABLE_PEERS if (ratio := case.ratio(peer, field)) is not None}
@@ -147,9 +146,9 @@ def _losses_of(case):
             continue
         peer = (min if field == "rate" else max)(ratios, key=ratios.get)
         if field == "rate" and ratios[peer] < THROUGHPUT_LOSS:
-            yield cause, f"{title} ({ratios[peer]:.2f}x {peer})"
+            yield cause, 1 / ratios[peer], f"{title} ({ratios[peer]:.2f}x {peer})"
         elif field != "rate" and ratios[peer] > COST_LOSS:
-            yield cause, f"{title} ({number(ratios[peer])}x {peer})"
+            yield cause, ratios[peer], f"{title} ({number(ratios[peer])}x {peer})"
 
 
 def _losses(results):
@@ -157,23 +156,24 @@ def _losses(results):
     losses = [loss for case in cases for loss in _losses_of(case)]
     parts = re.split(r"^## (\S+)\n", (TEMPLATES / "explanations.md").read_text(), flags=re.MULTILINE)
     explanations = dict(zip(parts[1::2], parts[2::2]))
-    if unexplained := {cause for cause, _ in losses} - explanations.keys():
+    if unexplained := {cause for cause, *_ in losses} - explanations.keys():
         sys.exit(f"bench: explanations.md has no entry for {', '.join(unexplained)}")
     items = []
     for cause, explanation in explanations.items():
-        if found := [description for other, description in losses if other == cause]:
+        if found := [loss for loss in losses if loss[0] == cause]:
             text = "\n  ".join(explanation.strip().splitlines())
-            items.append(f"- {text}\n  - {'; '.join(found)}")
+            count = f"Worst of {len(found)} cases: " if len(found) > 1 else "One case: "
+            items.append(f"- {text}\n  {count}{max(found)[2]}.")
     return "\n".join(items) or "None in this run."
 
 
-def _configuration_table(results):
+def _versions(results):
     servers = {label: server for section in results.sections.values() for label, server in section["servers"].items()}
-    rows = [
-        [label, server["version"], f"`{server['options']}`" if server["options"] else "None"]
-        for label, server in servers.items()
-    ]
-    return _table(["Server", "Version", "Options, other than addresses and directories"], rows, align="---")
+    notes = {"Kvrocks": "`--rocksdb.write_options.sync yes --workers 16`"}
+    names = "catstore", *REDIS_PEERS, "Kvrocks", "etcd"
+    versions = [(name, servers[name]["version"]) for name in names if name in servers]
+    listed = [f"{name.rstrip(' 78')} {version}" + f" ({notes.get(name)})" * (name in notes) for name, version in versions]
+    return f"The versions are {', '.join(listed)}.\nTheir other options are in [servers.py](../benches/compare/servers.py)."
 
 
 def _distinct(results, field):
@@ -188,7 +188,7 @@ def _placeholders(results):
     def settings(name):
         return Settings(**results.sections.get(name, {}).get("settings", {}))
 
-    generators, disk = results.case("mixed", "Generators"), settings("disk")
+    disk = settings("disk")
     warning = "**These figures are from a smoke test and are not meaningful. Run `make bench` to replace them.**\n\n"
     return {
         "warning": warning if results.is_smoke_test else "",
@@ -202,8 +202,9 @@ def _placeholders(results):
         "file_size": _size(settings("files").file_size),
         "footprint_keys": f"{settings('footprint').footprint_keys:,}",
         "worker_cpu_share": f"{settings('groups').worker_cpu_share:.1%}",
-        "builtin_generator_rate": _value(generators, "built-in", "rate") or "(not measured)",
-        "redis_benchmark_rate": _value(generators, "redis-benchmark", "rate") or "(not measured)",
+        "sync_ms": f"{cloud.SYNC_US / 1000:g}",
+        "round_trip_ms": f"{cloud.ROUND_TRIP_US / 1000:g}",
+        "cloud_table": _cloud_table(results),
         "main_table": _main_table(results),
         "cost_table": _cost_table(results),
         "disk_table": _disk_table(results),
@@ -212,7 +213,7 @@ def _placeholders(results):
         "key_table": _key_table(results),
         "group_table": _group_table(results),
         "losses": _losses(results),
-        "configuration_table": _configuration_table(results),
+        "versions": _versions(results),
     }
 
 

@@ -4,16 +4,12 @@ import json
 import statistics
 from dataclasses import dataclass
 
-# The workloads in the overview plot and the CPU and latency table, as (section, case).
+# The workloads in the table of CPU time and latency, as (section, case).
 HEADLINES = [
     ("strings", "GET 100 B"),
     ("strings", "SET 100 B"),
-    ("strings", "SET 10 KiB"),
     ("strings", "SET 100 B, pipelines of 16"),
-    ("replicas", "SET 100 B, 3 replicas"),
-    ("mixed", "YCSB A: 50% reads, Zipfian"),
-    ("mixed", "YCSB B: 95% reads, Zipfian"),
-    ("collections", "Job queue: LPUSH, BLMOVE, LREM"),
+    ("bullmq", "BullMQ, jobs/s"),
 ]
 
 

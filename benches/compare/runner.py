@@ -81,10 +81,14 @@ class Runner(contextlib.ExitStack):
             "cases": {},
         }
 
+    def use_memory_as_disk(self):
+        """Puts the data of the servers that are started from now on into /dev/shm."""
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="catstore-", dir="/dev/shm")))
+
     def start(self, kind, **options):
         """Starts a server of the given class. The server runs until the section ends."""
         server = self.enter_context(kind(self.directory / str(next(self._numbers)), **options))
-        version = _version(server.processes[0].command[0])
+        version = _version(server.program)
         self._results["servers"][server.label] = {"version": version, "options": server.options}
         return server
 
@@ -183,6 +187,7 @@ class Throughput:
             "rate": self.rate,
             "requests": outcome.requests,
             "p99_ms": outcome.p99_ms,
+            **({"p50_ms": outcome.p50_ms} if outcome.p50_ms else {}),
             "cpu_us": (server.total(Process.cpu_seconds) - cpu) / outcome.requests * 1e6,
             "read_bytes": (server.total(Process.read_bytes) - read) / outcome.requests,
             "generator_cpu": outcome.generator_cpu_seconds / outcome.seconds,

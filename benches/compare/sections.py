@@ -9,6 +9,7 @@ import time
 from dataclasses import replace
 
 from . import resp
+from .cloud import CloudCatstore, CloudEtcd, CloudRedis, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
 from .workloads import (
@@ -31,13 +32,22 @@ REDIS_SERVERS = Redis, Redis8, Valkey
 
 
 def _start_redis_servers(runner):
-    """Returns the servers to measure for each kind of command. Reads do not depend on Redis's fsync policy."""
-    durable = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS, Kvrocks)]
-    return {"GET": durable, "SET": [*durable, runner.start(Redis, fsync="everysec")]}
+    return [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS, Kvrocks)]
 
 
 def _same(workload, servers):
     return [(server, workload) for server in servers]
+
+
+def cloud(runner):
+    """Writes to three replicas, with the delays of network disks and availability zones."""
+    runner.use_memory_as_disk()
+    servers = [runner.start(CloudCatstore), runner.start(CloudEtcd)]
+    servers += [runner.start(CloudRedis, waits=waits) for waits in (True, False)]
+    data = Dataset(runner.settings.keys, 100)
+    loads = {"1 client": Writes(data, 1), "2,000 a second": Writes(data, 100, 2000), "50 clients": Writes(data, 50)}
+    for title, writes in loads.items():
+        runner.compare(title, "zones", _same(writes, servers), duration=2)
 
 
 def strings(runner):
@@ -45,26 +55,26 @@ def strings(runner):
     servers, etcd, keys = _start_redis_servers(runner), runner.start(Etcd), runner.settings.keys
     for label, size in VALUE_SIZES.items():
         data = Dataset(min(keys, keys * KIB // size), size, f"{size}:")
-        runner.load(servers["SET"], data)
+        runner.load(servers, data)
         causes = {"GET": "reads", "SET": "small-writes" if size <= KIB else "large-writes"}
         for name, cause in causes.items():
-            runner.compare(f"{name} {label}", cause, get_or_set(name, data, [*servers[name], etcd]))
+            runner.compare(f"{name} {label}", cause, get_or_set(name, data, [*servers, etcd]))
         if size == 100:
             for name, cause in causes.items():
-                contenders = get_or_set(name, data, servers[name], pipeline=16)
+                contenders = get_or_set(name, data, servers, pipeline=16)
                 runner.compare(f"{name} {label}, pipelines of 16", cause, contenders)
             increment = RedisBenchmark(("INCR", "counter:__rand_int__"), keys)
-            runner.compare("INCR", "small-writes", _same(increment, servers["SET"]))
+            runner.compare("INCR", "small-writes", _same(increment, servers))
 
 
 def connections(runner):
     """GET and SET with 1 and 500 connections."""
     servers, etcd = _start_redis_servers(runner), runner.start(Etcd)
     data = Dataset(runner.settings.keys, 100)
-    runner.load(servers["SET"], data)
+    runner.load(servers, data)
     for count, label in (1, "1 connection"), (500, "500 connections"):
         for name, cause in ("GET", "reads"), ("SET", "sequential-writes" if count == 1 else "small-writes"):
-            contenders = get_or_set(name, data, [*servers[name], etcd], connections=count)
+            contenders = get_or_set(name, data, [*servers, etcd], connections=count)
             runner.compare(f"{name} 100 B, {label}", cause, contenders)
 
 
@@ -94,7 +104,7 @@ def collections(runner):
     side = math.isqrt(len(members))
     fill += [("GEOADD", "places", int(member) % side / 100, int(member) // side / 100, member) for member in members]
     nearest = "FROMMEMBER", number, "BYRADIUS", 4, "km", "ASC", "COUNT", 10
-    for server in servers["GET"]:
+    for server in servers:
         resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
     reads = {
         "HGET": ("reads", ("HGET", "hash", number), len(value)),
@@ -103,7 +113,7 @@ def collections(runner):
         "GEOSEARCH of 10 members": ("range-reads", ("GEOSEARCH", "places", *nearest), 10),
     }
     for title, (cause, command, length) in reads.items():
-        runner.compare(title, cause, _same(RedisBenchmark(command, len(members) - 10, length), servers["GET"]))
+        runner.compare(title, cause, _same(RedisBenchmark(command, len(members) - 10, length), servers))
     # Kvrocks locks a key until its fsync completes, so writing to a single collection would be unfair to it.
     writes = {
         "HSET": ("HSET", f"hash:{number}", number, value),
@@ -116,16 +126,16 @@ def collections(runner):
     }
     for title, command in writes.items():
         cause = "small-writes" if command[0] == "EVAL" else "collection-writes"
-        runner.compare(title, cause, _same(RedisBenchmark(command, keys // 10), servers["GET"]))
+        runner.compare(title, cause, _same(RedisBenchmark(command, keys // 10), servers))
     pops = Pops(("RPOP", f"queue:{number}"), keys // 200, length=800)
-    runner.compare("RPOP", "collection-writes", _same(pops, servers["GET"]), before=pops.prepare)
-    runner.compare("ZADD with rising scores", "collection-writes", _same(RisingScores(), servers["GET"]))
-    runner.compare("Job queue: LPUSH, BLMOVE, LREM", "collection-writes", _same(JobQueue(), servers["SET"]))
+    runner.compare("RPOP", "collection-writes", _same(pops, servers), before=pops.prepare)
+    runner.compare("ZADD with rising scores", "collection-writes", _same(RisingScores(), servers))
+    runner.compare("Job queue: LPUSH, BLMOVE, LREM", "collection-writes", _same(JobQueue(), servers))
 
 
 def leaderboard(runner):
     """A sorted set of a million members with random scores."""
-    servers = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS, Kvrocks)]
+    servers = _start_redis_servers(runner)
     count, number = 10 * runner.settings.keys, "__rand_int__"
     for server in servers:
         for start in range(0, count, 2000):
@@ -148,13 +158,9 @@ def bullmq(runner):
 def mixed(runner):
     """Skewed mixes of reads and writes, like YCSB workloads A and B."""
     servers, data = _start_redis_servers(runner), Dataset(runner.settings.keys, RECORD_SIZE)
-    runner.load(servers["SET"], data)
-    runner.compare("YCSB A: 50% reads, Zipfian", "small-writes", _same(Mix(data, 0.5), servers["SET"]))
-    runner.compare("YCSB B: 95% reads, Zipfian", "reads", _same(Mix(data, 0.95), servers["SET"]))
-    # Check whether the built-in load generator, which runs these workloads, is as fast as redis-benchmark.
-    redis = next(server for server in servers["GET"] if isinstance(server, Redis))
-    generators = get_or_set("GET", data, [redis.view(name="redis-benchmark")])
-    runner.compare("Generators", None, [*generators, (redis.view(name="built-in"), Mix(data, 1, skewed=False))])
+    runner.load(servers, data)
+    runner.compare("YCSB A: 50% reads, Zipfian", "small-writes", _same(Mix(data, 0.5), servers))
+    runner.compare("YCSB B: 95% reads, Zipfian", "reads", _same(Mix(data, 0.95), servers))
 
 
 def disk(runner):
@@ -219,7 +225,7 @@ def _restart(server, data, recent_writes):
 
 def footprint(runner):
     """Memory per key, and the time to restart after kill -9."""
-    servers = [runner.start(kind) for kind in (Catstore, Redis, Kvrocks, Etcd)]
+    servers = [runner.start(kind) for kind in (Catstore, Redis8, Kvrocks, Etcd)]
     data = Dataset(runner.settings.footprint_keys, 100)
     for server in servers:
         empty_bytes = server.total(Process.memory_bytes)
@@ -268,5 +274,5 @@ def groups(runner):
         runner.compare(f"{name} {route}", None, contenders, duration=1.5)
 
 
-COMPARISON = [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
+COMPARISON = [cloud, strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]

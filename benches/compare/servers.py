@@ -59,9 +59,13 @@ class Server:
     """
 
     name = label = options = None
+    # The command that each process runs under.
+    wrapper = ()
 
     def __init__(self, directory):
         self.directory, self.processes, self.role = directory, [], "leader"
+        # Processes that are not measured.
+        self.helpers = []
         directory.mkdir()
 
     def __enter__(self):
@@ -73,7 +77,7 @@ class Server:
         return self
 
     def __exit__(self, *_):
-        for process in self.processes:
+        for process in self.processes + self.helpers:
             process.kill()
 
     def start(self):
@@ -91,8 +95,13 @@ class Server:
         vars(view).update(attributes)
         return view
 
+    def peer_port(self, port):
+        """Returns the port on which the other replicas reach `port`."""
+        return port
+
     def spawn(self, command, cgroup=None):
-        process = Process(command, self.directory / f"{len(self.processes)}.log", cgroup)
+        self.program = command[0]
+        process = Process([*self.wrapper, *command], self.directory / f"{len(self.processes)}.log", cgroup)
         self.processes.append(process)
         process.start()
 
@@ -179,9 +188,10 @@ class Catstore(Server):
         self.ports = [free_port() for _ in range(max(replicas, groups))]
 
     def start(self):
-        peers = ",".join(map(str, self.ports[: self.replicas]))
+        addresses = [f"127.0.0.1:{self.peer_port(port)}" for port in self.ports]
+        peers = ",".join(addresses[: self.replicas])
         for index, port in enumerate(self.ports):
-            options = ["--peers", peers, "--data", self.directory / f"server-{index}"]
+            options = ["--peers", peers, "--advertise", addresses[index], "--data", self.directory / f"server-{index}"]
             group = ["--group", f"group-{index}"] if index >= self.replicas else []
             self.spawn([CATSTORE, "server", port, *options, *group], self.cgroups.get(index))
             # The founders start together. The others join one at a time, so that server N creates group N.
@@ -228,37 +238,30 @@ class Standalone(Server):
 
     program = cgroup = port = None
 
+    def command(self, port, directory):
+        options = ["" if word == '""' else word for word in self.options.split()]
+        return [self.program, "--bind", "127.0.0.1", "--port", port, "--dir", directory, *options]
+
     def start(self):
         self.port = free_port()
-        options = ["" if word == '""' else word for word in self.options.split()]
-        address = ["--bind", "127.0.0.1", "--port", self.port]
-        self.spawn([self.program, *address, "--dir", self.directory, *options], self.cgroup)
+        self.spawn(self.command(self.port, self.directory), self.cgroup)
         self.wait_until("it is ready", lambda: self.get("absent") is None)
 
 
 class Redis(Standalone):
     program = "redis-server"
-
-    def __init__(self, directory, fsync="always"):
-        super().__init__(directory)
-        self.name = self.label = "Redis" if fsync == "always" else f"Redis {fsync}"
-        self.options = f'--appendonly yes --appendfsync {fsync} --save ""'
+    name = label = "Redis 7"
+    options = '--appendonly yes --appendfsync always --save ""'
 
 
 class Redis8(Redis):
     program = str(ROOT / "target/redis-8/bin/redis-server")
-
-    def __init__(self, directory):
-        super().__init__(directory)
-        self.name = self.label = "Redis 8"
+    name = label = "Redis 8"
 
 
 class Valkey(Redis):
     program = str(ROOT / "target/valkey/bin/valkey-server")
-
-    def __init__(self, directory):
-        super().__init__(directory)
-        self.name = self.label = "Valkey"
+    name = label = "Valkey"
 
 
 class Kvrocks(Standalone):
@@ -289,13 +292,14 @@ class Etcd(Server):
         self.ports = [free_port() for _ in range(members)]
 
     def start(self):
-        peers = {f"member-{port}": f"http://127.0.0.1:{free_port()}" for port in self.ports}
+        listeners = [free_port() for _ in self.ports]
+        peers = {f"member-{port}": f"http://127.0.0.1:{self.peer_port(port)}" for port in listeners}
         cluster = ",".join(f"{name}={url}" for name, url in peers.items())
-        for port, (name, peer_url) in zip(self.ports, peers.items()):
+        for port, listener, (name, peer_url) in zip(self.ports, listeners, peers.items()):
             url = f"http://127.0.0.1:{port}"
             command = ["etcd", "--name", name, "--data-dir", self.directory / name, "--initial-cluster", cluster]
             command += ["--listen-client-urls", url, "--advertise-client-urls", url]
-            command += ["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]
+            command += ["--listen-peer-urls", f"http://127.0.0.1:{listener}", "--initial-advertise-peer-urls", peer_url]
             self.spawn(command + self.options.split())
         self.wait_until("it is ready", lambda: self.get(b"absent") is None)
 
@@ -317,6 +321,10 @@ class Etcd(Server):
     def metric(self, port, pattern):
         match = re.search(rf"^{pattern} (\S+)$", self._request(port, "/metrics"), re.MULTILINE)
         return float(match[1]) if match else 0
+
+    def successes(self, port, method):
+        """Returns the number of successful gRPC calls. Errors are in a trailer, which the generators ignore."""
+        return self.metric(port, rf'grpc_server_handled_total{{grpc_code="OK",grpc_method="{method}",.*}}')
 
     @property
     def port(self):

@@ -26,6 +26,7 @@ class Run:
     seconds: float
     p99_ms: float
     generator_cpu_seconds: float
+    p50_ms: float = None
 
 
 class Workload:
@@ -52,8 +53,20 @@ def _children_cpu_seconds():
     return usage.ru_utime + usage.ru_stime
 
 
-def _p99(latencies):
-    return sorted(latencies)[len(latencies) * 99 // 100]
+def percentile(latencies, percent):
+    return sorted(latencies)[len(latencies) * percent // 100]
+
+
+def grpc_request(*fields):
+    """Encodes a gRPC message whose fields, numbered from 1, are strings of bytes."""
+    message = b""
+    for number, content in enumerate(fields, 1):
+        header, length = [number << 3 | 2], len(content)
+        while length >= 0x80:
+            header.append(length & 0x7F | 0x80)
+            length >>= 7
+        message += bytes([*header, length]) + content
+    return struct.pack(">BI", 0, len(message)) + message
 
 
 @dataclass(frozen=True)
@@ -143,38 +156,24 @@ class EtcdGrpc(Workload):
     def prepare(self, server):
         server.load(replace(self.data, keys=1))
 
-    def _message(self):
-        def field(number, content):
-            """Encodes a length-delimited Protocol Buffers field."""
-            header, length = [number << 3 | 2], len(content)
-            while length >= 0x80:
-                header.append(length & 0x7F | 0x80)
-                length >>= 7
-            return bytes([*header, length]) + content
-
-        message = field(1, self.data.key(0))
-        if self.method == "Put":
-            message += field(2, random.randbytes(self.data.size))
-        return struct.pack(">BI", 0, len(message)) + message
-
     def run(self, server, count):
         port, body, log = server.port, server.directory / "request", server.directory / "latencies"
-        body.write_bytes(self._message())
+        value = [random.randbytes(self.data.size)] if self.method == "Put" else []
+        body.write_bytes(grpc_request(self.data.key(0), *value))
         log.unlink(missing_ok=True)
-        # gRPC reports errors in a trailer, which h2load ignores, so count the successes on the server.
-        successes = rf'grpc_server_handled_total{{grpc_code="OK",grpc_method="{self.method}",.*}}'
-        before, cpu = server.metric(port, successes), _children_cpu_seconds()
+        before, cpu = server.successes(port, self.method), _children_cpu_seconds()
         options = ["-n", count, "-c", self.connections, "-d", body, f"--log-file={log}"]
         headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
         output = run("h2load", *options, *headers, f"http://127.0.0.1:{port}/etcdserverpb.KV/{self.method}")
         cpu = _children_cpu_seconds() - cpu
-        succeeded = server.metric(port, successes) - before
+        succeeded = server.successes(port, self.method) - before
         if succeeded != count:
             raise Failure(f"only {succeeded:.0f} of {count} gRPC requests succeeded")
         if self.method == "Range" and int(re.search(r"\((\d+)\) data", output)[1]) < count * self.data.size:
             raise Failure("the replies did not contain the value")
         latencies_us = [int(line.split()[2]) for line in log.read_text().splitlines()]
-        return Run(count, count / float(re.search(r"([\d.]+) req/s", output)[1]), _p99(latencies_us) / 1000, cpu)
+        seconds = count / float(re.search(r"([\d.]+) req/s", output)[1])
+        return Run(count, seconds, percentile(latencies_us, 99) / 1000, cpu)
 
 
 def string_command(name, data):
@@ -207,7 +206,7 @@ class Scripted(Workload):
         started, cpu = time.perf_counter(), time.process_time()
         latencies = resp.drive(port, scripts)
         seconds, cpu = time.perf_counter() - started, time.process_time() - cpu
-        return Run(len(latencies), seconds, _p99(latencies) * 1000, cpu)
+        return Run(len(latencies), seconds, percentile(latencies, 99) * 1000, cpu)
 
 
 @functools.lru_cache(maxsize=1)
@@ -217,16 +216,14 @@ def _zipfian_weights(keys):
 
 @dataclass(frozen=True)
 class Mix(Scripted):
-    """A mix of reads and overwrites. If `skewed`, keys follow YCSB's Zipfian distribution (constant 0.99)."""
+    """A mix of reads and overwrites. Keys follow YCSB's Zipfian distribution (constant 0.99)."""
 
     data: Dataset
     read_share: float
-    skewed: bool = True
 
     def scripts(self, count):
         data, value, found = self.data, text_value(self.data.size), resp.bulk(self.data.size)
-        weights = _zipfian_weights(data.keys) if self.skewed else None
-        ranks = random.choices(range(data.keys), cum_weights=weights, k=count)
+        ranks = random.choices(range(data.keys), cum_weights=_zipfian_weights(data.keys), k=count)
         # Multiplying by a large prime scatters the popular keys, as YCSB does by hashing.
         keys = [data.key(rank * 2_654_435_761 % data.keys) for rank in ranks]
         placeholder = data.key(0)

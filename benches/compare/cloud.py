@@ -1,0 +1,233 @@
+"""Three replicas on simulated cloud hardware, and a load generator that can hold a fixed request rate.
+
+The data is in /dev/shm, strace delays every sync, and a proxy delays the traffic between replicas. So the results
+depend little on the machine.
+"""
+
+import collections
+import contextlib
+import functools
+import math
+import random
+import select
+import socket
+import struct
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from . import resp
+from .servers import Catstore, Dataset, Etcd, Redis8
+from .system import ROOT, Failure, Process, free_port, run
+from .workloads import Run, Workload, grpc_request, percentile
+
+SYNC_US, ROUND_TRIP_US = 1500, 1000
+# What a failover can lose, by server.
+LOSSES = {
+    "catstore": "nothing",
+    "Redis, WAITAOF": "writes that one replica lacks",
+    "Redis, usual": "recent writes",
+    "etcd": "nothing",
+}
+NUDGE_SECONDS = 0.001
+
+
+@functools.cache
+def _proxy_program():
+    program = ROOT / "target/bench/delay"
+    run("cc", "-O2", "-pthread", "-o", program, Path(__file__).with_name("delay.c"))
+    return program
+
+
+class InCloud:
+    """A mixin for a `Server`."""
+
+    # Unlike a preloaded library, strace also sees the system calls of a Go program.
+    wrapper = ["strace", "-f", "--seccomp-bpf", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync"]
+    wrapper += ["-e", f"inject=fsync,fdatasync:delay_enter={SYNC_US}"]
+
+    def peer_port(self, port):
+        far = free_port()
+        proxy = Process([_proxy_program(), far, port, ROUND_TRIP_US // 2], self.directory / f"delay-{far}.log")
+        self.helpers.append(proxy)
+        proxy.start()
+        return far
+
+
+class CloudCatstore(InCloud, Catstore):
+    def __init__(self, directory):
+        super().__init__(directory, replicas=3)
+
+
+class CloudEtcd(InCloud, Etcd):
+    def __init__(self, directory):
+        super().__init__(directory, members=3)
+
+
+class CloudRedis(InCloud, Redis8):
+    """A primary with two replicas. If `waits` is set, each write waits until it is synced there and on one replica."""
+
+    def __init__(self, directory, waits):
+        super().__init__(directory)
+        self.waits = waits
+        self.name = self.label = "Redis, WAITAOF" if waits else "Redis, usual"
+        self.options = self.options.replace("always", "always" if waits else "everysec")
+
+    def start(self):
+        super().start()
+        resp.call(self.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        for port in free_port(), free_port():
+            (self.directory / str(port)).mkdir()
+            primary = "--replicaof", "127.0.0.1", self.peer_port(self.port)
+            self.spawn([*self.command(port, self.directory / str(port)), *primary])
+        self.wait_until("the replicas are online", lambda: resp.call(self.port, "INFO").count(b"state=online") == 2)
+
+
+class RedisConnection:
+    """Sends `SET`, and optionally `WAITAOF`."""
+
+    def __init__(self, waits):
+        self.suffix = resp.encode("WAITAOF", 1, 1, 0) if waits else b""
+        self.lines_per_reply, self.lines = 4 if waits else 1, 0
+
+    def greeting(self):
+        return b""
+
+    def request(self, key, value):
+        return b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n%b" % (len(key), key, len(value), value, self.suffix)
+
+    def receive(self, data):
+        """Returns the number of replies that `data` completes, and the bytes to send in response."""
+        if b"-" in data:
+            raise Failure(f"unexpected reply {data[:200]!r}")
+        replies, self.lines = divmod(self.lines + data.count(b"\n"), self.lines_per_reply)
+        return replies, b""
+
+
+class GrpcConnection:
+    """Sends `Put` to etcd. It implements just enough of HTTP/2 (RFC 9113) for one request at a time."""
+
+    DATA, HEADERS, SETTINGS, PING, WINDOW_UPDATE = 0, 1, 4, 6, 8
+    END_STREAM, ACK, END_HEADERS = 1, 1, 4
+    FIELDS = {":method": "POST", ":scheme": "http", ":path": "/etcdserverpb.KV/Put", "content-type": "application/grpc"}
+    # Literals without indexing (RFC 7541, section 6.2.2).
+    BLOCK = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in FIELDS.items()).encode()
+
+    def __init__(self):
+        self.stream, self.unread = -1, b""
+
+    @staticmethod
+    def _frame(kind, flags, stream, payload=b""):
+        return struct.pack(">IBI", len(payload) << 8 | kind, flags, stream) + payload
+
+    def greeting(self):
+        window = self._frame(self.WINDOW_UPDATE, 0, 0, struct.pack(">I", 1 << 30))
+        return b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + self._frame(self.SETTINGS, 0, 0) + window
+
+    def request(self, key, value):
+        self.stream += 2
+        headers = self._frame(self.HEADERS, self.END_HEADERS, self.stream, self.BLOCK)
+        return headers + self._frame(self.DATA, self.END_STREAM, self.stream, grpc_request(key, value))
+
+    def receive(self, data):
+        self.unread += data
+        replies, response = 0, b""
+        while len(self.unread) >= (end := 9 + int.from_bytes(self.unread[:3], "big")):
+            kind, flags, payload, self.unread = self.unread[3], self.unread[4], self.unread[9:end], self.unread[end:]
+            if kind == self.HEADERS and flags & self.END_STREAM:
+                replies += 1
+            elif kind in (self.SETTINGS, self.PING) and not flags & self.ACK:
+                response += self._frame(kind, self.ACK, 0, payload if kind == self.PING else b"")
+        return replies, response
+
+
+def _connect(stack, port):
+    connection = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
+
+
+class Nudger:
+    """Makes a Redis primary ask its replicas for their progress.
+
+    If a replica reads a write and the request for an acknowledgement together, it answers before it has synced the
+    write. It reports again only when it is asked again, or after up to a second. On a busy server, other clients ask.
+    """
+
+    def __init__(self, stack, port):
+        self.waiter, self.control = _connect(stack, port), _connect(stack, port)
+        self.waiter.sendall(resp.encode("CLIENT", "ID"))
+        self.unblock = resp.encode("CLIENT", "UNBLOCK", int(self.waiter.recv(64)[1:]))
+
+    def nudge(self):
+        self.control.sendall(self.unblock)
+        # There is no third replica, so this blocks.
+        self.waiter.sendall(resp.encode("WAIT", 3, 0))
+        for connection in self.waiter, self.control:
+            with contextlib.suppress(BlockingIOError):
+                connection.recv(4096, socket.MSG_DONTWAIT)
+
+
+@dataclass(frozen=True)
+class Writes(Workload):
+    """Writes random keys through a pool of connections, each of which has one request at a time.
+
+    With a `rate`, requests arrive at random (a Poisson process), and their latency includes the wait for a connection.
+    Otherwise, a connection is used again as soon as it is free.
+    """
+
+    data: Dataset
+    connections: int
+    rate: int = None
+
+    def run(self, server, count):
+        port, waits = server.port, getattr(server, "waits", False)
+        is_etcd = isinstance(server, Etcd)
+        before = server.successes(port, "Put") if is_etcd else 0
+        with contextlib.ExitStack() as stack:
+            pool = [
+                (_connect(stack, port), GrpcConnection() if is_etcd else RedisConnection(waits))
+                for _ in range(self.connections)
+            ]
+            started, cpu = time.perf_counter(), time.process_time()
+            latencies = self._drive(stack.enter_context(select.epoll()), pool, count, waits and Nudger(stack, port))
+            seconds, cpu = time.perf_counter() - started, time.process_time() - cpu
+        if is_etcd and server.successes(port, "Put") - before != count:
+            raise Failure("some gRPC requests failed")
+        return Run(count, seconds, percentile(latencies, 99) * 1000, cpu, percentile(latencies, 50) * 1000)
+
+    def _drive(self, poller, pool, count, nudger):
+        clock, value, latencies = time.perf_counter, random.randbytes(self.data.size), []
+        for connection, protocol in pool:
+            connection.sendall(protocol.greeting())
+            poller.register(connection, select.EPOLLIN)
+        by_descriptor = {client[0].fileno(): client for client in pool}
+        idle, sent_at, unsent = collections.deque(by_descriptor), {}, count
+        due = last_event = last_progress = clock()
+        while len(latencies) < count:
+            while unsent and idle and due <= clock():
+                connection, protocol = by_descriptor[idle[0]]
+                sent_at[idle.popleft()] = due if self.rate else clock()
+                connection.sendall(protocol.request(self.data.key(random.randrange(self.data.keys)), value))
+                unsent, last_event = unsent - 1, clock()
+                due += random.expovariate(self.rate) if self.rate else 0
+            if nudger and clock() >= last_event + NUDGE_SECONDS:
+                nudger.nudge()
+                last_event = clock()
+            wake = min(due if unsent and idle else math.inf, last_event + (NUDGE_SECONDS if nudger else 1))
+            # The timeout of epoll has a resolution of one millisecond.
+            select.select([poller], [], [], max(0, wake - clock()))
+            for descriptor, _ in poller.poll(0):
+                connection, protocol = by_descriptor[descriptor]
+                if not (data := connection.recv(16384)):
+                    raise Failure("the server has closed a connection")
+                replies, response = protocol.receive(data)
+                if response:
+                    connection.sendall(response)
+                if replies:
+                    last_progress = clock()
+                    latencies.append(last_progress - sent_at.pop(descriptor))
+                    idle.append(descriptor)
+            if clock() > last_progress + resp.TIMEOUT_SECONDS:
+                raise Failure(f"no reply in {resp.TIMEOUT_SECONDS} s")
+        return latencies
