@@ -1,7 +1,7 @@
 //! The interface between a Raft member and the state machine that it replicates.
 //!
-//! Only the leader runs request logic. It *evaluates* a batch of requests against its applied state, which
-//! yields the responses and a payload that describes their effects. Every member then *applies* that payload,
+//! Only the leader runs request logic. It *evaluates* a batch of requests against the state at the end of its
+//! log, which yields the responses and a payload that describes their effects. Every member then *applies* that payload,
 //! which only writes rows. A state machine does no I/O except through the state that it is given, and reads
 //! no clock.
 //!
@@ -147,6 +147,8 @@ pub struct Proposal {
     /// Whether the responses depend on `payload` being committed. If not, a leader with a valid lease skips
     /// the log.
     pub must_log: bool,
+    /// Whether the next batch may be evaluated before this one is applied. See [`StateMachine::look_ahead`].
+    pub may_look_ahead: bool,
     /// The offsets at which the body of `payload` is divided among several entries. Each part must be a valid body.
     /// Only the result of [`Effort::Long`] may have any.
     pub cuts: Vec<usize>,
@@ -253,6 +255,16 @@ pub trait StateMachine: Send + Sized + 'static {
 
     /// Notes in a response that attempts with less [`Effort`] had taken `time_us` before they were abandoned.
     fn add_abandoned_time(_response: &mut Self::Response, _time_us: u64) {}
+
+    /// Returns `view` with the effects of the proposed entry at `at`, which directly follows it. The next batch also sees
+    /// that entry's effects on the in-memory state. Before each batch, this is called for every unapplied entry in order.
+    ///
+    /// # Errors
+    ///
+    /// Any error stops the member.
+    fn look_ahead(&mut self, _view: Arc<dyn View>, at: Position, _payload: &Bytes) -> Result<Arc<dyn View>> {
+        unreachable!("the proposal of entry {} does not allow it", at.index)
+    }
 
     /// Starts evaluating a batch. `view` reflects every entry in the leader's log. Evaluation may change only
     /// leader-local hints in `self`.

@@ -1,8 +1,8 @@
 //! One member of a Raft group, generic over its [`StateMachine`].
 //!
-//! A write is passed to [`Replica::submit`] and waits in a fair queue. Once the leader has applied its entire
-//! log, the member evaluates a batch of requests, proposes their effects as one entry, and releases the
-//! responses when that entry is applied. A read runs on the caller's thread against the published
+//! A write is passed to [`Replica::submit`] and waits in a fair queue. The leader evaluates a batch of requests on
+//! the state at the end of its log, proposes their effects as one entry, and releases the responses when that entry is
+//! applied. A read runs on the caller's thread against the published
 //! [`Snapshot`].
 //!
 //! The modules in [`raft`] use no threads, clocks or sockets, so the simulator runs them unchanged. Nothing

@@ -2,6 +2,7 @@
 
 use super::batch::Batch;
 use super::execute;
+use super::pending::PendingEntries;
 use super::request::{Request, Transaction};
 use super::response::Response;
 use super::waiters::Waiters;
@@ -21,6 +22,7 @@ use crate::replica::{
 use crate::store::state::{self, State, View};
 use crate::store::value_log::ValuePointer;
 use crate::store::{keys, record};
+use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -79,6 +81,7 @@ pub struct Keyspace {
     /// See [`Instruction::AdvanceExpiryCursor`]. It is not persisted, and starts at the first row.
     expiry_cursor: Blob,
     hints: Hints,
+    pending: PendingEntries,
 }
 
 impl StateMachine for Keyspace {
@@ -108,7 +111,13 @@ impl StateMachine for Keyspace {
             random_draws: Arc::default(),
             rows_read: Arc::default(),
         };
-        Ok(Keyspace { applied, key_counts, expiry_cursor: Blob::default(), hints: Hints::default() })
+        Ok(Keyspace {
+            applied,
+            key_counts,
+            expiry_cursor: Blob::default(),
+            hints: Hints::default(),
+            pending: PendingEntries::default(),
+        })
     }
 
     fn position(&self) -> Position {
@@ -136,22 +145,27 @@ impl StateMachine for Keyspace {
         response.cost.add_time(time_us);
     }
 
+    fn look_ahead(&mut self, view: Arc<dyn View>, at: Position, payload: &Bytes) -> Result<Arc<dyn View>> {
+        self.pending.look_ahead((&self.applied, &self.key_counts), view, at, payload)
+    }
+
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
         // Other leaders may have deleted keys in the meantime.
         if std::mem::replace(&mut self.hints.term, context.term) != context.term {
             self.hints.deletions.raise_floor(self.applied.counters.version);
         }
+        let applied = self.pending.published(&self.applied);
         let environment = Environment {
             view,
-            applied: &self.applied,
-            now: context.time.clock.max(self.applied.counters.clock),
+            applied,
+            now: context.time.clock.max(applied.counters.clock),
             wall_offset: context.time.wall_offset,
             stale: false,
             expiry_cursor: &self.expiry_cursor,
             saw_unlogged_expiry: Cell::new(false),
             cancelled: context.cancelled,
         };
-        Batch::new(environment, &self.key_counts, &mut self.hints, context)
+        Batch::new(environment, &self.key_counts, &self.pending, &mut self.hints, context)
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
@@ -208,6 +222,7 @@ impl StateMachine for Keyspace {
             self.expiry_cursor = Blob::default();
         }
         (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);
+        self.pending.advance(at);
         rows.put(keys::COUNTERS_ROW.to_vec(), self.applied.counters.encode());
         Ok(Applied {
             effect: if cleared { Effect::Replace(rows) } else { Effect::Write(rows) },
@@ -236,10 +251,16 @@ impl StateMachine for Keyspace {
     }
 
     fn fork(&mut self) -> Keyspace {
-        let Keyspace { applied, key_counts, expiry_cursor, hints } = self;
+        let Keyspace { applied, key_counts, expiry_cursor, hints, pending: _ } = self;
         let (applied, key_counts, expiry_cursor) =
             (applied.clone(), key_counts.clone(), expiry_cursor.clone());
-        Keyspace { applied, key_counts, expiry_cursor, hints: std::mem::take(hints) }
+        Keyspace {
+            applied,
+            key_counts,
+            expiry_cursor,
+            hints: std::mem::take(hints),
+            pending: PendingEntries::default(),
+        }
     }
 
     fn join(&mut self, fork: Keyspace) {
@@ -296,15 +317,19 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
                 None => [header, value].concat(),
             }
         }
-        Mutation::LinkValue { header, source } => {
-            let missing = || corrupt("a log entry refers to a value that this replica does not have");
-            let record = state.get(source)?.ok_or_else(missing)?;
-            match record::row_pointer(source, &record) {
-                Some((pointer, _, length)) => record::encode_indirect(header, pointer, length),
-                None => [header, record::split_inline(&record).ok_or_else(missing)?.1].concat(),
-            }
-        }
+        Mutation::LinkValue { header, source } => linked_record(header, source, state.get(source)?)?,
     }))
+}
+
+/// Returns a record with `header` and the value of `record`, which is the contents of the row `source`.
+pub(super) fn linked_record(header: &[u8], source: &[u8], record: Option<Vec<u8>>) -> Result<Vec<u8>> {
+    let missing =
+        || Error::new(ErrorCode::Corrupt, "a log entry refers to a value that this replica does not have");
+    let record = record.ok_or_else(missing)?;
+    Ok(match record::row_pointer(source, &record) {
+        Some((pointer, _, length)) => record::encode_indirect(header, pointer, length),
+        None => [header, record::split_inline(&record).ok_or_else(missing)?.1].concat(),
+    })
 }
 
 fn rows_kept_on_clear(state: &dyn State) -> Result<state::WriteBatch> {

@@ -4,6 +4,7 @@ mod batch;
 mod blocking;
 mod execute;
 mod machine;
+mod pending;
 mod read;
 mod request;
 mod request_ids;

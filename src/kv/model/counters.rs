@@ -7,7 +7,7 @@ use crate::store::keys;
 use crate::store::state::{State, try_scan};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
-use std::ops::{AddAssign, ControlFlow};
+use std::ops::{AddAssign, ControlFlow, Sub};
 
 /// The group's totals, which are stored in one row.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -118,6 +118,21 @@ pub struct KeyCount {
     pub expiring: i64,
 }
 
+impl KeyCount {
+    /// Decodes a row. An absent one counts nothing.
+    pub fn decode(row: Option<&[u8]>) -> Result<KeyCount> {
+        row.map_or(Ok(KeyCount::default()), postcard::from_bytes).map_err(|_| corrupt_key_count())
+    }
+}
+
+impl Sub for KeyCount {
+    type Output = KeyCount;
+
+    fn sub(self, other: KeyCount) -> KeyCount {
+        KeyCount { keys: self.keys - other.keys, expiring: self.expiring - other.expiring }
+    }
+}
+
 impl AddAssign for KeyCount {
     fn add_assign(&mut self, other: KeyCount) {
         self.keys += other.keys;
@@ -158,14 +173,10 @@ impl KeyCounts {
 
     /// Updates a bucket from the new value of its row, and returns the difference.
     pub fn refresh(&mut self, bucket: Bucket, value: Option<&[u8]>) -> Result<KeyCount> {
-        let new: Option<KeyCount> =
-            value.map(postcard::from_bytes).transpose().map_err(|_| corrupt_key_count())?;
-        let old = match new {
-            Some(count) => self.buckets.insert(bucket, count),
-            None => self.buckets.remove(&bucket),
-        };
-        let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
-        Ok(KeyCount { keys: new.keys - old.keys, expiring: new.expiring - old.expiring })
+        let new = KeyCount::decode(value)?;
+        let old =
+            if value.is_some() { self.buckets.insert(bucket, new) } else { self.buckets.remove(&bucket) };
+        Ok(new - old.unwrap_or_default())
     }
 
     /// Returns the per-database totals for the slots in `slots`.

@@ -1,6 +1,8 @@
 //! A deterministic wrapper around raft-rs, which adds the following:
 //!
 //! - No message is sent before a change of term or vote is synced.
+//! - A leader's entries are synced in the background (Ongaro's dissertation, section 10.2.1). Those that it proposes
+//!   meanwhile are sent at once, and share the next frame. Any other write waits for both.
 //! - Election timeouts derive from a seed, so that a simulation is reproducible.
 //! - Terms are unique: a candidate fills the low bits of its term at random. A member that was rolled back may vote
 //!   twice, so a mere count could give two different entries the same index and term, and no comparison would notice.
@@ -17,10 +19,12 @@ use super::storage::LogStorage;
 use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::Position;
-use crate::store::log::{LogWrite, RaftLog};
+use crate::store::log::{LogSync, LogWrite, RaftLog};
+use bytes::Bytes;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, Snapshot};
 use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The length of a tick, in milliseconds.
 pub const TICK_MS: u64 = 100;
@@ -43,8 +47,6 @@ const MAX_CAUGHT_UP_LAG: u64 = 256;
 const MAX_MESSAGE: u64 = 1 << 20;
 /// The maximum size of all uncommitted entries.
 const MAX_UNCOMMITTED: u64 = 64 << 20;
-/// The commit of an entry of at least this size is broadcast immediately. See [`Core::propose`].
-const EAGER_COMMIT_BYTES: usize = 64 << 10;
 /// The context of a vote request during a leadership transfer: `CAMPAIGN_TRANSFER` in raft-rs.
 const TRANSFER_CONTEXT: &[u8] = b"CampaignTransfer";
 
@@ -119,12 +121,25 @@ pub struct Written {
     pub committed: Vec<Entry>,
 }
 
+/// A frame that has been written but not synced.
+struct Syncing {
+    sync: Arc<LogSync>,
+    /// The number of the last [`Ready`] whose entries it holds.
+    ready: u64,
+    /// The last index of the log without it.
+    synced_index: u64,
+    since: u64,
+}
+
 /// The Raft state of one member.
 pub struct Core<L: RaftLog> {
     pub node: RawNode<LogStorage<L>>,
     seed: u64,
     incarnation: u64,
     stored_state: HardState,
+    syncing: Option<Syncing>,
+    /// The number of the last [`Ready`].
+    last_ready: u64,
     applied: (u64, u64),
     membership: ConfState,
     promise: u64,
@@ -168,6 +183,8 @@ impl<L: RaftLog> Core<L> {
             seed,
             incarnation,
             stored_state,
+            syncing: None,
+            last_ready: 0,
             applied: (applied, 0),
             membership,
             // This member may have promised not to vote just before it restarted.
@@ -298,14 +315,14 @@ impl<L: RaftLog> Core<L> {
     ///
     /// Returns `NotLeader` if this member cannot propose, or `NoQuorum` if there is too much uncommitted data. In
     /// both cases, nothing was written.
-    pub fn propose(&mut self, context: Vec<u8>, data: Vec<u8>) -> Result<(u64, u64)> {
+    pub fn propose(&mut self, context: Vec<u8>, data: Bytes) -> Result<(u64, u64)> {
         self.check_may_propose()?;
         let previous = self.node.raft.raft_log.last_index();
-        // Followers normally learn of a commit from the next append, which is sent only after the leader has
-        // applied the entry. A follower sends no acknowledgements while it is applying an entry, so later writes
-        // would wait for a large entry twice. Broadcasting its commit lets all replicas apply it concurrently.
-        self.node.skip_bcast_commit(data.len() < EAGER_COMMIT_BYTES);
-        self.node.propose(context, data).map_err(|error| {
+        // `RawNode::propose` cannot share the data with the caller.
+        let mut message = Message { from: self.id(), ..Message::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        message.entries.push(Entry { context: context.into(), data, ..Entry::default() });
+        self.node.raft.step(message).map_err(|error| {
             Error::new(
                 ErrorCode::NoQuorum,
                 format!("the group cannot accept more writes at the moment: {error}"),
@@ -331,10 +348,23 @@ impl<L: RaftLog> Core<L> {
         Some(number)
     }
 
+    /// Whether entries may be synced in the background.
+    fn may_defer(&self) -> bool {
+        let raft = &self.node.raft;
+        self.is_leader() && (raft.term, raft.vote) == (self.stored_state.term, self.stored_state.vote)
+    }
+
     /// Returns the pending work, if any.
-    pub fn ready(&mut self) -> Option<Ready> {
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from [`RaftLog::write`]. The member must stop.
+    pub fn ready(&mut self) -> Result<Option<Ready>> {
+        if !self.may_defer() {
+            self.write_all()?;
+        }
         if !self.node.has_ready() {
-            return None;
+            return Ok(None);
         }
         let mut inner = self.node.ready();
         let (mut immediate, mut held) = (inner.take_messages(), Vec::new());
@@ -349,10 +379,10 @@ impl<L: RaftLog> Core<L> {
         let confirmed =
             rounds.filter_map(|round| Some((self.confirm(&round.request_ctx)?, round.index))).collect();
         let snapshot = (!inner.snapshot().is_empty()).then(|| inner.snapshot().clone());
-        Some(Ready { messages: immediate, snapshot, confirmed, held, inner })
+        Ok(Some(Ready { messages: immediate, snapshot, confirmed, held, inner }))
     }
 
-    /// Persists the entries and hard state of `ready`.
+    /// Persists the entries and hard state of `ready`, or leaves a leader's entries to [`Core::start_sync`].
     ///
     /// # Errors
     ///
@@ -360,7 +390,14 @@ impl<L: RaftLog> Core<L> {
     pub fn write(&mut self, ready: Ready) -> Result<Written> {
         let Ready { held: mut messages, mut inner, .. } = ready;
         messages.append(&mut inner.take_persisted_messages());
-        let (entries, mut committed) = (inner.take_entries(), inner.take_committed_entries());
+        let mut entries = inner.take_entries();
+        let mut committed = inner.take_committed_entries();
+        self.last_ready = inner.number();
+        if self.may_defer() && (!entries.is_empty() || self.has_unsynced()) {
+            self.node.mut_store().unwritten.append(&mut entries);
+            self.node.advance_append_async(inner);
+            return Ok(Written { messages, committed });
+        }
         let commit = self.node.raft.raft_log.committed;
         // This causes no sync of its own: the log stores the commit index with its next frame.
         let piggybacks = commit > self.stored_state.commit;
@@ -375,6 +412,65 @@ impl<L: RaftLog> Core<L> {
         self.forfeit_lease_on_transfer(&messages);
         committed.append(&mut light.take_committed_entries());
         Ok(Written { messages, committed })
+    }
+
+    /// Writes the entries that wait for the log as one frame, unless the previous one is still being synced. The caller
+    /// must run the sync.
+    ///
+    /// # Errors
+    ///
+    /// Returns any error from [`RaftLog::write`]. The member must stop.
+    pub fn start_sync(&mut self, now: u64) -> Result<Option<Arc<LogSync>>> {
+        if self.syncing.is_some() || self.node.store().unwritten.is_empty() {
+            return Ok(None);
+        }
+        let synced_index = self.log().last_index();
+        let entries = std::mem::take(&mut self.node.mut_store().unwritten);
+        // If this member has been deposed in the meantime, its commit index may refer to other entries than these.
+        if self.is_leader() {
+            self.stored_state.commit = self.commit();
+        }
+        let hard_state = Some(self.stored_state.clone());
+        let sync = self.log_mut().write_unsynced(LogWrite { entries, hard_state, ..LogWrite::default() })?;
+        self.syncing = Some(Syncing { sync: sync.clone(), ready: self.last_ready, synced_index, since: now });
+        Ok(Some(sync))
+    }
+
+    /// Tells Raft about the sync if it has ended, and returns its duration in microseconds. Waits for it if it began
+    /// before `overdue`.
+    ///
+    /// # Errors
+    ///
+    /// The failure of the sync. The member must stop.
+    pub fn finish_sync(&mut self, overdue: u64) -> Result<Option<u64>> {
+        let is_due =
+            self.has_synced() || self.syncing.as_ref().is_some_and(|syncing| syncing.since < overdue);
+        let Some(Syncing { sync, ready, .. }) = self.syncing.take_if(|_| is_due) else { return Ok(None) };
+        self.log_mut().finish_sync()?;
+        self.node.on_persist_ready(ready);
+        Ok(sync.duration_us())
+    }
+
+    /// Returns whether a sync has ended, which [`Core::finish_sync`] has yet to see.
+    pub fn has_synced(&self) -> bool {
+        self.syncing.as_ref().is_some_and(|syncing| syncing.sync.has_ended())
+    }
+
+    /// Returns whether some entries that Raft has handed out are not durable yet.
+    pub fn has_unsynced(&self) -> bool {
+        self.syncing.is_some() || !self.node.store().unwritten.is_empty()
+    }
+
+    /// Makes those entries durable.
+    pub fn write_all(&mut self) -> Result<()> {
+        self.finish_sync(u64::MAX)?;
+        self.start_sync(0)?;
+        self.finish_sync(u64::MAX).map(drop)
+    }
+
+    /// Returns the last index of the log that survives a power loss.
+    pub fn synced_index(&self) -> u64 {
+        self.syncing.as_ref().map_or_else(|| self.log().last_index(), |syncing| syncing.synced_index)
     }
 
     /// Notifies Raft that the state machine has applied up to the entry at (`index`, `term`).

@@ -26,6 +26,9 @@ pub struct DiskHealth {
 #[derive(Debug, Default)]
 pub struct Handover {
     pub disk: DiskHealth,
+    /// The duration of the fastest sync so far, in microseconds. This is the disk's latency, without the time that it takes
+    /// to transfer a large frame.
+    pub fastest_sync_us: Option<u64>,
     syncs_us: [u64; SYNC_SAMPLES],
     /// The term in which this leader was first found slow, and when.
     slow_since: Option<(u64, u64)>,
@@ -34,6 +37,7 @@ pub struct Handover {
 
 impl Handover {
     pub fn record_sync(&mut self, duration_us: u64) {
+        self.fastest_sync_us = Some(self.fastest_sync_us.unwrap_or(u64::MAX).min(duration_us));
         self.syncs_us.rotate_right(1);
         self.syncs_us[0] = duration_us;
         let mut sorted = self.syncs_us;

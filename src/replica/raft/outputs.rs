@@ -9,6 +9,7 @@ use super::snapshot::{Fetch, Offer};
 use super::task::Task;
 use crate::error::Result;
 use crate::replica::machine::Ticket;
+use crate::store::log::LogSync;
 use crate::store::memtable::{Memtable, SpawnFn};
 use crate::store::state::{State, View};
 use crate::system::{scale_to_memory, spawn};
@@ -107,6 +108,12 @@ pub trait MemberHost {
 
     /// Sends `header` to member `to`, with any number of messages.
     fn send(&mut self, to: u64, header: &Header, messages: &[Message]);
+
+    /// Runs `sync` now, or runs it in the background and then runs a round of the member.
+    fn sync(&mut self, sync: Arc<LogSync>) {
+        let start_us = self.now_us();
+        sync.run(&|| self.now_us() - start_us);
+    }
 
     /// Whether the caller with this ticket has stopped waiting.
     fn is_cancelled(&self, _ticket: Ticket) -> bool {

@@ -269,14 +269,19 @@ impl<M: StateMachine> FairQueue<M> {
         }
     }
 
-    /// Removes the next request of the long lane, unless the other lanes have requests and it is their turn.
+    /// Whether the long lane has a request, and the other lanes have none or have had their turn.
+    pub fn is_turn_of_long(&self) -> bool {
+        let is_ready = |lane: &Lane<M::Request>| lane.ready_flows().next().is_some();
+        is_ready(&self.lanes[LONG]) && !(self.is_turn_of_batch && self.lanes[..LONG].iter().any(is_ready))
+    }
+
+    /// Removes the next request of the long lane, if it is its turn.
     pub fn pop_long(
         &mut self,
         cutoff: &Cutoff<'_>,
         rejected: &mut Responses<M>,
     ) -> Option<Queued<M::Request>> {
-        let has_others = || self.lanes[..LONG].iter().any(|lane| lane.ready_flows().next().is_some());
-        if self.lanes[LONG].len == 0 || self.is_turn_of_batch && has_others() {
+        if !self.is_turn_of_long() {
             return None;
         }
         loop {

@@ -13,6 +13,8 @@ use std::cell::{Cell, RefCell};
 pub struct LogStorage<L> {
     /// The underlying log.
     pub log: L,
+    /// A leader's entries that follow those of `log`, and wait until its last frame is synced.
+    pub unwritten: Vec<Entry>,
     commit: u64,
     /// The last applied index.
     pub applied: u64,
@@ -32,7 +34,7 @@ impl<L: RaftLog> LogStorage<L> {
         let membership_index = log.membership().1.min(log.last_index());
         let commit = log.hard_state().commit.max(applied).max(membership_index);
         let (requested, error) = (Cell::default(), RefCell::default());
-        LogStorage { log, commit, applied, offered: None, requested, error }
+        LogStorage { log, unwritten: Vec::new(), commit, applied, offered: None, requested, error }
     }
 
     /// The hard state that Raft starts with.
@@ -70,14 +72,24 @@ impl<L: RaftLog> Storage for LogStorage<L> {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         let max_bytes = max_size.into().unwrap_or(u64::MAX);
-        self.log.entries(low, high, max_bytes).map_err(|error| self.failed(error))
+        let mut entries = self.log.entries(low, high, max_bytes).map_err(|error| self.failed(error))?;
+        let next = low + entries.len() as u64;
+        if next > self.log.last_index() {
+            entries
+                .extend(self.unwritten.iter().filter(|entry| (next..high).contains(&entry.index)).cloned());
+            raft::util::limit_size(&mut entries, Some(max_bytes));
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.log.term(index) {
             Ok(Some(term)) => Ok(term),
             Ok(None) if index < self.log.truncated().0 => Err(raft::Error::Store(StorageError::Compacted)),
-            Ok(None) => Err(raft::Error::Store(StorageError::Unavailable)),
+            Ok(None) => {
+                let unwritten = self.unwritten.iter().find(|entry| entry.index == index);
+                unwritten.map(|entry| entry.term).ok_or(raft::Error::Store(StorageError::Unavailable))
+            }
             Err(error) => Err(self.failed(error)),
         }
     }
@@ -87,7 +99,7 @@ impl<L: RaftLog> Storage for LogStorage<L> {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.log.last_index())
+        Ok(self.log.last_index() + self.unwritten.len() as u64)
     }
 
     /// Returns the offered snapshot, provided that it includes `request_index`, is contiguous with the log, and

@@ -5,16 +5,19 @@
 
 mod frame;
 mod segments;
+mod sync;
 #[cfg(test)]
 mod tests;
 
 pub use segments::{MAX_ENTRY_SIZE, SEGMENT_SIZE, SegmentLog};
 pub(super) use segments::{recycle_or_remove, remove_recycled, segment_file_name};
+pub use sync::LogSync;
 
 use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
+use std::sync::Arc;
 
 /// Everything that one Raft `Ready` needs to persist. It is written atomically and synced.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -120,6 +123,12 @@ pub trait RaftLog: Send {
     ///
     /// Before anything is written, if `write` would lower a term, change a vote, or replace a committed entry.
     fn write(&mut self, write: LogWrite) -> Result<()>;
+
+    /// Like [`RaftLog::write`], but leaves the sync to the caller. Every later write waits for it, or performs it.
+    fn write_unsynced(&mut self, write: LogWrite) -> Result<Arc<LogSync>>;
+
+    /// Completes the sync of [`RaftLog::write_unsynced`], if there is one, and reports its failure.
+    fn finish_sync(&mut self) -> Result<()>;
 
     /// Discards the entries up to and including `index`, which must be applied and flushed. Their data stays
     /// on disk as part of the value log.

@@ -20,7 +20,7 @@
 mod detached;
 
 use super::frame::{self, BLOCK_SIZE, EntryMeta, Frame, FrameMeta, Header, LogState, salt};
-use super::{LogRead, LogWrite, RaftLog};
+use super::{LogRead, LogSync, LogWrite, RaftLog};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::disk::{Disk, DiskFile, disk_error};
 use crate::store::fs_util::corruption_error;
@@ -104,6 +104,8 @@ pub struct SegmentLog {
     locations: VecDeque<EntryLocation>,
     recent: EntryCache,
     buffer: Vec<u8>,
+    /// The sync of the last frame, unless it is known to have succeeded.
+    unsynced: Option<Arc<LogSync>>,
     syncs: u64,
     /// Whether a frame was written since the last call to [`RaftLog::seal_if_idle`].
     busy: bool,
@@ -227,6 +229,7 @@ impl SegmentLog {
             locations: VecDeque::new(),
             recent: EntryCache::default(),
             buffer: Vec::new(),
+            unsynced: None,
             syncs: 0,
             busy: false,
             sealed: false,
@@ -477,7 +480,12 @@ impl SegmentLog {
 
     /// Appends and syncs one frame.
     fn append(&mut self, entries: &[Entry]) -> Result<()> {
-        self.check_latch()?;
+        self.append_unsynced(entries)?;
+        self.finish_sync()
+    }
+
+    fn append_unsynced(&mut self, entries: &[Entry]) -> Result<Arc<LogSync>> {
+        self.finish_sync()?;
         let first = entries.first().map_or(0, |entry| entry.index);
         let meta = FrameMeta {
             previous_segment: None,
@@ -488,11 +496,12 @@ impl SegmentLog {
         let result = self.write_frame(&meta, entries);
         self.latch_on_error(result)?;
         self.busy = true;
-        self.syncs += 1;
-        Ok(())
+        Ok(self.unsynced.insert(LogSync::new(self.last().file.clone())).clone())
     }
 
+    /// Writes a frame without syncing it. The previous one must be synced.
     fn write_frame(&mut self, meta: &FrameMeta, entries: &[Entry]) -> io::Result<()> {
+        assert!(self.unsynced.is_none(), "a frame is written before the previous one is synced");
         // Even a frame without entries may carry a vote, a compaction or a new generation.
         self.sealed = false;
         let mut buffer = std::mem::take(&mut self.buffer);
@@ -526,7 +535,6 @@ impl SegmentLog {
             );
         }
         segment.file.write_at(&buffer, begin.into())?;
-        segment.file.sync()?;
         (segment.length, segment.end) = (segment.length.max(begin + buffer.len() as u32), end);
         buffer.shrink_to(2 * PREALLOCATION_SIZE);
         self.buffer = buffer;
@@ -536,7 +544,7 @@ impl SegmentLog {
 
     /// Starts segment `number` with a frame that records the log's current state.
     fn begin_segment(&mut self, number: u32, previous: Option<(u32, u32, u64)>) -> Result<()> {
-        self.check_latch()?;
+        self.finish_sync()?;
         let result = self.try_begin_segment(number, previous);
         self.latch_on_error(result)
     }
@@ -555,6 +563,7 @@ impl SegmentLog {
         self.segments.push_back(Segment { number, file, end: 0, length });
         let meta = FrameMeta { previous_segment: previous, state: self.state(), ..FrameMeta::default() };
         self.write_frame(&meta, &[])?;
+        self.last().file.sync()?;
         self.disk.sync()
     }
 
@@ -699,19 +708,23 @@ impl RaftLog for SegmentLog {
     }
 
     fn write(&mut self, write: LogWrite) -> Result<()> {
-        let LogWrite { entries, hard_state, membership, generation } = write;
-        self.validate(&entries)?;
-        self.assert_keeps_promises(&entries, hard_state.as_ref());
         let votes = |state: &HardState| (state.term, state.vote);
-        if entries.is_empty()
-            && membership.is_none()
-            && generation.is_none()
-            && let Some(new) = hard_state.as_ref().filter(|new| votes(new) == votes(&self.hard_state))
+        if let LogWrite { entries, hard_state: Some(new), membership: None, generation: None } = &write
+            && entries.is_empty()
+            && votes(new) == votes(&self.hard_state)
         {
             // Only the commit index changed. The next frame persists it, and Raft relearns it if it is lost.
             self.hard_state = new.clone();
             return self.check_latch();
         }
+        self.write_unsynced(write)?;
+        self.finish_sync()
+    }
+
+    fn write_unsynced(&mut self, write: LogWrite) -> Result<Arc<LogSync>> {
+        let LogWrite { entries, hard_state, membership, generation } = write;
+        self.validate(&entries)?;
+        self.assert_keeps_promises(&entries, hard_state.as_ref());
         self.rotate_if_full(&entries)?;
         self.generation = generation.unwrap_or(self.generation);
         self.hard_state = hard_state.unwrap_or_else(|| self.hard_state.clone());
@@ -719,12 +732,20 @@ impl RaftLog for SegmentLog {
         if let Some(first) = entries.first() {
             self.locations.truncate((first.index - self.truncated.0 - 1) as usize);
         }
-        self.append(&entries)?;
+        let sync = self.append_unsynced(&entries)?;
         assert!(
             entries.last().is_none_or(|last| last.index == self.last_index()),
             "the log ends elsewhere than its last write"
         );
         self.recent.append(entries);
+        Ok(sync)
+    }
+
+    fn finish_sync(&mut self) -> Result<()> {
+        self.check_latch()?;
+        let Some(sync) = self.unsynced.take() else { return Ok(()) };
+        self.latch_on_error(sync.finish())?;
+        self.syncs += 1;
         Ok(())
     }
 
@@ -778,11 +799,15 @@ impl RaftLog for SegmentLog {
         if std::mem::take(&mut self.busy) || self.sealed {
             return Ok(());
         }
+        self.finish_sync()?;
         let meta = FrameMeta { state: self.state(), ..FrameMeta::default() };
         match self.write_frame(&meta, &[]) {
             // Sealing is optional: all data is already durable, so a full disk is not a failure.
             Err(cause) if cause.kind() == io::ErrorKind::StorageFull => Ok(()),
-            result => self.latch_on_error(result).map(|()| self.sealed = true),
+            result => {
+                let synced = result.and_then(|()| self.last().file.sync());
+                self.latch_on_error(synced).map(|()| self.sealed = true)
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ mod receipt;
 
 use self::receipt::Receipt;
 use super::machine::{Hints, Keyspace, encode_slots};
+use super::pending::PendingEntries;
 use super::request::{Request, Transaction};
 use super::request_ids::{self, Lookup};
 use super::response::{Response, Stop};
@@ -34,6 +35,7 @@ const LOGGED_EVALUATION_US: u64 = 1_000_000;
 pub struct Batch<'a> {
     environment: Environment<'a>,
     key_counts: &'a KeyCounts,
+    pending: &'a PendingEntries,
     hints: &'a mut Hints,
     space: DiskAdmission,
     max_effect_bytes: u64,
@@ -62,6 +64,7 @@ impl<'a> Batch<'a> {
     pub fn new(
         environment: Environment<'a>,
         key_counts: &'a KeyCounts,
+        pending: &'a PendingEntries,
         hints: &'a mut Hints,
         context: BatchContext<'a>,
     ) -> Batch<'a> {
@@ -71,6 +74,7 @@ impl<'a> Batch<'a> {
             overlay: Overlay::new(begin_payload(entry::FORMAT, environment.now, hints.expected_entry_bytes)),
             environment,
             key_counts,
+            pending,
             hints,
             space: context.space,
             max_effect_bytes: context.max_effect_bytes,
@@ -174,6 +178,18 @@ impl<'a> Batch<'a> {
         self.sealed = true;
     }
 
+    /// Whether applying the batch does nothing but change rows, and the in-memory copies that [`PendingEntries`] has.
+    fn changes_only_rows(&self) -> bool {
+        let applied = self.environment.applied;
+        let is_for_watchers = |instruction: &Instruction| {
+            matches!(instruction, Instruction::Notify(_) | Instruction::Origin(_))
+        };
+        !self.sealed
+            && self.overlay.instructions.iter().all(is_for_watchers)
+            && matches!(self.state.slots, Cow::Borrowed(_))
+            && self.state.migrations.has_frozen_slots() == applied.migrations.has_frozen_slots()
+    }
+
     /// Appends the rows that summarize the whole batch.
     fn append_derived_rows(&mut self, payload: &mut Vec<u8>) -> Result<()> {
         let mut append = |row: &[u8], value: Option<&[u8]>| {
@@ -183,7 +199,7 @@ impl<'a> Batch<'a> {
         self.overlay.count_deltas.sort_unstable_by_key(|(bucket, _)| *bucket);
         for deltas in self.overlay.count_deltas.chunk_by(|left, right| left.0 == right.0) {
             let bucket @ (slot, database) = deltas[0].0;
-            let mut count = self.key_counts.get(bucket);
+            let mut count = self.pending.key_count(self.key_counts, bucket);
             deltas.iter().for_each(|(_, delta)| count += *delta);
             let mut buffer = [0; 2 * size_of::<KeyCount>()];
             let value = postcard::to_slice(&count, &mut buffer).map_err(encoding_error)?;
@@ -462,6 +478,6 @@ impl Evaluator<Keyspace> for Batch<'_> {
         let is_divisible = self.is_long && !self.overlay.instructions.contains(&Instruction::Clear);
         let part_bytes = self.environment.applied.config.part_bytes;
         let cuts = if is_divisible { entry::cuts(body, part_bytes)? } else { Vec::new() };
-        Ok(Proposal { payload, must_log: true, cuts })
+        Ok(Proposal { payload, must_log: true, may_look_ahead: self.changes_only_rows(), cuts })
     }
 }

@@ -137,8 +137,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     fn watermark(&self) -> Watermark {
         let log = self.core.log();
         let term = log.hard_state().term;
-        let has_entry_of_term = log.term(log.last_index()).is_ok_and(|last| last == Some(term));
-        (term, if has_entry_of_term { log.last_index() } else { 0 })
+        let has_entry_of_term = log.term(self.core.synced_index()).is_ok_and(|last| last == Some(term));
+        (term, if has_entry_of_term { self.core.synced_index() } else { 0 })
     }
 
     /// Returns the term of entry `index`, unless it is unknown.

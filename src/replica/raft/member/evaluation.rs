@@ -1,9 +1,10 @@
 //! The write path of a leader: queues requests, evaluates them in batches, and holds the responses until the
 //! entry commits.
 //!
-//! A batch is evaluated only when every entry of the log is applied, and is proposed before any other. The
-//! entry therefore directly follows the state that it was computed from, and Raft's log matching property
-//! guarantees the same on every member that applies it.
+//! A batch is evaluated on the applied state plus the effects of the entries in flight, which must be all the unapplied
+//! entries of the log, and is proposed before any other. The entry therefore directly follows the state that it was
+//! computed from, and Raft's log matching property guarantees the same on every member that applies it. A response is
+//! held until the last entry that it saw or made is applied, and fails if that entry is lost.
 
 use super::{BUSY_GRACE_MS, MAX_LEADER_BACKLOG, Member};
 use crate::error::{Error, ErrorCode, Result};
@@ -16,17 +17,26 @@ use crate::replica::raft::outputs::MemberHost;
 use crate::replica::raft::queue::{Cutoff, Queued};
 use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
 use crate::store::state::Generations;
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// The minimum time before its deadline at which a queued request is rejected. The queue is checked once per
 /// tick, so this margin ensures that the rejection arrives before the caller gives up with an unknown outcome.
 const MIN_DEADLINE_MARGIN_MS: u64 = 2 * TICK_MS;
 
+/// The maximum number of entries in flight. With fewer, requests wait for a round trip before they are evaluated. More
+/// only make the entries smaller.
+const MAX_IN_FLIGHT: usize = 6;
+/// No batch is evaluated while the entries in flight have this many bytes.
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+
 /// An entry that this member has proposed, and whose outcome is not known yet.
 pub(super) struct InFlight<R> {
     pub(super) position: Position,
     /// `None` for the last of several parts, whose latency says nothing about other entries.
     pub(super) proposed_at: Option<u64>,
+    /// `None` if no batch may be evaluated before the entry is applied.
+    pub(super) payload: Option<Bytes>,
     pub(super) responses: Vec<(Ticket, R)>,
 }
 
@@ -61,11 +71,26 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub fn accepts_requests(&self) -> bool {
         let is_ready = || {
             self.long.is_none()
-                && self.core.has_applied_entire_log()
+                && self.can_follow_log()
                 && !self.space.must_wait(true)
                 && !self.is_throttled()
         };
         !self.core.is_leader() || self.core.is_transferring() || is_ready()
+    }
+
+    /// Whether a batch can be evaluated on the state at the end of the log. A long transaction waits until nothing is in flight.
+    fn can_follow_log(&self) -> bool {
+        let applied = self.machine.position().index;
+        if self.in_flight.is_empty() {
+            return self.core.has_applied_entire_log();
+        }
+        let bytes: Option<usize> =
+            self.in_flight.iter().map(|entry| entry.payload.as_ref().map(Bytes::len)).sum();
+        self.core.has_caught_up()
+            && applied + self.in_flight.len() as u64 == self.core.last_index()
+            && bytes.is_some_and(|bytes| bytes < MAX_IN_FLIGHT_BYTES)
+            && self.in_flight.len() < MAX_IN_FLIGHT
+            && !self.queue.is_turn_of_long()
     }
 
     /// Whether evaluation is paused until the write backlog shrinks. No event signals the end of the pause, so the
@@ -76,7 +101,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Whether another round would make progress without any input.
     pub fn has_work(&self) -> bool {
-        self.can_propose_long() || self.can_catch_up() || self.can_evaluate()
+        self.can_propose_long() || self.can_catch_up() || self.core.has_synced() || self.can_evaluate()
     }
 
     fn can_evaluate(&self) -> bool {
@@ -133,21 +158,31 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
         }
-        if let Some(queued) = self.queue.pop_long(&cutoff, &mut self.outputs.responses) {
+        if self.in_flight.is_empty()
+            && let Some(queued) = self.queue.pop_long(&cutoff, &mut self.outputs.responses)
+        {
             return self.start_long(now, time, queued);
         }
         let (snapshot, start_us) = (self.snapshot()?, host.now_us());
         let elapsed_us = &|| host.now_us().saturating_sub(start_us);
         let (term, space, max_effect_bytes) = (self.core.term(), self.space, self.max_effect_bytes());
         let context = BatchContext { term, time, space, max_effect_bytes, elapsed_us, cancelled: None };
-        let mut batch = self.machine.begin_batch(&*snapshot.view, context);
+        let mut view = snapshot.view.clone();
+        for InFlight { position, payload, .. } in &self.in_flight {
+            let Some(payload) = payload else { unreachable!("entry {} is a barrier", position.index) };
+            view = self.machine.look_ahead(view, *position, payload)?;
+        }
+        let mut batch = self.machine.begin_batch(&*view, context);
         let responses = self.queue.fill(&mut batch, &cutoff, elapsed_us, &mut self.outputs.responses);
         let proposal = batch.finish().map_err(|error| self.root_cause(error))?;
         let evaluation_ms = elapsed_us() / 1000;
         if let Some(responses) = responses {
+            let earlier = self.in_flight.len();
             self.propose(now, proposal, responses);
             // Exclude the evaluation time from the commit latency.
-            self.in_flight.iter_mut().for_each(|entry| entry.proposed_at = Some(now + evaluation_ms));
+            self.in_flight
+                .range_mut(earlier..)
+                .for_each(|entry| entry.proposed_at = Some(now + evaluation_ms));
         }
         Ok(())
     }
@@ -170,16 +205,23 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let lease = self.core.status().lease;
         let is_leased = lease == u64::MAX || now < lease && !self.config.quorum_reads;
         if !proposal.must_log && (is_leased || responses.is_empty()) {
-            self.release(responses);
+            match self.in_flight.back_mut() {
+                Some(entry) => entry.responses.extend(responses),
+                None => self.release(responses),
+            }
             return;
         }
-        match self.append(proposal) {
-            Ok(position) => self.in_flight = Some(InFlight { position, proposed_at: Some(now), responses }),
+        let payload = Bytes::from(proposal.payload);
+        match self.append(payload.clone(), proposal.must_log) {
+            Ok(position) => {
+                let payload = proposal.may_look_ahead.then_some(payload);
+                self.in_flight.push_back(InFlight { position, proposed_at: Some(now), payload, responses });
+            }
             Err(error) => self.discard(responses, &error),
         }
     }
 
-    fn append(&mut self, Proposal { payload, must_log, .. }: Proposal) -> Result<Position> {
+    fn append(&mut self, payload: Bytes, must_log: bool) -> Result<Position> {
         let size = payload.len();
         // An entry that the log cannot store would stop every replica.
         if size > MAX_ENTRY_SIZE {
@@ -193,10 +235,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let (index, term) = self.core.propose(Vec::new(), payload)?;
         assert_eq!(
             index,
-            self.machine.position().index + 1,
+            self.machine.position().index + self.in_flight.len() as u64 + 1,
             "an entry does not follow the state that it was computed from"
         );
-        assert!(self.in_flight.is_none(), "entry {index} is proposed while another one is in flight");
         self.space.charge(size as u64);
         Ok(Position { index, term })
     }
@@ -216,25 +257,27 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.outputs.responses.extend(tickets.map(|ticket| (ticket, Err(error.clone()))));
     }
 
-    /// Resolves the entry in flight, if possible, now that the entry at `applied` is committed.
+    /// Resolves the entries in flight that are decided, now that the entry at `applied` is committed.
     pub(super) fn resolve_in_flight(&mut self, now: u64, applied: Position) {
         // Terms never decrease along a log, so an entry of an earlier term cannot follow `applied`.
         let is_decided = |own: Position| own.index <= applied.index || own.term < applied.term;
-        let Some(entry) = self.in_flight.take_if(|entry| is_decided(entry.position)) else { return };
-        if entry.position == applied {
-            self.commit_latency = entry.proposed_at.map_or(self.commit_latency, |at| now.saturating_sub(at));
-            self.outputs.commands += entry.responses.len() as u64;
-            self.release(entry.responses);
-        } else {
-            let detail = "the leader changed before the write was committed; nothing was written";
-            self.discard(entry.responses, &Error::new(ErrorCode::NotLeader, detail));
+        while let Some(entry) = self.in_flight.pop_front_if(|entry| is_decided(entry.position)) {
+            if entry.position == applied {
+                self.commit_latency =
+                    entry.proposed_at.map_or(self.commit_latency, |at| now.saturating_sub(at));
+                self.outputs.commands += entry.responses.len() as u64;
+                self.release(entry.responses);
+            } else {
+                let detail = "the leader changed before the write was committed; nothing was written";
+                self.discard(entry.responses, &Error::new(ErrorCode::NotLeader, detail));
+            }
         }
     }
 
     /// Like [`Member::resolve_in_flight`] for a Raft snapshot, which does not reveal which entries it
     /// contains.
     pub(super) fn resolve_after_install(&mut self, now: u64, installed: Position) {
-        if let Some(entry) = self.in_flight.take_if(|entry| entry.position.index <= installed.index) {
+        while let Some(entry) = self.in_flight.pop_front_if(|entry| entry.position.index <= installed.index) {
             let detail =
                 "this member fell behind before the write was committed; the write may have been applied";
             self.discard(entry.responses, &Error::unknown_outcome(detail));

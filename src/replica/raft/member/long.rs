@@ -67,7 +67,7 @@ fn deposed() -> Error {
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether this member is a leader whose requests wait for a long transaction.
     pub fn is_busy(&self) -> bool {
-        let is_committing = self.in_flight.as_ref().is_some_and(|entry| entry.proposed_at.is_none());
+        let is_committing = self.in_flight.back().is_some_and(|entry| entry.proposed_at.is_none());
         self.core.is_leader() && (self.long.is_some() || is_committing || self.applying.is_some())
     }
 
@@ -153,10 +153,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let payload = proposal.part(proposed);
         self.space.charge(payload.len() as u64);
         // The checks above rule out that Raft rejects the entry. If it did, only a new term could discard the others.
-        let (index, term) = self.core.propose(part.encode(), payload)?;
+        let (index, term) = self.core.propose(part.encode(), payload.into())?;
         if part.is_last() {
-            self.in_flight =
-                Some(InFlight { position: Position { index, term }, proposed_at: None, responses });
+            let position = Position { index, term };
+            self.in_flight.push_back(InFlight { position, proposed_at: None, payload: None, responses });
         } else {
             self.long = Some(Long {
                 stage: Stage::Proposing { proposal, proposed: proposed + 1, responses },

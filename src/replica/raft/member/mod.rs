@@ -2,10 +2,10 @@
 //!
 //! The host runs it in rounds. [`Member::evaluate`] turns queued requests into an entry. [`Member::run`] then
 //! publishes status changes, sends messages, syncs the log, applies committed entries and returns the
-//! responses. A member uses no threads, clocks or sockets, and reaches the disk only through the traits of
-//! `store`.
+//! responses. A leader leaves the sync to its host, which may let the member continue meanwhile. A member uses no
+//! threads, clocks or sockets, and reaches the disk only through the traits of `store`.
 //!
-//! After any error the member must not be used again, and the outcome of its entry in flight is unknown.
+//! After any error the member must not be used again, and the outcome of its entries in flight is unknown.
 
 mod apply;
 mod contacts;
@@ -43,7 +43,7 @@ pub use long::BUSY_GRACE_MS;
 use long::Long;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 /// The maximum number of log entries retained for other members. There is a limit because each entry takes some
@@ -81,7 +81,10 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     /// The result of [`Member::snapshot`], cached until the rows change or a tick passes.
     snapshot: Option<Arc<Snapshot<M>>>,
     queue: FairQueue<M>,
-    in_flight: Option<InFlight<M::Response>>,
+    /// Oldest first.
+    in_flight: VecDeque<InFlight<M::Response>>,
+    /// The highest commit index that this round may announce.
+    max_commit: u64,
     long: Option<Long<M>>,
     /// See [`Member::min_deadline`].
     min_deadline: u64,
@@ -166,7 +169,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             machine_config,
             snapshot: None,
             queue: FairQueue::new(config.queue),
-            in_flight: None,
+            in_flight: VecDeque::new(),
+            max_commit: u64::MAX,
             long: None,
             min_deadline: 0,
             peer_effect_bytes: BTreeMap::new(),
@@ -298,7 +302,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 .any(|(id, peer)| *id != current.leader_id && peer.active && peer.caught_up);
         }
         let was_leader = self.leaving == Some(true);
-        let settled = leader != 0 && self.in_flight.is_none() && self.long.is_none();
+        let settled = leader != 0 && self.in_flight.is_empty() && self.long.is_none();
         (settled || !was_leader) && self.core.membership().voters_outgoing.is_empty()
     }
 
@@ -334,6 +338,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if self.state.write_backlog() < MAX_LEADER_BACKLOG {
             self.backlogged_ticks = 0;
         }
+        // Followers apply an entry after the leader's host has published it. Otherwise, a watcher could learn of a write
+        // from a follower, and then read the earlier state from the leader.
+        let has_unpublished = self.core.is_leader() && !self.in_flight.is_empty() || self.is_busy();
+        self.max_commit = if has_unpublished { self.machine.position().index } else { u64::MAX };
         self.catch_up(now).map_err(|error| self.root_cause(error))?;
         // The generation must not be replaced while a task writes to it.
         let may_install = self.applying.is_none();
@@ -344,7 +352,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.offer_if_requested(now)?;
         loop {
             self.publish(host);
-            let Some(ready) = self.core.ready() else { break };
+            self.sync_log(now, host)?;
+            let Some(ready) = self.core.ready()? else { break };
             self.publish(host);
             self.handle(now, ready, host)?;
             self.reads.start_round(now, &mut self.core);
@@ -469,7 +478,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether no request or read is pending.
     #[cfg(feature = "internals")]
     pub fn is_idle(&self) -> bool {
-        self.in_flight.is_none() && self.long.is_none() && self.queue.is_empty() && self.reads.is_empty()
+        self.in_flight.is_empty() && self.long.is_none() && self.queue.is_empty() && self.reads.is_empty()
     }
 
     /// Starts a linearizable read. [`Outputs::reads`] reports when it may proceed.
@@ -552,6 +561,34 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
+    /// Completes the sync that has ended, and starts the next one.
+    ///
+    /// A sync that has taken a tick is waited for. A leader whose disk hangs thus sends no heartbeats, its lease expires,
+    /// and another member takes over.
+    fn sync_log(&mut self, now: u64, host: &mut dyn MemberHost) -> Result<()> {
+        loop {
+            if let Some(duration_us) = self.core.finish_sync(now.saturating_sub(super::core::TICK_MS))? {
+                self.handover.record_sync(duration_us);
+            }
+            let Some(sync) = self.core.start_sync(now)? else { return Ok(()) };
+            host.sync(sync);
+        }
+    }
+
+    /// Returns the duration of the fastest sync of the log so far, in microseconds.
+    pub fn fastest_sync_us(&self) -> Option<u64> {
+        self.handover.fastest_sync_us
+    }
+
+    /// Waits until the entries that this member has proposed are on its disk.
+    ///
+    /// # Errors
+    ///
+    /// A storage failure. The member must not be used again.
+    pub fn wait_for_log(&mut self) -> Result<()> {
+        self.core.write_all()
+    }
+
     fn handle(&mut self, now: u64, mut ready: Ready, host: &mut dyn MemberHost) -> Result<()> {
         for (number, index) in std::mem::take(&mut ready.confirmed) {
             self.reads.confirm(number, index);
@@ -569,6 +606,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         self.publish(host);
         self.send(now, written.messages, host);
+        self.sync_log(now, host)?;
         for entry in written.committed {
             self.commit(now, &entry).map_err(|error| self.root_cause(error))?;
         }
@@ -576,12 +614,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn send(&mut self, now: u64, mut messages: Vec<Message>, host: &mut dyn MemberHost) {
-        // Followers apply a long transaction after the leader. Otherwise, a watcher could learn of it from a follower,
-        // and then read the earlier state from the leader.
-        let max_commit = if self.is_busy() { self.machine.position().index } else { u64::MAX };
         for message in &mut messages {
             if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat) {
-                message.commit = message.commit.min(max_commit);
+                message.commit = message.commit.min(self.max_commit);
             }
             if message.get_msg_type() == MessageType::MsgHeartbeat {
                 message.log_term = self.term_at(message.commit).unwrap_or_default();

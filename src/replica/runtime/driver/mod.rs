@@ -1,7 +1,7 @@
 //! The replica thread. It supplies a [`Member`] with input and time, and publishes the results.
 //!
-//! Requests accumulate while an entry is in flight and are batched into the next entry (group commit). Two
-//! orderings matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
+//! The requests that arrive during a round form the next entry, and the entries that are proposed during a sync share the
+//! next one (group commit). Two orderings matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
 //! revoked before any message that lets another member become the leader is sent.
 
 mod background;
@@ -25,7 +25,7 @@ use crate::replica::raft::space::DiskAdmission;
 use crate::store::data_dir::FreeSpace;
 use crate::store::disk::thread_sync_us;
 use crate::store::gc::Relocation;
-use crate::store::log::RaftLog;
+use crate::store::log::{LogSync, RaftLog};
 use crate::store::state::Generations;
 use background::Reclaimer;
 use foldhash::HashMap;
@@ -38,6 +38,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
+/// If no sync is faster than this, they run on the log thread. Otherwise, waking two threads costs more than it saves.
+const MIN_BACKGROUND_SYNC_US: u64 = 400;
 /// How long a batch may be delayed to let more requests arrive, and how often the inbox is polled meanwhile.
 const LINGER: Duration = Duration::from_millis(1);
 const LINGER_POLL: Duration = Duration::from_micros(50);
@@ -77,6 +79,19 @@ where
     let shared = Shared::new(member.core().id(), member.snapshot()?, member.config().queue);
     let (sender, jobs) = channel();
     let inbox = Inbox { jobs: sender, shared: Arc::new(shared) };
+    let (syncs, pending_syncs) = channel::<Arc<LogSync>>();
+    let jobs_of_log = inbox.jobs.clone();
+    std::thread::Builder::new()
+        .name("log-sync".into())
+        .spawn(move || {
+            for sync in pending_syncs {
+                let started = Instant::now();
+                sync.run(&|| micros(started.elapsed()));
+                // The replica may have been closed.
+                let _ = jobs_of_log.send(Job::Wake);
+            }
+        })
+        .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;
     let has_history = member.may_hold_history();
     let space = DiskAdmission::new((environment.free_space)(), environment.reserve);
     member.set_disk_admission(space.awaiting_history(has_history));
@@ -96,6 +111,8 @@ where
         cancel_transfer: Arc::default(),
         leaving: None,
         writers: 0,
+        syncs: Some(syncs),
+        waited_for_sync_us: 0,
         relocations: Vec::new(),
         reclaimer: Reclaimer::default(),
         release: Release::new(has_history),
@@ -131,6 +148,10 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     leaving: Option<Sender<()>>,
     /// The number of concurrent writers when the last batch completed.
     writers: usize,
+    /// The input of the log thread. `None` once the replica is closing.
+    syncs: Option<Sender<Arc<LogSync>>>,
+    /// How long this thread has had nothing to do but wait for the log thread.
+    waited_for_sync_us: u64,
     /// The relocations that wait until no task is writing rows.
     relocations: Vec<(Vec<Relocation>, Sender<()>)>,
     reclaimer: Reclaimer,
@@ -144,6 +165,8 @@ struct DriverHost<'a, M: StateMachine> {
     environment: &'a Dependencies,
     callers: &'a WaitingCallers<M::Response>,
     started_at: Instant,
+    /// `None` if the replica thread should sync the log itself.
+    syncs: Option<&'a Sender<Arc<LogSync>>>,
 }
 
 impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
@@ -162,6 +185,13 @@ impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
 
     fn send(&mut self, to: u64, header: &envelope::Header, messages: &[Message]) {
         transport::send(&*self.environment.transport, &self.environment.sender, to, header, messages);
+    }
+
+    fn sync(&mut self, sync: Arc<LogSync>) {
+        if self.syncs.is_none_or(|syncs| syncs.send(sync.clone()).is_err()) {
+            let started = Instant::now();
+            sync.run(&|| micros(started.elapsed()));
+        }
     }
 
     fn is_cancelled(&self, ticket: Ticket) -> bool {
@@ -215,8 +245,11 @@ where
         loop {
             let mut close = self.receive_jobs(self.next_tick)?;
             loop {
-                if close.is_none() {
+                if close.is_none() && !self.has_slow_disk() {
                     close = self.linger()?;
+                }
+                if close.is_some() && self.syncs.take().is_some() {
+                    self.member.wait_for_log()?;
                 }
                 self.step()?;
                 if !self.member.has_work() {
@@ -230,6 +263,11 @@ where
                 return Ok(close);
             }
         }
+    }
+
+    /// Whether the log thread does the syncs. Requests then collect during a sync, so there is no need to [`Driver::linger`].
+    fn has_slow_disk(&self) -> bool {
+        self.member.fastest_sync_us() >= Some(MIN_BACKGROUND_SYNC_US)
     }
 
     /// Waits briefly until as many requests are queued as there were concurrent writers when the last batch
@@ -263,9 +301,14 @@ where
             false => deadline.saturating_duration_since(Instant::now()).min(max_wait),
         };
         let core = self.member.core();
-        let awaits_followers = (core.is_leader() && core.commit() < core.last_index()).then(Instant::now);
+        let next_index = self.member.machine().position().index + 1;
+        let awaits_sync = core.has_unsynced() && core.synced_index() < next_index;
+        let awaits_followers = core.is_leader() && core.commit() < core.last_index();
+        let since = Instant::now();
         let mut next = self.jobs.recv_timeout(timeout).ok();
-        if let Some(since) = awaits_followers {
+        if awaits_sync {
+            self.waited_for_sync_us += micros(since.elapsed());
+        } else if awaits_followers {
             self.inbox.shared.replication_us.fetch_add(micros(since.elapsed()), Ordering::Relaxed);
         }
         let (mut handled, mut close) = (0, None);
@@ -385,6 +428,7 @@ where
             environment: &self.environment,
             callers: &self.callers,
             started_at: self.started_at,
+            syncs: self.syncs.as_ref().filter(|_| self.has_slow_disk()),
         };
         self.member.evaluate(now, wall_clock, &mut host)?;
         let evaluated_at = now_ms();
@@ -393,7 +437,7 @@ where
         if evaluation + rest >= SLOW_STEP_MS {
             log::warn!("slow step: {evaluation} ms to evaluate, {rest} ms to sync the log and apply entries");
         }
-        shared.fsync_us.store(thread_sync_us(), Ordering::Relaxed);
+        shared.fsync_us.store(thread_sync_us() + self.waited_for_sync_us, Ordering::Relaxed);
         shared.watchdog.step_completed(self.member.core().log().sync_count());
         if !outputs.responses.is_empty() {
             let arrived = shared.submissions.lock().requests.len();
