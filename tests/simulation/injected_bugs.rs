@@ -71,8 +71,14 @@ pub enum Bug {
     UnpinnedRead,
     /// The chunks of an upload are removed just before it completes.
     UploadAbortedEarly,
-    /// The leader evaluates a batch before the previous entry has been applied.
-    EvaluateBeforeApply,
+    /// The leader evaluates a batch without the rows of the entries in flight.
+    PendingRowsIgnored,
+    /// Readers see the rows of the entries in flight.
+    UncommittedRead,
+    /// A request that is evaluated while entries are in flight is answered at once.
+    ReplyWhileInFlight,
+    /// A leader counts its own entries before their sync in the background.
+    AcknowledgedBeforeSync,
     /// A write that changes nothing is answered without a commit or a lease.
     ReplyBeforeCommit,
     /// `MGET` reads its keys from two different snapshots.
@@ -104,7 +110,7 @@ pub enum Bug {
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 47] = [
+const BUGS: [(Bug, &str); 50] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -137,7 +143,10 @@ const BUGS: [(Bug, &str); 47] = [
     (Bug::ExpireImported, "migrations"),
     (Bug::UnpinnedRead, ""),
     (Bug::UploadAbortedEarly, ""),
-    (Bug::EvaluateBeforeApply, ""),
+    (Bug::PendingRowsIgnored, ""),
+    (Bug::UncommittedRead, ""),
+    (Bug::ReplyWhileInFlight, ""),
+    (Bug::AcknowledgedBeforeSync, ""),
     (Bug::ReplyBeforeCommit, "reads"),
     (Bug::TornRead, ""),
     (Bug::ReorderedPipeline, ""),

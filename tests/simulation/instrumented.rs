@@ -5,6 +5,7 @@ use crate::bug_hooks;
 use crate::change_history::ChangeHistory;
 use crate::collection_rows;
 use crate::injected_bugs::Bug;
+use bytes::Bytes;
 use catstore::internals::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
 };
@@ -33,14 +34,22 @@ pub struct Execution {
 /// The transactions of a pipeline and their outcomes.
 type Evaluated = Vec<(u64, Transaction, Outcome)>;
 
+/// The transactions that depend on one log entry.
+#[derive(Default)]
+struct Effects {
+    logged: Evaluated,
+    /// Those of later batches that had no effect, and saw the entry while it was in flight.
+    unlogged: Evaluated,
+}
+
 /// The executions of all workers.
 #[derive(Default)]
 pub struct Journal {
     by_pipeline: BTreeMap<u64, Vec<Execution>>,
     /// The batches that no member has applied yet.
-    proposed: BTreeMap<u64, Evaluated>,
+    proposed: BTreeMap<u64, Effects>,
     /// The committed batches that clients cannot see yet, by group and log index.
-    committed: BTreeMap<(u32, u64), Evaluated>,
+    committed: BTreeMap<(u32, u64), Effects>,
     /// The sequence number just before each visible batch, by group and log index.
     exposed: BTreeMap<(u32, u64), u64>,
     sequence: u64,
@@ -81,8 +90,9 @@ impl Journal {
         while let Some((&entry, _)) = self.committed.range((group, 0)..=(group, index)).next() {
             self.sequence += 1;
             self.exposed.insert(entry, self.sequence);
-            let evaluated = self.committed.remove(&entry).unwrap_or_default();
-            self.record(evaluated, true);
+            let Effects { logged, unlogged } = self.committed.remove(&entry).unwrap_or_default();
+            self.record(logged, true);
+            self.record(unlogged, false);
         }
     }
 
@@ -141,14 +151,24 @@ pub struct InstrumentedConfig {
 pub struct Instrumented {
     keyspace: Keyspace,
     config: InstrumentedConfig,
-    /// [`Bug::EvaluateBeforeApply`]: the rows before the last entry.
-    outdated_view: Option<Arc<dyn View>>,
+    /// The batch ID of the last entry in flight, until the next batch begins.
+    last_in_flight: Option<u64>,
+    pub leaks: Mutex<Leaks>,
     /// [`Bug::WriteToFrozenSlot`]: a copy of the keyspace without any migration state.
     unfrozen: Option<Keyspace>,
     /// The requests that the keyspace has parked.
     parked: BTreeMap<Ticket, TaggedRequest>,
     /// The state before the transaction whose parts are being applied, and the rows of those parts.
     parts: Option<(Published, state::WriteBatch)>,
+}
+
+/// What injected bugs reveal of the entries in flight.
+#[derive(Default)]
+pub struct Leaks {
+    /// [`Bug::UncommittedRead`].
+    pub view: Option<Arc<dyn View>>,
+    /// [`Bug::ReplyWhileInFlight`].
+    pub responses: Vec<(Ticket, Response)>,
 }
 
 const NOT_LAST: [u8; 8] = [0; 8];
@@ -165,7 +185,8 @@ impl StateMachine for Instrumented {
         Ok(Instrumented {
             keyspace,
             config: config.clone(),
-            outdated_view: None,
+            last_in_flight: None,
+            leaks: Mutex::default(),
             unfrozen: None,
             parked: BTreeMap::new(),
             parts: None,
@@ -176,8 +197,18 @@ impl StateMachine for Instrumented {
         Keyspace::classify(&tagged.request)
     }
 
+    fn look_ahead(&mut self, view: Arc<dyn View>, at: Position, payload: &Bytes) -> Result<Arc<dyn View>> {
+        self.last_in_flight = payload.last_chunk().copied().map(u64::from_le_bytes);
+        let payload = payload.slice(..payload.len() - NOT_LAST.len());
+        let pending = self.keyspace.look_ahead(view.clone(), at, &payload)?;
+        if self.config.bug == Bug::UncommittedRead {
+            self.leaks.get_mut().view = Some(pending.clone());
+        }
+        Ok(if self.config.bug == Bug::PendingRowsIgnored { view } else { pending })
+    }
+
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> Batch<'a> {
-        let Instrumented { keyspace, config, outdated_view, unfrozen, parked, .. } = self;
+        let Instrumented { keyspace, config, last_in_flight, leaks, unfrozen, parked, .. } = self;
         // Waiters that a write has signaled may be deferred to the next batch. In that case
         // `next_parked_deadline` returns 0.
         if config.bug == Bug::None
@@ -196,7 +227,9 @@ impl StateMachine for Instrumented {
         .then(|| Keyspace::load(&WithoutMigrations(view), &config.keyspace).ok())
         .flatten();
         Batch {
-            normal: keyspace.begin_batch(outdated_view.as_deref().unwrap_or(view), context),
+            normal: keyspace.begin_batch(view, context),
+            leaks: (config.bug == Bug::ReplyWhileInFlight && last_in_flight.is_some()).then_some(leaks),
+            last_in_flight: last_in_flight.take(),
             unfrozen: unfrozen.as_mut().map(|unfrozen| unfrozen.begin_batch(view, context)),
             evaluated: Vec::new(),
             journal: &config.journal,
@@ -226,12 +259,15 @@ impl StateMachine for Instrumented {
         // Known only to the first member that applies the entry.
         let evaluated = id.and_then(|id| journal.proposed.remove(&u64::from_le_bytes(id)));
         if let (Effect::Write(rows), Some(evaluated)) = (&effect, &evaluated) {
-            journal.events.extend(collection_rows::events(state, &self.keyspace, rows, evaluated.is_empty()));
+            journal.events.extend(collection_rows::events(
+                state,
+                &self.keyspace,
+                rows,
+                evaluated.logged.is_empty(),
+            ));
         }
-        let evaluated = evaluated.filter(|evaluated| !evaluated.is_empty());
-        let is_outdated =
-            *bug == Bug::EvaluateBeforeApply && evaluated.is_some() && at.index.is_multiple_of(16);
-        self.outdated_view = is_outdated.then(|| state.view()).transpose()?;
+        let evaluated =
+            evaluated.filter(|evaluated| !evaluated.logged.is_empty() || !evaluated.unlogged.is_empty());
         journal.committed.extend(evaluated.map(|evaluated| ((*group, at.index), evaluated)));
         Ok(applied)
     }
@@ -262,7 +298,15 @@ impl StateMachine for Instrumented {
     fn fork(&mut self) -> Instrumented {
         let (keyspace, config, parked) =
             (self.keyspace.fork(), self.config.clone(), std::mem::take(&mut self.parked));
-        Instrumented { keyspace, config, outdated_view: None, unfrozen: None, parked, parts: None }
+        Instrumented {
+            keyspace,
+            config,
+            last_in_flight: None,
+            leaks: Mutex::default(),
+            unfrozen: None,
+            parked,
+            parts: None,
+        }
     }
 
     fn join(&mut self, fork: Instrumented) {
@@ -292,6 +336,8 @@ pub struct Batch<'a> {
     /// Used instead of `normal` unless the batch begins with an internal request.
     unfrozen: Option<kv::Batch<'a>>,
     evaluated: Evaluated,
+    last_in_flight: Option<u64>,
+    leaks: Option<&'a Mutex<Leaks>>,
     journal: &'a Mutex<Journal>,
     parked: &'a mut BTreeMap<Ticket, TaggedRequest>,
 }
@@ -338,7 +384,13 @@ impl Evaluator<Instrumented> for Batch<'_> {
         let responses = &callers.responses[first..];
         match (responses.iter().find(|(other, _)| Some(*other) == ticket), ticket) {
             _ if !is_evaluated => self.journal.lock().deferred_requests += 1,
-            (Some((_, response)), _) => self.evaluated.extend(tagged.evaluated(response)),
+            (Some((ticket, response)), _) => {
+                self.evaluated.extend(tagged.evaluated(response));
+                if let Some(leaks) = self.leaks.filter(|_| response.stop.is_none()) {
+                    let results = response.results.clone();
+                    leaks.lock().responses.push((*ticket, Response { results, ..Response::default() }));
+                }
+            }
             (None, Some(ticket)) => {
                 // If the command later times out, this is the point at which it found no element.
                 let results = vec![Ok(Outcome::Executed([Reply::NilArray].into()))];
@@ -378,7 +430,11 @@ impl Evaluator<Instrumented> for Batch<'_> {
         }
         proposal.payload.extend(id.to_le_bytes());
         if proposal.must_log {
-            journal.proposed.insert(id, self.evaluated);
+            journal.proposed.insert(id, Effects { logged: self.evaluated, unlogged: Vec::new() });
+        } else if let Some(last) = self.last_in_flight {
+            // If it is missing, a later leader has applied it, and the responses will never be released.
+            journal.proposed.entry(last).and_modify(|effects| effects.unlogged.extend(self.evaluated));
+            journal.events.push("reply waits for an earlier entry");
         } else {
             journal.record(self.evaluated, false);
         }

@@ -20,7 +20,7 @@ use catstore::internals::replica::{RaftRole, Snapshot, StateMachine, Ticket, par
 use catstore::internals::store::doubles::{MemoryBuilder, MemoryGenerations, SimDisk};
 use catstore::internals::store::gc;
 use catstore::internals::store::keys::{COUNTERS_ROW, decode_applied, decode_member};
-use catstore::internals::store::log::{LogWrite, RaftLog, SegmentLog};
+use catstore::internals::store::log::{LogSync, LogWrite, RaftLog, SegmentLog};
 use catstore::internals::store::state::WriteBatch;
 use catstore_client::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
@@ -35,6 +35,9 @@ const EPOCH_MS: i64 = 1_700_000_000_000;
 /// A leader that has sent a part of a transaction loses power once in this many times.
 const POWER_LOSS_AFTER_PART: u64 = 600;
 
+/// A leader that has unsynced entries and several in flight loses power once in this many rounds.
+const POWER_LOSS_IN_FLIGHT: u64 = 400;
+
 /// A state machine that the simulator can host.
 pub trait SimMachine: StateMachine {
     /// Returns the endpoint of the member with this Raft ID.
@@ -43,6 +46,10 @@ pub trait SimMachine: StateMachine {
     fn nodes(world: &mut World) -> (&mut Nodes<Self>, &mut System);
     /// Returns the settings of a starting member.
     fn config(sys: &System, group: u32) -> Self::Config;
+    /// Lets an injected bug alter the snapshot that is about to be published, or return responses early.
+    fn leak(&self, _snapshot: &mut Arc<Snapshot<Self>>) -> Vec<(Ticket, Self::Response)> {
+        Vec::new()
+    }
     /// Sends the state machine's response to `caller`.
     fn respond(node: &mut Node<Self>, sys: &mut System, caller: Caller, response: Self::Response);
 }
@@ -167,6 +174,8 @@ struct RoundRecorder {
     published: Vec<(u64, Status)>,
     sent: Vec<(u64, u64, Header, Vec<Message>)>,
     cancelled: Vec<Ticket>,
+    /// The syncs that run in the background. `None` if they are part of the round.
+    background_syncs: Option<Vec<(u64, Arc<LogSync>)>>,
 }
 
 impl RoundRecorder {
@@ -181,6 +190,13 @@ impl MemberHost for RoundRecorder {
     }
     fn send(&mut self, to: u64, header: &Header, messages: &[Message]) {
         self.sent.push((self.elapsed(), to, *header, messages.to_vec()));
+    }
+    fn sync(&mut self, sync: Arc<LogSync>) {
+        let elapsed = self.elapsed();
+        match &mut self.background_syncs {
+            Some(syncs) => syncs.push((elapsed, sync)),
+            None => sync.run(&|| self.sync_cost),
+        }
     }
     fn now_us(&self) -> u64 {
         self.elapsed()
@@ -374,6 +390,7 @@ impl<M: SimMachine> Node<M> {
             sync_cost: sys.between(min, max),
             published: Vec::new(),
             sent: Vec::new(),
+            background_syncs: (!sys.one_in(8)).then(Vec::new),
         };
         let (now, wall_ms) = (self.clock.ms(sys.now), self.clock.wall_ms(sys.now));
         let before = bug_hooks::log_metadata(process.member.core().log());
@@ -386,6 +403,17 @@ impl<M: SimMachine> Node<M> {
             sys.evaluated_at.extend(proposed.map(|index| ((self.group, index, core.term()), wall_ms)));
         }
         let elapsed = recorder.elapsed();
+        let has_several_in_flight = core.is_leader() && !is_long && core.last_index() > core.commit() + 1;
+        if has_several_in_flight && core.has_unsynced() && sys.may_fail() && sys.one_in(POWER_LOSS_IN_FLIGHT)
+        {
+            sys.count("power lost with several entries in flight");
+            self.after(sys, elapsed, |node, sys| node.stop_and_restart(sys, StopKind::PowerLoss));
+        }
+        for (at, sync) in recorder.background_syncs.into_iter().flatten() {
+            // The disk is often slower than the followers.
+            let duration = recorder.sync_cost * if !slow && sys.one_in(4) { 10 } else { 1 };
+            self.after(sys, at + duration, move |node, sys| node.sync_log(sys, &sync, duration));
+        }
         // This round's messages leave on time even if the node is paused now, so status updates that
         // precede them must not be deferred either.
         let (id, generation) = (self.id, self.generation);
@@ -536,6 +564,7 @@ impl<M: SimMachine> Node<M> {
             match (process.callers.remove(&ticket), response) {
                 (Some(caller), Ok(response)) => M::respond(self, sys, caller, response),
                 (Some(caller), Err(error)) => respond(sys, endpoint, caller, process.rejection(error)),
+                (None, _) if sys.bug == Bug::ReplyWhileInFlight => {}
                 (None, _) => sys.fail(format!("{endpoint:?} responded to a request twice")),
             }
         }
@@ -569,6 +598,13 @@ impl<M: SimMachine> Node<M> {
         {
             self.run_round(sys);
         }
+    }
+
+    fn sync_log(&mut self, sys: &mut System, sync: &LogSync, duration: u64) {
+        self.disk.ignore_syncs(matches!(sys.bug, Bug::NoSync | Bug::AcknowledgedBeforeSync));
+        sync.run(&|| duration);
+        self.disk.ignore_syncs(sys.bug == Bug::NoSync);
+        self.job(sys, |_, _| Ok(()));
     }
 
     fn run_task(&mut self, sys: &mut System, task: Task) {
@@ -707,9 +743,12 @@ impl<M: SimMachine> Process<M> {
             self.member.tick(now);
         }
         self.member.evaluate(now, wall_ms, recorder)?;
-        let outputs = self.member.run(now, recorder)?;
+        let mut outputs = self.member.run(now, recorder)?;
         self.clock = (self.member.time(now, wall_ms).clock, now);
-        Ok((outputs, self.member.snapshot()?))
+        let mut snapshot = self.member.snapshot()?;
+        let early = self.member.machine().leak(&mut snapshot);
+        outputs.responses.extend(early.into_iter().map(|(ticket, response)| (ticket, Ok(response))));
+        Ok((outputs, snapshot))
     }
 
     /// Returns the group clock at the monotonic time `now`.

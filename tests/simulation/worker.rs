@@ -4,7 +4,7 @@
 //! writes.
 
 use crate::injected_bugs::Bug;
-use crate::instrumented::{Instrumented, InstrumentedConfig, TaggedRequest};
+use crate::instrumented::{Instrumented, InstrumentedConfig, Leaks, TaggedRequest};
 use crate::node::{Node, Nodes, Process, SimMachine, at};
 use crate::system::{Endpoint, MS, System};
 use crate::workload::LARGE_VALUE_SIZE;
@@ -14,10 +14,11 @@ use catstore::internals::kv::{
     self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
     StringCommand, Transaction, ValueData,
 };
-use catstore::internals::replica::{BatchContext, Effort, Evaluator, RaftRole, StateMachine};
+use catstore::internals::replica::{BatchContext, Effort, Evaluator, RaftRole, StateMachine, Ticket};
 use catstore::internals::server::SCRIPT_HANDLER;
 use catstore::internals::store::record::checksum;
 use catstore_client::error::{Error, ErrorCode, Result};
+use std::sync::Arc;
 
 /// A client's request that a worker is handling.
 pub struct Incoming {
@@ -107,6 +108,18 @@ impl SimMachine for Instrumented {
             journal: sys.journal.clone(),
             bug: sys.bug,
         }
+    }
+
+    fn leak(&self, snapshot: &mut Arc<kv::Snapshot>) -> Vec<(Ticket, kv::Response)> {
+        let Leaks { view, responses } = std::mem::take(&mut *self.leaks.lock());
+        if let Some(view) = view {
+            *snapshot = Arc::new(kv::Snapshot {
+                view,
+                state: snapshot.state.clone(),
+                published: snapshot.published.clone(),
+            });
+        }
+        responses
     }
 
     fn respond(node: &mut Node<Instrumented>, sys: &mut System, caller: Caller, mut response: kv::Response) {
