@@ -192,6 +192,7 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
         Ok(Proposal {
             payload,
             must_log: self.effects.clear || !self.effects.writes.is_empty(),
+            may_look_ahead: false,
             cuts: Vec::new(),
         })
     }

@@ -14,7 +14,9 @@ use catstore::internals::kv::{
     self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
     StringCommand, Transaction, ValueData,
 };
-use catstore::internals::replica::{BatchContext, Effort, Evaluator, RaftRole, StateMachine, Ticket};
+use catstore::internals::replica::{
+    BatchContext, Effort, Evaluator, RaftRole, Snapshot, StateMachine, Ticket,
+};
 use catstore::internals::server::SCRIPT_HANDLER;
 use catstore::internals::store::record::checksum;
 use catstore_client::error::{Error, ErrorCode, Result};
@@ -110,10 +112,10 @@ impl SimMachine for Instrumented {
         }
     }
 
-    fn leak(&self, snapshot: &mut Arc<kv::Snapshot>) -> Vec<(Ticket, kv::Response)> {
+    fn leak(&self, snapshot: &mut Arc<Snapshot<Self>>) -> Vec<(Ticket, kv::Response)> {
         let Leaks { view, responses } = std::mem::take(&mut *self.leaks.lock());
         if let Some(view) = view {
-            *snapshot = Arc::new(kv::Snapshot {
+            *snapshot = Arc::new(Snapshot {
                 view,
                 state: snapshot.state.clone(),
                 published: snapshot.published.clone(),
