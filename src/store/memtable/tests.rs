@@ -146,9 +146,9 @@ fn only_open_views_pin_the_value_log() {
 #[test]
 fn write_after_a_failed_drain_returns_the_error() {
     let disk = disk();
-    let memtable = Memtable::new(disk.open().1.live(), 1, |work| work());
+    let memtable = Memtable::new(disk.open().1.live(), 10_000, |work| work());
     disk.fail_at(1);
-    memtable.write(&rows(&[("A", Some("1"))])).unwrap();
+    memtable.write(&rows(&[("A", Some("1")), ("B", Some(&"x".repeat(10_000)))])).unwrap();
     assert_eq!(memtable.write(&rows(&[("A", Some("2"))])).unwrap_err().code(), ErrorCode::StorageFailure);
     assert_eq!(memtable.view().unwrap().get(b"A").unwrap().unwrap(), b"1");
 }

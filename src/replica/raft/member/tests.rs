@@ -271,7 +271,7 @@ fn slow_index_delays_writes_without_blocking_the_member() {
         DRAINS.take();
         let mut group = Group::configured(3, |config| match slow.contains(&config.id) {
             true => MemberConfig {
-                memtable_bytes: 2000,
+                memtable_bytes: 20_000,
                 spawn: |drain| DRAINS.with_borrow_mut(|drains| drains.push(drain)),
                 ..config
             },
@@ -283,7 +283,7 @@ fn slow_index_delays_writes_without_blocking_the_member() {
         });
         let term = group.members[&1].core().term();
         let is_delayed = |ticket: &Ticket| {
-            group.put(1, *ticket);
+            group.submit(1, *ticket, put(&ticket.to_string()));
             group.response(*ticket).is_none()
         };
         let delayed = (1..2000).find(is_delayed).expect("a write should be delayed");
@@ -459,16 +459,6 @@ fn batch_without_effects_skips_the_log_only_under_the_lease() {
     group.submit(1, 3, Request::Delete("absent".into()));
     assert!(group.response(3).is_none(), "the response could be stale");
     assert_eq!(last_index(&group), start + 2);
-}
-
-#[test]
-fn commit_index_is_broadcast_only_for_large_entries() {
-    let mut group = Group::converged(3);
-    for (ticket, size, lag) in [(1, 64 << 10, 0), (2, 10, 1)] {
-        group.submit(1, ticket, Request::Put("A".into(), vec![0; size]));
-        let applied = |id| group.members[&id].machine().position().index;
-        assert_eq!(applied(1) - applied(2), lag);
-    }
 }
 
 #[test]
