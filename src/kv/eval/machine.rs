@@ -158,6 +158,7 @@ impl StateMachine for Keyspace {
         let environment = Environment {
             view,
             applied,
+            published_version: self.applied.counters.version,
             now: context.time.clock.max(applied.counters.clock),
             wall_offset: context.time.wall_offset,
             stale: false,

@@ -194,6 +194,7 @@ fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> 
     Environment {
         view: &*snapshot.view,
         applied,
+        published_version: applied.counters.version,
         now: if stale { logged_clock } else { clock.max(logged_clock) },
         wall_offset: applied.counters.wall_offset,
         stale,

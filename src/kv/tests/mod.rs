@@ -375,6 +375,7 @@ fn environment(snapshot: &Snapshot) -> Environment<'_> {
     Environment {
         view: &*snapshot.view,
         applied: &snapshot.published,
+        published_version: 0,
         now: 0,
         wall_offset: 0,
         stale: false,
@@ -521,6 +522,29 @@ fn pinned_chunks_outlive_their_key() {
     let (request, mut response) = (pipeline([Transaction::single(get("{a}2"))]), Response::default());
     read(&old_snapshot, &request, &mut response, group.clock, ReadBudget::Small, &|| 0).unwrap();
     assert!(matches!(response.stop, Some(Stop::Retry(_))), "it is too late to pin the chunks");
+}
+
+#[test]
+fn chunks_stay_readable_if_their_deletion_is_lost() {
+    let mut group = Group::new();
+    group.run(set("a", vec![7; 3 * MIB]));
+    let mut view = group.snapshot().view;
+    let mut at = group.machine.position();
+    for request in [pipeline([Transaction::single(delete("a"))]), Request::internal(InternalCommand::Cleanup)]
+    {
+        let time = GroupTime { clock: group.clock, wall_offset: 0 };
+        let mut batch = group.machine.begin_batch(&*view, BatchContext::at(group.term, time));
+        batch.evaluate(&request, Effort::Heavy).unwrap();
+        let proposal = batch.finish().unwrap();
+        if proposal.must_log {
+            at.index += 1;
+            view = group.machine.look_ahead(view, at, &proposal.payload.into()).unwrap();
+        }
+    }
+    // The first entry of another leader replaces them.
+    group.term += 1;
+    group.apply(Vec::new().into());
+    assert_eq!(group.value("a").unwrap().len(), 3 * MIB);
 }
 
 #[test]

@@ -137,9 +137,9 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             continue;
         };
         // Only chunks need a pin. Other rows are read from the snapshot in which their header was found. Chunks that
-        // became garbage in the current batch are still referenced in the latest snapshot.
+        // became garbage in an unapplied entry are still referenced in the latest snapshot.
         if let Dropped::Chunks { unreferenced_since, .. } = garbage.rows
-            && (unreferenced_since > applied.counters.version
+            && (unreferenced_since > txn.environment.published_version
                 || !applied.pins.try_collect(slot, id, unreferenced_since))
         {
             continue;

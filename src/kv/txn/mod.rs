@@ -56,6 +56,8 @@ pub struct Environment<'a> {
     pub view: &'a dyn View,
     /// The in-memory state that corresponds to `view`.
     pub applied: &'a Published,
+    /// The version that readers see. It is lower than that of `applied` if `view` includes entries that may yet be lost.
+    pub published_version: u64,
     /// The current time on the group clock.
     pub now: u64,
     /// How far the wall clock is ahead of `now`.
