@@ -185,7 +185,8 @@ fn every_injected_bug_is_detected() {
         let seeds = (first..)
             .filter(|seed| profile_name.is_empty() || profile(*seed).name == profile_name)
             .take(MAX_SEEDS);
-        let found = seeds.into_iter().find_map(|seed| Some((seed, runner::run_seed(seed, bug).failure?)));
+        let mut failures = seeds.filter_map(|seed| Some((seed, runner::run_seed(seed, bug).failure?)));
+        let found = failures.find(|(_, reason)| !reason.contains("inconclusive"));
         let (seed, reason) = found.unwrap_or_else(|| panic!("{bug:?} was not detected in {MAX_SEEDS} seeds"));
         println!("{bug:?} detected by seed {seed}: {}", reason.lines().next().unwrap_or_default());
         assert_eq!(runner::run_seed(seed, Bug::None).failure, None, "seed {seed} also fails without {bug:?}");
