@@ -32,6 +32,8 @@ const OLD_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 const OLD_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A scan that skips more deleted rows than this starts a background drain, but does not wait for it.
 const MAX_SKIPPED_TOMBSTONES: usize = 4096;
+/// The active table, and the one that is being drained.
+const TABLES_IN_USE: usize = 2;
 
 /// Runs a task in the background.
 pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
@@ -92,6 +94,12 @@ impl Memtable {
             spawn,
             this: this.clone(),
         })
+    }
+
+    /// Returns the size at which `active` is drained. Old views keep their tables in memory. The more they keep, the
+    /// smaller the next table is, so that the sum grows only with the logarithm of their number.
+    fn limit_of(&self, active: &Table) -> usize {
+        (self.limit / active.live_tables().saturating_sub(TABLES_IN_USE).max(1)).max(1)
     }
 
     /// Writes all buffered rows to the state. After an error, the state accepts no more writes.
@@ -167,12 +175,13 @@ impl State for Memtable {
             layers.immutable.as_ref().is_some_and(|table| table.get(row, Sequence::MAX).is_some())
         };
         let size = layers.active.write(batch, |row| !is_draining(row) && self.state.never_had(row));
+        let limit = self.limit_of(&layers.active);
         drop(layers);
-        if size >= 2 * self.limit {
+        if size >= 2 * limit {
             // Draining has fallen behind, so stall the writer.
             return self.drain();
         }
-        if size >= self.limit {
+        if size >= limit {
             self.request_drain();
         }
         Ok(())
@@ -199,7 +208,9 @@ impl State for Memtable {
         if !self.drain_requested.load(SeqCst) {
             return 0;
         }
-        self.layers.read().active.size().saturating_sub(self.limit) * MAX_WRITE_BACKLOG / self.limit.max(1)
+        let layers = self.layers.read();
+        let limit = self.limit_of(&layers.active);
+        layers.active.size().saturating_sub(limit) * MAX_WRITE_BACKLOG / limit
     }
 
     fn flush(&self) -> Result<()> {

@@ -150,13 +150,21 @@ pub(super) struct Table {
     index: Mutex<BTreeSet<RowKey>>,
     /// The sequence numbers of the readers, in ascending order. Must be locked after `rows`.
     readers: Mutex<Vec<Weak<Sequence>>>,
+    /// Shared with the table's predecessors and successors, to count them.
+    lineage: Arc<()>,
 }
 
 impl Table {
     /// Creates an empty table with enough capacity for the contents of this one.
     pub(super) fn successor(&self) -> Table {
         let latest = HashMap::with_capacity_and_hasher(self.rows.read().latest.len(), Default::default());
-        Table { rows: RwLock::new(Rows { latest, ..Rows::default() }), ..Table::default() }
+        let rows = RwLock::new(Rows { latest, ..Rows::default() });
+        Table { rows, lineage: self.lineage.clone(), ..Table::default() }
+    }
+
+    /// Returns how many tables are in memory: this one, and those of its predecessors that are still referenced.
+    pub(super) fn live_tables(&self) -> usize {
+        Arc::strong_count(&self.lineage)
     }
 
     /// Applies `batch` atomically, and returns the table's size in bytes. `hides_nothing` tells whether the sources below

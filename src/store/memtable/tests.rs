@@ -167,3 +167,19 @@ fn hot_rows_and_the_rows_of_a_queue_do_not_reach_the_state() {
     }
     assert_eq!(disk.row(b"hot"), None);
 }
+
+#[test]
+fn old_views_do_not_keep_a_full_table_each() {
+    let memtable = Memtable::new(disk().open().1.live(), 1 << 20, |work| work());
+    let value = "x".repeat(1000);
+    let mut views = Vec::new();
+    while views.len() < 64 {
+        let view = memtable.current_view().unwrap();
+        while view.is_recent() {
+            memtable.write(&rows(&[("hot", Some(&value))])).unwrap();
+        }
+        views.push(view);
+    }
+    let kept: usize = views.iter().map(|view| view.layers.active.size()).sum();
+    assert!(kept < 8 << 20, "{kept} bytes");
+}
