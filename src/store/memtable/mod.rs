@@ -34,6 +34,11 @@ const OLD_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_SKIPPED_TOMBSTONES: usize = 4096;
 /// The active table, and the one that is being drained.
 const TABLES_IN_USE: usize = 2;
+/// A table may take one part in this many of the free disk space. Its rows are written twice, and compacted together with
+/// those of several other tables.
+const FREE_SPACE_SHARE: u64 = 16;
+/// The size of a table on a disk that is nearly full. It fits the space that is reserved for recovery.
+const MIN_LIMIT: usize = 4 << 20;
 
 /// Runs a task in the background.
 pub type SpawnFn = fn(Box<dyn FnOnce() + Send>);
@@ -50,7 +55,7 @@ pub struct Memtable {
     draining: Mutex<Option<Weak<dyn View>>>,
     /// Whether a background drain has been requested but has not started yet.
     drain_requested: AtomicBool,
-    /// The buffer size that triggers a drain, in bytes.
+    /// The largest [`Layers::limit`].
     limit: usize,
     spawn: SpawnFn,
     this: Weak<Memtable>,
@@ -67,9 +72,22 @@ struct Layers {
     base: Result<Arc<dyn View>>,
     /// The number of tables that were active before `active`.
     rotations: u64,
+    /// The size of `active` that the disk had room for when the table was created, in bytes.
+    limit: usize,
+}
+
+fn limit_to_disk(limit: usize, state: &dyn State) -> usize {
+    let room = state.disk_usage().and_then(|usage| usize::try_from(usage.free / FREE_SPACE_SHARE).ok());
+    room.map_or(limit, |room| limit.min(room.max(MIN_LIMIT)))
 }
 
 impl Layers {
+    /// Returns the size at which the active table is drained. Old views keep their tables in memory. The more they keep,
+    /// the smaller the next table is, so that the sum grows only with the logarithm of their number.
+    fn drain_size(&self) -> usize {
+        (self.limit / self.active.live_tables().saturating_sub(TABLES_IN_USE).max(1)).max(1)
+    }
+
     fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Bytes>> {
         self.active.get(row, sequence).or_else(|| self.immutable.as_ref()?.get(row, Sequence::MAX))
     }
@@ -83,7 +101,13 @@ impl Memtable {
     /// Wraps `state` with a buffer of about `limit` bytes. Memory usage is a few times that during a drain.
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
         let base = state.unpinned_view();
-        let layers = Layers { active: Arc::default(), immutable: None, base, rotations: 0 };
+        let layers = Layers {
+            active: Arc::default(),
+            immutable: None,
+            base,
+            rotations: 0,
+            limit: limit_to_disk(limit, &*state),
+        };
         Arc::new_cyclic(|this| Memtable {
             state,
             layers: RwLock::new(Arc::new(layers)),
@@ -94,12 +118,6 @@ impl Memtable {
             spawn,
             this: this.clone(),
         })
-    }
-
-    /// Returns the size at which `active` is drained. Old views keep their tables in memory. The more they keep, the
-    /// smaller the next table is, so that the sum grows only with the logarithm of their number.
-    fn limit_of(&self, active: &Table) -> usize {
-        (self.limit / active.live_tables().saturating_sub(TABLES_IN_USE).max(1)).max(1)
     }
 
     /// Writes all buffered rows to the state. After an error, the state accepts no more writes.
@@ -114,6 +132,7 @@ impl Memtable {
         if layers.immutable.is_none() && layers.active.sequence() > 0 {
             let successor = Arc::new(layers.active.successor());
             layers.immutable = Some(std::mem::replace(&mut layers.active, successor));
+            layers.limit = limit_to_disk(self.limit, &*self.state);
             layers.rotations += 1;
             self.rotations.store(layers.rotations, SeqCst);
             self.publish(layers.clone());
@@ -175,7 +194,7 @@ impl State for Memtable {
             layers.immutable.as_ref().is_some_and(|table| table.get(row, Sequence::MAX).is_some())
         };
         let size = layers.active.write(batch, |row| !is_draining(row) && self.state.never_had(row));
-        let limit = self.limit_of(&layers.active);
+        let limit = layers.drain_size();
         drop(layers);
         if size >= 2 * limit {
             // Draining has fallen behind, so stall the writer.
@@ -209,7 +228,7 @@ impl State for Memtable {
             return 0;
         }
         let layers = self.layers.read();
-        let limit = self.limit_of(&layers.active);
+        let limit = layers.drain_size();
         layers.active.size().saturating_sub(limit) * MAX_WRITE_BACKLOG / limit
     }
 
