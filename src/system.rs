@@ -71,6 +71,16 @@ fn scale_budget(full: usize, memory: u64) -> usize {
     (full as u64 * memory.min(FULL_BUDGET_MEMORY) / FULL_BUDGET_MEMORY) as usize
 }
 
+/// Keeps the system's allocator, which LevelDB uses, from holding on to large buffers. By default, it raises both of these
+/// limits to the largest buffer that was freed, and then keeps that much in each of eight arenas per CPU. See mallopt(3).
+pub fn configure_allocator() {
+    #[cfg(target_env = "gnu")]
+    for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
+        // SAFETY: the function has no preconditions.
+        unsafe { libc::mallopt(parameter, 2 << 20) };
+    }
+}
+
 /// Returns unused memory to the operating system. The allocators keep what a thread has freed for that thread, so the
 /// peaks of work that runs on different threads would otherwise add up. Takes milliseconds.
 pub fn release_free_memory() {

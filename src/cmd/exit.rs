@@ -29,6 +29,7 @@ pub fn main() -> ExitCode {
     };
     let (log_format, json_output) = (cli.log_format(), cli.wants_json());
     logging::init(log_format);
+    crate::system::configure_allocator();
     let code = match cli.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => report_error(&into_catstore_error(error), json_output, log_format),
