@@ -113,7 +113,7 @@ pub mod disk;
 pub mod doubles;
 mod fs_util;
 pub(crate) use fs_util::CORRUPTION_HINT;
-pub use fs_util::{read_checksummed, verify_checksummed, write_checksummed};
+pub use fs_util::{read_checksummed, verify_checksummed, volume_size, write_checksummed};
 mod bloom;
 pub mod data_dir;
 pub mod gc;

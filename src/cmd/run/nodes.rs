@@ -230,10 +230,7 @@ fn parse_peers(peers: &[String], port: u16) -> Result<Vec<String>> {
 
 /// Returns the default of `--reserve` for the directory `data`, which need not exist.
 fn default_reserve(data: &Path) -> u64 {
-    let volume = data.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statvfs(path).ok());
-    volume
-        .map_or(u64::MAX, |volume| volume.f_blocks.saturating_mul(volume.f_frsize) / 5)
-        .min(MAX_DEFAULT_RESERVE)
+    (crate::store::volume_size(data) / 5).min(MAX_DEFAULT_RESERVE)
 }
 
 fn is_local(peer: &str) -> bool {

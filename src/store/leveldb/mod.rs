@@ -62,6 +62,8 @@ const MAX_OPEN_FILES: usize = 50_000;
 const MEMORY_PER_OPEN_TABLE: usize = 768 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
+/// The memtable takes at most one part in this many of the volume, so that merging level 0 fits the default reserve.
+const VOLUME_SHARE: u64 = 64;
 
 /// Longest delay before a failed operation is retried.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -177,11 +179,12 @@ impl LevelDbState {
         if !create {
             prepare_for_open(dir)?;
         }
+        let room = usize::try_from(fs_util::volume_size(dir) / VOLUME_SHARE).unwrap_or(usize::MAX);
         let options = Options {
             create_if_missing: create,
             error_if_exists: create,
             paranoid_checks: true,
-            write_buffer_size: Some(scale_to_memory(WRITE_BUFFER_SIZE).max(MIN_WRITE_BUFFER_SIZE)),
+            write_buffer_size: Some(scale_to_memory(WRITE_BUFFER_SIZE).min(room).max(MIN_WRITE_BUFFER_SIZE)),
             block_size: Some(BLOCK_SIZE),
             max_open_files: Some(max_open_tables()),
             cache: Some(Cache::new(scale_to_memory(BLOCK_CACHE_SIZE))),
