@@ -176,10 +176,9 @@ fn every_injected_bug_is_detected() {
         }
         // For the rarest bugs, start at a seed that detected them before.
         let first = match bug {
-            Bug::VoteAfterRestart => 1476,
+            Bug::VoteAfterRestart => 5154,
             Bug::SendBeforeTerm => 54,
-            Bug::LeaseAfterTransfer => 111,
-            Bug::HalfJoint => 87,
+            Bug::HalfJoint => 380,
             _ => 0,
         };
         let seeds = (first..)

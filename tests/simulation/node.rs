@@ -507,9 +507,18 @@ impl<M: SimMachine> Node<M> {
             sys.check_agreement("leader of term", self.group, status.term, self.id);
             if process.status.role != RaftRole::Leader {
                 sys.count("leader elected");
+                sys.check_no_lease(self.group, self.id);
             }
         }
         process.status = status;
+        self.record_lease(sys);
+    }
+
+    /// Records the true time until which this member may serve reads by itself.
+    fn record_lease(&self, sys: &mut System) {
+        let lease = self.process.as_ref().map_or(0, |process| process.lease);
+        let left_ms = lease.saturating_sub(self.clock.ms(sys.now)).min(u64::from(u32::MAX));
+        sys.leases.insert((self.group, self.id), sys.now + left_ms * 1_000_000_000 / self.clock.rate);
     }
 
     /// Ends a round: publishes the applied state and sends the replies.
@@ -549,6 +558,7 @@ impl<M: SimMachine> Node<M> {
         };
         outputs.released.iter().for_each(|id| drop(process.offers.remove(id)));
         process.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
+        self.record_lease(sys);
         for digest_request in outputs.digests {
             let digest =
                 digest::compute(&*digest_request.view, digest_request.index, &|| false).ok().flatten();
@@ -712,6 +722,7 @@ impl<M: SimMachine> Node<M> {
         self.generation += 1;
         self.paused_until = 0;
         let process = self.process.take();
+        self.record_lease(sys);
         match kind {
             StopKind::Kill => sys.count("killed"),
             StopKind::PowerLoss => {

@@ -65,6 +65,8 @@ pub struct System {
     pub expiry_tolerance: ExpiryTolerance,
     /// The true time in Unix milliseconds at which an entry was evaluated, by group, index and term.
     pub evaluated_at: BTreeMap<(u32, u64, u64), u64>,
+    /// The time at which the lease of each member ends, by group and Raft ID.
+    pub leases: BTreeMap<(u32, u64), u64>,
     /// For each group, the index of the last entry that was checked, and the furthest that its clock has been behind
     /// the true time in milliseconds.
     clock_lags: BTreeMap<u32, (u64, i64)>,
@@ -100,6 +102,7 @@ impl System {
             has_exact_clocks,
             expiry_tolerance: if has_exact_clocks { ExpiryTolerance::EXACT } else { ExpiryTolerance::SKEWED },
             evaluated_at: BTreeMap::new(),
+            leases: BTreeMap::new(),
             clock_lags: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             seen: Default::default(),
@@ -140,6 +143,14 @@ impl System {
         let seen = foldhash::quality::FixedState::default().hash_one(seen);
         if *self.seen.entry((what, group, number)).or_insert(seen) != seen {
             self.fail(format!("{what} {number} of group {group} differs between members"));
+        }
+    }
+
+    /// Checks that no other member holds a lease at the moment when `leader` is elected.
+    pub fn check_no_lease(&mut self, group: u32, leader: u64) {
+        let mut leases = self.leases.range((group, 0)..=(group, u64::MAX));
+        if let Some(((_, holder), _)) = leases.find(|((_, id), end)| *id != leader && **end > self.now) {
+            self.fail(format!("member {leader} of group {group} was elected during the lease of {holder}"));
         }
     }
 
