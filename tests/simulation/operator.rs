@@ -118,6 +118,7 @@ impl World {
         let uuid = format!("n{task_id}");
         let (address, data) = (format!("{uuid}:1"), format!("/{uuid}"));
         let request = RegisterRequest { uuid, run_id: 1, address, data, ..RegisterRequest::default() };
+        let is_replacement = matches!(task, Task::Join { replace: Some(_), .. });
         let command = match task {
             Task::Join { group, replace } => {
                 let entry = group.map(|group| topology.group(group)).unwrap_or_default();
@@ -151,6 +152,13 @@ impl World {
             }
             Task::Command(command) => command,
         };
+        // A group without slots or a quorum would be reset, and the simulator has only one incarnation of each group.
+        if is_replacement
+            && let TopologyReply::Registered { bootstrap: true, .. } =
+                Topology::clone(&topology).apply(&command)
+        {
+            return;
+        }
         let caller = Caller::Operator(task_id);
         at::<TopologyMachine>(&mut self.sys, master, 0, move |node, sys| node.submit(sys, caller, command));
     }
