@@ -50,6 +50,8 @@ impl World {
             if let Some(snapshot) = node.snapshot.take_if(|_| node.id == victim) {
                 node.disk = snapshot;
                 node.is_rolled_back = true;
+                // The generations of the log are counted again from that of the snapshot.
+                sys.journal.lock().changes.retention.remove(&victim);
             }
         }
         sys.after(SETTLING_TIME, move |world| {
