@@ -15,7 +15,7 @@ use std::io;
 
 /// The version of the node-to-node protocol. Increment it when nodes of two releases would interpret a message or a
 /// log entry differently.
-pub const PROTOCOL_VERSION: u64 = 11;
+pub const PROTOCOL_VERSION: u64 = 12;
 
 /// The bytes that each side sends first. No HTTP, RESP or TLS connection starts with the same byte. The trailing
 /// blank line makes a text-based server reply instead of waiting for more input.

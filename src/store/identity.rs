@@ -11,7 +11,7 @@ use std::path::Path;
 pub const FILE_NAME: &str = "identity.json";
 
 /// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT_VERSION: u32 = 8;
+pub const FORMAT_VERSION: u32 = 9;
 
 /// The incarnation of a group in which no member has ever been promoted.
 pub const FIRST_INCARNATION: u64 = 1;

@@ -21,6 +21,7 @@
 //!    Pointers are local to a replica, so this format appears only in its index.
 //! 4. **Collection**: the size and the [`CollectionMeta`] in postcard encoding, then the state of the data type,
 //!    which the checksum covers. The state is never moved to the value log.
+//! 5. **Hash with field TTLs**: like a collection, with the [`FieldExpiry`] before the state.
 
 use super::keys;
 use super::value_log::ValuePointer;
@@ -32,6 +33,7 @@ const FORMAT_INLINE: u8 = 1;
 const FORMAT_CHUNKED: u8 = 2;
 const FORMAT_INDIRECT: u8 = 3;
 const FORMAT_COLLECTION: u8 = 4;
+const FORMAT_EXPIRING_FIELDS: u8 = 5;
 /// Encoded size of a value's length, file number and offset.
 const POINTER_SIZE: usize = 12;
 /// Encoded size of a value's size, upload number and chunk size.
@@ -114,6 +116,17 @@ pub struct CollectionMeta {
     pub bytes: u64,
 }
 
+/// When the fields of a hash expire, in milliseconds on the group's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldExpiry {
+    /// When the first field expires, or the time of the write if it had expired by then.
+    pub first: u64,
+    /// When the last field expires, if all of them do.
+    pub last: Option<u64>,
+    /// Converts the times in the hash's rows to the group's clock.
+    pub offset: i64,
+}
+
 impl keys::Space {
     /// Returns the size of the value that a row of this space holds or points to.
     ///
@@ -151,6 +164,8 @@ pub struct Meta {
     pub indirect: bool,
     /// Set if the record is the header of a collection.
     pub collection: Option<CollectionMeta>,
+    /// Set if the record is the header of a hash in which some fields have a TTL.
+    pub field_expiry: Option<Box<FieldExpiry>>,
 }
 
 /// A decoded record. It owns the encoded bytes, so the value can be accessed without copying.
@@ -163,6 +178,30 @@ pub struct Record {
 }
 
 impl Meta {
+    /// Returns when the key ceases to exist: at its expiry time, or when its last field expires.
+    #[inline]
+    pub fn ends_at(&self) -> Option<u64> {
+        let Some(fields) = &self.field_expiry else { return self.expires };
+        self.expires.into_iter().chain(fields.last).min()
+    }
+
+    /// Returns when the key or one of its fields has to be removed. The expiry index has the key under this time.
+    #[inline]
+    pub fn due_at(&self) -> Option<u64> {
+        let Some(fields) = &self.field_expiry else { return self.expires };
+        Some(self.expires.map_or(fields.first, |expires| expires.min(fields.first)))
+    }
+
+    /// Converts the expiry times to another clock.
+    pub fn convert_times(&mut self, convert: impl Fn(u64) -> u64) {
+        self.expires = self.expires.map(&convert);
+        if let Some(fields) = &mut self.field_expiry {
+            let first = convert(fields.first);
+            let offset = fields.offset.wrapping_add(first.wrapping_sub(fields.first) as i64);
+            **fields = FieldExpiry { first, last: fields.last.map(convert), offset };
+        }
+    }
+
     /// Returns the number of bytes that the value occupies. Unlike `size`, this excludes the all-zero blocks of a
     /// block string.
     pub fn stored_size(&self) -> u64 {
@@ -194,6 +233,7 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     row.push(match meta {
         Meta { indirect: true, .. } => FORMAT_INDIRECT,
         Meta { chunks: Some(_), .. } => FORMAT_CHUNKED,
+        Meta { collection: Some(_), field_expiry: Some(_), .. } => FORMAT_EXPIRING_FIELDS,
         Meta { collection: Some(_), .. } => FORMAT_COLLECTION,
         _ => FORMAT_INLINE,
     });
@@ -207,6 +247,9 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     if let Some(collection) = &meta.collection {
         // Appending integers to a vector cannot fail.
         let _ = postcard::to_io(&(meta.size, collection), &mut row);
+        if let Some(fields) = &meta.field_expiry {
+            let _ = postcard::to_io(fields, &mut row);
+        }
     }
     match meta.chunks {
         None => row.extend_from_slice(value),
@@ -309,9 +352,15 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     let (checksum, length) = (header.get_u32_le(), header.get_u16_le());
     let (content_type, mut value) = rest.split_at_checked(length.into())?;
     let (mut offset, mut collection) = (row.len() - value.len(), None);
+    let mut field_expiry = None;
     let (size, chunks) = match format {
-        FORMAT_COLLECTION => {
-            let ((size, meta), state) = postcard::take_from_bytes::<(u64, CollectionMeta)>(value).ok()?;
+        FORMAT_COLLECTION | FORMAT_EXPIRING_FIELDS => {
+            let ((size, meta), mut state) = postcard::take_from_bytes::<(u64, CollectionMeta)>(value).ok()?;
+            if format == FORMAT_EXPIRING_FIELDS {
+                let (fields, rest) = postcard::take_from_bytes(state).ok()?;
+                field_expiry = Some(fields);
+                state = rest;
+            }
             (offset, collection) = (row.len() - state.len(), Some(meta));
             (size, None)
         }
@@ -334,6 +383,7 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
         chunks,
         indirect: format == FORMAT_INDIRECT,
         collection,
+        field_expiry,
     };
     Some((meta, offset))
 }
@@ -422,6 +472,7 @@ mod tests {
             chunks: None,
             indirect: false,
             collection: None,
+            field_expiry: None,
         }
     }
 
@@ -458,35 +509,36 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn records_round_trip(
-            version: u64,
-            modified: u64,
-            expires in proptest::option::of(1u64..),
-            content_type in ".{0,20}",
-            value: Vec<u8>
-        ) {
-            let meta = Meta {
-                value_type: ValueType::String,
-                version,
-                modified,
-                expires,
-                checksum: checksum(&value),
-                content_type,
-                size: value.len() as u64,
-                chunks: None,
-                indirect: false,
-                collection: None,
-            };
-            let record = Record::decode(encode(&meta, &value)).unwrap();
-            prop_assert_eq!(record.value(), &value[..]);
-            prop_assert_eq!(&record.meta, &meta);
-            prop_assert_eq!(&record.into_value()[..], &value[..]);
-        }
+            #[test]
+            fn records_round_trip(
+                version: u64,
+                modified: u64,
+                expires in proptest::option::of(1u64..),
+                content_type in ".{0,20}",
+                value: Vec<u8>
+            ) {
+                let meta = Meta {
+                    value_type: ValueType::String,
+                    version,
+                    modified,
+                    expires,
+                    checksum: checksum(&value),
+                    content_type,
+                    size: value.len() as u64,
+                    chunks: None,
+                    indirect: false,
+                    collection: None,
+    field_expiry: None,
+                };
+                let record = Record::decode(encode(&meta, &value)).unwrap();
+                prop_assert_eq!(record.value(), &value[..]);
+                prop_assert_eq!(&record.meta, &meta);
+                prop_assert_eq!(&record.into_value()[..], &value[..]);
+            }
 
-        #[test]
-        fn arbitrary_bytes_never_panic(row: Vec<u8>) {
-            let _ = Record::decode(row);
+            #[test]
+            fn arbitrary_bytes_never_panic(row: Vec<u8>) {
+                let _ = Record::decode(row);
+            }
         }
-    }
 }
