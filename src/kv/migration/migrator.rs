@@ -399,6 +399,9 @@ fn begin(inputs: &Inputs<'_>) -> MigratorAction {
     let last_id = inputs.migrations.outgoing.as_ref().map_or(0, |out| out.id);
     match (inputs.outgoing_task.filter(|task| task.id > last_id), abandoned_import(inputs)) {
         (Some(task), _) if task.cancelled => MigratorAction::Propose(Step::Cancel(task.id)),
+        (Some(task), _) if inputs.migrations.is_any_locked(&task.slots) => {
+            MigratorAction::WaitUntil(inputs.now + IDLE_MS)
+        }
         (Some(task), _) => {
             MigratorAction::Propose(Step::Begin { id: task.id, slots: task.slots.clone(), to: task.to })
         }

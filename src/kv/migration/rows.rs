@@ -55,7 +55,7 @@ impl Txn<'_> {
         if keys::holds_value(row) {
             let (mut meta, offset) = record::decode_meta(value)?;
             if let Some(key) = keys::record_key(row) {
-                meta.expires = meta.expires.map(to_local_time);
+                meta.convert_times(to_local_time);
                 let old = self.load(row)?.map(|stored| stored.meta);
                 self.update_indexes(key, old.as_ref(), Some(&meta))?;
             }

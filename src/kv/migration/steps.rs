@@ -140,7 +140,7 @@ fn is_in_phase(txn: &Txn<'_>, id: u64, phase: OutPhase) -> bool {
 fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
     let owns_all = !slots.is_empty() && slots.iter().all(|slot| txn.slots().owner(slot).is_some());
     let is_next = txn.migrations().outgoing.as_ref().is_none_or(|out| out.is_finished() && out.id < id);
-    if owns_all && is_next {
+    if owns_all && is_next && !txn.migrations().is_any_locked(slots) {
         let migrations = txn.migrations_mut();
         let (slots, phase, first) = (slots.clone(), OutPhase::Transferring, migrations.outbox_end);
         migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, is_source_promoted: false });

@@ -24,7 +24,7 @@ pub struct Counters {
     pub keys: u64,
     /// The total stored size of the records' keys and values, in bytes.
     pub bytes: u64,
-    /// The number of records with a TTL.
+    /// The number of records with a TTL, or with a field that has one.
     pub expiring: u64,
     /// The number of sessions.
     pub sessions: u64,

@@ -7,6 +7,7 @@ mod failure;
 pub mod glob;
 mod key;
 mod limits;
+mod lock;
 mod message;
 pub mod migrations;
 mod notification;
@@ -20,6 +21,7 @@ pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CL
 pub use failure::{Failure, malformed, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN};
 pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, TransactionLimits, check_value_size};
+pub use lock::{Lock, LockClaim};
 pub use message::{MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message, check_channel};
 pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};
 pub use reply::{ChunkedValue, CommandError, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};

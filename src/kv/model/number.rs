@@ -70,27 +70,24 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
     Some(sign * scale(u128::from_str_radix(&digits, 16).ok()? as f64))
 }
 
-/// Formats a finite number like C's `%.17f`, but without trailing zeros.
-pub fn format_decimal(double: f64) -> String {
-    format!("{double:.DECIMAL_PLACES$}").trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-/// Formats a number like C's `%.17g`, so that it parses back exactly.
+/// Formats a number with the fewest digits that parse back exactly, in the notation that `fpconv_dtoa` in Redis chooses.
 pub fn format_double(double: f64) -> String {
-    const DIGITS: i32 = 17;
+    const MAX_INTEGER: f64 = (1u64 << 62) as f64;
     if !double.is_finite() || double == 0.0 {
         return double.to_string().to_ascii_lowercase();
     }
-    if double.fract() == 0.0 && double.abs() < 1e17 {
+    if double.fract() == 0.0 && double.abs() <= MAX_INTEGER {
         return itoa::Buffer::new().format(double as i64).to_owned();
     }
-    let trim = |text: &str| text.trim_end_matches('0').trim_end_matches('.').to_owned();
-    let scientific = format!("{double:.*e}", DIGITS as usize - 1);
+    let scientific = format!("{double:e}");
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or_default();
-    match exponent.parse().unwrap_or_default() {
-        exponent @ -4..DIGITS => trim(&format!("{double:.*}", (DIGITS - 1 - exponent) as usize)),
-        exponent => format!("{}e{exponent:+03}", trim(mantissa)),
-    }
+    let exponent: i32 = exponent.parse().unwrap_or_default();
+    let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    let is_plain = match exponent + 1 - digits {
+        trailing_zeros @ 0.. => trailing_zeros <= 7,
+        last_place => last_place > -7 || exponent.abs() < 4,
+    };
+    if is_plain { double.to_string() } else { format!("{mantissa}e{exponent:+}") }
 }
 
 /// Adds two decimal numbers and formats the sum without trailing zeros.
@@ -160,8 +157,8 @@ mod tests {
 
     #[test]
     fn doubles_round_trip_in_redis_format() {
-        for text in "0 -0 1.5 0.10000000000000001 7205759403792793 1e+17 0.0001 1.0000000000000001e-05 \
-                     -1.7976931348623157e+308 4.9406564584124654e-324 inf -inf"
+        for text in "0 -0 1.5 0.1 7205759403792793 100000000000000000 9223372036854776000 1e+21 0.00001 1e-7 \
+                     1.2345671234567e+6 -1.7976931348623157e+308 5e-324 inf -inf"
             .split(' ')
         {
             assert_eq!(parse_double(text.as_bytes()).map(format_double).as_deref(), Some(text));

@@ -71,8 +71,6 @@ pub enum Reply {
     Head(Box<super::summary::Head>),
     /// An aggregate that is read as it is sent.
     Streamed(Box<StreamedReply>),
-    /// A floating-point number that is written with 17 decimal places, without trailing zeros.
-    Decimal(f64),
 }
 
 impl Reply {

@@ -4,6 +4,7 @@ use super::library::Context;
 use super::meter::Stopped;
 use super::{ScriptCommand, convert};
 use crate::error::{Error, ErrorCode};
+use crate::kv::model::number::format_double;
 use crate::kv::model::{CommandError, Failure, Reply, RequestLimits};
 use crate::kv::txn::{ScriptHandler, ScriptScope, Txn};
 use bytes::Bytes;
@@ -98,7 +99,7 @@ fn to_arguments(values: MultiValue, limits: &RequestLimits) -> Result<Vec<Bytes>
             limits.check_arguments(0, total)?;
             Bytes::copy_from_slice(&bytes)
         } else {
-            convert::format_number(convert::number(&value).ok_or(CommandError::new(WRONG_TYPE))?, 17).into()
+            format_double(convert::number(&value).ok_or(CommandError::new(WRONG_TYPE))?).into()
         });
     }
     Ok(arguments)

@@ -3,7 +3,6 @@
 //! Tables are accessed without their metamethods, so no Lua code runs during a conversion.
 
 use super::library::Context;
-use crate::kv::model::number::format_decimal;
 use crate::kv::model::number::format_double;
 use crate::kv::model::{CommandError, Reply, ValueData};
 use mlua::{IntoLua, Lua, Table, Value};
@@ -26,9 +25,8 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, context: &Context) -> mlua::Result
             Ok(if resp3 { Value::Nil } else { Value::Boolean(false) })
         }
         Reply::Integer(integer) => Ok(Value::Number(integer as f64)),
-        Reply::Double(double) | Reply::Decimal(double) if resp3 => tagged(lua, "double", double),
+        Reply::Double(double) if resp3 => tagged(lua, "double", double),
         Reply::Double(double) => string(format_double(double).as_bytes()),
-        Reply::Decimal(double) => string(format_decimal(double).as_bytes()),
         Reply::Bytes(bytes) => string(&bytes),
         Reply::Value(value) => match value.data {
             ValueData::Inline(bytes) => string(&bytes),

@@ -32,6 +32,7 @@ pub(super) struct Meter {
     /// The nanoseconds of a clock that advances every few milliseconds, at the last check.
     tick: Cell<i64>,
     steps_left: Cell<u64>,
+    limit_us: Cell<u64>,
     stopped: Cell<Option<Stopped>>,
     cancelled: RefCell<Option<Arc<AtomicBool>>>,
 }
@@ -43,6 +44,7 @@ impl Meter {
         let deadline = real_time.then(|| Instant::now().checked_add(Duration::from_micros(time_us)));
         self.deadline.set(deadline.flatten());
         self.steps_left.set(time_us.saturating_mul(STEPS_PER_US));
+        self.limit_us.set(self.remaining_us());
         self.stopped.set(None);
     }
 
@@ -77,6 +79,11 @@ impl Meter {
 
     pub(super) fn stopped(&self) -> Option<Stopped> {
         self.stopped.get()
+    }
+
+    /// Returns the microseconds since the start.
+    pub(super) fn elapsed_us(&self) -> u64 {
+        self.limit_us.get().saturating_sub(self.remaining_us())
     }
 
     /// Returns the remaining time budget in microseconds.

@@ -327,3 +327,68 @@ fn collections_migrate_with_their_garbage() {
     source.run(migrate(migration::Step::Purge));
     assert_eq!((garbage(&source), source.machine.publish().counters.keys), (0, 0));
 }
+
+#[test]
+fn fields_expire_as_in_a_model() {
+    for seed in 0..40 {
+        let mut random = crate::store::doubles::SeededRng::new(seed);
+        let mut group = Group::with_config(Config { step_rows: 16, ..Config::default() });
+        let mut model: BTreeMap<String, Option<u64>> = BTreeMap::new();
+        let size = [3, 40, 700][seed as usize % 3];
+        for _ in 0..120 {
+            let names: BTreeSet<String> =
+                (0..=random.up_to(size)).map(|_| random.up_to(size).to_string()).collect();
+            let fields = format!("FIELDS {} {}", names.len(), Vec::from_iter(names.clone()).join(" "));
+            let pairs: String = names.iter().map(|name| format!(" {name} v")).collect();
+            let ttl = 1 + random.up_to(3000) as u64;
+            let deadline = Some(group.clock + ttl);
+            let mut update = |time| {
+                model.iter_mut().filter(|(name, _)| names.contains(*name)).for_each(|field| *field.1 = time)
+            };
+            match random.up_to(8) {
+                0 | 1 => {
+                    group.run(command(&format!("HPEXPIRE h {ttl} {fields}")));
+                    update(deadline);
+                }
+                2 => {
+                    group.run(command(&format!("HPERSIST h {fields}")));
+                    update(None);
+                }
+                3 => {
+                    group.run(command(&format!("HSET h{pairs}")));
+                    model.extend(names.into_iter().map(|name| (name, None)));
+                }
+                4 | 5 => {
+                    group.run(command(&format!("HSETEX h PX {ttl} FIELDS {}{pairs}", names.len())));
+                    model.extend(names.into_iter().map(|name| (name, deadline)));
+                }
+                6 => {
+                    group.run(command(&format!("HGETDEL h {fields}")));
+                    model.retain(|name, _| !names.contains(name));
+                }
+                7 => drop(group.multi([copy("h", "other"), rename("other", "h")])),
+                _ => drop(group.clean_up_after(0)),
+            }
+            group.clock += random.up_to(900) as u64;
+            model.retain(|_, deadline| deadline.is_none_or(|time| time > group.clock));
+            let all: String = (0..=size).map(|name| format!(" {name}")).collect();
+            let ttl_of = |name: usize| match model.get(&name.to_string()) {
+                Some(deadline) => Reply::Integer(deadline.map_or(-1, |time| (time - group.clock) as i64)),
+                None => Reply::Integer(-2),
+            };
+            let expected = [
+                Reply::Array((0..=size).map(ttl_of).collect()),
+                Reply::Integer(model.len() as i64),
+                Reply::from_bool(!model.is_empty()),
+            ];
+            let reads = [&format!("HPTTL h FIELDS {}{all}", size + 1), "HLEN h", "EXISTS h", "HKEYS h"];
+            let replies = group.multi(reads.map(command)).unwrap();
+            assert_eq!(replies[..3], expected, "seed {seed}");
+            assert!(matches!(&replies[3], Reply::Array(names) if names.len() == model.len()), "seed {seed}");
+            garbage(&group);
+        }
+        group.clean_up_after(4000);
+        group.clean_up_after(1000);
+        assert_eq!((garbage(&group), group.machine.publish().counters.expiring), (0, 0), "seed {seed}");
+    }
+}

@@ -135,7 +135,7 @@ fn libraries_match_redis() {
         ("return {math.mod(7, 4), string.gfind('ab', '.')(), loadstring('return 1 + 1')()}", "[3 a 2]"),
         ("local t = {3, 1, 2} table.sort(t) return t", "[1 2 3]"),
         ("return redis.call('echo', 1700000000000 * 4096 + 1)", "6963200000000001"),
-        ("return redis.call('echo', 0.1)", "0.10000000000000001"),
+        ("return redis.call('echo', 0.1)", "0.1"),
         ("return {pcall(redis.call, 'select', 99)}", "[Nil ERR DB index is out of range]"),
         ("return {(pcall(unpack, {}, 1, 8000)), select('#', unpack({}, 1, 7999))}", "[Nil 7999]"),
         ("redis.call('mset', 'a1', 1, 'a2', 1, 'b', 1) return redis.call('keys', 'a*')", "[a1 a2]"),
@@ -175,7 +175,7 @@ fn an_expensive_script_is_deferred_until_it_has_the_full_budget() {
 fn sandbox_escape_attempts_fail() {
     // CVE-2022-0543 used `package`, and CVE-2025-46818 used function environments.
     let names =
-        "os io package require debug buffer coroutine load loadfile dofile print getfenv setfenv newproxy";
+        "io package require debug buffer coroutine load loadfile dofile print getfenv setfenv newproxy";
     for name in names.split(' ') {
         check(&[(&format!("return {name}"), "~nonexistent global variable")]);
     }
@@ -184,6 +184,7 @@ fn sandbox_escape_attempts_fail() {
             "return {table.move == nil, table.create == nil, string.dump == nil, ('').pack == nil}",
             "[1 1 1 1]",
         ),
+        ("local names = {} for name in pairs(os) do table.insert(names, name) end return #names", "1"),
         // CVE-2015-4335: crafted bytecode.
         ("return {loadstring('\\27Lua') == nil, loadstring('\\9\\3\\0\\0\\0') == nil}", "[1 1]"),
         ("\u{9}\u{3}\u{0}\u{0}", "~Error compiling"),

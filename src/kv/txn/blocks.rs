@@ -9,6 +9,7 @@
 
 use super::Txn;
 use super::collection::{Collection, HeaderState};
+use super::dictionary::Dictionary;
 use super::records::{KeyEntry, store_plain};
 use crate::codec::Blob;
 use crate::kv::model::{
@@ -49,12 +50,15 @@ pub(crate) fn is_block_string(entry: &KeyEntry<'_>) -> bool {
     entry.meta().is_some_and(|meta| meta.value_type == ValueType::BlockString)
 }
 
-/// Returns the metadata that clients see, in which a block string is an ordinary string.
+/// Returns the metadata that clients see, in which a block string is an ordinary string, and a hash has no expired fields.
 pub(crate) fn visible_meta(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Option<Meta>, Failure> {
     let mut meta = entry.meta().cloned();
     if let Some(meta) = meta.as_mut().filter(|_| is_block_string(entry)) {
         meta.checksum = Blocks::from_entry(txn, entry.clone())?.state.checksum;
         (meta.value_type, meta.collection) = (ValueType::String, None);
+    }
+    if let Some(Meta { collection: Some(collection), field_expiry: Some(_), .. }) = &mut meta {
+        collection.length = Dictionary::<false>::from_entry(txn, entry.clone())?.len();
     }
     Ok(meta)
 }

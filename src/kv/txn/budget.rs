@@ -31,6 +31,8 @@ pub struct Budget<'a> {
     reduced: bool,
     elapsed_us: &'a dyn Fn() -> u64,
     started_us: u64,
+    /// The time limit. See [`Budget::shorten`].
+    time_us: Cell<u64>,
     /// See [`Budget::limit_remaining_us`].
     max_remaining_us: Cell<u64>,
     rows: Cell<u64>,
@@ -54,6 +56,7 @@ impl<'a> Budget<'a> {
             reduced: false,
             elapsed_us,
             started_us,
+            time_us: Cell::new(limits.time_us),
             max_remaining_us,
             rows,
             work_bytes,
@@ -85,7 +88,12 @@ impl<'a> Budget<'a> {
 
     /// Returns the number of microseconds left until the time limit.
     pub fn remaining_us(&self) -> u64 {
-        self.limits.time_us.saturating_sub(self.spent_us()).min(self.max_remaining_us.get())
+        self.time_us.get().saturating_sub(self.spent_us()).min(self.max_remaining_us.get())
+    }
+
+    /// Lowers the time limit to `time_us`.
+    pub fn shorten(&self, time_us: u64) {
+        self.time_us.set(self.time_us.get().min(time_us));
     }
 
     /// Returns the number of microseconds since the budget was created.
@@ -267,13 +275,13 @@ impl<'a> Budget<'a> {
     }
 
     pub fn check_time(&self) -> Result<(), Failure> {
-        if self.spent_us() <= self.limits.time_us {
+        if self.spent_us() <= self.time_us.get() {
             return Ok(());
         }
         // A strict limit can be reached because of the load, so a retry may succeed. A long transaction must not be
         // retried automatically.
         let code = if self.is_long() { ErrorCode::RequestTooLarge } else { ErrorCode::Overloaded };
-        let limit = self.limits.time_us / 1000;
+        let limit = self.time_us.get() / 1000;
         let detail = format!("the transaction did not finish within {limit} ms; nothing was written");
         Err(self.exceeded(code, detail, &self.hint("split it into smaller ones", "time")))
     }

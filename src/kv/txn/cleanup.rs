@@ -1,4 +1,4 @@
-//! Removes expired keys, idle sessions and uploads, and unreferenced chunks and members. Each log entry removes a
+//! Removes expired keys and fields, idle sessions and uploads, and unreferenced chunks and members. Each log entry removes a
 //! bounded number of them.
 //!
 //! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
@@ -7,11 +7,13 @@
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
 use super::chunks::{Upload, UploadId, discard_upload};
+use super::dictionary::Dictionary;
 use super::garbage::{Dropped, Garbage, ROWS_PER_LOOKUP};
-use super::{Txn, sessions};
-use crate::api::slots::slot;
+use super::{Txn, is_expired, sessions};
+use crate::api::slots::{slot, split_database};
+use crate::error::ErrorCode;
 use crate::kv::model::entry::{Change, Instruction};
-use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS};
+use crate::kv::model::{CommandError, Failure, Key, MAX_CLOCK_STEP_MS};
 use crate::store::keys::{self, RowRange};
 
 /// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
@@ -52,9 +54,10 @@ impl Txn<'_> {
         // Later transactions can still write keys that expire in the current millisecond.
         let mut cursor = keys::expiry(self.now(), &[]);
         let mut more = false;
-        for (count, row) in (1..).zip(rows) {
-            self.expire_key(&row)?;
-            if count >= self.config().step_rows || self.is_half_spent() {
+        let mut allowance = self.config().step_rows;
+        for row in rows {
+            allowance -= self.expire_key(&row, allowance)?;
+            if allowance == 0 || self.is_half_spent() {
                 (cursor, more) = (cursor.min([&row[..], &[0]].concat()), true);
                 break;
             }
@@ -79,16 +82,39 @@ impl Txn<'_> {
             || self.wall_clock_offset() != self.environment.applied.counters.wall_offset
     }
 
-    fn expire_key(&mut self, row: &[u8]) -> Result<(), Failure> {
-        let Some((time, key)) = keys::decode_expiry(row) else { return Ok(()) };
-        if !self.serves(slot(key)) {
-            return Ok(());
+    /// Handles a row of the expiry index. Returns how much of the `allowance` of keys and fields that took, at least 1.
+    fn expire_key(&mut self, row: &[u8], allowance: usize) -> Result<usize, Failure> {
+        let Some((time, key)) = keys::decode_expiry(row) else { return Ok(1) };
+        if !self.serves(slot(key)) || self.migrations().lock_of(split_database(key).0).is_some() {
+            return Ok(1);
         }
-        match self.load(&keys::record(key))? {
-            Some(stored) if stored.meta.expires == Some(time) => {
-                self.delete_record(key, &stored, Change::Expired)
+        match self.load(&keys::record(key))?.filter(|stored| stored.meta.due_at() == Some(time)) {
+            None => self.delete_row(row).map(|()| 1),
+            Some(stored) if is_expired(&stored.meta, self.now()) => {
+                self.delete_record(key, &stored, Change::Expired).map(|()| 1)
             }
-            _ => self.delete_row(row),
+            Some(_) => self.expire_fields(&Key::from_stored(key.to_vec().into())?, allowance),
+        }
+    }
+
+    /// A damaged hash is skipped, so that it does not keep other keys from expiring.
+    fn expire_fields(&mut self, key: &Key, allowance: usize) -> Result<usize, Failure> {
+        let result = self.with_savepoint(|txn| {
+            match Dictionary::<false>::open(txn, key).and_then(|hash| hash.remove_expired(txn, allowance)) {
+                Err(Failure::Abort(error))
+                    if matches!(
+                        error.code(),
+                        ErrorCode::Corrupt | ErrorCode::ValueUnrecoverable | ErrorCode::Internal
+                    ) =>
+                {
+                    Err(CommandError::new("ERR the hash is damaged").into())
+                }
+                result => result,
+            }
+        });
+        match result {
+            Err(Failure::Command(_)) => Ok(1),
+            result => result.map(|removed| removed.max(1)),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::kv::model::entry::{Change, encoding_error};
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::tree::{Root, Sizes, Tree};
 use crate::store::keys::Space;
-use crate::store::record::{CollectionMeta, Meta, ValueType, checksum};
+use crate::store::record::{CollectionMeta, FieldExpiry, Meta, ValueType, checksum};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,7 @@ pub struct Collection<'k, S> {
     pub tree: Tree,
     /// The expiry time on the group clock.
     pub expires: Option<u64>,
+    pub(super) field_expiry: Option<Box<FieldExpiry>>,
     entry: KeyEntry<'k>,
     exists: bool,
 }
@@ -91,15 +92,24 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             codec::decode(&entry.collection_state()?.0).map_err(|_| malformed())?;
         let members = Members::open(entry.slot(), space_of(S::TYPE), tables);
         let tree = Tree::open(entry.slot(), &root, Self::sizes(txn))?;
+        let field_expiry = entry.meta().and_then(|meta| meta.field_expiry.clone());
         entry.keep_rows();
-        Ok(Collection { state, members, tree, expires, entry, exists: true })
+        Ok(Collection { state, members, tree, expires, field_expiry, entry, exists: true })
     }
 
     /// Like [`Collection::replace`], but for a key that has already been looked up.
     pub(crate) fn replacing(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Self {
         let members = Members::open(entry.slot(), space_of(S::TYPE), Tables::default());
         let tree = Tree::empty(entry.slot(), Self::sizes(txn));
-        Collection { state: S::default(), members, tree, expires: None, entry, exists: false }
+        Collection {
+            state: S::default(),
+            members,
+            tree,
+            expires: None,
+            field_expiry: None,
+            entry,
+            exists: false,
+        }
     }
 
     /// A sorted set is written at random places, so its writes rarely share the pages that they log.
@@ -145,6 +155,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         let meta = Meta {
             value_type: S::TYPE,
             expires: self.expires,
+            field_expiry: self.field_expiry,
             checksum: checksum(&header),
             size: if S::TYPE == ValueType::BlockString { length } else { bytes },
             collection: Some(CollectionMeta { length, bytes }),

@@ -3,11 +3,11 @@
 use super::Txn;
 use super::scan_cursors::ScanCursors;
 use crate::access::Caller;
-use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Reply, RequestLimits, TransactionLimits};
+use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Message, Reply, RequestLimits, TransactionLimits};
 use crate::kv::tree::Sizes;
 use bytes::Bytes;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
+use std::sync::{Arc, OnceLock};
 
 /// The budget of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,6 +88,8 @@ pub struct Config {
     /// member that remains.
     pub max_ignored_tombstones: u64,
     pub max_tombstones_per_row: u64,
+    /// A command that deletes members meanwhile moves at least this many.
+    pub min_moved_rows: u64,
     pub tree: Sizes,
     /// Maximum encoded size of a reply that is remembered for a request ID.
     pub max_remembered_bytes: usize,
@@ -97,6 +99,14 @@ pub struct Config {
     pub notify_flags: Arc<AtomicU16>,
     /// The `SCAN` cursors of this node, which scripts share with its clients.
     pub scan_cursors: Arc<ScanCursors>,
+    /// Set once the node can have subscribers.
+    pub audience: Arc<OnceLock<Box<dyn Audience>>>,
+}
+
+/// The subscribers of a cluster, as one node knows them.
+pub trait Audience: std::fmt::Debug + Send + Sync {
+    /// Returns about how many clients would receive `message`. It is 0 only if none would.
+    fn estimate(&self, message: &Message) -> u64;
 }
 
 impl Default for Config {
@@ -147,11 +157,13 @@ impl Default for Config {
             max_inline_delete_rows: 128,
             max_ignored_tombstones: 512,
             max_tombstones_per_row: 4,
+            min_moved_rows: 8,
             tree: Sizes::default(),
             max_remembered_bytes: 256,
             scripts: ScriptConfig::default(),
             notify_flags: Arc::default(),
             scan_cursors: Arc::default(),
+            audience: Arc::default(),
         }
     }
 }

@@ -132,18 +132,31 @@ pub(crate) fn scan(
 
 /// Returns random rows, as described for [`pick`].
 pub(crate) fn sample(txn: &Txn<'_>, members: &Members, count: i64) -> Result<Vec<Row>, Failure> {
+    sample_among(txn, members, members.len(), |_| Ok(true), count)
+}
+
+/// Like [`sample`], for the `len` rows that are `included`.
+pub(super) fn sample_among(
+    txn: &Txn<'_>,
+    members: &Members,
+    len: u64,
+    included: impl Fn(&Row) -> Result<bool, Failure>,
+    count: i64,
+) -> Result<Vec<Row>, Failure> {
     if count == 0 {
         return Ok(Vec::new());
     }
     let wanted = count.unsigned_abs();
     let extra = wanted.saturating_mul(3).clamp(MIN_EXTRA_CANDIDATES, MAX_EXTRA_CANDIDATES);
-    let (run, mut rows) = ((wanted + extra).min(members.len()) as usize, Vec::new());
-    let start = if run as u64 == members.len() { 0 } else { txn.random() & MAX_POSITION };
+    let (run, mut rows) = ((wanted + extra).min(len) as usize, Vec::new());
+    let start = if run as u64 == len { 0 } else { txn.random() & MAX_POSITION };
     for position in [start, 0] {
         if rows.len() < run {
             members.scan(txn, &position.to_be_bytes()[8 - POSITION_LEN..], |row| {
-                txn.charge_reply(row.memory() as u64)?;
-                rows.push(row);
+                if included(&row)? {
+                    txn.charge_reply(row.memory() as u64)?;
+                    rows.push(row);
+                }
                 Ok(if rows.len() < run { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
             })?;
         }

@@ -6,7 +6,9 @@ pub mod chunks;
 pub mod cleanup;
 pub mod collection;
 mod config;
+mod deadlines;
 mod deletions;
+pub mod dictionary;
 mod elements;
 pub mod garbage;
 pub mod hashed;
@@ -22,7 +24,7 @@ mod trees;
 pub mod verify;
 
 pub use budget::Budget;
-pub use config::{Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
+pub use config::{Audience, Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
 pub use deletions::DeletionHistory;
 pub use overlay::Overlay;
 pub use published::{Published, head};
@@ -36,7 +38,7 @@ use super::model::{
     StreamedReply, add_owned, migrating,
 };
 use crate::access::Caller;
-use crate::api::slots::SlotTable;
+use crate::api::slots::{SlotTable, split_database};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::keys::{self, Space};
@@ -136,6 +138,8 @@ pub struct Txn<'a> {
     /// command may look a key up repeatedly.
     last_counted: Option<usize>,
     notify_flags: NotifyFlags,
+    /// The ID of the [lock](crate::kv::model::Lock) that the transaction has claimed.
+    pub held_lock: Option<u64>,
 }
 
 impl<'a> Txn<'a> {
@@ -167,6 +171,7 @@ impl<'a> Txn<'a> {
             may_stream: false,
             grows: false,
             last_counted: None,
+            held_lock: None,
             notify_flags: NotifyFlags(environment.applied.config.notify_flags.load(Ordering::Relaxed)),
         }
     }
@@ -359,6 +364,19 @@ impl<'a> Txn<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that `key` is under the lock that the transaction holds, or that there is neither.
+    #[inline]
+    fn check_lock(&self, key: &[u8]) -> Result<(), Failure> {
+        if self.migrations().locks.is_empty() {
+            return Ok(());
+        }
+        match self.migrations().lock_of(split_database(key).0) {
+            lock if lock.map(|lock| lock.claim.id) == self.held_lock => Ok(()),
+            Some(lock) => Err(lock.error().into()),
+            None => Err(Error::new(ErrorCode::BadRequest, "the lock does not cover the key").into()),
+        }
     }
 
     /// Returns the throttle of the outgoing migration, if the outbox has reached its limit.

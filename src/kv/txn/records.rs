@@ -127,18 +127,23 @@ impl<'k> KeyEntry<'k> {
 
 /// Whether a record has expired at the time `clock`.
 pub fn is_expired(meta: &Meta, clock: u64) -> bool {
-    meta.expires.is_some_and(|time| time <= clock)
+    meta.ends_at().is_some_and(|time| time <= clock)
 }
 
 impl Txn<'_> {
     /// Returns whether a record has expired. If the log does not show that yet, it will have to.
     #[inline]
     pub fn has_expired(&self, meta: &Meta) -> bool {
-        let expired = is_expired(meta, self.now());
+        let expired = is_expired(meta, self.now()) && self.held_lock.is_none();
         if expired && !is_expired(meta, self.logged_clock()) {
             self.environment.saw_unlogged_expiry.set(true);
         }
         expired
+    }
+
+    /// Returns whether setting the expiry time `time` deletes a key or a field. Nothing expires for the holder of a lock.
+    pub fn is_past(&self, time: u64) -> bool {
+        time <= self.now() && self.held_lock.is_none()
     }
 
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
@@ -404,9 +409,10 @@ impl Txn<'_> {
     /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
     pub fn set_expiry(&mut self, entry: &KeyEntry<'_>, expires: Option<u64>) -> Result<(), Failure> {
         let Some(Stored { meta, body, .. }) = entry.live().cloned() else { return Ok(()) };
-        if expires.is_some_and(|time| time <= self.now()) {
+        if expires.is_some_and(|time| self.is_past(time)) {
             return self.delete(entry, Change::Delete).map(drop);
         }
+        let expires = expires.map(|time| time.max(self.now()));
         let mut entry = entry.clone();
         entry.keep_rows();
         self.replace(&entry, Meta { expires, ..meta }, body, Change::TtlChanged)?;
@@ -431,6 +437,7 @@ impl Txn<'_> {
                 if (meta.chunks.is_some() || meta.collection.is_some())
                     && source.slot() == destination.slot() =>
             {
+                self.check_lock(source.key)?;
                 self.remove_record(source.key, &meta, Some(Change::RenamedFrom))?;
                 self.replace(destination, meta, body, Change::RenamedTo).map(drop)
             }
@@ -474,14 +481,23 @@ impl Txn<'_> {
 
     /// Deletes a record and releases its chunks or members.
     pub fn delete_record(&mut self, key: &[u8], stored: &Stored, change: Change) -> Result<(), Failure> {
+        self.check_lock(key)?;
         self.next_version();
         self.release_parts(key, stored)?;
         if change == Change::Expired {
-            self.notify(NotifyFlags::EXPIRED, "expired", key)?;
+            self.notify_expiry(key, &stored.meta)?;
         } else if change == Change::Delete {
             self.notify(NotifyFlags::GENERIC, "del", key)?;
         }
         self.remove_record(key, &stored.meta, Some(change))
+    }
+
+    fn notify_expiry(&mut self, key: &[u8], meta: &Meta) -> Result<(), Failure> {
+        if meta.ends_at() == meta.expires {
+            return self.notify(NotifyFlags::EXPIRED, "expired", key);
+        }
+        self.notify(NotifyFlags::HASH, "hexpired", key)?;
+        self.notify(NotifyFlags::GENERIC, "del", key)
     }
 
     /// Deletes a record, but not its chunks or members.
@@ -505,12 +521,17 @@ impl Txn<'_> {
         body: Body,
         change: Change,
     ) -> Result<u64, Failure> {
+        self.check_lock(entry.key)?;
         (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
+        if let Some(fields) = &mut meta.field_expiry {
+            // An earlier time could lie before the cursor of the expiry scan.
+            fields.first = fields.first.max(self.now());
+        }
         if let Some(old) = &entry.stored {
             self.release_parts(entry.key, old)?;
         }
-        if entry.expired {
-            self.notify(NotifyFlags::EXPIRED, "expired", entry.key)?;
+        if let Some(old) = entry.stored_meta().filter(|_| entry.expired) {
+            self.notify_expiry(entry.key, old)?;
         }
         if !entry.exists() {
             self.notify(NotifyFlags::NEW, "new", entry.key)?;
@@ -579,18 +600,21 @@ impl Txn<'_> {
             keys: i64::from(new.is_some()) - i64::from(old.is_some()),
             expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),
         };
+        let was_due = old.and_then(Meta::due_at);
+        let due = new.and_then(Meta::due_at);
         let counters = self.counters_mut();
         counters.keys = counters.keys.saturating_add_signed(delta.keys);
-        counters.expiring = counters.expiring.saturating_add_signed(delta.expiring);
+        counters.expiring =
+            (counters.expiring + u64::from(due.is_some())).saturating_sub(was_due.is_some().into());
         counters.bytes = (counters.bytes + bytes(new)).saturating_sub(bytes(old));
         if delta != KeyCount::default() {
             self.overlay.count_deltas.push(((slot(key), split_database(key).0), delta));
         }
-        if expires(old) != expires(new) {
-            if let Some(time) = expires(old) {
+        if was_due != due {
+            if let Some(time) = was_due {
                 self.delete_row(&keys::expiry(time, key))?;
             }
-            if let Some(time) = expires(new) {
+            if let Some(time) = due {
                 self.put(&keys::expiry(time, key), &[])?;
             }
         }

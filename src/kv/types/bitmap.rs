@@ -1,7 +1,7 @@
 //! Commands on the bits of a string. Bit 0 is the most significant bit of the first byte.
 
 use crate::kv::model::entry::Change;
-use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
+use crate::kv::model::{Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::Txn;
 use crate::kv::txn::blocks::{BLOCK_SIZE, Editor, Reader, count_ones};
 use serde::{Deserialize, Serialize};
@@ -16,10 +16,10 @@ pub enum BitmapCommand {
     Bit(Key, FieldOperation),
     /// `BITFIELD` and `BITFIELD_RO`. Replies with an array of integers, with nil for each failed operation.
     Fields(Key, Vec<FieldOperation>),
-    /// `BITCOUNT`. Replies with an integer. As in Redis, an invalid range is an error only if the key exists.
-    Count(Key, Result<BitRange, CommandError>),
-    /// `BITPOS`, with the bit to find. Replies with its position or -1. The range is treated as in `Count`.
-    Position(Key, bool, Result<BitRange, CommandError>),
+    /// `BITCOUNT`. Replies with an integer.
+    Count(Key, BitRange),
+    /// `BITPOS`, with the bit to find. Replies with its position or -1.
+    Position(Key, bool, BitRange),
     /// `BITOP`. Replies with the length of the result.
     Combine {
         operator: BitOperator,
@@ -224,10 +224,9 @@ fn mask(offset: u64, bits: &Range<u64>) -> u8 {
     from(bits.start) & !from(bits.end)
 }
 
-fn count(txn: &mut Txn<'_>, key: &Key, range: &Result<BitRange, CommandError>) -> Result<u64, Failure> {
+fn count(txn: &mut Txn<'_>, key: &Key, range: &BitRange) -> Result<u64, Failure> {
     let entry = txn.lookup_string(key)?;
-    let range = if entry.exists() { range.clone()? } else { return Ok(0) };
-    if range.start < 0 && range.end.is_some_and(|end| end < range.start) {
+    if !entry.exists() || range.start < 0 && range.end.is_some_and(|end| end < range.start) {
         return Ok(0);
     }
     let (reader, bits) = (Reader::open(txn, &entry)?, range.resolve(entry.size()));
@@ -247,14 +246,11 @@ fn count(txn: &mut Txn<'_>, key: &Key, range: &Result<BitRange, CommandError>) -
     Ok(ones)
 }
 
-fn position(
-    txn: &mut Txn<'_>,
-    key: &Key,
-    bit: bool,
-    range: &Result<BitRange, CommandError>,
-) -> Result<Option<u64>, Failure> {
+fn position(txn: &mut Txn<'_>, key: &Key, bit: bool, range: &BitRange) -> Result<Option<u64>, Failure> {
     let entry = txn.lookup_string(key)?;
-    let range = if entry.exists() { range.clone()? } else { return Ok((!bit).then_some(0)) };
+    if !entry.exists() {
+        return Ok((!bit).then_some(0));
+    }
     let (reader, bits) = (Reader::open(txn, &entry)?, range.resolve(entry.size()));
     let other = if bit { 0 } else { 0xff };
     // `next` is the first bit that has not been examined. Bits that the scan skips are zeros.

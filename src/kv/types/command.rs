@@ -8,6 +8,7 @@ use super::internal::InternalCommand;
 use super::key::KeyCommand;
 use super::keyspace::KeyspaceCommand;
 use super::list::ListCommand;
+use super::lock::LockCommand;
 use super::set::SetCommand;
 use super::sorted_set::SortedSetCommand;
 use super::stream::StreamCommand;
@@ -47,6 +48,7 @@ pub enum Command {
     Geo(GeoCommand),
     /// Asks what has become of a request that got no reply. See [`receipts`].
     Resolve(ReceiptId),
+    Lock(Box<LockCommand>),
 }
 
 impl Command {
@@ -65,16 +67,22 @@ impl Command {
             Command::Key(command) => command.keys(),
             Command::Upload(command) => command.keys(),
             Command::Script(command) => command.keys(),
-            Command::Keyspace(_) | Command::Internal(_) | Command::Publish(_) | Command::Resolve(_) => {
-                Keys::new()
-            }
+            Command::Keyspace(_)
+            | Command::Internal(_)
+            | Command::Publish(_)
+            | Command::Resolve(_)
+            | Command::Lock(_) => Keys::new(),
         }
     }
 
-    /// Returns the slots that determine which group runs the command: the slot of each key and, for a script, the
-    /// slot of its database.
+    /// Returns the slots that determine which group runs the command: the slot of each key and, for a script or a
+    /// lock, the slot of its database.
     pub fn slots(&self) -> impl Iterator<Item = u16> {
-        let database = if let Command::Script(script) = self { script.database_slot() } else { None };
+        let database = match self {
+            Command::Script(script) => script.database_slot(),
+            Command::Lock(lock) => Some(lock.slot()),
+            _ => None,
+        };
         self.keys().into_iter().map(Key::slot).chain(database)
     }
 
@@ -99,6 +107,7 @@ impl Command {
             Command::Upload(command) => command.is_read(),
             Command::Keyspace(command) => command.is_read(),
             Command::Script(command) => command.is_read(),
+            Command::Lock(command) => command.is_read(),
             Command::Internal(_) | Command::Publish(_) | Command::Resolve(_) => false,
         }
     }
@@ -107,6 +116,7 @@ impl Command {
     pub fn is_exclusive(&self) -> bool {
         match self {
             Command::Keyspace(command) => !command.is_read(),
+            Command::Lock(command) => command.is_exclusive(),
             Command::Internal(command) => *command != InternalCommand::Cleanup,
             Command::String(_)
             | Command::Hash(_)
@@ -215,6 +225,7 @@ impl Command {
             Command::Keyspace(command) => command.execute(txn),
             Command::Internal(command) => command.execute(txn),
             Command::Publish(message) => txn.publish(message).map(|()| Reply::Integer(0)),
+            Command::Lock(command) => command.execute(txn),
             Command::Resolve(id) => receipts::resolve(txn, *id),
         }
     }

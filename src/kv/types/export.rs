@@ -1,6 +1,6 @@
 //! Reads a collection of any type in pages of bounded size, for the HTTP API and for backups.
 
-use super::hash::HashCommand;
+use super::hash;
 use super::list::List;
 use super::set::SetCommand;
 use super::sorted_set;
@@ -9,6 +9,7 @@ use crate::api::{CollectionPage, Item, JsonBytes, KeyType};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{Failure, Key, Order, Reply, malformed};
 use crate::kv::txn::Txn;
+use crate::kv::txn::blocks::visible_meta;
 use crate::kv::txn::hashed::ScanOptions;
 use crate::store::record::ValueType;
 use base64::Engine as _;
@@ -98,7 +99,8 @@ impl PageQuery {
     /// Returns the page, or `None` if the key is absent or a string.
     pub fn read(&self, txn: &mut Txn<'_>) -> Result<Option<CollectionPage>, Failure> {
         let key = &self.key;
-        let Some(meta) = txn.lookup(key)?.meta().cloned() else { return Ok(None) };
+        let entry = txn.lookup(key)?;
+        let Some(meta) = visible_meta(txn, &entry)? else { return Ok(None) };
         let (key_type, length) = (key_type(meta.value_type), meta.collection.map_or(0, |rows| rows.length));
         let decode = |text| postcard::from_bytes::<PageCursor>(&BASE64.decode(text).ok()?).ok();
         let cursor = self.cursor.as_ref().map(|text| decode(text).ok_or_else(invalid_cursor)).transpose()?;
@@ -157,20 +159,19 @@ fn scan(
     cursor: u64,
     page: &mut PageBuilder,
 ) -> Result<Option<PageCursor>, Failure> {
-    let (key, options) = (key.clone(), ScanOptions { cursor, pattern: None, count: page.limit as u64 });
-    let reply = match key_type {
-        KeyType::Hash => HashCommand::Scan { key, options }.execute(txn)?,
-        _ => SetCommand::Scan { key, options }.execute(txn)?,
+    let options = ScanOptions { cursor, pattern: None, count: page.limit as u64 };
+    let next = if key_type == KeyType::Hash {
+        let (next, items) = hash::export(txn, key, &options)?;
+        items.into_iter().for_each(|item| page.push(item));
+        next
+    } else {
+        let reply = SetCommand::Scan { key: key.clone(), options }.execute(txn)?;
+        let [next, found] = <[Reply; 2]>::try_from(elements(reply)?).map_err(|_| malformed())?;
+        for member in elements(found)? {
+            page.push(Item::Value(bytes(member)?));
+        }
+        String::from_utf8_lossy(&bytes(next)?.0).parse().map_err(|_| malformed())?
     };
-    let [next, found] = <[Reply; 2]>::try_from(elements(reply)?).map_err(|_| malformed())?;
-    let mut strings = elements(found)?.into_iter().map(bytes);
-    while let Some(name) = strings.next().transpose()? {
-        page.push(match key_type {
-            KeyType::Hash => Item::Field { field: name, value: strings.next().ok_or_else(malformed)?? },
-            _ => Item::Value(name),
-        });
-    }
-    let next: u64 = String::from_utf8_lossy(&bytes(next)?.0).parse().map_err(|_| malformed())?;
     Ok((next != 0).then_some(PageCursor::Number(next)))
 }
 

@@ -1,9 +1,12 @@
 //! Commands on hashes. See the `dictionary` module for the storage layout.
 
-use super::dictionary::{Dictionary, Field};
+use super::key::ExpireFlags;
+use super::ttl::{Expiry, Ttl};
+use crate::api::{Condition, Item, JsonBytes};
 use crate::codec::Blob;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
-use crate::kv::model::{CommandError, Failure, Key, Keys, Reply, Selection, malformed};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
+use crate::kv::txn::dictionary::{Dictionary, Field};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
@@ -11,6 +14,9 @@ use smallvec::smallvec;
 
 type Hash<'k> = Dictionary<'k, false>;
 
+/// The replies of the commands on TTLs for a field that does not exist, and for one that has no TTL.
+const NO_FIELD: i64 = -2;
+const NO_TTL: i64 = -1;
 const NOT_AN_INTEGER: CommandError = CommandError::new("ERR hash value is not an integer");
 const NOT_A_FLOAT: CommandError = CommandError::new("ERR hash value is not a float");
 
@@ -77,7 +83,22 @@ pub enum HashCommand {
         key: Key,
         /// The page to return.
         options: ScanOptions,
+        /// If this is not set, the array has only the fields.
+        with_values: bool,
     },
+    /// `HSETEX`. Sets nothing unless every field satisfies the condition. Replies 1 or 0.
+    SetExpire { key: Key, pairs: Vec<(Blob, Blob)>, ttl: Ttl, condition: Condition },
+    /// `HGETEX`. Replies like `GetMany`.
+    GetExpire { key: Key, fields: Vec<Blob>, ttl: Ttl },
+    /// `HGETDEL`. Replies like `GetMany`.
+    GetDelete { key: Key, fields: Vec<Blob> },
+    /// `HEXPIRE` and its variants. Replies for each field with 1, 0 if the flags do not allow it, 2 if the time is in
+    /// the past, or -2.
+    Expire { key: Key, fields: Vec<Blob>, expiry: Expiry, flags: ExpireFlags },
+    /// `HPERSIST`. Replies for each field with 1, -1 or -2.
+    Persist { key: Key, fields: Vec<Blob> },
+    /// `HTTL` and its variants. Replies for each field like [`KeyCommand::Ttl`](super::key::KeyCommand::Ttl).
+    Ttl { key: Key, fields: Vec<Blob>, absolute: bool, milliseconds: bool },
 }
 
 impl HashCommand {
@@ -97,7 +118,13 @@ impl HashCommand {
             | Self::Fields(key)
             | Self::Values(key)
             | Self::Random { key, .. }
-            | Self::Scan { key, .. } => key,
+            | Self::Scan { key, .. }
+            | Self::SetExpire { key, .. }
+            | Self::GetExpire { key, .. }
+            | Self::GetDelete { key, .. }
+            | Self::Expire { key, .. }
+            | Self::Persist { key, .. }
+            | Self::Ttl { key, .. } => key,
         }
     }
 
@@ -116,12 +143,18 @@ impl HashCommand {
             | Self::Fields(_)
             | Self::Values(_)
             | Self::Random { .. }
-            | Self::Scan { .. } => true,
+            | Self::Scan { .. }
+            | Self::Ttl { .. } => true,
             Self::Set { .. }
             | Self::SetIfAbsent { .. }
             | Self::Delete { .. }
             | Self::Increment { .. }
-            | Self::IncrementFloat { .. } => false,
+            | Self::IncrementFloat { .. }
+            | Self::SetExpire { .. }
+            | Self::GetExpire { .. }
+            | Self::GetDelete { .. }
+            | Self::Expire { .. }
+            | Self::Persist { .. } => false,
         }
     }
 
@@ -129,12 +162,12 @@ impl HashCommand {
         let hash = Hash::open(txn, self.key())?;
         match self {
             Self::Set { pairs, reply_ok, .. } => {
-                let added = set(txn, hash, pairs, "hset")?;
+                let added = set(txn, hash, pairs)?;
                 Ok(if *reply_ok { Reply::Ok } else { Reply::Integer(added) })
             }
             Self::SetIfAbsent { field, .. } if hash.contains(txn, field)? => Ok(Reply::Integer(0)),
             Self::SetIfAbsent { field, value, .. } => {
-                set(txn, hash, &[(field.clone(), value.clone())], "hset").map(Reply::Integer)
+                set(txn, hash, &[(field.clone(), value.clone())]).map(Reply::Integer)
             }
             Self::Delete { fields, .. } => hash.remove_and_save(txn, fields),
             Self::Increment { field, by, .. } => increment(txn, hash, field, *by),
@@ -170,15 +203,186 @@ impl HashCommand {
                         .map(Reply::Array)
                 }
             }
-            Self::Scan { options, .. } => {
+            Self::Scan { options, with_values, .. } => {
                 let (cursor, fields) = hash.scan(txn, options)?;
-                Ok(scan_reply(
-                    cursor,
-                    pairs(txn, &fields)?.into_iter().flat_map(<[Reply; 2]>::from).collect(),
-                ))
+                let elements = match with_values {
+                    true => pairs(txn, &fields)?.into_iter().flat_map(<[Reply; 2]>::from).collect(),
+                    false => fields.iter().map(|field| field.name_reply(txn)).collect::<Result<_, _>>()?,
+                };
+                Ok(scan_reply(cursor, elements))
+            }
+            Self::SetExpire { pairs, ttl, condition, .. } => {
+                set_expire(txn, hash, self.key(), pairs, *ttl, *condition).map(Reply::from_bool)
+            }
+            Self::GetExpire { fields, ttl, .. } => get_expire(txn, hash, fields, *ttl),
+            Self::GetDelete { fields, .. } => update_each(txn, hash, fields, "hdel", |txn, hash, field| {
+                Ok((get(txn, hash, field)?, hash.remove(txn, field)?))
+            }),
+            Self::Expire { fields, expiry, flags, .. } => expire(txn, hash, fields, *expiry, *flags),
+            Self::Persist { fields, .. } => update_each(txn, hash, fields, "hpersist", |txn, hash, field| {
+                let reply = match deadline(txn, hash, field)? {
+                    Ok(_) => hash.set_deadline(txn, field, None).map(|()| 1)?,
+                    Err(reply) => reply,
+                };
+                Ok((Reply::Integer(reply), reply == 1))
+            }),
+            Self::Ttl { fields, absolute, milliseconds, .. } => {
+                let origin = if *absolute { -txn.wall_clock_offset() } else { txn.now() as i64 };
+                let unit = if *milliseconds { 1 } else { 1000 };
+                let convert = |time: u64| (time as i64 - origin + unit - 1) / unit;
+                let reply = |field: &Blob| {
+                    Ok(Reply::Integer(deadline(txn, &hash, field)?.map_or_else(|reply| reply, convert)))
+                };
+                fields.iter().map(reply).collect::<Result<_, _>>().map(Reply::Array)
             }
         }
     }
+}
+
+/// Returns when a field expires, or else [`NO_FIELD`] or [`NO_TTL`].
+fn deadline(txn: &Txn<'_>, hash: &Hash<'_>, field: &[u8]) -> Result<Result<u64, i64>, Failure> {
+    Ok(if hash.contains(txn, field)? { hash.deadline(txn, field)?.ok_or(NO_TTL) } else { Err(NO_FIELD) })
+}
+
+/// Calls `update` for each field, which returns its reply and whether it has changed the hash. If one has, saves the hash
+/// and reports `event`.
+fn update_each<'k>(
+    txn: &mut Txn<'_>,
+    mut hash: Hash<'k>,
+    fields: &[Blob],
+    event: &'static str,
+    update: impl Fn(&mut Txn<'_>, &mut Hash<'k>, &Blob) -> Result<(Reply, bool), Failure>,
+) -> Result<Reply, Failure> {
+    let mut replies = Vec::with_capacity(fields.len());
+    let mut is_changed = false;
+    for field in fields {
+        let (reply, has_changed) = update(txn, &mut hash, field)?;
+        replies.push(reply);
+        is_changed |= has_changed;
+    }
+    if is_changed {
+        hash.save(txn, event)?;
+    }
+    Ok(Reply::Array(replies))
+}
+
+/// Returns the event for setting the expiry time `time`.
+fn expiry_event(txn: &Txn<'_>, time: Option<u64>) -> &'static str {
+    match time {
+        None => "hpersist",
+        Some(time) if txn.is_past(time) => "hdel",
+        Some(_) => "hexpire",
+    }
+}
+
+fn expire(
+    txn: &mut Txn<'_>,
+    hash: Hash<'_>,
+    fields: &[Blob],
+    expiry: Expiry,
+    flags: ExpireFlags,
+) -> Result<Reply, Failure> {
+    let time = expiry.resolve(txn);
+    update_each(txn, hash, fields, expiry_event(txn, Some(time)), |txn, hash, field| {
+        let reply = match deadline(txn, hash, field)? {
+            Err(NO_FIELD) => NO_FIELD,
+            current if !flags.allow(current.ok(), time) => 0,
+            _ => hash.set_deadline(txn, field, Some(time)).map(|()| if txn.is_past(time) { 2 } else { 1 })?,
+        };
+        Ok((Reply::Integer(reply), reply > 0))
+    })
+}
+
+fn get_expire(txn: &mut Txn<'_>, hash: Hash<'_>, fields: &[Blob], ttl: Ttl) -> Result<Reply, Failure> {
+    let time = ttl.resolve(txn, None);
+    update_each(txn, hash, fields, expiry_event(txn, time), |txn, hash, field| {
+        let reply = get(txn, hash, field)?;
+        let has_effect = match ttl {
+            Ttl::Keep => false,
+            Ttl::Never => deadline(txn, hash, field)?.is_ok(),
+            Ttl::Until(_) => reply != Reply::Nil,
+        };
+        if has_effect {
+            hash.set_deadline(txn, field, time)?;
+        }
+        Ok((reply, has_effect))
+    })
+}
+
+fn set_expire(
+    txn: &mut Txn<'_>,
+    mut hash: Hash<'_>,
+    key: &Key,
+    pairs: &[(Blob, Blob)],
+    ttl: Ttl,
+    condition: Condition,
+) -> Result<bool, Failure> {
+    for (field, _) in pairs.iter().filter(|_| condition != Condition::Any) {
+        if hash.contains(txn, field)? != (condition == Condition::Exists) {
+            return Ok(false);
+        }
+    }
+    let time = ttl.resolve(txn, None);
+    let is_new = hash.len() == 0;
+    for (field, value) in pairs {
+        hash.insert(txn, field, value.clone())?;
+        if ttl != Ttl::Keep {
+            hash.set_deadline(txn, field, time)?;
+        }
+    }
+    match time {
+        None => hash.save(txn, "hset")?,
+        Some(time) if txn.is_past(time) => {
+            txn.notify(NotifyFlags::HASH, "hset", key)?;
+            if is_new {
+                txn.notify(NotifyFlags::HASH, "hdel", key)?;
+                txn.notify(NotifyFlags::GENERIC, "del", key)?;
+            } else {
+                hash.save(txn, "hdel")?;
+            }
+        }
+        Some(_) => {
+            hash.save(txn, "hset")?;
+            txn.notify(NotifyFlags::HASH, "hexpire", key)?;
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the next cursor and a page of fields in their logical form.
+pub(super) fn export(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    options: &ScanOptions,
+) -> Result<(u64, Vec<Item>), Failure> {
+    let hash = Hash::open(txn, key)?;
+    let (cursor, fields) = hash.scan(txn, options)?;
+    let item = |field: Field| {
+        txn.charge_reply(field.name.len() as u64 + field.size())?;
+        let deadline = hash.deadline(txn, &field.name)?;
+        Ok(Item::Field {
+            value: JsonBytes(field.value(txn)?.0.into()),
+            field: JsonBytes(field.name.0.into()),
+            expires_at_ms: deadline.map(|time| time.saturating_add_signed(txn.wall_clock_offset())),
+        })
+    };
+    Ok((cursor, fields.into_iter().map(item).collect::<Result<_, Failure>>()?))
+}
+
+/// Adds fields with their expiry times in Unix milliseconds. Returns the number of new ones.
+pub(super) fn load(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    fields: Vec<(Blob, Blob, Option<u64>)>,
+) -> Result<i64, Failure> {
+    let mut hash = Hash::open(txn, key)?;
+    let mut added = 0;
+    for (field, value, expires_at_ms) in fields {
+        added += i64::from(hash.insert(txn, &field, value)?);
+        let expiry = expires_at_ms.map(|time| Expiry::At(time.try_into().unwrap_or(i64::MAX)));
+        hash.set_deadline(txn, &field, expiry.map(|expiry| expiry.resolve(txn)))?;
+    }
+    hash.save(txn, "hset").map(|()| added)
 }
 
 fn get(txn: &Txn<'_>, hash: &Hash<'_>, field: &[u8]) -> Result<Reply, Failure> {
@@ -214,18 +418,14 @@ fn pairs(txn: &Txn<'_>, fields: &[Field]) -> Result<Vec<(Reply, Reply)>, Failure
     fields.iter().map(|field| Ok((field.name_reply(txn)?, field.value_reply(txn)?))).collect()
 }
 
-/// Sets fields and saves the hash. Returns the number of new fields.
-fn set(
-    txn: &mut Txn<'_>,
-    mut hash: Hash<'_>,
-    pairs: &[(Blob, Blob)],
-    event: &'static str,
-) -> Result<i64, Failure> {
+/// Sets fields without a TTL, and saves the hash. Returns the number of new fields.
+fn set(txn: &mut Txn<'_>, mut hash: Hash<'_>, pairs: &[(Blob, Blob)]) -> Result<i64, Failure> {
     let mut added = 0;
     for (field, value) in pairs {
         added += i64::from(hash.insert(txn, field, value.clone())?);
+        hash.set_deadline(txn, field, None)?;
     }
-    hash.save(txn, event).map(|()| added)
+    hash.save(txn, "hset").map(|()| added)
 }
 
 /// Reads a value that should be a number. A missing field is treated as 0. If the value is longer than `max_len`,
@@ -243,19 +443,21 @@ fn read_number(
     }
 }
 
-fn increment(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: i64) -> Result<Reply, Failure> {
+fn increment(txn: &mut Txn<'_>, mut hash: Hash<'_>, field: &Blob, by: i64) -> Result<Reply, Failure> {
     let text = read_number(txn, hash.get(txn, field)?, MAX_INTEGER_LEN, NOT_AN_INTEGER)?;
     let current = parse_integer(&text).ok_or(NOT_AN_INTEGER)?;
     let sum =
         current.checked_add(by).ok_or(CommandError::new("ERR increment or decrement would overflow"))?;
-    set(txn, hash, &[(field.clone(), sum.to_string().into())], "hincrby").map(|_| Reply::Integer(sum))
+    hash.insert(txn, field, sum.to_string().into())?;
+    hash.save(txn, "hincrby").map(|()| Reply::Integer(sum))
 }
 
-fn increment_float(txn: &mut Txn<'_>, hash: Hash<'_>, field: &Blob, by: &[u8]) -> Result<Reply, Failure> {
+fn increment_float(txn: &mut Txn<'_>, mut hash: Hash<'_>, field: &Blob, by: &[u8]) -> Result<Reply, Failure> {
     let text = read_number(txn, hash.get(txn, field)?, MAX_FLOAT_LEN, NOT_A_FLOAT)?;
     // The parser has already validated the increment, so a parse error must come from the stored value.
     let sum = add_decimals(&text, by)
         .map_err(|error| if error == CommandError::NOT_A_FLOAT { NOT_A_FLOAT } else { error })?;
     let sum = Blob::from(sum);
-    set(txn, hash, &[(field.clone(), sum.clone())], "hincrbyfloat").map(|_| Reply::Bytes(sum))
+    hash.insert(txn, field, sum.clone())?;
+    hash.save(txn, "hincrbyfloat").map(|()| Reply::Bytes(sum))
 }

@@ -1,6 +1,6 @@
 //! Adds the items of the logical form to a collection of any type. This is the inverse of [`super::export`].
 
-use super::hash::HashCommand;
+use super::hash;
 use super::list::{End, ListCommand};
 use super::set::SetCommand;
 use super::sorted_set::{AddOptions, SortedSetCommand};
@@ -20,7 +20,7 @@ pub struct Element(#[serde(with = "TaggedItem")] pub Item);
 #[serde(remote = "Item")]
 enum TaggedItem {
     Value(JsonBytes),
-    Field { field: JsonBytes, value: JsonBytes },
+    Field { field: JsonBytes, value: JsonBytes, expires_at_ms: Option<u64> },
     Scored { member: JsonBytes, score: String },
     Entry { id: String, fields: Vec<(JsonBytes, JsonBytes)> },
     Group { group: JsonBytes, last_delivered_id: String, entries_read: Option<u64> },
@@ -51,11 +51,13 @@ pub(super) fn add(
         }
         KeyType::Set => SetCommand::Add { key, members: convert(items, value)? }.execute(txn),
         KeyType::Hash => {
-            let pairs = convert(items, |item| match item {
-                Item::Field { field, value } => Some((field.0.into(), value.0.into())),
+            let fields = convert(items, |item| match item {
+                Item::Field { field, value, expires_at_ms } => {
+                    Some((field.0.into(), value.0.into(), expires_at_ms))
+                }
                 _ => None,
             })?;
-            HashCommand::Set { key, pairs, reply_ok: false }.execute(txn)
+            hash::load(txn, &key, fields).map(Reply::Integer)
         }
         KeyType::SortedSet => {
             let members = convert(items, |item| match item {

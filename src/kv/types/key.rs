@@ -1,7 +1,6 @@
 //! Commands that apply to keys of any type.
 
 use super::command::{Command, Gather};
-use super::dictionary::{MAX_LISTPACK_FIELDS, MAX_LISTPACK_VALUE};
 use super::export::PageQuery;
 use super::items::{self, Element};
 use super::serialization::{self, Restore};
@@ -14,6 +13,7 @@ use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, ValueData};
 use crate::kv::txn::Txn;
 use crate::kv::txn::blocks::visible_meta;
+use crate::kv::txn::dictionary::{MAX_LISTPACK_FIELDS, MAX_LISTPACK_VALUE};
 use crate::kv::txn::hashed::SMALL_COLLECTION_LEN;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -129,7 +129,7 @@ pub struct ExpireFlags {
 }
 
 impl ExpireFlags {
-    fn allow(self, current: Option<u64>, new: u64) -> bool {
+    pub(super) fn allow(self, current: Option<u64>, new: u64) -> bool {
         match current {
             None => !self.xx && !self.gt,
             Some(current) => !self.nx && (!self.gt || new > current) && (!self.lt || new < current),

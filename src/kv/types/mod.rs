@@ -2,7 +2,6 @@
 
 pub mod bitmap;
 pub mod command;
-mod dictionary;
 pub mod export;
 pub mod geo;
 pub mod hash;
@@ -12,6 +11,7 @@ pub mod items;
 pub mod key;
 pub mod keyspace;
 pub mod list;
+pub mod lock;
 pub mod pieces;
 pub mod script_call;
 pub mod serialization;

@@ -2,8 +2,8 @@
 
 use super::command::Command;
 use super::export::key_type;
-use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
-use crate::api::slots::{SLOT_COUNT, database_slot, split_database, stored_key};
+use super::keyspace::{KeyspaceCommand, ListQuery, owns_database, visible_counts};
+use crate::api::slots::{split_database, stored_key};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
@@ -81,7 +81,10 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
         return Err(CommandError::new("ERR Write commands are not allowed from read-only scripts.").into());
     }
     check_value_size(command.value_size(), txn.config().max_value)?;
-    command.execute(txn)
+    let reply = command.execute(txn)?;
+    // A message is sent only after the commit, so its receivers cannot be counted.
+    let Command::Publish(message) = command else { return Ok(reply) };
+    Ok(Reply::Integer(txn.config().audience.get().map_or(0, |audience| audience.estimate(message)) as i64))
 }
 
 /// Fails unless this group owns the whole database, which `command` needs.
@@ -92,14 +95,6 @@ fn check_whole_database(txn: &Txn<'_>, database: u8, command: &str) -> Result<()
     let detail = format!("{command} in a script needs the whole database in one group");
     let hint = "select a database from 1 to 15 before running the script";
     Err(Error::new(ErrorCode::CrossSlot, detail).hint(hint).into())
-}
-
-fn owns_database(txn: &Txn<'_>, database: u8) -> bool {
-    let slots = txn.slots();
-    match database_slot(database) {
-        Some(slot) => slots.owner(slot).is_some(),
-        None => (0..SLOT_COUNT).all(|slot| slots.owner(slot).is_some()),
-    }
 }
 
 /// Lists one page of the keys after `after`. Returns the names that `scan` selects, and the stored key at which to

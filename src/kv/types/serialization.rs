@@ -8,7 +8,8 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
-use crate::kv::rdb::{self, DecodeError, Encoder, Part};
+use crate::kv::rdb::{self, DecodeError, Dialect, Encoder, Part};
+use crate::kv::txn::blocks::visible_meta;
 use crate::kv::txn::{Budget, Txn, store_plain};
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufReader, Cursor, Read};
@@ -39,13 +40,14 @@ impl From<DecodeError> for Failure {
 
 pub(super) fn dump(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let entry = txn.lookup(key)?;
-    let Some(meta) = entry.meta() else { return Ok(Reply::Nil) };
+    let Some(meta) = visible_meta(txn, &entry)? else { return Ok(Reply::Nil) };
     let (key_type, length) =
         (key_type(meta.value_type), meta.collection.map_or(meta.size, |rows| rows.length));
     // A stream is in the spool and in the payload at the same time.
     txn.charge_reply(meta.size * if key_type == KeyType::Stream { 2 } else { 1 })?;
-    let (mut encoder, mut payload) = (Encoder::new(Cursor::new(Vec::new())), vec![rdb::type_of(key_type)]);
-    encoder.begin(&mut payload, key_type, length).map_err(|_| malformed())?;
+    let value_type = rdb::type_of(key_type, meta.field_expiry.map(|_| Dialect::Redis));
+    let (mut encoder, mut payload) = (Encoder::new(Cursor::new(Vec::new())), vec![value_type]);
+    encoder.begin(&mut payload, value_type, length).map_err(|_| malformed())?;
     if key_type == KeyType::String {
         payload.extend_from_slice(&txn.read_value(&entry)?);
     }

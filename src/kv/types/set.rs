@@ -1,9 +1,9 @@
 //! Commands on sets. See the `dictionary` module for the storage layout.
 
-use super::dictionary::{Dictionary, Field};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
+use crate::kv::txn::dictionary::{Dictionary, Field};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};

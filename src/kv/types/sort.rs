@@ -1,6 +1,5 @@
 //! `SORT` and `SORT_RO`.
 
-use super::dictionary::Dictionary;
 use super::export::PageQuery;
 use super::list::{self, List};
 use super::sorted_set::SortedSet;
@@ -10,6 +9,7 @@ use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::parse_sort_weight;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;
+use crate::kv::txn::dictionary::Dictionary;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;

@@ -91,6 +91,8 @@ pub enum StringCommand {
     Fetch(Key),
     /// `LCS`.
     CommonSubsequence([Key; 2], SubsequenceOutput),
+    /// `MSETEX`. Stores nothing unless every key satisfies the condition. Replies 1 or 0.
+    SetManyExpire { pairs: Vec<(Key, Blob)>, ttl: Ttl, condition: Condition },
 }
 
 /// Stores a value. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`], unless `get` is set.
@@ -145,7 +147,9 @@ impl StringCommand {
             | Self::SetRange { key, .. } => smallvec![key],
             Self::GetMany(keys) => keys.iter().collect(),
             Self::CommonSubsequence(keys, _) => keys.iter().collect(),
-            Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) => pairs.iter().map(|(key, _)| key).collect(),
+            Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) | Self::SetManyExpire { pairs, .. } => {
+                pairs.iter().map(|(key, _)| key).collect()
+            }
         }
     }
 
@@ -164,6 +168,7 @@ impl StringCommand {
             | Self::Set(_)
             | Self::SetMany(_)
             | Self::SetManyIfAbsent(_)
+            | Self::SetManyExpire { .. }
             | Self::DeleteIfEqual { .. }
             | Self::Increment { .. }
             | Self::IncrementFloat { .. }
@@ -193,7 +198,7 @@ impl StringCommand {
     pub(crate) fn value_size(&self) -> u64 {
         match self {
             Self::Set(set) => set.value.len() as u64,
-            Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) => {
+            Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) | Self::SetManyExpire { pairs, .. } => {
                 pairs.iter().map(|(_, value)| value.len() as u64).max().unwrap_or(0)
             }
             _ => 0,
@@ -213,8 +218,13 @@ impl StringCommand {
             Self::GetPart { key, start, end } => get_part(txn, key, *start, *end),
             Self::Length(key) => Ok(Reply::Integer(txn.lookup_string(key)?.size() as i64)),
             Self::Set(arguments) => set(txn, arguments),
-            Self::SetMany(pairs) => set_many(txn, pairs).map(|()| Reply::Ok),
-            Self::SetManyIfAbsent(pairs) => set_many_if_absent(txn, pairs).map(Reply::from_bool),
+            Self::SetMany(pairs) => set_many(txn, pairs, Ttl::Never, Condition::Any).map(|_| Reply::Ok),
+            Self::SetManyIfAbsent(pairs) => {
+                set_many(txn, pairs, Ttl::Never, Condition::Absent).map(Reply::from_bool)
+            }
+            Self::SetManyExpire { pairs, ttl, condition } => {
+                set_many(txn, pairs, *ttl, *condition).map(Reply::from_bool)
+            }
             Self::DeleteIfEqual { key, value } => delete_if_equal(txn, key, value).map(Reply::from_bool),
             Self::Increment { key, by } => increment(txn, key, *by),
             Self::IncrementFloat { key, by } => increment_float(txn, key, by),
@@ -312,21 +322,23 @@ pub(super) fn notify_set(txn: &mut Txn<'_>, key: &Key, ttl: Ttl) -> Result<(), F
     if let Ttl::Until(_) = ttl { txn.notify(NotifyFlags::GENERIC, "expire", key) } else { Ok(()) }
 }
 
-fn set_many(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<(), Failure> {
-    pairs.iter().try_for_each(|(key, value)| {
-        let entry = txn.lookup(key)?;
-        store_plain(txn, &entry, value.clone(), None)?;
-        notify_set(txn, key, Ttl::Never)
-    })
-}
-
-fn set_many_if_absent(txn: &mut Txn<'_>, pairs: &[(Key, Blob)]) -> Result<bool, Failure> {
-    for (key, _) in pairs {
-        if txn.lookup(key)?.exists() {
+fn set_many(
+    txn: &mut Txn<'_>,
+    pairs: &[(Key, Blob)],
+    ttl: Ttl,
+    condition: Condition,
+) -> Result<bool, Failure> {
+    for (key, _) in pairs.iter().filter(|_| condition != Condition::Any) {
+        if !txn.lookup(key)?.satisfies(condition) {
             return Ok(false);
         }
     }
-    set_many(txn, pairs).map(|()| true)
+    for (key, value) in pairs {
+        let entry = txn.lookup(key)?;
+        store_plain(txn, &entry, value.clone(), ttl.resolve(txn, entry.expires()))?;
+        notify_set(txn, key, ttl)?;
+    }
+    Ok(true)
 }
 
 pub(super) fn delete_if_equal(txn: &mut Txn<'_>, key: &Key, value: &[u8]) -> Result<bool, Failure> {

@@ -198,6 +198,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
             "if a pattern contains a character set, its length times the string's length must not exceed 2^26";
         Err::<(), _>(context.meter.stop(Stopped::Size(limit)))
     })?;
+    host.define("clock", |_, context, ()| Ok(context.meter.elapsed_us() as f64 / 1e6))?;
     host.define("too_deep", |_, context, ()| {
         Err::<(), _>(context.meter.stop(Stopped::Size("stack overflow, or pattern too complex")))
     })?;

@@ -30,6 +30,7 @@ local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal r
     .. "tonumber type")
 globals._G, globals._VERSION, globals.loadstring = _G, "Lua 5.1", host.loadstring
 globals.bit, globals.cjson, globals.cmsgpack, globals.struct = bit, cjson, cmsgpack, struct
+globals.os = { clock = host.clock }
 
 function globals.collectgarbage(option)
     return option == "count" and gcinfo() or 0
@@ -251,7 +252,7 @@ end
 local redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
     REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
-    REDIS_VERSION = "7.0.0", REDIS_VERSION_NUM = 0x070000,
+    REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400,
 }
 globals.redis = redis
 

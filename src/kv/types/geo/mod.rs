@@ -123,7 +123,7 @@ fn distance_reply(txn: &Txn<'_>, distance: f64) -> Result<Reply, Failure> {
 
 fn position_reply(txn: &Txn<'_>, point: Point) -> Result<Reply, Failure> {
     txn.charge_reply(3 * size_of::<Reply>() as u64)?;
-    Ok(Reply::Array(vec![Reply::Decimal(point.longitude), Reply::Decimal(point.latitude)]))
+    Ok(Reply::Array(vec![Reply::Double(point.longitude), Reply::Double(point.latitude)]))
 }
 
 /// A member and its distance in meters.

@@ -100,6 +100,8 @@ pub enum SortedSetCommand {
         member: Blob,
         /// The end that has rank 0.
         from: Extreme,
+        /// Whether to reply with an array of the rank and the score.
+        with_score: bool,
     },
     /// `ZCOUNT` and `ZLEXCOUNT`. Replies with an integer.
     Count {
@@ -237,7 +239,7 @@ impl SortedSetCommand {
                 Ok(SortedSet::open_or_new(txn, key)?.score(txn, member)?.map_or(Reply::Nil, Reply::Double))
             }
             Self::Scores { key, members } => scores(txn, key, members),
-            Self::Rank { key, member, from } => rank(txn, key, member, *from),
+            Self::Rank { key, member, from, with_score } => rank(txn, key, member, *from, *with_score),
             Self::Count { key, interval } => {
                 let ranks = SortedSet::open_or_new(txn, key)?.ranks_of(txn, interval)?;
                 Ok(integer(ranks.end - ranks.start))
@@ -420,11 +422,20 @@ fn scores(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failu
     scores.collect::<Result<_, _>>().map(Reply::Array)
 }
 
-fn rank(txn: &mut Txn<'_>, key: &Key, name: &[u8], from: Extreme) -> Result<Reply, Failure> {
+fn rank(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    name: &[u8],
+    from: Extreme,
+    with_score: bool,
+) -> Result<Reply, Failure> {
     let set = SortedSet::open_or_new(txn, key)?;
-    let Some(score) = set.score(txn, name)? else { return Ok(Reply::Nil) };
+    let Some(score) = set.score(txn, name)? else {
+        return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
+    };
     let below = set.tree.search(txn, &position::position(score, name))?.map_err(|_| malformed())?;
-    Ok(integer(if from == Extreme::Min { below } else { set.len().saturating_sub(below + 1) }))
+    let rank = integer(if from == Extreme::Min { below } else { set.len().saturating_sub(below + 1) });
+    Ok(if with_score { Reply::Array(vec![rank, Reply::Double(score)]) } else { rank })
 }
 
 /// Replaces `key` with `members`, and replies with their number.

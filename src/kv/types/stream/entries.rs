@@ -277,6 +277,13 @@ pub(super) fn set_id(
     max_deleted: StreamId,
 ) -> Result<Reply, Failure> {
     let mut stream = Stream::open(txn, key)?.ok_or(NO_SUCH_KEY)?;
+    // Redis 7.0 allows this, and so an import must.
+    if last_id < stream.state.max_deleted && txn.held_lock.is_none() {
+        return Err(CommandError::new(
+            "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
+        )
+        .into());
+    }
     set_counters(txn, &mut stream, last_id, entries_added, max_deleted)?;
     stream.save_as(txn, "xsetid").map(|()| Reply::Ok)
 }
@@ -310,14 +317,20 @@ pub(super) fn set_counters(
 impl Header {
     /// Returns `true` if `XDEL` may have left a gap at or after `id`.
     pub(super) fn has_gap_from(&self, id: StreamId) -> bool {
-        self.len > 0 && self.max_deleted >= self.first_id.max(id)
+        self.len > 0 && self.max_deleted > StreamId::MIN && self.max_deleted >= id
     }
 
     /// Returns the total number of entries ever added with an ID up to and including `id`, or `None` if this cannot
     /// be derived from the header.
     pub(super) fn added_up_to(&self, id: StreamId) -> Option<u64> {
         let (len, first) = (self.len, self.first_id);
-        if self.entries_added == 0 || id == self.last_id || (len == 0 && id < self.last_id) {
+        if self.entries_added == 0 || (len == 0 && id <= self.last_id) {
+            return Some(self.entries_added);
+        }
+        if id > StreamId::MIN && id < self.max_deleted {
+            return None;
+        }
+        if id == self.last_id {
             return Some(self.entries_added);
         }
         let is_known = id < self.last_id && id <= first && self.max_deleted < first;

@@ -58,8 +58,9 @@ pub(super) struct Consumer {
     #[serde(skip)]
     pub(super) name: Blob,
     number: u64,
-    /// When the consumer last read or claimed entries.
+    /// When the consumer last tried to read or claim entries, and when it last got any.
     pub(super) seen: u64,
+    pub(super) active: Option<u64>,
 }
 
 impl Consumer {
@@ -216,19 +217,36 @@ impl Group {
         Ok(converted)
     }
 
-    /// Records that a consumer is active, and creates it if necessary.
+    /// Records that a consumer has got nothing, and creates it if necessary. Polling writes at most once a second.
+    pub(super) fn note_attempt(
+        &self,
+        txn: &Txn<'_>,
+        stream: &mut Stream<'_>,
+        name: &Blob,
+    ) -> Result<(), Failure> {
+        const RESOLUTION_MS: u64 = 1000;
+        match self.consumer(txn, stream, name)? {
+            Some(known) if known.idle(txn.wall_clock()) < RESOLUTION_MS => Ok(()),
+            _ => self.touch(txn, stream, name, false).map(drop),
+        }
+    }
+
+    /// Records that a consumer was seen, and whether it `is_active`. Creates it if necessary.
     pub(super) fn touch(
         &self,
         txn: &Txn<'_>,
         stream: &mut Stream<'_>,
         name: &Blob,
+        is_active: bool,
     ) -> Result<Consumer, Failure> {
         // The name is stored once more with each delivery.
         txn.check_item([self.name.len(), name.len(), name.len()])?;
         let known = self.consumer(txn, stream, name)?;
         stream.state.has_new_consumer |= known.is_none();
+        let seen = txn.wall_clock();
+        let active = if is_active { Some(seen) } else { known.as_ref().and_then(|known| known.active) };
         let number = known.map_or_else(|| allocate_number(stream), |known| known.number);
-        let consumer = Consumer { name: name.clone(), number, seen: txn.wall_clock() };
+        let consumer = Consumer { name: name.clone(), number, seen, active };
         stream.tree.put(txn, &self.consumer_key(name), encode(&consumer)?).map(|()| consumer)
     }
 
@@ -392,7 +410,7 @@ pub(super) fn execute(
             if group.consumer(txn, &stream, consumer)?.is_some() {
                 return Ok(integer(0));
             }
-            group.touch(txn, &mut stream, consumer).map(|_| integer(1))?
+            group.touch(txn, &mut stream, consumer, false).map(|_| integer(1))?
         }
         (GroupAction::DeleteConsumer(consumer), Some(group)) => {
             let Some(consumer) = group.consumer(txn, &stream, consumer)? else { return Ok(integer(0)) };

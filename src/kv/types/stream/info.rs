@@ -22,6 +22,8 @@ pub enum StreamInfo {
     Consumers(Blob),
 }
 
+const NEVER: Reply = Reply::Integer(-1);
+
 type Fields = Vec<(&'static str, Reply)>;
 
 pub(super) fn execute(txn: &mut Txn<'_>, key: &Key, info: &Deferred<StreamInfo>) -> Result<Reply, Failure> {
@@ -68,6 +70,10 @@ pub(super) fn execute(txn: &mut Txn<'_>, key: &Key, info: &Deferred<StreamInfo>)
                     ("name", txn.bulk(consumer.name.clone())?),
                     ("pending", integer(group.pending_count(txn, stream, Some(&consumer))?)),
                     ("idle", integer(consumer.idle(txn.wall_clock()))),
+                    (
+                        "inactive",
+                        consumer.active.map_or(NEVER, |time| integer(txn.wall_clock().saturating_sub(time))),
+                    ),
                 ];
                 map(txn, fields)
             };
@@ -106,9 +112,15 @@ fn stream_fields(txn: &Txn<'_>, stream: &Stream<'_>) -> Result<Fields, Failure> 
 
 fn progress(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group) -> Result<Fields, Failure> {
     let (header, position) = (&stream.state, group.state.last_delivered);
-    let counted =
-        group.state.entries_read.filter(|_| header.entries_added > 0 && !header.has_gap_from(position));
-    let read = counted.or_else(|| header.added_up_to(position));
+    let read = match group.state.entries_read {
+        _ if header.entries_added == 0 || header.len == 0 => Some(header.entries_added),
+        // Everything that the stream holds is still to be read.
+        _ if position.max(header.max_deleted) < header.first_id => {
+            Some(header.entries_added.wrapping_sub(header.len))
+        }
+        Some(count) if !header.has_gap_from(position) => Some(count),
+        _ => header.added_up_to(position),
+    };
     Ok(vec![
         ("last-delivered-id", position.reply(txn)?),
         ("entries-read", group.state.entries_read.map_or(Reply::Nil, integer)),
@@ -143,6 +155,7 @@ fn full_group(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group, count: u64) -> 
         let fields = vec![
             ("name", txn.bulk(consumer.name.clone())?),
             ("seen-time", integer(consumer.seen)),
+            ("active-time", consumer.active.map_or(NEVER, integer)),
             ("pel-count", integer(group.pending_count(txn, stream, Some(&consumer))?)),
             ("pending", list_pending(Some(&consumer))?),
         ];

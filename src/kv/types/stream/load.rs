@@ -33,17 +33,17 @@ fn load_item(txn: &Txn<'_>, stream: &mut Stream<'_>, item: Item) -> Result<(), F
             Group::create(txn, stream, &group.0.into(), parse_id(&last_delivered_id)?, entries_read)
         }
         Item::Consumer { group, consumer } => {
-            open(stream, group)?.touch(txn, stream, &consumer.0.into()).map(drop)
+            open(stream, group)?.touch(txn, stream, &consumer.0.into(), false).map(drop)
         }
         Item::Pending { group, consumer, id, delivered_at, deliveries } => {
             let (group, id) = (open(stream, group)?, parse_id(&id)?);
             let (owner, previous) =
-                (group.touch(txn, stream, &consumer.0.into())?, group.pending(txn, stream, id)?);
+                (group.touch(txn, stream, &consumer.0.into(), true)?, group.pending(txn, stream, id)?);
             let delivery = owner.delivery(delivered_at.min(txn.wall_clock()), deliveries.min(MAX_COUNTER));
             group.assign(txn, stream, id, previous.as_ref(), &delivery)
         }
         Item::StreamState { last_id, entries_added, max_deleted_id } => {
-            // The greatest deleted ID can exceed the last ID, because `XSETID` can lower the latter.
+            // The greatest deleted ID can exceed the last ID, because `XSETID` could lower the latter in Redis 7.0.
             let (last_id, max_deleted) = (parse_id(&last_id)?, parse_id(&max_deleted_id)?);
             entries::set_counters(txn, stream, last_id, Some(entries_added.min(MAX_COUNTER)), max_deleted)
         }

@@ -106,8 +106,7 @@ pub enum StreamCommand {
 /// The arguments of `XREAD` and `XREADGROUP`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StreamRead {
-    /// The streams, each with the ID to read after. `None` stands for `$`, or for `>` in a group.
-    pub streams: Vec<(Key, Deferred<Option<StreamId>>)>,
+    pub streams: Vec<(Key, Deferred<ReadPosition>)>,
     /// The maximum number of entries per stream.
     pub count: u64,
     /// The names of the group and the consumer.
@@ -116,8 +115,18 @@ pub struct StreamRead {
     pub auto_acknowledge: bool,
     /// How long to wait for entries. 0 means no limit.
     pub block_ms: Option<u64>,
-    /// Whether the client is already waiting, which changes the errors for a key that is not a stream.
+    /// Whether the client is already waiting, in which case `XREAD` ignores a key that is not a stream.
     pub waiting: bool,
+}
+
+/// Where a [`StreamRead`] starts in a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReadPosition {
+    After(StreamId),
+    /// `$`, or `>` in a group.
+    New,
+    /// `+`: at the last entry.
+    Last,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -193,7 +202,7 @@ impl StreamCommand {
         if self.block_timeout_ms().is_some() { self.keys() } else { Keys::new() }
     }
 
-    /// Returns the command to evaluate while the client waits, in which `$` is replaced by the last ID.
+    /// Returns the command to evaluate while the client waits, in which `$` and `+` are replaced by the last ID.
     pub(crate) fn resolve_positions(&self, txn: &mut Txn<'_>) -> Result<StreamCommand, Failure> {
         let Self::Read(read) = self else { return Ok(self.clone()) };
         let mut resolved = Box::new(StreamRead { waiting: true, ..StreamRead::clone(read) });
@@ -201,8 +210,10 @@ impl StreamCommand {
             let Some(stream) = read.open(txn, key)? else { continue };
             if read.consumer.is_some() {
                 read.open_group(txn, &stream, key)?;
-            } else if *position == Ok(None) {
-                *position = Ok(Some(stream.state.last_id));
+            } else if *position == Ok(ReadPosition::New)
+                || *position == Ok(ReadPosition::Last) && stream.is_empty()
+            {
+                *position = Ok(ReadPosition::After(stream.state.last_id));
             }
         }
         Ok(Self::Read(resolved))
@@ -245,7 +256,12 @@ impl StreamRead {
         for (key, position) in &self.streams {
             let Some(mut stream) = self.open(txn, key)? else { continue };
             let group = self.open_group(txn, &stream, key)?;
-            let start = position.clone()?.and_then(StreamId::next);
+            let start = match position.clone()? {
+                ReadPosition::After(id) => id.next(),
+                ReadPosition::New => None,
+                ReadPosition::Last if stream.is_empty() => None,
+                ReadPosition::Last => Some(stream.tree.at(txn, stream.tree.len() - 1, entries::id_of)?),
+            };
             let is_history = group.is_some() && start.is_some();
             let allowance = self.max_bytes(txn, is_history);
             let is_full = &|| txn.budget.reply_bytes() - reply_start >= allowance;
@@ -288,22 +304,17 @@ impl StreamRead {
     /// `XREAD`, returns `None` instead for any key that does not hold a stream.
     fn open<'k>(&self, txn: &mut Txn<'_>, key: &'k Key) -> Result<Option<Stream<'k>>, Failure> {
         let entry = txn.lookup(key)?;
-        if !self.waiting || entry.meta().is_some_and(|meta| meta.value_type == ValueType::Stream) {
-            return Stream::from_entry(txn, entry).map(Some);
+        let is_stream = entry.meta().is_some_and(|meta| meta.value_type == ValueType::Stream);
+        if self.waiting && self.consumer.is_none() && !is_stream {
+            return Ok(None);
         }
-        match self.consumer {
-            Some(_) => Err(CommandError::new("UNBLOCKED the stream key no longer exists").into()),
-            None => Ok(None),
-        }
+        Stream::from_entry(txn, entry).map(Some)
     }
 
     /// Opens the consumer group for `XREADGROUP`. Returns `None` for `XREAD`.
     fn open_group(&self, txn: &Txn<'_>, stream: &Stream<'_>, key: &Key) -> Result<Option<Group>, Failure> {
-        const DESTROYED: CommandError =
-            CommandError::new("NOGROUP the consumer group this client was blocked on no longer exists");
         let Some((name, _)) = &self.consumer else { return Ok(None) };
         match Group::open(txn, stream, name)? {
-            None if self.waiting => Err(DESTROYED.into()),
             None => Err(group::no_key_or_group(key, name, " in XREADGROUP with GROUP option")),
             group => Ok(group),
         }

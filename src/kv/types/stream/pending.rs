@@ -93,7 +93,7 @@ fn stop_if(condition: bool) -> Result<ControlFlow<()>, Failure> {
     Ok(if condition { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
 }
 
-/// Delivers the entries after the group's position, until `is_full` returns `true`. Changes nothing if there are none.
+/// Delivers the entries after the group's position, until `is_full` returns `true`.
 pub(super) fn deliver(
     txn: &Txn<'_>,
     stream: &mut Stream<'_>,
@@ -103,10 +103,10 @@ pub(super) fn deliver(
     is_full: &dyn Fn() -> bool,
 ) -> Result<Vec<Reply>, Failure> {
     let (mut ids, mut replies) = (Vec::new(), Vec::new());
-    let Some(start) = group.state.last_delivered.next() else { return Ok(replies) };
+    let start = group.state.last_delivered.next();
     stream.tree.scan(
         txn,
-        entries::ranks(txn, stream, start..=StreamId::MAX)?,
+        start.map_or(Ok(0..0), |start| entries::ranks(txn, stream, start..=StreamId::MAX))?,
         Order::Ascending,
         |element| {
             let id = entries::id_of(element)?;
@@ -118,13 +118,18 @@ pub(super) fn deliver(
         },
     )?;
     if ids.is_empty() {
-        return Ok(replies);
+        return if read.waiting {
+            Ok(replies)
+        } else {
+            group.note_attempt(txn, stream, consumer).map(|()| replies)
+        };
     }
-    let delivery = group.touch(txn, stream, consumer)?.delivery(txn.wall_clock(), 1);
+    let delivery = group.touch(txn, stream, consumer, !read.auto_acknowledge)?.delivery(txn.wall_clock(), 1);
     for id in ids {
-        group.state.last_delivered = id;
+        let previous_id = std::mem::replace(&mut group.state.last_delivered, id);
+        let follows = previous_id >= stream.state.first_id && !stream.state.has_gap_from(previous_id);
         group.state.entries_read = match group.state.entries_read {
-            Some(count) if !stream.state.has_gap_from(id) => Some(count.saturating_add(1)),
+            Some(count) if follows => Some(count.saturating_add(1)),
             _ => stream.state.added_up_to(id),
         };
         if !read.auto_acknowledge {
@@ -145,7 +150,8 @@ pub(super) fn redeliver(
     read: &StreamRead,
     is_full: &dyn Fn() -> bool,
 ) -> Result<Vec<Reply>, Failure> {
-    let (owner, mut redelivered, mut replies) = (group.touch(txn, stream, consumer)?, Vec::new(), Vec::new());
+    let (owner, mut redelivered, mut replies) =
+        (group.touch(txn, stream, consumer, false)?, Vec::new(), Vec::new());
     group.scan_pending(txn, stream, Some(&owner), start..=StreamId::MAX, |pending| {
         txn.charge_reply(consumer.len() as u64)?;
         match entries::get(txn, stream, pending.id)? {
@@ -251,7 +257,8 @@ pub(super) fn claim(
             _ => continue,
         };
         let count = claim.delivery_count.unwrap_or(count.saturating_add((!claim.ids_only).into()));
-        let consumer = owner.take().map_or_else(|| group.touch(txn, &mut stream, &claim.consumer), Ok)?;
+        let consumer =
+            owner.take().map_or_else(|| group.touch(txn, &mut stream, &claim.consumer, true), Ok)?;
         group.assign(
             txn,
             &mut stream,
@@ -260,6 +267,9 @@ pub(super) fn claim(
             &owner.insert(consumer).delivery(time, count),
         )?;
         replies.push(claimed_reply(txn, id, &fields, claim.ids_only)?);
+    }
+    if owner.is_none() {
+        group.note_attempt(txn, &mut stream, &claim.consumer)?;
     }
     if claim.last_delivered > group.state.last_delivered {
         group.state.last_delivered = claim.last_delivered;
@@ -302,7 +312,11 @@ pub(super) fn auto_claim(
         }
         stop_if(false)
     })?;
-    let owner = (!claimed.is_empty()).then(|| group.touch(txn, &mut stream, &claim.consumer)).transpose()?;
+    let owner =
+        (!claimed.is_empty()).then(|| group.touch(txn, &mut stream, &claim.consumer, true)).transpose()?;
+    if owner.is_none() {
+        group.note_attempt(txn, &mut stream, &claim.consumer)?;
+    }
     for (pending, exists) in selected {
         let count = pending.delivery.count.saturating_add((!claim.ids_only).into());
         match owner.as_ref().filter(|_| exists) {

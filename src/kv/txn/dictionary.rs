@@ -6,14 +6,17 @@
 //!
 //! Redis returns the fields of a small hash, a *listpack*, in insertion order, and applications rely on it. The rows of
 //! such a hash are therefore sorted by their [`Row::sequence`] when all of them are read.
+//!
+//! A field of a hash that is past its [deadline](super::deadlines) stays until the cleanup removes it, but is hidden.
 
+use super::collection::{Collection, HeaderState};
+use super::deadlines::Deadlines;
+use super::hashed::{self, ScanOptions, pick};
+use super::members::Row;
+use super::{KeyEntry, Txn};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
-use crate::kv::model::{Failure, Key, Reply, malformed};
-use crate::kv::txn::collection::{Collection, HeaderState};
-use crate::kv::txn::hashed::{self, ScanOptions, pick};
-use crate::kv::txn::members::Row;
-use crate::kv::txn::{KeyEntry, Txn};
+use crate::kv::model::{Failure, Key, NotifyFlags, Reply, malformed};
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -22,8 +25,8 @@ use std::ops::ControlFlow;
 /// [`crate::kv::txn::Config::max_packed_bytes`].
 const MAX_PACKED_FIELDS: usize = 128;
 /// The limits of a listpack in Redis: the number of fields, and the length of a name or a value.
-pub(super) const MAX_LISTPACK_FIELDS: u64 = 512;
-pub(super) const MAX_LISTPACK_VALUE: u64 = 64;
+pub(crate) const MAX_LISTPACK_FIELDS: u64 = 512;
+pub(crate) const MAX_LISTPACK_VALUE: u64 = 64;
 /// The rows of the largest listpack take this multiple of the default size of a packed dictionary.
 const LISTPACK_SIZE_FACTOR: u64 = 67;
 /// Redis returns a set of up to this many integers in one page.
@@ -43,8 +46,8 @@ impl<const IS_SET: bool> HeaderState for Packed<IS_SET> {
 
 /// A field of a dictionary. The value is read on demand.
 #[derive(Debug, Clone)]
-pub(super) struct Field {
-    pub(super) name: Blob,
+pub(crate) struct Field {
+    pub(crate) name: Blob,
     location: Location,
 }
 
@@ -64,25 +67,25 @@ impl Field {
     }
 
     /// Returns the size of the value in bytes.
-    pub(super) fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         match &self.location {
             Location::Packed(value) => value.len() as u64,
             Location::Row(row) => row.size(),
         }
     }
 
-    pub(super) fn value(&self, txn: &Txn<'_>) -> Result<Blob, Failure> {
+    pub(crate) fn value(&self, txn: &Txn<'_>) -> Result<Blob, Failure> {
         match &self.location {
             Location::Packed(value) => Ok(value.clone()),
             Location::Row(row) => row.value(txn),
         }
     }
 
-    pub(super) fn name_reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
+    pub(crate) fn name_reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
         txn.bulk(self.name.clone())
     }
 
-    pub(super) fn value_reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
+    pub(crate) fn value_reply(&self, txn: &Txn<'_>) -> Result<Reply, Failure> {
         match &self.location {
             Location::Packed(value) => txn.bulk(value.clone()),
             Location::Row(row) => row.reply(txn),
@@ -92,38 +95,100 @@ impl Field {
 
 /// An open hash or set. It is empty if the key does not exist.
 #[derive(Debug)]
-pub(super) struct Dictionary<'k, const IS_SET: bool>(Collection<'k, Packed<IS_SET>>);
+pub(crate) struct Dictionary<'k, const IS_SET: bool> {
+    stored: Collection<'k, Packed<IS_SET>>,
+    /// The number of stored fields that have expired.
+    expired: u64,
+}
 
 impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
-    pub(super) fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
-        Collection::open_or_new(txn, key).map(Dictionary)
+    pub(crate) fn open(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
+        txn.lookup(key).and_then(|entry| Self::from_entry(txn, entry))
     }
 
-    pub(super) fn from_entry(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Result<Self, Failure> {
-        Collection::from_entry(txn, entry).map(Dictionary)
+    pub(crate) fn from_entry(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Result<Self, Failure> {
+        let mut dictionary = Dictionary { stored: Collection::from_entry(txn, entry)?, expired: 0 };
+        if dictionary.stored.field_expiry.as_ref().is_some_and(|fields| txn.is_past(fields.first)) {
+            let count_until = |time| dictionary.deadlines().count_until(txn, &dictionary.stored.tree, time);
+            let expired = count_until(txn.now())?;
+            if expired > count_until(txn.logged_clock())? {
+                txn.environment.saw_unlogged_expiry.set(true);
+            }
+            dictionary.expired = expired;
+        }
+        Ok(dictionary)
     }
 
     /// Returns an empty dictionary that replaces the key's value when it is saved.
-    pub(super) fn replace(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
-        Collection::replace(txn, key).map(Dictionary)
+    pub(crate) fn replace(txn: &mut Txn<'_>, key: &'k Key) -> Result<Self, Failure> {
+        Ok(Dictionary { stored: Collection::replace(txn, key)?, expired: 0 })
     }
 
-    pub(super) fn len(&self) -> u64 {
-        self.0.len()
+    pub(crate) fn len(&self) -> u64 {
+        self.stored.len().saturating_sub(self.expired)
     }
 
-    pub(super) fn is_packed(&self) -> bool {
-        self.0.members.len() == 0
+    fn deadlines(&self) -> Deadlines {
+        Deadlines { offset: self.stored.field_expiry.as_ref().map_or(0, |fields| fields.offset) }
+    }
+
+    /// Returns when a field expires, on the group clock.
+    pub(crate) fn deadline(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<u64>, Failure> {
+        self.deadlines().get(txn, &self.stored.tree, name)
+    }
+
+    /// Sets when a field expires. The field must exist, and is removed if the time [is past](Txn::is_past).
+    pub(crate) fn set_deadline(
+        &mut self,
+        txn: &mut Txn<'_>,
+        name: &[u8],
+        deadline: Option<u64>,
+    ) -> Result<(), Failure> {
+        match deadline {
+            Some(time) if txn.is_past(time) => return self.remove(txn, name).map(drop),
+            // The name is in its row, and twice in the tree.
+            Some(_) => txn.check_item([name.len(); 3])?,
+            None => {}
+        }
+        self.deadlines().set(txn, &mut self.stored.tree, name, deadline)
+    }
+
+    fn has_expired(&self, txn: &Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+        Ok(self.expired > 0 && self.deadline(txn, name)?.is_some_and(|time| txn.is_past(time)))
+    }
+
+    fn without_expired(&self, txn: &Txn<'_>, fields: Vec<Field>) -> Result<Vec<Field>, Failure> {
+        if self.expired == 0 {
+            return Ok(fields);
+        }
+        let live = |field: Field| Ok((!self.has_expired(txn, &field.name)?).then_some(field));
+        fields.into_iter().map(live).filter_map(Result::transpose).collect()
+    }
+
+    /// Removes up to `limit` expired fields, and saves the hash. Returns their number.
+    pub(super) fn remove_expired(mut self, txn: &mut Txn<'_>, limit: usize) -> Result<usize, Failure> {
+        let mut removed = 0;
+        while self.expired > 0 && removed < limit && (removed == 0 || !txn.is_half_spent()) {
+            let (_, name) = self.deadlines().at(txn, &self.stored.tree, 0)?;
+            self.discard(txn, &name)?;
+            self.expired -= 1;
+            removed += 1;
+        }
+        txn.without_growth(|txn| self.save(txn, "hexpired")).map(|()| removed)
+    }
+
+    pub(crate) fn is_packed(&self) -> bool {
+        self.stored.members.len() == 0
     }
 
     /// Returns the memory usage of the decoded header, in bytes.
-    pub(super) fn packed_memory(&self) -> u64 {
+    pub(crate) fn packed_memory(&self) -> u64 {
         let bytes: usize = self.packed().iter().map(|(name, value)| name.len() + value.len()).sum();
         (size_of_val(self.packed()) + bytes) as u64
     }
 
     fn packed(&self) -> &[(Blob, Blob)] {
-        &self.0.state.0
+        &self.stored.state.0
     }
 
     /// Returns all fields in insertion order, if the dictionary is packed or not larger than a listpack can be.
@@ -132,16 +197,17 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             return self.packed_fields(txn).map(Some);
         }
         let max_bytes = LISTPACK_SIZE_FACTOR * txn.config().max_packed_bytes as u64;
-        if IS_SET || self.len() > MAX_LISTPACK_FIELDS || self.0.members.size() > max_bytes {
+        if IS_SET || self.stored.len() > MAX_LISTPACK_FIELDS || self.stored.members.size() > max_bytes {
             return Ok(None);
         }
         let mut rows = Vec::with_capacity(self.len() as usize);
-        self.0.members.scan(txn, &[], |row| {
+        self.stored.members.scan(txn, &[], |row| {
             rows.push((row.sequence()?, row));
             Ok(ControlFlow::Continue(()))
         })?;
         rows.sort_by_cached_key(|(sequence, _)| *sequence);
-        rows.into_iter().map(|(_, row)| Field::of_row(txn, row)).collect::<Result<_, _>>().map(Some)
+        let fields = rows.into_iter().map(|(_, row)| Field::of_row(txn, row)).collect::<Result<_, _>>()?;
+        self.without_expired(txn, fields).map(Some)
     }
 
     /// Returns all fields if Redis would store them as a listpack or an intset.
@@ -154,7 +220,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     }
 
     /// Returns the members if this is a set that Redis would store as an intset.
-    pub(super) fn as_intset(&self, txn: &Txn<'_>) -> Result<Option<Vec<Field>>, Failure> {
+    pub(crate) fn as_intset(&self, txn: &Txn<'_>) -> Result<Option<Vec<Field>>, Failure> {
         if !IS_SET || self.len() > MAX_INTSET_LEN {
             return Ok(None);
         }
@@ -174,29 +240,41 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         Ok(self.packed().iter().position(|(packed, _)| **packed == *name))
     }
 
-    pub(super) fn get(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<Field>, Failure> {
+    pub(crate) fn get(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<Field>, Failure> {
+        if self.has_expired(txn, name)? {
+            return Ok(None);
+        }
         if self.is_packed() {
             return Ok(self.packed_index(txn, name)?.map(|index| Field::packed(&self.packed()[index])));
         }
-        self.0.members.get(txn, &hashed::subkey(txn, name)?)?.map(|row| Field::of_row(txn, row)).transpose()
+        self.stored
+            .members
+            .get(txn, &hashed::subkey(txn, name)?)?
+            .map(|row| Field::of_row(txn, row))
+            .transpose()
     }
 
-    pub(super) fn contains(&self, txn: &Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+    pub(crate) fn contains(&self, txn: &Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
         Ok(self.get(txn, name)?.is_some())
     }
 
-    /// Sets a field, and returns whether it is new.
-    pub(super) fn insert(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
+    /// Sets a field, and returns whether it is new. An existing field keeps its deadline.
+    pub(crate) fn insert(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
         txn.check_element(name, &value)?;
+        if self.has_expired(txn, name)? {
+            self.discard(txn, name)?;
+            self.expired -= 1;
+            txn.notify(NotifyFlags::HASH, "hexpired", self.stored.key())?;
+        }
         if self.is_packed() {
             return self.insert_packed(txn, name, value);
         }
         let subkey = hashed::subkey(txn, name)?;
-        match self.0.members.get(txn, &subkey)? {
-            None => self.0.members.insert(txn, &subkey, value).map(|()| true),
+        match self.stored.members.get(txn, &subkey)? {
+            None => self.stored.members.insert(txn, &subkey, value).map(|()| true),
             Some(_) if IS_SET => Ok(false),
             Some(old) => {
-                self.0.members.update(txn, &subkey, (old.size(), old.sequence()?), value).map(|()| false)
+                self.stored.members.update(txn, &subkey, (old.size(), old.sequence()?), value).map(|()| false)
             }
         }
     }
@@ -204,33 +282,42 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     fn insert_packed(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
         txn.require_disk_space();
         let index = self.packed_index(txn, name)?;
-        let fields = &mut self.0.state.0;
+        let fields = &mut self.stored.state.0;
         match index {
             Some(index) => fields[index].1 = value,
             None => fields.push((name.clone(), value)),
         }
         let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
         if fields.len() > MAX_PACKED_FIELDS || bytes > txn.config().max_packed_bytes {
-            for (name, value) in std::mem::take(&mut self.0.state.0) {
+            for (name, value) in std::mem::take(&mut self.stored.state.0) {
                 let subkey = hashed::subkey(txn, &name)?;
-                self.0.members.insert(txn, &subkey, value)?;
+                self.stored.members.insert(txn, &subkey, value)?;
             }
         }
         Ok(index.is_none())
     }
 
     /// Removes a field, and returns whether it existed.
-    pub(super) fn remove(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+    pub(crate) fn remove(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+        Ok(!self.has_expired(txn, name)? && self.discard(txn, name)?)
+    }
+
+    /// Like [`Dictionary::remove`], but also for a field that has expired.
+    fn discard(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+        self.deadlines().set(txn, &mut self.stored.tree, name, None)?;
         if self.is_packed() {
-            return Ok(self.packed_index(txn, name)?.map(|index| self.0.state.0.remove(index)).is_some());
+            return Ok(self
+                .packed_index(txn, name)?
+                .map(|index| self.stored.state.0.remove(index))
+                .is_some());
         }
         let subkey = hashed::subkey(txn, name)?;
-        let Some(row) = self.0.members.get(txn, &subkey)? else { return Ok(false) };
-        self.0.members.remove(txn, &subkey, row.size()).map(|()| true)
+        let Some(row) = self.stored.members.get(txn, &subkey)? else { return Ok(false) };
+        self.stored.members.remove(txn, &subkey, row.size()).map(|()| true)
     }
 
     /// Removes the given fields, and saves the dictionary if it changed. Replies with the number of fields removed.
-    pub(super) fn remove_and_save(mut self, txn: &mut Txn<'_>, names: &[Blob]) -> Result<Reply, Failure> {
+    pub(crate) fn remove_and_save(mut self, txn: &mut Txn<'_>, names: &[Blob]) -> Result<Reply, Failure> {
         let before = self.len();
         names.iter().try_for_each(|name| self.remove(txn, name).map(drop))?;
         let removed = before - self.len();
@@ -242,16 +329,17 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     fn packed_fields(&self, txn: &Txn<'_>) -> Result<Vec<Field>, Failure> {
         txn.charge_rows(self.len())?;
-        Ok(self.packed().iter().map(Field::packed).collect())
+        self.without_expired(txn, self.packed().iter().map(Field::packed).collect())
     }
 
-    pub(super) fn for_each(
+    /// Visits the members of a set.
+    pub(crate) fn for_each(
         &self,
         txn: &Txn<'_>,
         mut visit: impl FnMut(Field) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
         if !self.is_packed() {
-            return self.0.members.scan(txn, &[], |row| visit(Field::of_row(txn, row)?));
+            return self.stored.members.scan(txn, &[], |row| visit(Field::of_row(txn, row)?));
         }
         for field in self.packed_fields(txn)? {
             if visit(field)?.is_break() {
@@ -263,7 +351,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     /// Converts the fields from `cursor` on, of which there are `count`, until `is_full` returns `true`. Advances both
     /// numbers past these fields.
-    pub(super) fn read_piece<T>(
+    pub(crate) fn read_piece<T>(
         &self,
         txn: &Txn<'_>,
         (cursor, count): (&mut u64, &mut u64),
@@ -275,9 +363,14 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             fields.iter().try_for_each(|field| convert(field).map(|item| items.push(item)))?;
             None
         } else {
-            hashed::read_from(txn, &self.0.members, *cursor, |row| {
-                items.push(convert(&Field::of_row(txn, row)?)?);
-                Ok(is_full())
+            hashed::read_from(txn, &self.stored.members, *cursor, |row| {
+                let field = Field::of_row(txn, row)?;
+                if self.has_expired(txn, &field.name)? {
+                    return Ok(false);
+                }
+                items.push(convert(&field)?);
+                // Only expired fields may follow the last one.
+                Ok(is_full() && (items.len() as u64) < *count)
             })?
         };
         *count = count.checked_sub(items.len() as u64).ok_or_else(malformed)?;
@@ -286,7 +379,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     }
 
     /// Returns the next cursor and a page of fields. As in Redis, the compact encodings have a single page.
-    pub(super) fn scan(&self, txn: &Txn<'_>, options: &ScanOptions) -> Result<(u64, Vec<Field>), Failure> {
+    pub(crate) fn scan(&self, txn: &Txn<'_>, options: &ScanOptions) -> Result<(u64, Vec<Field>), Failure> {
         let name = |field: &Field| field.name.clone();
         let (cursor, fields) = if options.cursor == 0
             && let Some(fields) = self.as_compact(txn)?
@@ -295,28 +388,35 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         } else if self.is_packed() {
             hashed::page_of(self.packed_fields(txn)?, options, name)
         } else {
-            let (cursor, rows) = hashed::scan(txn, &self.0.members, options)?;
-            return Ok((
-                cursor,
-                rows.into_iter().map(|row| Field::of_row(txn, row)).collect::<Result<_, _>>()?,
-            ));
+            let (cursor, rows) = hashed::scan(txn, &self.stored.members, options)?;
+            let fields = rows.into_iter().map(|row| Field::of_row(txn, row)).collect::<Result<_, _>>()?;
+            return Ok((cursor, self.without_expired(txn, fields)?));
         };
         Ok((cursor, options.filter(txn, fields, |field| Ok(name(field)))?))
     }
 
     /// Returns random fields, as described for [`pick`].
-    pub(super) fn sample(&self, txn: &Txn<'_>, count: i64) -> Result<Vec<Field>, Failure> {
+    pub(crate) fn sample(&self, txn: &Txn<'_>, count: i64) -> Result<Vec<Field>, Failure> {
         if self.is_packed() {
             return pick(txn, self.packed_fields(txn)?, count);
         }
-        hashed::sample(txn, &self.0.members, count)?.into_iter().map(|row| Field::of_row(txn, row)).collect()
+        let is_live =
+            |row: &Row| Ok(self.expired == 0 || !self.has_expired(txn, &hashed::name_of(txn, row)?)?);
+        let rows = hashed::sample_among(txn, &self.stored.members, self.len(), is_live, count)?;
+        rows.into_iter().map(|row| Field::of_row(txn, row)).collect()
     }
 
-    pub(super) fn save(self, txn: &mut Txn<'_>, event: &'static str) -> Result<(), Failure> {
-        self.0.save_as(txn, event)
+    pub(crate) fn save(mut self, txn: &mut Txn<'_>, event: &'static str) -> Result<(), Failure> {
+        if self.len() == 0 && self.expired > 0 {
+            txn.notify(NotifyFlags::HASH, event, self.stored.key())?;
+            return self.destroy(txn);
+        }
+        let summary = self.deadlines().summarize(txn, &self.stored.tree, self.stored.len())?;
+        self.stored.field_expiry = summary.map(Box::new);
+        self.stored.save_as(txn, event)
     }
 
-    pub(super) fn destroy(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
-        self.0.destroy(txn)
+    pub(crate) fn destroy(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        self.stored.destroy(txn)
     }
 }
