@@ -9,7 +9,6 @@ use std::io::Read;
 
 /// A string is passed on in parts of this size.
 const STRING_PART_BYTES: u64 = 1 << 20;
-const FIELD_TTL: &str = "one of its fields has a TTL";
 
 /// A part of a value. The first is `Begin` or `Unsupported`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,10 +95,12 @@ pub(super) fn read_value<E: From<DecodeError>>(
     };
     let key_type = key_type.ok_or_else(|| DecodeError::Unknown(format!("the type {value_type}")))?;
     out.send(Part::Begin(key_type))?;
-    if matches!(value_type, types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS) {
-        // The earliest expiry time.
-        input.skip(8).map_err(DecodeError::from)?;
-    }
+    let first_expiry = match value_type {
+        types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS => {
+            u64::from_le_bytes(input.array().map_err(DecodeError::from)?)
+        }
+        _ => 0,
+    };
     match value_type {
         _ if key_type == KeyType::Stream => stream::read(input, value_type, spool, out),
         types::STRING => read_string(input, out),
@@ -124,10 +125,8 @@ pub(super) fn read_value<E: From<DecodeError>>(
                 _ => Err(DecodeError::Malformed("a node of a list has an unknown type").into()),
             }
         }),
-        _ => (0..input.length()?).try_for_each(|_| match read_item(input, value_type, max_bytes)? {
-            (_, true) => out.reject(FIELD_TTL),
-            (item, false) => out.item(item),
-        }),
+        _ => (0..input.length()?)
+            .try_for_each(|_| out.item(read_item(input, value_type, first_expiry, max_bytes)?)),
     }
 }
 
@@ -135,8 +134,8 @@ fn value(bytes: Vec<u8>) -> Item {
     Item::Value(JsonBytes(bytes))
 }
 
-fn field(name: Option<Vec<u8>>, value: Option<Vec<u8>>) -> Option<Item> {
-    Some(Item::Field { field: JsonBytes(name?), value: JsonBytes(value?) })
+fn field(name: Option<Vec<u8>>, value: Option<Vec<u8>>, expires_at_ms: Option<u64>) -> Option<Item> {
+    Some(Item::Field { field: JsonBytes(name?), value: JsonBytes(value?), expires_at_ms })
 }
 
 fn scored(member: Option<Vec<u8>>, score: Option<f64>) -> Result<Option<Item>, DecodeError> {
@@ -172,28 +171,33 @@ fn read_compact<E: From<DecodeError>>(
     while let Some(first) = values.next()? {
         let first = first.into_string();
         let item = match key_type {
-            KeyType::Hash => field(first, values.expect()?.into_string()),
+            KeyType::Hash => {
+                let value = values.expect()?.into_string();
+                let time = if has_ttls { values.integer()? } else { 0 };
+                field(first, value, u64::try_from(time).ok().filter(|time| *time != 0))
+            }
             KeyType::SortedSet => {
                 scored(first, values.expect()?.into_string().and_then(|text| parse_double_leniently(&text)))?
             }
             _ => first.map(value),
         };
-        if has_ttls && values.integer()? != 0 { out.reject(FIELD_TTL) } else { out.item(item) }?;
+        out.item(item)?;
     }
     Ok(())
 }
 
-/// Reads an item of a collection that has no compact encoding. Also returns whether it has a TTL.
+/// Reads an item of a collection that has no compact encoding. Redis counts expiry times from `first_expiry`, starting at 1.
 fn read_item(
     input: &mut impl Read,
     value_type: u8,
+    first_expiry: u64,
     max_bytes: usize,
-) -> Result<(Option<Item>, bool), DecodeError> {
-    let has_ttl = value_type == types::HASH_WITH_TTLS && input.length()? != 0;
+) -> Result<Option<Item>, DecodeError> {
+    let delay = if value_type == types::HASH_WITH_TTLS { input.length()?.checked_sub(1) } else { None };
     let first = input.string(max_bytes)?;
     Ok(match value_type {
-        types::LIST | types::SET => (first.map(value), false),
-        types::SORTED_SET => (scored(first, Some(f64::from_le_bytes(input.array()?)))?, false),
+        types::LIST | types::SET => first.map(value),
+        types::SORTED_SET => scored(first, Some(f64::from_le_bytes(input.array()?)))?,
         types::SORTED_SET_TEXT => {
             let score = match input.byte()? {
                 253 => None,
@@ -201,10 +205,12 @@ fn read_item(
                 255 => Some(f64::NEG_INFINITY),
                 len => input.bounded(len.into(), usize::MAX)?.and_then(|text| parse_double_leniently(&text)),
             };
-            (scored(first, score)?, false)
+            scored(first, score)?
         }
-        types::VALKEY_HASH_WITH_TTLS => (field(first, input.string(max_bytes)?), input.signed(8)? != -1),
-        _ => (field(first, input.string(max_bytes)?), has_ttl),
+        types::VALKEY_HASH_WITH_TTLS => {
+            field(first, input.string(max_bytes)?, input.signed(8)?.try_into().ok())
+        }
+        _ => field(first, input.string(max_bytes)?, delay.map(|delay| first_expiry.saturating_add(delay))),
     })
 }
 

@@ -3,7 +3,7 @@
 use super::compact::Listpack;
 use super::primitives::{write_length, write_string};
 use super::stream::HAS_SHARED_FIELDS;
-use super::{Spool, types};
+use super::{Dialect, Spool, types};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::kv::model::number::parse_double_leniently;
 use std::collections::BTreeMap;
@@ -13,14 +13,21 @@ use std::io::{self, Read as _, SeekFrom, Write};
 const NODE_ENTRIES: i64 = 100;
 const NODE_BYTES: usize = 4096;
 
-/// Returns the byte that identifies the encoding of `key_type`.
-pub fn type_of(key_type: KeyType) -> u8 {
+/// The latest time at which a field can expire in Redis, in Unix milliseconds.
+const MAX_FIELD_EXPIRY: u64 = (1 << 48) - 1;
+
+/// Returns the byte that identifies the encoding of `key_type`. `field_ttls` is set for a hash that has any.
+pub fn type_of(key_type: KeyType, field_ttls: Option<Dialect>) -> u8 {
     match key_type {
         KeyType::String => types::STRING,
         KeyType::List => types::LIST,
         KeyType::Set => types::SET,
         KeyType::SortedSet => types::SORTED_SET,
-        KeyType::Hash => types::HASH,
+        KeyType::Hash => match field_ttls {
+            None => types::HASH,
+            Some(Dialect::Redis) => types::HASH_WITH_TTLS,
+            Some(Dialect::Valkey) => types::VALKEY_HASH_WITH_TTLS,
+        },
         KeyType::Stream => types::STREAM_2,
     }
 }
@@ -31,6 +38,7 @@ pub fn type_of(key_type: KeyType) -> u8 {
 /// The only memory that grows is 16 bytes for each pending entry of the current group.
 pub struct Encoder<S> {
     spool: S,
+    value_type: u8,
     stream: Stream,
 }
 
@@ -62,12 +70,17 @@ struct Node {
 
 impl<S: Spool> Encoder<S> {
     pub fn new(spool: S) -> Encoder<S> {
-        Encoder { spool, stream: Stream::default() }
+        Encoder { spool, value_type: types::STRING, stream: Stream::default() }
     }
 
     /// Starts a value of `length` elements. The bytes of a string are then written to `out` directly.
-    pub fn begin(&mut self, out: &mut dyn Write, key_type: KeyType, length: u64) -> io::Result<()> {
-        if key_type != KeyType::Stream {
+    pub fn begin(&mut self, out: &mut dyn Write, value_type: u8, length: u64) -> io::Result<()> {
+        self.value_type = value_type;
+        if value_type == types::HASH_WITH_TTLS {
+            // The origin of the expiry times, which are then counted from 1.
+            out.write_all(&1u64.to_le_bytes())?;
+        }
+        if value_type != types::STREAM_2 {
             return write_length(out, length);
         }
         self.stream = Stream { length, ..Stream::default() };
@@ -78,8 +91,15 @@ impl<S: Spool> Encoder<S> {
     pub fn push(&mut self, out: &mut dyn Write, item: Item, now: u64) -> io::Result<()> {
         match item {
             Item::Value(value) => write_string(out, &value.0),
-            Item::Field { field, value } => {
-                write_string(out, &field.0).and_then(|()| write_string(out, &value.0))
+            Item::Field { field, value, expires_at_ms } => {
+                if self.value_type == types::HASH_WITH_TTLS {
+                    write_length(out, expires_at_ms.map_or(0, |time| time.clamp(1, MAX_FIELD_EXPIRY)))?;
+                }
+                write_string(out, &field.0).and_then(|()| write_string(out, &value.0))?;
+                if self.value_type == types::VALKEY_HASH_WITH_TTLS {
+                    out.write_all(&expires_at_ms.unwrap_or(u64::MAX).to_le_bytes())?;
+                }
+                Ok(())
             }
             Item::Scored { member, score } => {
                 write_string(out, &member.0)?;

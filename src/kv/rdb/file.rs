@@ -2,7 +2,7 @@
 
 use super::decode::{Sink, module_name, read_value, skip_module_data};
 use super::primitives::{Input, write_length, write_string};
-use super::{DecodeError, Dialect, Spool, ensure};
+use super::{DecodeError, Dialect, Spool, ensure, types};
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 use std::io::{self, Read, Write};
 
@@ -10,6 +10,8 @@ static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// The version that is written.
 const VERSION: u16 = 10;
+/// The first version in which Redis has field TTLs.
+const FIELD_TTL_VERSION: u16 = 12;
 /// The first version with a checksum.
 const MIN_VERSION: u16 = 5;
 /// The first version that is Valkey's own.
@@ -33,7 +35,8 @@ const END: u8 = 255;
 
 /// Appends the version and the checksum to the type and the encoded value in `payload`.
 pub fn seal_payload(payload: &mut Vec<u8>) {
-    payload.extend(VERSION.to_le_bytes());
+    let version = if payload.first() == Some(&types::HASH_WITH_TTLS) { FIELD_TTL_VERSION } else { VERSION };
+    payload.extend(version.to_le_bytes());
     payload.extend(CRC.checksum(payload).to_le_bytes());
 }
 
@@ -86,8 +89,12 @@ pub struct KeyHeader {
 pub enum Record {
     /// A key, whose value must be read next.
     Key(KeyHeader),
-    /// Something other than a key, which has been skipped.
-    Unsupported(String),
+    /// A library of functions, which has been skipped. Holds the first line of its source.
+    Functions(String),
+    /// The settings of the module with this name, which have been skipped.
+    ModuleData(String),
+    /// The name and the value of a property of the file, such as `aof-base`.
+    Property(Vec<u8>, Vec<u8>),
 }
 
 /// Reads a file. Newer versions are read for as long as they use known types.
@@ -113,7 +120,7 @@ impl<R: Read> FileReader<R> {
         }
     }
 
-    /// Returns `None` at the end of the file, if the checksum matches.
+    /// Returns `None` after the checksum, if it matches. In an append-only file, commands may follow it.
     pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
         let (input, mut expires_at_ms) = (&mut self.input, None);
         loop {
@@ -129,30 +136,26 @@ impl<R: Read> FileReader<R> {
                 IDLE_TIME => input.skip_lengths(1)?,
                 DATABASE_SIZES => input.skip_lengths(2)?,
                 SLOT_SIZES => input.skip_lengths(3)?,
-                PROPERTY => input.skip_string().and_then(|()| input.skip_string())?,
+                PROPERTY => {
+                    let name = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
+                    let value = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
+                    return Ok(Some(Record::Property(name, value)));
+                }
                 FUNCTION => {
                     let source = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
                     let shebang = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-                    let name = crate::text::excerpt(shebang);
-                    return Ok(Some(Record::Unsupported(format!("the library of functions \"{name}\""))));
+                    return Ok(Some(Record::Functions(crate::text::excerpt(shebang))));
                 }
                 MODULE_DATA => {
                     let name = module_name(input.length()?);
                     skip_module_data(input)?;
-                    return Ok(Some(Record::Unsupported(format!("the data of the module {name}"))));
+                    return Ok(Some(Record::ModuleData(name)));
                 }
                 END => {
                     let computed = input.digest.clone().finalize();
                     // A server with `rdbchecksum no` writes zero.
                     let is_intact = [0, computed].contains(&u64::from_le_bytes(input.array()?));
-                    ensure(is_intact, "its checksum does not match")?;
-                    // Commands and their annotations follow the snapshot in an append-only file.
-                    return match input.byte() {
-                        Ok(b'*' | b'#') => {
-                            Err(DecodeError::Unknown("a log of commands after its keys".to_owned()))
-                        }
-                        _ => Ok(None),
-                    };
+                    return ensure(is_intact, "its checksum does not match").map(|()| None);
                 }
                 opcode => return Err(DecodeError::Unknown(format!("the opcode {opcode}"))),
             }
@@ -193,9 +196,13 @@ impl Write for Output<'_> {
 
 impl FileWriter {
     /// Writes the header.
-    pub fn new(out: &mut dyn Write) -> io::Result<FileWriter> {
+    pub fn new(out: &mut dyn Write, dialect: Dialect) -> io::Result<FileWriter> {
         let mut writer = FileWriter { digest: CRC.digest(), database: None };
-        write!(writer.through(out), "REDIS{VERSION:04}")?;
+        match dialect {
+            // The header precedes the first field TTL. Redis reads all types that it knows, whatever the version.
+            Dialect::Redis => write!(writer.through(out), "REDIS{VERSION:04}")?,
+            Dialect::Valkey => write!(writer.through(out), "VALKEY{MIN_VALKEY_VERSION:03}")?,
+        }
         Ok(writer)
     }
 

@@ -5,7 +5,8 @@
 //! bytes that have arrived.
 //!
 //! The format has no specification other than `rdb.c`, `listpack.c` and `ziplist.c` in Redis. Any version since Redis 2.6
-//! can be read. What is written has version 10, that of Redis 7.0, which later servers load too.
+//! can be read. What is written has version 10, that of Redis 7.0, which later servers load too. The exception is a hash
+//! with field TTLs, which needs Redis 7.4, or the [`Dialect`] of Valkey 9.
 
 mod compact;
 mod decode;
@@ -66,8 +67,9 @@ fn ensure(condition: bool, reason: &'static str) -> Result<(), DecodeError> {
 }
 
 /// The two servers assign different meanings to the types and opcodes that are newer than Redis 7.2.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Dialect {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Dialect {
+    #[default]
     Redis,
     Valkey,
 }

@@ -4,8 +4,14 @@ use proptest::prelude::*;
 use std::io::Cursor;
 
 fn encode(key_type: KeyType, items: &[Item]) -> Vec<u8> {
-    let (mut encoder, mut body) = (Encoder::new(Cursor::new(Vec::new())), vec![type_of(key_type)]);
-    encoder.begin(&mut body, key_type, items.iter().filter(|item| item.is_element()).count() as u64).unwrap();
+    let (mut encoder, mut body) = (Encoder::new(Cursor::new(Vec::new())), vec![type_of(key_type, None)]);
+    encoder
+        .begin(
+            &mut body,
+            type_of(key_type, None),
+            items.iter().filter(|item| item.is_element()).count() as u64,
+        )
+        .unwrap();
     items.iter().for_each(|item| encoder.push(&mut body, item.clone(), 0).unwrap());
     body
 }
@@ -36,7 +42,8 @@ fn stream(values: Vec<Vec<u8>>) -> Vec<Item> {
 fn type_22_depends_on_the_server_that_wrote_it() {
     // One field, whose TTL is -1.
     let body = [&[22, 1, 1, b'f', 1, b'v'][..], &[0xff; 8]].concat();
-    let field = Item::Field { field: JsonBytes(b"f".into()), value: JsonBytes(b"v".into()) };
+    let field =
+        Item::Field { field: JsonBytes(b"f".into()), value: JsonBytes(b"v".into()), expires_at_ms: None };
     assert_eq!(decode(&body, 80).unwrap(), [Part::Begin(KeyType::Hash), Part::Item(field)]);
     assert!(matches!(decode(&body, 12), Err(DecodeError::Unknown(_))));
 }
