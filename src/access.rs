@@ -39,6 +39,25 @@ pub struct Databases(u16);
 impl Databases {
     pub const ALL: Databases = Databases(u16::MAX);
 
+    /// `database` must be below [`DATABASE_COUNT`].
+    pub fn only(database: u8) -> Databases {
+        Databases(1 << database)
+    }
+
+    /// Returns `None` if there are no `databases`.
+    pub fn of(databases: impl IntoIterator<Item = u8>) -> Option<Databases> {
+        databases.into_iter().map(Databases::only).reduce(|left, right| Databases(left.0 | right.0))
+    }
+
+    /// Returns the start of a sentence, such as `databases 1,2 are`.
+    pub fn subject(self) -> String {
+        match self {
+            Databases::ALL => "all databases are".to_owned(),
+            _ if self.0.is_power_of_two() => format!("database {self} is"),
+            _ => format!("databases {self} are"),
+        }
+    }
+
     pub fn contains(self, database: u8) -> bool {
         database < DATABASE_COUNT && self.0 & 1 << database != 0
     }

@@ -50,6 +50,8 @@ pub enum ErrorCode {
     Forbidden,
     /// The request conflicts with the current state of the node or cluster.
     Conflict,
+    /// The database is locked by an import. Nothing was written.
+    Locked,
     /// No worker owns any slots yet.
     NoWorkers,
     /// The Raft group has no reachable leader. Nothing was written.
@@ -129,7 +131,7 @@ pub enum RetryAdvice {
 
 impl ErrorCode {
     /// All error codes, in declaration order.
-    pub const ALL: [ErrorCode; 46] = [
+    pub const ALL: [ErrorCode; 47] = [
         ErrorCode::NotFound,
         ErrorCode::ConditionFailed,
         ErrorCode::BadRequest,
@@ -145,6 +147,7 @@ impl ErrorCode {
         ErrorCode::Unauthorized,
         ErrorCode::Forbidden,
         ErrorCode::Conflict,
+        ErrorCode::Locked,
         ErrorCode::NoWorkers,
         ErrorCode::NoQuorum,
         ErrorCode::DeadlineExceeded,
@@ -196,6 +199,7 @@ impl ErrorCode {
             ErrorCode::Unauthorized => "unauthorized",
             ErrorCode::Forbidden => "forbidden",
             ErrorCode::Conflict => "conflict",
+            ErrorCode::Locked => "locked",
             ErrorCode::NoWorkers => "no_workers",
             ErrorCode::NoQuorum => "no_quorum",
             ErrorCode::DeadlineExceeded => "deadline_exceeded",

@@ -49,22 +49,21 @@ pub use eval::{
     too_expensive_for_a_reader,
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
-pub use model::number::{
-    self, format_decimal, format_double, parse_double, parse_integer, parse_score_bound,
-};
+pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
 pub use model::{
     ChunkedValue, CommandError, Cost, Counters, DatabaseCounts, Failure, GroupCounts, Head, Key, KeyCount,
-    Keys, ListEntry, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS,
-    Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply, RequestLimits,
-    Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel, check_value_size, glob,
+    Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_VALUE_SIZE, Message,
+    NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome, Page, Pin, PinGuard, PinLease, Reply,
+    RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData, check_channel,
+    check_value_size, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;
 pub use txn::chunks::{self, UploadId};
 pub use txn::hashed::{self, ScanOptions};
 pub use txn::{
-    Config, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler, ScriptScope, Txn, collection, head,
-    receipts, sessions, verify,
+    Audience, Config, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler, ScriptScope, Txn,
+    collection, head, receipts, sessions, verify,
 };
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};

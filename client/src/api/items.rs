@@ -82,6 +82,9 @@ pub enum Item {
         field: JsonBytes,
         /// Its value.
         value: JsonBytes,
+        /// When it expires, in milliseconds since the Unix epoch.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expires_at_ms: Option<u64>,
     },
     /// A member of a sorted set.
     Scored {
@@ -161,7 +164,7 @@ impl Item {
             Item::Value(string) | Item::Scored { member: string, .. } | Item::Group { group: string, .. } => {
                 ([Some(string), None], &[])
             }
-            Item::Field { field, value } => ([Some(field), Some(value)], &[]),
+            Item::Field { field, value, .. } => ([Some(field), Some(value)], &[]),
             Item::Consumer { group, consumer } | Item::Pending { group, consumer, .. } => {
                 ([Some(group), Some(consumer)], &[])
             }
@@ -183,6 +186,7 @@ mod tests {
             r#""a""#,
             r#"{"base64":"/w=="}"#,
             r#"{"field":"f","value":{"base64":"/w=="}}"#,
+            r#"{"field":"f","value":"v","expires_at_ms":5}"#,
             r#"{"member":"m","score":"-inf"}"#,
             r#"{"id":"1-0","fields":[["f","v"],["f","w"]]}"#,
             r#"{"group":"g","last_delivered_id":"1-0","entries_read":null}"#,

@@ -87,6 +87,8 @@ pub struct WorkerReport {
     pub epoch: u64,
     /// An earlier data directory that the server has set aside, and that still takes up space.
     pub set_aside: Option<String>,
+    /// On a leader, a sentence about each lock that keeps applications from writing, such as that of a live import.
+    pub locks: Vec<String>,
 }
 
 impl WorkerReport {

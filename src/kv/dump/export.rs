@@ -64,6 +64,7 @@ pub struct ExportedFragment {
     pub length: u64,
     /// The CRC-32 of the whole value, unless it is a block string or a collection.
     pub checksum: Option<u32>,
+    pub has_field_ttls: bool,
     pub fragment: Fragment,
     /// Whether this fragment completes the value.
     pub is_last: bool,
@@ -122,7 +123,7 @@ fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
             let Some(key) = keys::record_key(row).filter(|key| key.starts_with(&prefix)) else {
                 return Ok(ControlFlow::Break(()));
             };
-            let meta = decode_meta(stored)?.0;
+            let mut meta = decode_meta(stored)?.0;
             let mut is_done =
                 is_expired(&meta, published.counters.clock) || published.slots.owner(slot(key)).is_none();
             examined += 1;
@@ -133,8 +134,9 @@ fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
                     return Ok(ControlFlow::Break(()));
                 }
                 if !is_done {
-                    let (fragment, is_last) = read_fragment(snapshot, key, (row, stored), &meta, &mut within)
-                        .map_err(|error| error.context(&format!("cannot back up {}", printable(key))))?;
+                    let (fragment, is_last) =
+                        read_fragment(snapshot, key, (row, stored), &mut meta, &mut within)
+                            .map_err(|error| error.context(&format!("cannot back up {}", printable(key))))?;
                     bytes += key.len() + fragment.size();
                     export.fragments.push(describe(key, &meta, fragment, is_last));
                     is_done = is_last;
@@ -149,12 +151,13 @@ fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
     Ok(export)
 }
 
-/// Returns the fragment at `within`, which is advanced, and whether it is the last one.
+/// Returns the fragment at `within`, which is advanced, and whether it is the last one. Removes expired fields from the
+/// length in `meta`.
 fn read_fragment(
     snapshot: &Snapshot,
     key: &[u8],
     record: (&[u8], &[u8]),
-    meta: &Meta,
+    meta: &mut Meta,
     within: &mut WithinValue,
 ) -> Result<(Fragment, bool)> {
     let number = within.fragments;
@@ -195,6 +198,7 @@ fn read_fragment(
             };
             let page = inspect(snapshot, |txn| query.read(txn))?.ok_or_else(missing)?;
             within.cursor = page.cursor;
+            meta.collection.iter_mut().for_each(|collection| collection.length = page.length);
             Ok((Fragment::items(page.items), within.cursor.is_none()))
         }
     }
@@ -214,6 +218,7 @@ fn describe(key: &[u8], meta: &Meta, fragment: Fragment, is_last: bool) -> Expor
         expires: meta.expires,
         length: meta.collection.map_or(meta.size, |collection| collection.length),
         checksum: meta.collection.is_none().then_some(meta.checksum),
+        has_field_ttls: meta.field_expiry.is_some(),
         fragment,
         is_last,
     }

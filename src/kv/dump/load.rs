@@ -3,17 +3,21 @@
 //! A *load* is a sequence of encoded [`LoadStep`]s. It comes from a client, so nothing in it is trusted. The steps
 //! become ordinary commands, which check permissions and limits as usual.
 
+use crate::api::slots::DATABASE_COUNT;
 use crate::api::{Item, KeyType};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
-use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
+use crate::kv::model::{CommandError, Key, RequestLimits, STRICT_REQUEST_KEYS};
 use crate::kv::types::command::Command;
+use crate::kv::types::hash::HashCommand;
 use crate::kv::types::items::Element;
 use crate::kv::types::key::{ExpireFlags, KeyCommand};
+use crate::kv::types::lock::LockCommand;
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::ttl::Expiry;
 use crate::store::record::CHUNK_SIZE;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of steps in a load.
@@ -49,15 +53,30 @@ pub enum LoadStep {
     RequireAbsent(Blob),
     /// Asks whether this key exists. A load that writes nothing is answered with a JSON boolean for each probe.
     Probe(Blob),
+    RemoveField(Blob),
+    /// A step other than a claim must be the only one. Its reply is that of the load.
+    Lock(LockCommand),
+    /// A Redis command, as its replicas receive it.
+    Command {
+        database: u8,
+        arguments: Vec<Blob>,
+    },
 }
 
-/// Returns the number of fields if `load` begins with an entry of a stream. They must be counted before they are decoded,
-/// because an empty pair takes 24 times more memory than input.
-fn count_fields(load: &[u8]) -> usize {
+/// Parses a [`LoadStep::Command`], and returns `None` if it writes nothing. Only the Redis adapter knows the syntax.
+pub type CommandParser = fn(u8, &[Bytes]) -> Result<Option<Command>, CommandError>;
+
+/// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be counted before
+/// they are decoded, because an empty one takes 32 times more memory than input.
+fn count_strings(load: &[u8]) -> usize {
     const ITEM_STEP: u32 = 4;
     const ENTRY_ITEM: u32 = 3;
+    const COMMAND_STEP: u32 = 12;
+    if let Ok(((COMMAND_STEP, _database, count), _)) = postcard::take_from_bytes::<(u32, u8, usize)>(load) {
+        return count;
+    }
     match postcard::take_from_bytes::<(u32, u32, &str, usize)>(load) {
-        Ok(((ITEM_STEP, ENTRY_ITEM, _id, count), _)) => count,
+        Ok(((ITEM_STEP, ENTRY_ITEM, _id, count), _)) => count.saturating_mul(2),
         _ => 0,
     }
 }
@@ -67,12 +86,12 @@ fn count_fields(load: &[u8]) -> usize {
 /// # Errors
 ///
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
-pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transaction)> {
+pub fn parse(mut load: &[u8], limits: &RequestLimits, parser: CommandParser) -> Result<(usize, Transaction)> {
     let transaction = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::default() };
-    let mut builder = Builder { transaction, target: None, rejects_repeats: false };
+    let mut builder = Builder { transaction, target: None, rejects_repeats: false, parser };
     let (mut steps, mut field_bytes) = (0, 0usize);
     while !load.is_empty() {
-        field_bytes = field_bytes.saturating_add(count_fields(load).saturating_mul(Item::size_of([0, 0])));
+        field_bytes = field_bytes.saturating_add(count_strings(load).saturating_mul(Item::size_of([0])));
         if field_bytes > limits.bytes {
             return Err(limits.too_many_bytes());
         }
@@ -84,7 +103,7 @@ pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transact
             return Err(RequestLimits::strict(0).too_many_keys());
         }
     }
-    if builder.transaction.is_read_only() {
+    if builder.transaction.is_read_only() || builder.transaction.commands.iter().any(Command::is_exclusive) {
         // There is nothing to roll back, and `AllOrNothing` would discard the replies.
         builder.transaction.atomicity = Atomicity::Atomic;
     }
@@ -95,6 +114,7 @@ struct Builder {
     transaction: Transaction,
     target: Option<(Key, KeyType)>,
     rejects_repeats: bool,
+    parser: CommandParser,
 }
 
 impl Builder {
@@ -147,6 +167,16 @@ impl Builder {
                 self.transaction.preconditions.push(Precondition { key, expected: Expected::Absent });
             }
             (LoadStep::Probe(key), _) => self.push(KeyCommand::Exists(vec![Key::from_stored(key)?])),
+            (LoadStep::RemoveField(field), Some((key, _))) => {
+                self.push(HashCommand::Delete { key, fields: vec![field] })
+            }
+            (LoadStep::Lock(command), _) => self.push(Command::Lock(Box::new(command))),
+            (LoadStep::Command { database: database @ ..DATABASE_COUNT, arguments }, _) => {
+                let arguments: Vec<Bytes> = arguments.into_iter().map(|argument| argument.0).collect();
+                self.transaction
+                    .commands
+                    .extend((self.parser)(database, &arguments).map_err(|error| invalid(&error.0))?);
+            }
             _ => return Err(invalid("a step of the load does not fit its key")),
         }
         Ok(())
@@ -183,7 +213,7 @@ mod tests {
         let items = items.into_iter().map(|item| LoadStep::Item(Element(item)));
         let steps = [LoadStep::Replace(b"a".to_vec().into(), key_type)].into_iter().chain(items);
         let load: Vec<u8> = steps.flat_map(|step| crate::codec::encode(&step).unwrap()).collect();
-        parse(&load, &RequestLimits::strict(0)).map(|(_, transaction)| transaction)
+        parse(&load, &RequestLimits::strict(0), |_, _| Ok(None)).map(|(_, transaction)| transaction)
     }
 
     #[test]
@@ -194,6 +224,8 @@ mod tests {
         let entry = |count| vec![Item::Entry { id: "1-1".into(), fields: vec![Default::default(); count] }];
         assert!(parse_items(KeyType::Stream, entry(60_000)).is_ok());
         assert!(parse_items(KeyType::Stream, entry(70_000)).is_err());
+        let command = LoadStep::Command { database: 0, arguments: vec![Blob::default(); 7] };
+        assert_eq!(count_strings(&crate::codec::encode(&command).unwrap()), 7);
     }
 
     #[test]
@@ -204,8 +236,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..11u8, 0..60)) {
-            let _ = parse(&load, &RequestLimits::strict(0));
+        fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..14u8, 0..60)) {
+            let _ = parse(&load, &RequestLimits::strict(0), |_, _| Ok(None));
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::kv::txn::Txn;
 use crate::kv::types::command::Command;
 use crate::kv::types::list::ListCommand;
 use crate::kv::types::sorted_set::SortedSetCommand;
-use crate::kv::types::stream::{StreamCommand, StreamRead};
+use crate::kv::types::stream::{ReadPosition, StreamCommand, StreamRead};
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
@@ -101,7 +101,10 @@ pub fn attempt(
     if let Command::Stream(stream @ StreamCommand::Read(read)) = command
         && wait.rank == 0
         && read.consumer.is_none()
-        && read.streams.iter().any(|(_, position)| *position == Ok(None))
+        && read
+            .streams
+            .iter()
+            .any(|(_, position)| matches!(position, Ok(ReadPosition::New | ReadPosition::Last)))
     {
         *resolved = Some(stream.resolve_positions(txn)?.into());
     }

@@ -2,7 +2,7 @@
 
 use super::request::{Atomicity, Expected, Precondition, Transaction};
 use super::response::{Response, Stop};
-use crate::access::Role;
+use crate::access::{Role, printable};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::kv::txn::{Published, Txn};
@@ -69,7 +69,17 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
         }
         match (transaction.atomicity, reply) {
             (Atomicity::Atomic | Atomicity::PerGroup, reply) => replies.push(reply),
-            (Atomicity::AllOrNothing, Reply::Error(error)) => return Err(error.into()),
+            (Atomicity::AllOrNothing, Reply::Error(error)) => {
+                // The holder of a lock sends thousands of commands at a time.
+                let key = command
+                    .keys()
+                    .first()
+                    .filter(|_| txn.held_lock.is_some())
+                    .map(|key| printable(key.name()));
+                return Err(key
+                    .map_or(error.clone(), |key| format!("{}, at the key {key}", error.0).into())
+                    .into());
+            }
             (Atomicity::AllOrNothing, _) => {}
         }
     }

@@ -173,6 +173,7 @@ impl StateMachine for Keyspace {
         let body =
             if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
         let (before, was_frozen) = (self.applied.counters, self.applied.migrations.has_frozen_slots());
+        let locks_before = self.applied.migrations.locks.len();
         let mut rows = state::WriteBatch::default();
         let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
         for item in entry::items(body) {
@@ -217,9 +218,9 @@ impl StateMachine for Keyspace {
         if cleared || slots_changed || !was_frozen && self.applied.migrations.has_frozen_slots() {
             self.hints.waiters.signal_all();
         }
-        // Reset the cursor if it may have skipped rows of slots that are now served.
+        // Reset the cursor if it may have skipped rows of slots that are now served, or no longer locked.
         let unfrozen = was_frozen && !self.applied.migrations.has_frozen_slots();
-        if slots_changed || unfrozen {
+        if slots_changed || unfrozen || self.applied.migrations.locks.len() < locks_before {
             self.expiry_cursor = Blob::default();
         }
         (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);

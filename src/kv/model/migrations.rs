@@ -1,12 +1,13 @@
-//! A group's replicated migration state.
+//! A group's replicated migration state, and the locks that exclude migrations.
 
+use super::Lock;
 use crate::api::SlotSet;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 
 /// The first byte of the encoded row.
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
 
 /// What a group knows about its migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +34,10 @@ pub struct Migrations {
     pub ownership_period: OwnershipPeriod,
     /// The index of the entry that last cleared the group, or 0.
     pub cleared_at: u64,
+    /// No two of them share a database.
+    pub locks: Vec<Lock>,
+    /// The last lock of each database, if it was completed.
+    pub completed_locks: Vec<Lock>,
 }
 
 /// The source's view of a migration.
@@ -172,6 +177,15 @@ impl Migrations {
             ));
         }
         postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
+    }
+
+    pub fn lock_of(&self, database: u8) -> Option<&Lock> {
+        self.locks.iter().find(|lock| lock.databases.contains(database))
+    }
+
+    /// Returns whether a lock keeps any of `slots` from migrating.
+    pub fn is_any_locked(&self, slots: &SlotSet) -> bool {
+        self.locks.iter().any(|lock| lock.covers_any(slots))
     }
 
     /// Returns the unfinished outgoing migration.
@@ -326,7 +340,10 @@ mod tests {
         let row = migrations().encode().unwrap();
         assert_eq!(
             row,
-            [4, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0, 0]
+            [
+                5, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0,
+                0, 0, 0
+            ]
         );
         assert_eq!(Migrations::decode(&row).unwrap(), migrations());
         assert_eq!(Migrations::decode(&[2]).unwrap_err().code(), ErrorCode::IncompatibleDataDir);

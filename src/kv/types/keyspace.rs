@@ -4,7 +4,7 @@
 //! that it covers.
 
 use crate::api::SlotSet;
-use crate::api::slots::{DATABASE_MARKER, slot};
+use crate::api::slots::{DATABASE_MARKER, SLOT_COUNT, database_slot, slot};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::migrations::migrated_to;
@@ -180,19 +180,41 @@ fn list_entry(
     }))
 }
 
-fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
-    let counts = txn.database_counts();
-    let total: i64 = counts.iter().map(|count| count.keys).sum();
-    let to_remove =
-        database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
-    let can_clear = to_remove == total
+/// Returns whether clearing the group is a way to remove `count` of its keys.
+pub(super) fn can_clear(txn: &Txn<'_>, count: i64, is_every_database: bool) -> Result<bool, Failure> {
+    Ok(count == txn.database_counts().iter().map(|count| count.keys).sum::<i64>()
         // Clearing ends the watches on all databases, and would reveal that the others are empty.
         && txn.caller().has_all_keys()
         && txn.migrations().active_id().is_none()
         && txn.counters().sessions <= MAX_SESSIONS_FOR_CLEAR
         // An upload does not record its database, so clearing the group would also discard uploads to other
         // databases.
-        && (database.is_none() || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty());
+        && (is_every_database || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty()))
+}
+
+pub(super) fn owns_database(txn: &Txn<'_>, database: u8) -> bool {
+    let slots = txn.slots();
+    match database_slot(database) {
+        Some(slot) => slots.owner(slot).is_some(),
+        None => (0..SLOT_COUNT).all(|slot| slots.owner(slot).is_some()),
+    }
+}
+
+/// Fails if `database`, or any database if it is `None`, is locked.
+fn check_unlocked(txn: &Txn<'_>, database: Option<u8>) -> Result<(), Error> {
+    let migrations = txn.migrations();
+    database
+        .map_or(migrations.locks.first(), |database| migrations.lock_of(database))
+        .map_or(Ok(()), |lock| Err(lock.error()))
+}
+
+fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
+    check_unlocked(txn, database)?;
+    let counts = txn.database_counts();
+    let total: i64 = counts.iter().map(|count| count.keys).sum();
+    let to_remove =
+        database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
+    let can_clear = can_clear(txn, to_remove, database.is_none())?;
     if can_clear {
         txn.clear();
     }
@@ -202,6 +224,7 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
 }
 
 fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+    check_unlocked(txn, None)?;
     if let Some(id) = txn.migrations().active_id() {
         let detail = format!("migration {id} is in progress in this group; nothing was removed");
         let hint = "retry when the migration has finished; `catstore status` shows its progress";
