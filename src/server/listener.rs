@@ -39,6 +39,8 @@ use tokio::time::{sleep, timeout};
 /// Parses the commands that scripts call.
 pub const SCRIPT_HANDLER: crate::kv::ScriptHandler = super::resp::execute_script_call;
 
+pub use super::resp::{has_command, parse_replicated};
+
 /// Length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: i32 = 4096;
 const MAX_CLIENT_PERMITS: usize = 50_000;
@@ -98,7 +100,7 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let threads = options.threads.unwrap_or_else(default_threads).max(1);
     let permits = client_permits(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission = Arc::new(Admission::new(permits, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
-    let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command));
+    let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command, parse_replicated));
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
     let sentinel_admission = Arc::new(Admission::new(permits / 10, None));
 
@@ -208,6 +210,10 @@ impl node::Listener for Listener {
     fn dismiss_clients(&self) {
         self.admission.dismiss_clients();
         self.sentinel_admission.dismiss_clients();
+    }
+
+    fn dismiss_spares(&self) {
+        self.admission.dismiss_spares();
     }
 
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a

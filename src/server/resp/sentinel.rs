@@ -183,6 +183,35 @@ impl Sentinel {
         others.filter_map(describe).collect()
     }
 
+    /// Describes the voters of a service other than the last known leader.
+    fn replicas(&self, name: &str) -> Vec<Reply> {
+        let view = self.view();
+        let Some((leader, group)) =
+            self.look_up(name).zip(group_of(&view, name).and_then(|group| view.group(group)))
+        else {
+            return Vec::new();
+        };
+        let (leader_host, leader_port) = split(&leader);
+        let describe = |member: &MemberView| {
+            let (host, port) = split(&member.address);
+            let is_down = member.alive == Some(false);
+            record(&[
+                ("name", &member.address),
+                ("ip", host),
+                ("port", &port.to_string()),
+                ("runid", &format!("{}-{}", view.cluster, member.index)),
+                ("flags", if is_down { "s_down,slave,disconnected" } else { "slave" }),
+                ("role-reported", "slave"),
+                ("master-link-status", if is_down { "err" } else { "ok" }),
+                ("master-host", leader_host),
+                ("master-port", &leader_port.to_string()),
+                ("slave-priority", "100"),
+                ("slave-repl-offset", "0"),
+            ])
+        };
+        group.members.iter().filter(|member| member.voter && member.address != leader).map(describe).collect()
+    }
+
     fn describe_service(&self, name: &str) -> Reply {
         let leader = self.look_up(name);
         let (host, port) = split(leader.as_deref().unwrap_or(self.node.address()));
@@ -193,7 +222,7 @@ impl Sentinel {
             ("runid", self.node.cluster_id().as_deref().unwrap_or_default()),
             ("flags", if self.has_leader(name) { "master" } else { "s_down,o_down,master" }),
             ("role-reported", "master"),
-            ("num-slaves", "0"),
+            ("num-slaves", &self.replicas(name).len().to_string()),
             ("num-other-sentinels", &self.others().len().to_string()),
             ("quorum", "1"),
         ])
@@ -211,7 +240,7 @@ impl Sentinel {
                 let names = self.names.lock().clone();
                 Reply::Array(names.iter().map(|name| self.describe_service(name)).collect())
             }
-            ("replicas" | "slaves", 1) => Reply::Array(Vec::new()),
+            ("replicas" | "slaves", 1) => Reply::Array(self.replicas(&name)),
             ("sentinels", 1) => {
                 let describe = |(host, port, is_down): (String, u16, bool)| {
                     let flags = if is_down { "s_down,sentinel" } else { "sentinel" };
@@ -243,7 +272,8 @@ impl Sentinel {
             let status = if self.has_leader(name) { "ok" } else { "odown" };
             let address = leader.as_deref().unwrap_or(self.node.address());
             text += &format!(
-                "master{number}:name={name},status={status},address={address},slaves=0,sentinels={sentinels}\r\n"
+                "master{number}:name={name},status={status},address={address},slaves={},sentinels={sentinels}\r\n",
+                self.replicas(name).len()
             );
         }
         text

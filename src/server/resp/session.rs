@@ -9,6 +9,7 @@ use crate::node::Node;
 use crate::router::Options;
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
+use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
@@ -21,6 +22,24 @@ pub(super) enum ReplyMode {
     SkipNext,
     /// Omit the reply to the current command.
     Skipping,
+}
+
+/// What a client takes the node for. See `commands/topology.rs`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Undecided,
+    Standalone,
+    Cluster,
+}
+
+impl Mode {
+    /// Returns the name that `INFO` and `HELLO` report.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Mode::Undecided | Mode::Standalone => "standalone",
+            Mode::Cluster => "cluster",
+        }
+    }
 }
 
 /// The settings of `CLIENT TRACKING`.
@@ -63,6 +82,9 @@ pub(super) struct Session {
     /// The token's permissions as of the last check, or `None` if the client is not authenticated.
     pub caller: Option<Caller>,
     pub resp3: bool,
+    pub mode: Cell<Mode>,
+    /// Whether the client writes only to a node that calls itself a master.
+    pub needs_master: Cell<bool>,
     pub reply_mode: ReplyMode,
     pub tracking: Option<Arc<Tracking>>,
     /// Whether `CLIENT CACHING` applies to the next command or transaction.
@@ -85,6 +107,8 @@ impl Session {
             database: 0,
             token: Vec::new(),
             resp3: false,
+            mode: Cell::new(Mode::Undecided),
+            needs_master: Cell::new(false),
             reply_mode: ReplyMode::On,
             tracking: None,
             overrides_caching: false,

@@ -1,5 +1,6 @@
 //! Commands on the client's connection.
 
+use super::topology::Standing;
 use super::{
     Args, CommandResult, Handler, NO_KEYS, Spec, bulk, client_list, excerpt, fields, row, session, tracking,
 };
@@ -27,7 +28,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 ];
 
 /// The Redis version that catstore reports. Clients use it to decide which commands to send.
-pub(in crate::server::resp) const VERSION: &str = "7.0.15";
+pub(in crate::server::resp) const VERSION: &str = "7.4.0";
 const DEFAULT_USER: &[u8] = b"default";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
@@ -99,8 +100,11 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("version", bulk(VERSION)),
         ("proto", Reply::Integer(if resp3 { 3 } else { 2 })),
         ("id", Reply::Integer(session.id)),
-        ("mode", bulk("standalone")),
-        ("role", bulk("master")),
+        ("mode", bulk(session.mode.get().as_str())),
+        (
+            "role",
+            bulk(if matches!(Standing::of(session), Standing::Master(_)) { "master" } else { "replica" }),
+        ),
         ("modules", Reply::Array(Vec::new())),
     ]))
 }
@@ -161,10 +165,12 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("kill", _) => return Err(wrong_arity("client|kill")),
         ("info", 2) => client_list::info(session),
         ("setinfo", 4) => {
-            // Redis 7.0 does not have this subcommand, so clients cannot depend on its errors.
-            if let Some(index) = ["LIB-NAME", "LIB-VER"].iter().position(|field| *field == args.option(2)) {
-                session.library[index] = client_name(excerpt(args.get(3)).as_bytes()).unwrap_or_default();
-            }
+            let attribute = excerpt(args.get(2));
+            let index = ["LIB-NAME", "LIB-VER"].iter().position(|field| *field == args.option(2));
+            let index = index.ok_or_else(|| format!("ERR Unrecognized option '{attribute}'"))?;
+            session.library[index] = client_name(excerpt(args.get(3)).as_bytes()).map_err(|_| {
+                format!("ERR {attribute} cannot contain spaces, newlines or special characters.")
+            })?;
             Reply::Ok
         }
         ("no-evict" | "no-touch", 3) => Reply::Ok,

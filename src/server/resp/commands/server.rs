@@ -1,18 +1,17 @@
 //! Commands that describe the node.
 
-use super::cluster::host_and_port;
 use super::connection::VERSION;
 use super::statistics::{self, SlowLogSetting};
+use super::topology::{host_and_port, replication_info};
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
 use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
-use crate::node::Node;
 use crate::node::metrics::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
-use crate::server::resp::session::Session;
+use crate::server::resp::session::{Mode, Session};
 use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,9 +42,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     }),
     session("monitor", 1, "admin noscript loading stale", super::pubsub::in_transaction),
     session("slowlog", -2, "admin loading stale", statistics::slow_log),
-    session("role", 1, "noscript loading stale fast", role),
     session("time", 1, "loading stale fast", time),
-    session("wait", 3, "noscript", wait),
 ];
 
 /// Stands in for the row of `MEMORY` if there is no key.
@@ -60,7 +57,7 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read-only parameters that clients and monitoring tools query with `CONFIG GET`.
 const SETTINGS: &str = "appendfsync=always appendonly=yes databases=16 maxmemory=0 maxmemory-policy=noeviction \
-    proto-max-bulk-len=67108864 save= timeout=0";
+    proto-max-bulk-len=67108864 replica-read-only=no save= slave-read-only=no timeout=0";
 /// The parameters that tune the in-memory encodings of Redis, with their defaults. Changing them has no effect.
 const ENCODING_SETTINGS: &str = "hash-max-listpack-entries=512 hash-max-listpack-value=64 hash-max-ziplist-entries=512 \
     hash-max-ziplist-value=64 hll-sparse-max-bytes=3000 list-compress-depth=0 list-max-listpack-size=-2 \
@@ -115,41 +112,6 @@ fn latency(session: &mut Session, args: &Args<'_>) -> CommandResult {
 fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
     let now = wall_clock_ms();
     Ok(Reply::Array(vec![bulk((now / 1000).to_string()), bulk((now % 1000 * 1000).to_string())]))
-}
-
-/// `ROLE`: `master` on a healthy node, because it accepts writes, and `slave` on any other. The offset is the index of
-/// the last applied entry.
-fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
-    let node = &session.node;
-    let (stats, healthy) = (node.stats().raft, node.check_health().is_ok());
-    let offset = Reply::Integer(stats.applied as i64);
-    if healthy {
-        return Ok(Reply::Array(vec![bulk("master"), offset, Reply::Array(Vec::new())]));
-    }
-    let leader = stats.leader.filter(|_| stats.role != "leader");
-    let address = leader.and_then(|leader| node.member_address(leader));
-    let (host, port) = host_and_port(address.as_deref().unwrap_or("?:0"));
-    Ok(Reply::Array(vec![bulk("slave"), bulk(host), Reply::Integer(port), bulk("connect"), offset]))
-}
-
-/// The fields of `INFO replication`, separated by spaces. Client libraries refuse to write to a node that
-/// reports `role:slave`, so `role` indicates whether the node accepts writes, and `raft_role` whether it is the
-/// leader.
-fn replication_info(node: &Node) -> String {
-    let role = if node.check_health().is_ok() { "master" } else { "slave" };
-    let raft_role = Some(node.stats().raft.role).filter(|role| !role.is_empty()).unwrap_or("none");
-    format!("role:{role} raft_role:{raft_role} connected_slaves:0")
-}
-
-/// `WAIT REPLICAS TIMEOUT`. Returns the number of followers that are guaranteed to have each acknowledged write,
-/// which is the quorum size of the smallest group minus one for the leader.
-fn wait(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    args.integer(1).and(args.integer(2))?;
-    session.node.check_routes().map_err(|error| from_error(&error))?;
-    let view = session.node.current_view();
-    let owners = view.groups.iter().filter(|group| view.slots.count(group.group) > 0);
-    let followers = owners.map(|group| group.members.iter().filter(|member| member.voter).count() / 2);
-    Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
 }
 
 /// Changes `notify-keyspace-events` in the whole cluster, or the slow log of this node. Another setting is accepted only
@@ -214,6 +176,10 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
         )));
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
+    let asks_about_writes = |name: &Vec<u8>| matches!(&name[..], b"replica-read-only" | b"slave-read-only");
+    if patterns.iter().any(asks_about_writes) && !session.needs_master.replace(true) {
+        session.connection.set_spare(true);
+    }
     let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
     let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
     let mut variable = vec![
@@ -268,6 +234,10 @@ pub(super) fn info_in_script(args: &Args<'_>) -> Result<ScriptCall, CommandError
 /// `INFO [SECTION ...]`. Fields that catstore does not track, or cannot currently determine, are omitted.
 async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
+    let names_mode = |index| matches!(&args.option(index)[..], "SERVER" | "CLUSTER");
+    if session.mode.get() == Mode::Undecided && (1..args.len()).any(names_mode) {
+        session.mode.set(Mode::Standalone);
+    }
     let mut sections = Vec::new();
     for title in INFO_SECTIONS.split(' ') {
         if selects_section(args, title)
@@ -289,8 +259,9 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
     let (node, load) = (&session.node, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
     Some(match title {
         "Server" => format!(
-            "redis_version:{VERSION} server_name:catstore redis_mode:standalone os:Linux arch_bits:{} \
+            "redis_version:{VERSION} server_name:catstore redis_mode:{} os:Linux arch_bits:{} \
              process_id:{} run_id:{:040x} tcp_port:{} server_time_usec:{} uptime_in_seconds:{} uptime_in_days:{}",
+            session.mode.get().as_str(),
             usize::BITS,
             std::process::id(),
             node.info().map_or(0, |info| info.instance_id),
@@ -325,14 +296,14 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
             load(&node.metrics.redis_connections_total),
             statistics::totals(session).unwrap_or_default(),
         ),
-        "Replication" => replication_info(node),
+        "Replication" => replication_info(session),
         "CPU" => {
             cpu_seconds().map(|[user, system]| format!("used_cpu_sys:{system:.6} used_cpu_user:{user:.6}"))?
         }
         "Commandstats" => statistics::command_stats(session)?,
         "Errorstats" => statistics::error_stats(session)?,
         "Latencystats" => statistics::latency_stats(session)?,
-        "Cluster" => "cluster_enabled:0".into(),
+        "Cluster" => format!("cluster_enabled:{}", u8::from(session.mode.get() == Mode::Cluster)),
         "Keyspace" => {
             // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
             let caller = session.caller.as_ref().filter(|caller| !caller.is_restricted())?;

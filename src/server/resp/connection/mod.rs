@@ -385,6 +385,9 @@ impl Client {
         size: usize,
         may_fetch: bool,
     ) -> Option<Request> {
+        if self.session.needs_master.get() && !commands::is_greeting(spec) {
+            self.session.connection.set_spare(false);
+        }
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &Args::new(arguments, session));
         let (transaction, pending) = match spec.handler {

@@ -1,0 +1,169 @@
+//! The topology that a client sees in `INFO`, `HELLO`, `ROLE` and `CLUSTER`.
+//!
+//! Every node serves every command, but clients expect one of the topologies that Redis has. By default, each group is a
+//! master with writable replicas, as Sentinel describes it. A connection gets another view by what it asks:
+//!
+//! | Question | View |
+//! |---|---|
+//! | `CLUSTER` | A Redis Cluster with one shard |
+//! | `INFO server` or `INFO cluster`, before `CLUSTER` | The default, in which `CLUSTER` then fails |
+//! | `CONFIG GET replica-read-only` | A master without replicas. Such a client does not write to a replica, whatever the answer. |
+//!
+//! The last kind of client also connects to the replicas that Sentinel lists, and looks for a new master only when a
+//! connection fails. So a connection that it has not used yet is a *spare*, which is closed when a worker goes down.
+
+use super::{Args, CommandResult, Spec, bulk, session};
+use crate::api::{ClusterView, MemberView};
+use crate::kv::{CommandError, Reply};
+use crate::server::resp::errors::from_error;
+use crate::server::resp::session::{Mode, Session};
+
+pub(super) const COMMANDS: &[Spec] = &[
+    session("role", 1, "noscript loading stale fast", role),
+    session("wait", 3, "noscript", |session, args| {
+        args.integer(1).and(args.integer(2))?;
+        durable_copies(session)
+    }),
+    session("waitaof", 4, "noscript", wait_for_disks),
+];
+
+/// Returns whether clients send this command also on connections that they do not use.
+pub(in crate::server::resp) fn is_greeting(spec: &Spec) -> bool {
+    matches!(spec.name, "client" | "cluster" | "config" | "echo" | "info" | "ping" | "role")
+}
+
+/// The place of a node in the topology.
+pub(super) enum Standing {
+    /// With the addresses of its replicas.
+    Master(Vec<String>),
+    /// An unhealthy node is a replica that is not connected, so that clients avoid it.
+    Replica { master: Option<String>, is_connected: bool },
+}
+
+impl Standing {
+    pub(super) fn of(session: &Session) -> Standing {
+        let node = &session.node;
+        let view = node.current_view();
+        let group = node.group().and_then(|group| view.group(group));
+        let (master, mut replicas) = match (session.mode.get(), group) {
+            (Mode::Cluster, _) => {
+                let mut members = shard_members(&view).into_iter();
+                (members.next(), members.collect())
+            }
+            (Mode::Undecided | Mode::Standalone, Some(group)) => {
+                let followers =
+                    group.members.iter().filter(|member| member.voter && Some(member.index) != group.leader);
+                (group.leader.and_then(|leader| group.member(leader)), followers.collect())
+            }
+            (Mode::Undecided | Mode::Standalone, None) => (None, Vec::new()),
+        };
+        replicas.retain(|replica| replica.alive != Some(false));
+        let other =
+            master.filter(|master| Some(master.index) != node.index()).map(|master| master.address.clone());
+        let needs_master = session.needs_master.get() && session.mode.get() != Mode::Cluster;
+        match other {
+            _ if needs_master && !node.is_cut_off() => Standing::Master(Vec::new()),
+            master if needs_master => {
+                // The client would remember this role for a minute, even if the node recovered at once.
+                session.connection.close_input();
+                Standing::Replica { master, is_connected: false }
+            }
+            master if node.check_health().is_err() => Standing::Replica { master, is_connected: false },
+            Some(master) => Standing::Replica { master: Some(master), is_connected: true },
+            None => Standing::Master(replicas.iter().map(|replica| replica.address.clone()).collect()),
+        }
+    }
+}
+
+pub(super) fn host_and_port(address: &str) -> (&str, i64) {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, "0"));
+    (host.trim_start_matches('[').trim_end_matches(']'), port.parse().unwrap_or(0))
+}
+
+/// Returns the workers of the single shard that cluster clients see, starting with the primary.
+///
+/// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
+/// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
+/// live leader of a group that owns slots, so nodes that hear from a master agree on it.
+pub(super) fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
+    let workers =
+        view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
+    let mut workers: Vec<_> = workers.collect();
+    workers.sort_by_cached_key(|(group, member)| {
+        let (is_idle, is_follower) = (view.slots.count(group.group) == 0, group.leader != Some(member.index));
+        (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
+    });
+    workers.into_iter().map(|(_, member)| member).collect()
+}
+
+/// Returns the index of the last applied entry. Reads are linearizable on every node, so all of them have this offset.
+pub(super) fn offset(session: &Session) -> i64 {
+    session.node.stats().raft.applied as i64
+}
+
+fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
+    let offset = offset(session);
+    Ok(Reply::Array(match Standing::of(session) {
+        Standing::Master(replicas) => {
+            let describe = |address: &String| {
+                let (host, port) = host_and_port(address);
+                Reply::Array(vec![bulk(host), bulk(port.to_string()), bulk(offset.to_string())])
+            };
+            vec![
+                bulk("master"),
+                Reply::Integer(offset),
+                Reply::Array(replicas.iter().map(describe).collect()),
+            ]
+        }
+        Standing::Replica { master, is_connected } => {
+            let (host, port) = host_and_port(master.as_deref().unwrap_or("?:0"));
+            let state = if is_connected { "connected" } else { "connect" };
+            vec![bulk("slave"), bulk(host), Reply::Integer(port), bulk(state), Reply::Integer(offset)]
+        }
+    }))
+}
+
+/// Returns the fields of `INFO replication`, separated by spaces.
+pub(super) fn replication_info(session: &Session) -> String {
+    let offset = offset(session);
+    let fields = match Standing::of(session) {
+        Standing::Master(replicas) => {
+            let describe = |(number, address): (usize, &String)| {
+                let (host, port) = host_and_port(address);
+                format!(" slave{number}:ip={host},port={port},state=online,offset={offset},lag=0")
+            };
+            let lines: String = replicas.iter().enumerate().map(describe).collect();
+            format!("role:master connected_slaves:{}{lines}", replicas.len())
+        }
+        Standing::Replica { master, is_connected } => {
+            let (host, port) = host_and_port(master.as_deref().unwrap_or("?:0"));
+            format!(
+                "role:slave master_host:{host} master_port:{port} master_link_status:{} master_sync_in_progress:0 \
+                 slave_repl_offset:{offset} slave_priority:100 slave_read_only:0 connected_slaves:0",
+                if is_connected { "up" } else { "down" }
+            )
+        }
+    };
+    let raft_role = Some(session.node.stats().raft.role).filter(|role| !role.is_empty()).unwrap_or("none");
+    format!("{fields} master_repl_offset:{offset} raft_role:{raft_role}")
+}
+
+/// Returns the number of followers that are guaranteed to have each acknowledged write on disk, which is the quorum size of
+/// the smallest group minus one for the leader.
+fn durable_copies(session: &Session) -> CommandResult {
+    session.node.check_routes().map_err(|error| from_error(&error))?;
+    let view = session.node.current_view();
+    let owners = view.groups.iter().filter(|group| view.slots.count(group.group) > 0);
+    let followers = owners.map(|group| group.members.iter().filter(|member| member.voter).count() / 2);
+    Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
+}
+
+/// `WAITAOF local replicas timeout`
+fn wait_for_disks(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    match [args.integer(1)?, args.integer(2)?, args.integer(3)?] {
+        [..0 | 2.., _, _] => Err(CommandError::new("ERR value is out of range, value must between 0 and 1")),
+        [_, ..0, _] => Err(CommandError::new("ERR value is out of range, must be positive")),
+        [_, _, ..0] => Err(CommandError::new("ERR timeout is negative")),
+        _ => Ok(Reply::Array(vec![Reply::Integer(1), durable_copies(session)?])),
+    }
+}
