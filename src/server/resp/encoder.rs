@@ -1,6 +1,6 @@
 //! Incrementally encodes replies as RESP2 or RESP3, so that a large reply is never held in memory twice.
 
-use crate::kv::{ChunkedValue, Reply, StreamedReply, ValueData, format_decimal, format_double};
+use crate::kv::{ChunkedValue, Reply, StreamedReply, ValueData, format_double};
 use bytes::Bytes;
 
 /// Strings longer than this are handed to the caller rather than copied into the buffer.
@@ -93,8 +93,6 @@ impl Encoder {
             Reply::BigNumber(digits) => return write_bulk(out, digits.into()),
             Reply::Double(double) if self.resp3 => write_line(out, b',', &format_double(double)),
             Reply::Double(double) => return write_bulk(out, format_double(double).into()),
-            Reply::Decimal(double) if self.resp3 => write_line(out, b',', &format_decimal(double)),
-            Reply::Decimal(double) => return write_bulk(out, format_decimal(double).into()),
             Reply::Bytes(bytes) => return write_bulk(out, bytes.0),
             Reply::Value(value) => match value.data {
                 ValueData::Inline(bytes) => return write_bulk(out, bytes.0),

@@ -13,6 +13,7 @@ pub(super) fn from_error(error: &Error) -> CommandError {
         ErrorCode::CrossSlot => "CROSSSLOT",
         ErrorCode::DiskFull => "OOM",
         ErrorCode::Forbidden => "NOPERM",
+        ErrorCode::Locked => "READONLY",
         ErrorCode::NoWorkers => "CLUSTERDOWN",
         ErrorCode::Overloaded => "TRYAGAIN",
         ErrorCode::UnknownOutcome => "ERR outcome unknown:",

@@ -20,6 +20,8 @@ pub(in crate::server::resp) struct Args<'a> {
     pub(super) tenant: Tenant,
     /// Whether the request is allowed to load or run a script.
     pub(super) allows_scripts: bool,
+    /// Whether the command comes from the replication stream or the append-only file of Redis.
+    pub(super) is_replicated: bool,
 }
 
 /// How a time argument is expressed.
@@ -31,6 +33,27 @@ pub(super) enum TimeUnit {
     UnixMilliseconds,
 }
 
+impl TimeUnit {
+    /// Returns the unit of `EX`, `PX`, `EXAT` or `PXAT`.
+    pub(super) fn of_option(option: &str) -> Option<TimeUnit> {
+        match option {
+            "EX" => Some(TimeUnit::Seconds),
+            "PX" => Some(TimeUnit::Milliseconds),
+            "EXAT" => Some(TimeUnit::UnixSeconds),
+            "PXAT" => Some(TimeUnit::UnixMilliseconds),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_absolute(self) -> bool {
+        matches!(self, TimeUnit::UnixSeconds | TimeUnit::UnixMilliseconds)
+    }
+
+    pub(super) fn is_milliseconds(self) -> bool {
+        matches!(self, TimeUnit::Milliseconds | TimeUnit::UnixMilliseconds)
+    }
+}
+
 /// Returns the first 128 bytes of an argument as text, for matching options and for error messages.
 pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&argument[..argument.len().min(128)])
@@ -39,7 +62,8 @@ pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
 impl<'a> Args<'a> {
     pub(in crate::server::resp) fn new(arguments: &'a [Bytes], session: &Session) -> Args<'a> {
         let tenant = session.tenant();
-        Args { arguments, database: session.database, tenant, allows_scripts: session.node.allows_scripts }
+        let allows_scripts = session.node.allows_scripts;
+        Args { arguments, database: session.database, tenant, allows_scripts, is_replicated: false }
     }
 
     pub(in crate::server::resp) fn in_database(self, database: u8) -> Args<'a> {
@@ -48,7 +72,11 @@ impl<'a> Args<'a> {
 
     /// Wraps the arguments of a command that is called from a script.
     pub(super) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
-        Args { arguments, database, tenant: Tenant::ADMIN, allows_scripts: false }
+        Args { arguments, database, tenant: Tenant::ADMIN, allows_scripts: false, is_replicated: false }
+    }
+
+    pub(super) fn replicated(arguments: &'a [Bytes], database: u8) -> Args<'a> {
+        Args { is_replicated: true, ..Args::in_script(arguments, database) }
     }
 
     /// The number of arguments, including the command name.
@@ -86,8 +114,13 @@ impl<'a> Args<'a> {
     }
 
     pub(super) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
-        Key::new(database, self.blob(index))
-            .map_err(|_| CommandError::limit("key length must be at most 4096 bytes"))
+        match Key::new(database, self.blob(index)) {
+            Err(_) => Err(CommandError::limit("key length must be at most 4096 bytes")),
+            Ok(key) if self.is_replicated && key.database() != database => Err(CommandError::new(
+                "ERR its key starts with a prefix that is reserved for other databases",
+            )),
+            Ok(key) => Ok(key),
+        }
     }
 
     pub(in crate::server::resp) fn keys(&self, indexes: Range<usize>) -> Result<Vec<Key>, CommandError> {
@@ -109,9 +142,12 @@ impl<'a> Args<'a> {
         let seconds = parse_double(self.get(index))
             .ok_or(CommandError::new("ERR timeout is not a float or out of range"))?;
         let timeout = (seconds * 1000.0).ceil();
-        // In Redis, a timeout that overflows becomes negative.
-        let is_valid = (0.0..i64::MAX as f64).contains(&timeout);
-        is_valid.then_some(timeout as u64).ok_or(CommandError::new("ERR timeout is negative"))
+        match timeout {
+            ..0.0 => Err(CommandError::new("ERR timeout is negative")),
+            // The deadline must fit in 63 bits.
+            9.223_37e18.. => Err(CommandError::new("ERR timeout is out of range")),
+            _ => Ok(timeout as u64),
+        }
     }
 
     /// Parses the argument at `index` as a database number.
@@ -122,7 +158,7 @@ impl<'a> Args<'a> {
 
     /// Parses the argument at `index` as an expiry time, which may be in the past.
     pub(super) fn expiry(&self, index: usize, unit: TimeUnit) -> Result<Expiry, CommandError> {
-        let factor = if matches!(unit, TimeUnit::Seconds | TimeUnit::UnixSeconds) { 1000 } else { 1 };
+        let factor = if unit.is_milliseconds() { 1 } else { 1000 };
         let time = self.integer(index)?.checked_mul(factor);
         let expiry = match unit {
             TimeUnit::UnixSeconds | TimeUnit::UnixMilliseconds => time.map(Expiry::At),
@@ -138,11 +174,24 @@ impl<'a> Args<'a> {
 
     /// Parses `cursor [MATCH pattern] [COUNT count]`, which follows the key.
     pub(super) fn scan_options(&self) -> Result<ScanOptions, CommandError> {
+        self.scan_options_with(None).map(|(options, _)| options)
+    }
+
+    /// Like [`Args::scan_options`], but also returns whether the option `flag` is present.
+    pub(super) fn scan_options_with(&self, flag: Option<&str>) -> Result<(ScanOptions, bool), CommandError> {
         let cursor = std::str::from_utf8(self.get(2)).ok().and_then(|text| text.parse().ok());
         let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
         let mut options = ScanOptions { cursor, pattern: None, count: 10 };
-        for index in (3..self.len()).step_by(2) {
+        let mut has_flag = false;
+        let mut index = 3;
+        while index < self.len() {
             match &self.option(index)[..] {
+                option if Some(option) == flag => {
+                    has_flag = true;
+                    index += 1;
+                    continue;
+                }
+                "NOVALUES" => return Err(CommandError::new("ERR NOVALUES option can only be used in HSCAN")),
                 _ if index + 1 == self.len() => return Err(SYNTAX),
                 "MATCH" => options.pattern = Some(self.blob(index + 1)),
                 "COUNT" => match self.integer(index + 1)? {
@@ -151,8 +200,9 @@ impl<'a> Args<'a> {
                 },
                 _ => return Err(SYNTAX),
             }
+            index += 2;
         }
-        Ok(options)
+        Ok((options, has_flag))
     }
 
     /// Parses the `[count [option]]` arguments that follow the key, where `with` is the name of the option, such as

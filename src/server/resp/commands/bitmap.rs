@@ -43,16 +43,14 @@ fn is_in_bits(args: &Args<'_>, index: usize) -> Result<bool, CommandError> {
 
 /// `BITCOUNT key [start end [BYTE | BIT]]`
 fn count(args: &Args<'_>) -> ParseResult {
-    let range = || match args.len() {
-        2 => Ok(BitRange::default()),
-        4 | 5 => Ok(BitRange {
-            start: args.integer(2)?,
-            end: Some(args.integer(3)?),
-            in_bits: is_in_bits(args, 4)?,
-        }),
-        _ => Err(SYNTAX),
+    let range = match args.len() {
+        2 => BitRange::default(),
+        4 | 5 => {
+            BitRange { start: args.integer(2)?, end: Some(args.integer(3)?), in_bits: is_in_bits(args, 4)? }
+        }
+        _ => return Err(SYNTAX),
     };
-    Ok(BitmapCommand::Count(args.key(1)?, range()).into())
+    Ok(BitmapCommand::Count(args.key(1)?, range).into())
 }
 
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`
@@ -60,17 +58,15 @@ fn position(args: &Args<'_>) -> ParseResult {
     let bit @ 0..=1 = args.integer(2)? else {
         return Err(CommandError::new("ERR The bit argument must be 1 or 0."));
     };
-    let range = || match args.len() {
-        3 => Ok(BitRange::default()),
-        4 => Ok(BitRange { start: args.integer(3)?, ..BitRange::default() }),
-        5 | 6 => Ok(BitRange {
-            start: args.integer(3)?,
-            in_bits: is_in_bits(args, 5)?,
-            end: Some(args.integer(4)?),
-        }),
-        _ => Err(SYNTAX),
+    let range = match args.len() {
+        3 => BitRange::default(),
+        4 => BitRange { start: args.integer(3)?, ..BitRange::default() },
+        5 | 6 => {
+            BitRange { start: args.integer(3)?, in_bits: is_in_bits(args, 5)?, end: Some(args.integer(4)?) }
+        }
+        _ => return Err(SYNTAX),
     };
-    Ok(BitmapCommand::Position(args.key(1)?, bit == 1, range()).into())
+    Ok(BitmapCommand::Position(args.key(1)?, bit == 1, range).into())
 }
 
 /// `BITOP AND | OR | XOR | NOT destination key [key ...]`

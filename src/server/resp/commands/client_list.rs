@@ -96,12 +96,18 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let address_at = |index| Some(excerpt(args.get(index)).parse().ok());
     let is_legacy = args.len() == 3;
     let (mut id, mut kind, mut local_address, mut skips_self) = (None, None, None, !is_legacy);
+    let mut max_age = 0;
     let mut address = address_at(2).filter(|_| is_legacy);
     for index in (3..=args.len()).step_by(2).filter(|_| !is_legacy) {
         match (&args.option(index - 1)[..], &args.option(index)[..]) {
             _ if index == args.len() => return Err(SYNTAX),
             ("ID", _) => id = Some(args.at_least(index, 1, "ERR client-id should be greater than 0")? as i64),
             ("TYPE", _) => kind = Some(parse_type(args, index)?),
+            ("MAXAGE", _) => {
+                args.integer(index)
+                    .map_err(|_| CommandError::new("ERR maxage is not an integer or out of range"))?;
+                max_age = args.at_least(index, 1, "ERR maxage should be greater than 0")?;
+            }
             ("ADDR", _) => address = address_at(index),
             ("LADDR", _) => local_address = address_at(index),
             ("USER", _) if args.get(index) == b"default" => {}
@@ -116,6 +122,7 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
             && address.is_none_or(|address| address == Some(client.address))
             && local_address.is_none_or(|address| address == client.local_address)
             && kind.is_none_or(|kind| kind == Some(client.is_subscriber()))
+            && client.since.elapsed().as_secs() >= max_age
             && !(skips_self && client.id == session.id)
     });
     match &selected[..] {

@@ -24,7 +24,7 @@ ID
     Return the ID of this connection.
 INFO
     Return information about this connection.
-KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER default] [SKIPME (YES|NO)]
+KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER default] [MAXAGE <seconds>] [SKIPME (YES|NO)]
     Close connections to this node.
 LIST [TYPE (NORMAL|PUBSUB) | ID <id> ...]
     Return information about the connections to this node.
@@ -60,6 +60,8 @@ MYID
     Return the ID of this node.
 NODES
     Return one line per worker.
+REPLICAS <node-id>
+    Return the lines of the replicas.
 SHARDS
     Return the workers as a single shard, because every node serves all slots.
 SLOTS

@@ -1,6 +1,6 @@
 //! `COMMAND`, which describes the command table.
 
-use super::{Args, CommandResult, Handler, Spec, TOPICS, all, bulk, find, has_flag};
+use super::{Args, CommandResult, Handler, Spec, TOPICS, all, bulk, fields, find, has_flag};
 use crate::kv::{CommandError, Reply, glob};
 use crate::server::resp::errors::{SYNTAX, from_error};
 use crate::server::resp::session::Session;
@@ -28,13 +28,14 @@ const KEY_FLAGS: &[(&str, &str, &str)] = &[
     (
         "RW access delete",
         "RW access delete",
-        "blmpop blpop brpop bzmpop bzpopmax bzpopmin getdel lmpop lpop rpop spop zmpop zpopmax zpopmin",
+        "blmpop blpop brpop bzmpop bzpopmax bzpopmin getdel hgetdel lmpop lpop rpop spop zmpop zpopmax zpopmin",
     ),
     ("RW insert", "RW insert", "append hsetnx linsert lpush lpushx pfadd rpush rpushx sadd"),
     (
         "RW update",
         "RO access",
-        "expire expireat geoadd hmset hset lset persist pexpire pexpireat setrange sinterstore xack xadd xclaim \
+        "expire expireat geoadd hexpire hexpireat hmset hpersist hpexpire hpexpireat hset hsetex \
+         lset persist pexpire pexpireat setrange xack xadd xclaim \
          xsetid zadd",
     ),
     (
@@ -43,11 +44,11 @@ const KEY_FLAGS: &[(&str, &str, &str)] = &[
         "delex hdel lrem ltrim srem xautoclaim xdel xtrim zrem zremrangebylex zremrangebyrank zremrangebyscore",
     ),
     ("OW insert", "OW insert", "msetnx setnx"),
-    ("OW update", "OW update", "mset psetex restore set setex"),
+    ("OW update", "OW update", "mset msetex psetex restore restore-asking set setex"),
     (
         "OW update",
         "RO access",
-        "bitop geosearchstore sdiffstore sunionstore zdiffstore zinterstore zrangestore zunionstore",
+        "bitop geosearchstore sdiffstore sinterstore sunionstore zdiffstore zinterstore zrangestore zunionstore",
     ),
     ("RM delete", "RM delete", "del unlink"),
 ];
@@ -75,9 +76,53 @@ fn words(text: &'static str) -> Vec<Reply> {
     text.split(' ').map(|word| Reply::Status(word.into())).collect()
 }
 
-fn describe(Spec { name, arity, flags, keys, .. }: &Spec) -> Reply {
-    let [arity, first, last, step] = [*arity, keys.0, keys.1, keys.2].map(Reply::Integer);
-    Reply::Array(vec![bulk(*name), arity, Reply::Array(words(flags)), first, last, step])
+/// Returns the ACL categories of a command.
+fn categories(spec: &Spec) -> impl Iterator<Item = &'static str> {
+    let topic = TOPICS.iter().find(|(.., specs)| specs.iter().any(|other| other.name == spec.name));
+    let by_flag =
+        ["write", "admin", "fast", "blocking"].into_iter().filter(|flag| has_flag(spec.flags, flag));
+    let others = [
+        has_flag(spec.flags, "readonly").then_some("read"),
+        (!has_flag(spec.flags, "fast")).then_some("slow"),
+    ];
+    by_flag.chain(others.into_iter().flatten()).chain(topic.and_then(|(_, category, _)| *category))
+}
+
+/// Returns the reply of `COMMAND INFO`. It has no tips and no subcommands, and specifies only keys at fixed positions.
+fn describe(spec: &Spec) -> Reply {
+    let (first, last, step) = spec.keys;
+    let specification = |kind, details| fields([("type", bulk(kind)), ("spec", details)]);
+    let range = [("lastkey", if last < 0 { last } else { last - first }), ("keystep", step), ("limit", 0)];
+    let keys = (first > 0).then(|| {
+        fields([
+            ("flags", Reply::Set(words(key_flags(spec.name).0))),
+            ("begin_search", specification("index", fields([("index", Reply::Integer(first))]))),
+            (
+                "find_keys",
+                specification("range", fields(range.map(|(name, value)| (name, Reply::Integer(value))))),
+            ),
+        ])
+    });
+    Reply::Array(vec![
+        bulk(spec.name),
+        Reply::Integer(spec.arity),
+        Reply::Set(words(spec.flags)),
+        Reply::Integer(first),
+        Reply::Integer(last),
+        Reply::Integer(step),
+        Reply::Set(categories(spec).map(|category| Reply::Status(format!("@{category}").into())).collect()),
+        Reply::Set(Vec::new()),
+        Reply::Set(keys.into_iter().collect()),
+        Reply::Set(Vec::new()),
+    ])
+}
+
+/// Returns the flags of a command's first key, and of its other keys.
+fn key_flags(name: &str) -> (&'static str, &'static str) {
+    let is_read = find(name.as_bytes()).is_some_and(|spec| has_flag(spec.flags, "readonly"));
+    let usual = if is_read { "RO access" } else { "RW access update" };
+    let listed = KEY_FLAGS.iter().find(|(.., names)| names.split(' ').any(|listed| listed == name));
+    listed.map_or((usual, usual), |(first, others, _)| (*first, *others))
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
@@ -87,22 +132,17 @@ fn list(args: &Args<'_>) -> CommandResult {
     }
     let (filter, wanted) = (args.option(3), args.option(4).to_ascii_lowercase());
     let (mut matcher, mut names) = (glob::limited_to(MAX_FILTER_STEPS), Vec::new());
-    for (_, category, specs) in TOPICS {
-        for spec in *specs {
-            let is_selected = match (&filter[..], &wanted[..]) {
-                _ if args.len() == 2 => true,
-                ("MODULE", _) => false,
-                ("ACLCAT", "read") => has_flag(spec.flags, "readonly"),
-                ("ACLCAT", "slow") => !has_flag(spec.flags, "fast"),
-                ("ACLCAT", "admin" | "blocking" | "fast" | "write") => has_flag(spec.flags, &wanted),
-                ("ACLCAT", _) => *category == Some(&wanted),
-                ("PATTERN", _) => matcher
-                    .matches(wanted.as_bytes(), spec.name.as_bytes())
-                    .map_err(|error| from_error(&error))?,
-                _ => return Err(SYNTAX),
-            };
-            names.extend(is_selected.then(|| bulk(spec.name)));
-        }
+    for spec in all() {
+        let is_selected = match (&filter[..], &wanted[..]) {
+            _ if args.len() == 2 => true,
+            ("MODULE", _) => false,
+            ("ACLCAT", _) => categories(spec).any(|category| category == wanted),
+            ("PATTERN", _) => matcher
+                .matches(wanted.as_bytes(), spec.name.as_bytes())
+                .map_err(|error| from_error(&error))?,
+            _ => return Err(SYNTAX),
+        };
+        names.extend(is_selected.then(|| bulk(spec.name)));
     }
     Ok(Reply::Array(names))
 }
@@ -151,10 +191,7 @@ fn keys_with_flags(args: &Args<'_>) -> CommandResult {
         ("xgroup", _) => "xdel",
         (name, _) => name,
     };
-    let is_read = find(equivalent.as_bytes()).is_some_and(|spec| has_flag(spec.flags, "readonly"));
-    let usual = if is_read { "RO access" } else { "RW access update" };
-    let listed = KEY_FLAGS.iter().find(|(.., names)| names.split(' ').any(|name| name == equivalent));
-    let (first, others) = listed.map_or((usual, usual), |(first, others, _)| (*first, *others));
+    let (first, others) = key_flags(equivalent);
     let flags = std::iter::once(first).chain(std::iter::repeat(others));
     let with_flags = |(key, flags)| Reply::Array(vec![key, Reply::Set(words(flags))]);
     Ok(Reply::Array(keys.into_iter().zip(flags).map(with_flags).collect()))

@@ -29,6 +29,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("rename", 3, "write", TWO_KEYS, |args| rename(args, true)),
     data("renamenx", 3, WRITE, TWO_KEYS, |args| rename(args, false)),
     data("restore", -4, "write denyoom", ONE_KEY, restore),
+    data("restore-asking", -4, "write denyoom asking", ONE_KEY, restore),
     data("sort", -2, "write denyoom movablekeys", ONE_KEY, |args| sort(args, true)),
     data("sort_ro", -2, "readonly movablekeys", ONE_KEY, |args| sort(args, false)),
     data("touch", -2, READ, ALL_KEYS, exists),
@@ -202,7 +203,6 @@ fn sort(args: &Args<'_>, may_store: bool) -> ParseResult {
 }
 
 fn ttl(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
-    let absolute = matches!(unit, TimeUnit::UnixSeconds | TimeUnit::UnixMilliseconds);
-    let milliseconds = matches!(unit, TimeUnit::Milliseconds | TimeUnit::UnixMilliseconds);
-    Ok(KeyCommand::Ttl { key: args.key(1)?, absolute, milliseconds }.into())
+    let key = args.key(1)?;
+    Ok(KeyCommand::Ttl { key, absolute: unit.is_absolute(), milliseconds: unit.is_milliseconds() }.into())
 }

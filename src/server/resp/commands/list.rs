@@ -6,8 +6,8 @@ use crate::kv::{CommandError, Key, ListCommand};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
 const PUSH: &str = "write denyoom fast";
-const BLOCKING_POP: &str = "write noscript blocking";
-const BLOCKING_MOVE: &str = "write denyoom noscript blocking";
+const BLOCKING_POP: &str = "write blocking";
+const BLOCKING_MOVE: &str = "write denyoom blocking";
 /// Every argument but the last is a key.
 pub(super) const KEYS_AND_TIMEOUT: KeyPositions = (1, -2, 1);
 
@@ -161,6 +161,14 @@ fn position(args: &Args<'_>) -> ParseResult {
             _ if index + 1 == args.len() => return Err(SYNTAX),
             "RANK" => {
                 let rank = args.integer(index + 1)?;
+                if rank == i64::MIN {
+                    return Err(format!(
+                        "ERR value is out of range, value must between {} and {}",
+                        -i64::MAX,
+                        i64::MAX
+                    )
+                    .into());
+                }
                 search.skip = rank.unsigned_abs().checked_sub(1).ok_or(ZERO_RANK)?;
                 search.from = end_from_sign(rank);
             }

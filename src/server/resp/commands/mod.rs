@@ -17,6 +17,7 @@ mod key;
 mod keyspace;
 mod list;
 mod pubsub;
+mod replicated;
 mod script;
 mod server;
 mod set;
@@ -24,12 +25,15 @@ mod sorted_set;
 mod statistics;
 mod stream;
 mod string;
+mod topology;
 mod tracking;
 
 pub(super) use args::{Args, excerpt};
 pub(super) use connection::VERSION;
+pub use replicated::{has_command, parse_replicated};
 pub use script::{execute_script_call, parse_script_call};
 pub(super) use script::{fetch_script, lacks_script};
+pub(super) use topology::is_greeting;
 
 use super::session::Session;
 use crate::access::Role;
@@ -173,6 +177,7 @@ const TOPICS: &[(&str, Option<&str>, &[Spec])] = &[
     ("Transactions", Some("transaction"), TRANSACTION_COMMANDS),
     ("Connection", Some("connection"), connection::COMMANDS),
     ("Server", None, server::COMMANDS),
+    ("Replication", None, topology::COMMANDS),
     ("Cluster", None, cluster::COMMANDS),
 ];
 

@@ -147,9 +147,6 @@ pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall
     }
     match (spec.name, spec.handler) {
         _ if has_flag(spec.flags, "noscript") => Err(NOT_ALLOWED),
-        (name @ ("xread" | "xreadgroup"), _) if has_block_option(&args) => {
-            Err(format!("ERR {name} command is not allowed with BLOCK option from scripts").into())
-        }
         (_, Handler::Data(parse)) => parse(&args).map(ScriptCall::Command),
         ("ping", _) if args.len() == 1 => Ok(ScriptCall::Reply(Reply::Status("PONG".into()))),
         ("ping", _) if args.len() > 2 => Err(wrong_arity("ping")),
@@ -162,18 +159,5 @@ pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall
         ("randomkey", _) => Ok(ScriptCall::RandomKey),
         ("info", _) => super::server::info_in_script(&args),
         (name, _) => Err(CommandError::limit(format_args!("the {name} command is not allowed from script"))),
-    }
-}
-
-/// Whether `BLOCK` is among the options of `XREAD` or `XREADGROUP`.
-fn has_block_option(args: &Args<'_>) -> bool {
-    let mut index = 1;
-    loop {
-        index += match &args.option(index)[..] {
-            "GROUP" => 3,
-            "COUNT" => 2,
-            "NOACK" => 1,
-            option => return option == "BLOCK",
-        };
     }
 }

@@ -8,11 +8,11 @@ use crate::kv::types::sorted_set::{
     ScoreBound,
 };
 use crate::kv::{CommandError, SortedSetCommand, parse_double, parse_score_bound};
-use crate::server::resp::errors::SYNTAX;
+use crate::server::resp::errors::{SYNTAX, wrong_arity};
 
 const READ: &str = "readonly fast";
 const ADD: &str = "write denyoom fast";
-const BLOCKING_POP: &str = "write noscript blocking fast";
+const BLOCKING_POP: &str = "write blocking fast";
 const COMBINE: &str = "readonly movablekeys";
 const STORE: &str = "write denyoom movablekeys";
 
@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("zrangebylex", -4, "readonly", ONE_KEY, |args| range(args, Some(By::Lex), Some(false))),
     data("zrangebyscore", -4, "readonly", ONE_KEY, |args| range(args, Some(By::Score), Some(false))),
     data("zrangestore", -5, "write denyoom", TWO_KEYS, store_range),
-    data("zrank", 3, READ, ONE_KEY, |args| rank(args, Extreme::Min)),
+    data("zrank", -3, READ, ONE_KEY, |args| rank(args, Extreme::Min)),
     data("zrem", -3, "write fast", ONE_KEY, |args| {
         Ok(SortedSetCommand::Remove { key: args.key(1)?, members: members(args) }.into())
     }),
@@ -55,7 +55,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("zrevrange", -4, "readonly", ONE_KEY, |args| range(args, Some(By::Rank), Some(true))),
     data("zrevrangebylex", -4, "readonly", ONE_KEY, |args| range(args, Some(By::Lex), Some(true))),
     data("zrevrangebyscore", -4, "readonly", ONE_KEY, |args| range(args, Some(By::Score), Some(true))),
-    data("zrevrank", 3, READ, ONE_KEY, |args| rank(args, Extreme::Max)),
+    data("zrevrank", -3, READ, ONE_KEY, |args| rank(args, Extreme::Max)),
     data("zscan", -3, "readonly", ONE_KEY, |args| {
         Ok(SortedSetCommand::Scan { options: args.scan_options()?, key: args.key(1)? }.into())
     }),
@@ -115,7 +115,13 @@ fn add(args: &Args<'_>, increment: bool) -> ParseResult {
 }
 
 fn rank(args: &Args<'_>, from: Extreme) -> ParseResult {
-    Ok(SortedSetCommand::Rank { key: args.key(1)?, member: args.blob(2), from }.into())
+    let with_score = match args.len() {
+        3 => false,
+        4 if args.option(3) == "WITHSCORE" => true,
+        4 => return Err(SYNTAX),
+        _ => return Err(wrong_arity(&args.name())),
+    };
+    Ok(SortedSetCommand::Rank { key: args.key(1)?, member: args.blob(2), from, with_score }.into())
 }
 
 fn count(args: &Args<'_>, by: By) -> ParseResult {

@@ -3,8 +3,8 @@
 use super::{Args, NO_KEYS, ONE_KEY, ParseResult, Spec, data, excerpt};
 use crate::clock::wall_clock_ms;
 use crate::kv::types::stream::{
-    AutoClaim, Claim, DeliveryTime, GroupAction, NewId, PendingQuery, StreamId, StreamInfo, StreamRead,
-    Threshold, Trim,
+    AutoClaim, Claim, DeliveryTime, GroupAction, NewId, PendingQuery, ReadPosition, StreamId, StreamInfo,
+    StreamRead, Threshold, Trim,
 };
 use crate::kv::{CommandError, StreamCommand, parse_integer};
 use crate::server::resp::errors::{SYNTAX, wrong_arity};
@@ -148,6 +148,10 @@ impl TrimOptions {
             }
             index += 1;
         }
+        // Redis replaces `~` with the exact result, but leaves the limit in place.
+        if args.is_replicated {
+            options.limit = None;
+        }
         Ok((options, index))
     }
 
@@ -247,9 +251,12 @@ fn read(args: &Args<'_>, in_group: bool) -> ParseResult {
             }
             ("STREAMS", 1..) if remaining.is_multiple_of(2) => break remaining / 2,
             ("STREAMS", 1..) => {
-                return fail(
-                    "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.",
-                );
+                let expected = if in_group { "ID or '>'" } else { "ID, '+', or '$'" };
+                let name = args.name();
+                return Err(format!(
+                    "ERR Unbalanced '{name}' list of streams: for each stream key an {expected} must be specified."
+                )
+                .into());
             }
             (option @ "GROUP", 2..) | (option @ "NOACK", _) if !in_group => {
                 let text = format!(
@@ -289,18 +296,21 @@ fn block_timeout(text: &[u8]) -> Result<u64, CommandError> {
     }
 }
 
-fn read_position(text: &[u8], in_group: bool) -> Result<Option<StreamId>, CommandError> {
+fn read_position(text: &[u8], in_group: bool) -> Result<ReadPosition, CommandError> {
     match (text, in_group) {
-        (b"$", false) | (b">", true) => Ok(None),
-        (b"$", true) => fail(
-            "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
-             consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just \
+        (b"$", false) | (b">", true) => Ok(ReadPosition::New),
+        (b"+", false) => Ok(ReadPosition::Last),
+        (b"$" | b"+", true) => Err(format!(
+            "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this \
+             consumer by specifying a proper ID, or use the > ID to get new messages. The {0} ID would just \
              return an empty result set.",
-        ),
+            excerpt(text)
+        )
+        .into()),
         (b">", false) => fail(
             "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
         ),
-        _ => id(text).map(Some),
+        _ => id(text).map(ReadPosition::After),
     }
 }
 

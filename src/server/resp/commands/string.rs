@@ -1,7 +1,7 @@
 //! Commands on strings.
 
 use super::args::TimeUnit;
-use super::{ALL_KEYS, Args, ONE_KEY, ParseResult, Spec, TWO_KEYS, data};
+use super::{ALL_KEYS, Args, NO_KEYS, ONE_KEY, ParseResult, Spec, TWO_KEYS, data};
 use crate::api::Condition;
 use crate::codec::Blob;
 use crate::kv::types::subsequence::SubsequenceOutput;
@@ -29,6 +29,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     data("lcs", -3, "readonly", TWO_KEYS, common_subsequence),
     data("mget", -2, READ, ALL_KEYS, |args| Ok(StringCommand::GetMany(args.keys(1..args.len())?).into())),
     data("mset", -3, "write denyoom", (1, -1, 2), |args| Ok(StringCommand::SetMany(pairs(args)?).into())),
+    data("msetex", -4, "write denyoom movablekeys", NO_KEYS, set_many_expire),
     data("msetnx", -3, "write denyoom", (1, -1, 2), set_many_if_absent),
     data("psetex", 4, "write denyoom", ONE_KEY, |args| set_with_ttl(args, TimeUnit::Milliseconds)),
     data("set", -3, "write denyoom", ONE_KEY, set),
@@ -67,7 +68,7 @@ fn delete_if(args: &Args<'_>) -> ParseResult {
 /// `GETEX key [EX seconds | PX milliseconds | EXAT time | PXAT time | PERSIST]`
 fn get_expire(args: &Args<'_>) -> ParseResult {
     let option = args.option(2);
-    let ttl = match (time_unit(&option), args.len()) {
+    let ttl = match (TimeUnit::of_option(&option), args.len()) {
         (_, 2) => return Ok(StringCommand::Get(args.key(1)?).into()),
         (_, 3) if option == "PERSIST" => Ok(Ttl::Never),
         (Some(unit), 4) => ttl(args, 3, unit),
@@ -88,14 +89,19 @@ fn set_range(args: &Args<'_>) -> ParseResult {
 
 /// `SET key value [NX | XX | IFEQ value] [GET] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
 fn set(args: &Args<'_>) -> ParseResult {
-    let mut set = Set::new(args.key(1)?, args.blob(2));
+    set_options(args, 3, Set::new(args.key(1)?, args.blob(2))).map(Set::into)
+}
+
+/// Adds the options of `SET` from `index` on to `set`.
+#[inline]
+fn set_options(args: &Args<'_>, mut index: usize, mut set: Set) -> Result<Set, CommandError> {
     // As in Redis, an option may be repeated, and the time is parsed only after the syntax has been checked.
-    let (mut index, mut expiry) = (3, None);
+    let mut expiry = None;
     while index < args.len() {
         let (option, has_operand) = (args.option(index), index + 1 < args.len());
         let allows =
             |condition| [Condition::Any, condition].contains(&set.condition) && set.if_value.is_none();
-        match (&option[..], time_unit(&option)) {
+        match (&option[..], TimeUnit::of_option(&option)) {
             ("NX", _) if allows(Condition::Absent) => set.condition = Condition::Absent,
             ("XX", _) if allows(Condition::Exists) => set.condition = Condition::Exists,
             ("IFEQ", _) if allows(Condition::Any) && has_operand => {
@@ -119,7 +125,7 @@ fn set(args: &Args<'_>) -> ParseResult {
     if let Some((index, unit)) = expiry {
         set.ttl = ttl(args, index, unit)?;
     }
-    Ok(set.into())
+    Ok(set)
 }
 
 /// `SETEX` and `PSETEX`.
@@ -138,14 +144,21 @@ fn pairs(args: &Args<'_>) -> Result<Vec<(Key, Blob)>, CommandError> {
     (1..args.len()).step_by(2).map(|index| Ok((args.key(index)?, args.blob(index + 1)))).collect()
 }
 
-fn time_unit(option: &str) -> Option<TimeUnit> {
-    match option {
-        "EX" => Some(TimeUnit::Seconds),
-        "PX" => Some(TimeUnit::Milliseconds),
-        "EXAT" => Some(TimeUnit::UnixSeconds),
-        "PXAT" => Some(TimeUnit::UnixMilliseconds),
-        _ => None,
+/// `MSETEX count key value ... [NX | XX] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
+fn set_many_expire(args: &Args<'_>) -> ParseResult {
+    let count = args.at_least(1, 1, "ERR invalid numkeys value")?;
+    if count > args.rest(2).len() as u64 / 2 {
+        return Err(CommandError::new("ERR wrong number of key-value pairs"));
     }
+    let end = 2 + 2 * count as usize;
+    let Set { get: false, if_value: None, ttl, condition, .. } =
+        set_options(args, end, Set::new(args.key(2)?, Blob::default()))?
+    else {
+        return Err(SYNTAX);
+    };
+    let pairs = (2..end).step_by(2).map(|index| Ok((args.key(index)?, args.blob(index + 1))));
+    Ok(StringCommand::SetManyExpire { pairs: pairs.collect::<Result<_, CommandError>>()?, ttl, condition }
+        .into())
 }
 
 /// Parses the TTL of a value that is being stored. The TTL must be positive.
