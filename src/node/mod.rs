@@ -346,13 +346,16 @@ impl Node {
         let shared = kv::Config { max_value, long, scripts, ..kv::Config::default() };
         let notify_flags = Arc::clone(&shared.notify_flags);
         let cursors = Arc::clone(&shared.scan_cursors);
+        let audience = Arc::clone(&shared.audience);
         let config = move |dir: &DataDir| kv::Config {
             promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
             ..shared.clone()
         };
         let role = NodeRole::Worker(Box::new(Worker::new(options, Store::new("worker", replica, config))?));
         let listed = server.as_ref().map(|server| server.options.peers.clone()).unwrap_or_default();
-        Ok(Node::new(&options.node, &listed, role, peers, server, notify_flags, cursors))
+        let node = Node::new(&options.node, &listed, role, peers, server, notify_flags, cursors);
+        audience.get_or_init(|| Box::new(Arc::downgrade(&node.router)));
+        Ok(node)
     }
 
     fn new(
@@ -460,11 +463,6 @@ impl Node {
     /// `timeout`. Blocks.
     pub fn probe(&self, address: &str, timeout: Duration) -> Result<()> {
         self.peers.call::<peers::endpoints::Ready>(address, &(), timeout)
-    }
-
-    /// Returns the address of the member with this index in the node's own Raft group.
-    pub fn member_address(&self, index: u32) -> Option<String> {
-        self.peers.address(crate::cluster::membership::raft_id(index)).ok().map(|address| address.to_string())
     }
 
     /// Returns the URL of the node at `address`.

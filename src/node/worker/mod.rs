@@ -252,6 +252,10 @@ impl Worker {
             peers: node.server.as_ref().map_or(0, |server| server.options.peers.len()),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
+            locks: published
+                .filter(|_| stats.role == "leader")
+                .map(|state| state.migrations.locks.iter().map(|lock| lock.describe()).collect())
+                .unwrap_or_default(),
             software_version: SOFTWARE_VERSION.to_owned(),
         }
     }

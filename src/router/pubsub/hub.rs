@@ -125,6 +125,20 @@ impl Hub {
         messages.iter().map_while(publish).collect()
     }
 
+    /// Returns how many subscriptions `message` matches. A pattern counts once, and also if it exceeds `max_steps`.
+    pub(super) fn count_receivers(&self, message: &Message, max_steps: u64) -> u64 {
+        let topic = if message.is_sharded { Topic::ShardChannel } else { Topic::Channel };
+        let everyone = (Tenant(0), 0)..=(Tenant(u64::MAX), u64::MAX);
+        let mut patterns = if message.is_sharded {
+            Vec::new()
+        } else {
+            self.candidate_patterns(&everyone, &message.channel)
+        };
+        let mut matcher = glob::limited_to(max_steps);
+        patterns.retain(|(pattern, _)| matcher.matches(pattern, &message.channel).unwrap_or(true));
+        self.count_subscribers(topic, std::slice::from_ref(&message.channel))[0] + patterns.len() as u64
+    }
+
     /// Returns the patterns whose literal prefix matches `channel`, each with the length of that prefix.
     fn candidate_patterns(&self, audience: &Audience, channel: &[u8]) -> Vec<(Blob, usize)> {
         let [_, patterns, _] = &*self.topics.read();

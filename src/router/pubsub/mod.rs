@@ -24,7 +24,9 @@ use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, Script, check_channel};
+use crate::kv::{
+    Audience, MAX_CHANNEL_LEN, Message, Outcome, Publications, Reply, Response, Script, check_channel,
+};
 use crate::limits::{UNCHARGED_BYTES, blocking, pools};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method, Observer};
 use foldhash::HashMap;
@@ -185,6 +187,15 @@ impl PubSub {
             epochs.insert(request.sender, request.epoch);
         }
         request.epoch < latest
+    }
+}
+
+/// The subscribers on other nodes are not known, so there may always be one.
+impl Audience for std::sync::Weak<Router> {
+    fn estimate(&self, message: &Message) -> u64 {
+        let Some(router) = self.upgrade() else { return 1 };
+        let has_others = nodes_of(&router.host.newest_view()).any(|address| address != router.host.address());
+        router.pubsub.hub.count_receivers(message, MAX_INLINE_STEPS).max(has_others.into())
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
 }
 
 /// Handles `POST /admin/load`. The response to an empty load is the size of the largest item that a load may have.
-pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
+pub(super) async fn load(mut call: Call<'_>, parser: load::CommandParser) -> Result<HttpResponse> {
     if let Some(purpose) = call.query.bytes("purpose") {
         call.audited(format!("load keys; the client says: {}", crate::text::excerpt(&purpose)), async {
             Ok(())
@@ -75,7 +75,7 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     let (id, options) = (call.unconditional_request_id("remove the header")?, call.options()?);
     let limits = call.node.router.request_limits(call.caller);
     let (transaction, _memory) =
-        parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits)).await?;
+        parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits, parser)).await?;
     if transaction.commands.is_empty() {
         return Ok(respond::json(&limits.item_bytes(), false));
     }
@@ -85,6 +85,9 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) if replies.is_empty() => Ok(HttpResponse::NoContent().finish()),
         Outcome::Executed(replies) => {
+            if let [Reply::Bytes(bytes)] = &replies[..] {
+                return Ok(HttpResponse::Ok().content_type("application/octet-stream").body(bytes.0.clone()));
+            }
             let exists: Vec<bool> = replies.iter().map(|reply| matches!(reply, Reply::Integer(1))).collect();
             Ok(respond::json(&exists, false))
         }

@@ -6,7 +6,7 @@ use super::{body, respond};
 use crate::access::Caller;
 use crate::api::JsonBytes;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Reply, ValueData, format_decimal, format_double};
+use crate::kv::{Reply, ValueData, format_double};
 use crate::limits::{MAX_INLINE_ARGUMENTS, blocking};
 use crate::node::{Node, ReportKind};
 use crate::router::Options;
@@ -83,7 +83,6 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
         Reply::Integer(integer) => json!({ "integer": integer.to_string() }),
         Reply::Boolean(boolean) => to_json(Reply::from_bool(boolean), room),
         Reply::Double(double) => format_double(double).into(),
-        Reply::Decimal(double) => format_decimal(double).into(),
         Reply::BigNumber(digits) => digits.into(),
         Reply::Bytes(bytes) => json!(JsonBytes(bytes.to_vec())),
         Reply::Value(value) => match value.data {

@@ -283,6 +283,7 @@ mod tests {
             content_type: String::new(),
             size: 10,
             chunks: None,
+            field_expiry: None,
             indirect: false,
             collection: None,
         };

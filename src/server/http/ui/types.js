@@ -8,6 +8,7 @@
 import {label} from './bytes.js';
 import {button, html} from './dom.js';
 import {runStep} from './edits.js';
+import {formatTime} from './format.js';
 import {bytesField, choiceField, elementsOf, textField, valuesOf} from './forms.js';
 
 /** Longer elements are truncated in the table. */
@@ -55,12 +56,16 @@ const entryCell = ({item: {fields}}) => [
 export const TYPES = {
   hash: {
     noun: 'field',
-    columns: [bytesColumn('Field', item => item.field), bytesColumn('Value', item => item.value)],
+    columns: [
+      bytesColumn('Field', item => item.field),
+      bytesColumn('Value', item => item.value),
+      {title: 'Expires', cell: ({item}) => item.expires_at_ms ? formatTime(item.expires_at_ms) : ''},
+    ],
     name: item => item.field,
     addFields: () => fieldAndValue(4),
     add: (field, value) => ['HSETNX', field, value],
     editField: item => bytesField('Value', item.value, {rows: 8}),
-    edit: ({item}, value) => hashEdit(item, ['HSET', item.field, value]),
+    edit: ({item}, value) => hashEdit(item, ['HSETEX', 'KEEPTTL', 'FIELDS', '1', item.field, value]),
     remove: ({item}) => hashEdit(item, ['HDEL', item.field]),
   },
   list: {
