@@ -94,6 +94,7 @@ fn exit_code(code: ErrorCode) -> u8 {
         ErrorCode::Unauthorized
         | ErrorCode::Forbidden
         | ErrorCode::Conflict
+        | ErrorCode::Locked
         | ErrorCode::ValueTooLarge
         | ErrorCode::RequestTooLarge
         | ErrorCode::CursorExpired

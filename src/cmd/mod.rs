@@ -124,11 +124,11 @@ pub enum CliCommand {
     Backup(backup::Args),
     /// Restore keys from a backup
     Restore(restore::Args),
-    /// Copy the keys of a Redis server or an RDB file
+    /// Copy the keys of Redis or Valkey, from a running server or from its files
     ///
-    /// Copies strings, hashes, lists, sets, sorted sets and streams with their TTLs, and replaces existing keys
-    /// with the same names. A server is not read from a snapshot, so stop all writes to it first. Keys that
-    /// cannot be imported, and changes during the import, are reported on standard error. The exit code is then 4.
+    /// Copies a snapshot of every database, and replaces existing keys with the same names. To move without downtime, run
+    /// it with --follow, and then once more with --cut-over. Whatever cannot be imported is reported on standard error.
+    /// The exit code is then 4.
     Import(import::Args),
     /// Write the keys to an RDB file that Redis and Valkey load
     Export(backup::ExportArgs),

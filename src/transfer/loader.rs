@@ -10,7 +10,7 @@
 //! Every load has a request ID, so the client library can retry it without applying it twice.
 
 use crate::api::slots::{slot, split_database, stored_key};
-use crate::api::{Item, KeyType};
+use crate::api::{Item, JsonBytes, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::clock::wall_clock_ms;
 use crate::codec;
@@ -69,6 +69,8 @@ pub struct Incoming {
     /// Once this is set, further fragments are ignored.
     omission: Option<Omission>,
     rejects_repeats: bool,
+    /// A field that keeps the staging key of a hash in existence, even if all of its real fields expire.
+    placeholder: Option<Vec<u8>>,
 }
 
 impl Incoming {
@@ -85,11 +87,11 @@ impl Incoming {
             staging: None,
             omission,
             rejects_repeats: false,
+            placeholder: None,
         }
     }
 
-    /// Like [`Incoming::new`], but the value is rejected if it repeats a field or a member. Unlike a scan, a snapshot
-    /// does that only if it is corrupt.
+    /// Like [`Incoming::new`], but the value is rejected if it repeats a field or a member.
     pub fn from_snapshot(info: KeyInfo) -> Incoming {
         Incoming { rejects_repeats: info.key_type != KeyType::String, ..Incoming::new(info) }
     }
@@ -133,7 +135,9 @@ struct SmallKeys {
 pub struct Loader<'a> {
     client: &'a Client,
     /// The size of the largest item that the cluster accepts. Sending a larger one would look like an outage.
-    max_item_bytes: usize,
+    pub max_item_bytes: usize,
+    /// The encoded step that claims a lock, or nothing.
+    claim: Vec<u8>,
     /// The buffered keys, by group.
     buffered: BTreeMap<Option<u32>, SmallKeys>,
     /// The number of keys that have been written.
@@ -151,15 +155,27 @@ impl<'a> Loader<'a> {
     /// it must hold no secret.
     pub fn new(client: &'a Client, purpose: &str) -> Result<Loader<'a>> {
         let purpose: String = purpose.chars().take(MAX_PURPOSE_CHARS).collect();
-        Ok(Loader {
+        Ok(Loader::with_claim(client, parse_reply(&client.load(None, &[], Some(&purpose))?)?, Vec::new()))
+    }
+
+    /// Creates a loader whose loads begin with `claim`. Its expiry times are on the cluster's clock.
+    pub fn under_lock(client: &'a Client, max_item_bytes: usize, claim: LoadStep) -> Loader<'a> {
+        let mut encoded = Vec::new();
+        encode(&claim, &mut encoded);
+        Loader::with_claim(client, max_item_bytes, encoded)
+    }
+
+    fn with_claim(client: &'a Client, max_item_bytes: usize, claim: Vec<u8>) -> Loader<'a> {
+        Loader {
             client,
-            max_item_bytes: parse_reply(&client.load(None, &[], Some(&purpose))?)?,
+            max_item_bytes,
+            claim,
             buffered: BTreeMap::new(),
             written: 0,
             if_absent: false,
             existing: 0,
             rejections: Vec::new(),
-        })
+        }
     }
 
     /// Adds the next fragment to a value.
@@ -207,7 +223,10 @@ impl<'a> Loader<'a> {
                 let mut load = value.take_load(&staging);
                 self.guard(&key, &mut load);
                 encode(&LoadStep::RenameTo(key.clone().into()), &mut load);
-                encode(&LoadStep::Expire(expires_at_ms.map(expiry)), &mut load);
+                encode(&LoadStep::Expire(expires_at_ms.map(|at| self.expiry(at))), &mut load);
+                if let Some(field) = value.placeholder.take() {
+                    encode(&LoadStep::RemoveField(field.into()), &mut load);
+                }
                 value.omission = omission(self.send(&key, &load))?;
             }
         }
@@ -276,6 +295,17 @@ impl<'a> Loader<'a> {
             return Ok(());
         }
         let staging = value.staging.clone().unwrap_or_else(|| staging_key(&value.info.key));
+        if value.info.key_type == KeyType::Hash && value.placeholder.is_none() {
+            let field = JsonBytes(value.placeholder.insert(staging.clone()).clone());
+            value.push(
+                &LoadStep::Item(Element(Item::Field {
+                    field,
+                    value: JsonBytes::default(),
+                    expires_at_ms: None,
+                })),
+                0,
+            );
+        }
         let mut load = value.take_load(&staging);
         encode(&LoadStep::Expire(Some(Expiry::In(STAGING_TTL.as_millis() as i64))), &mut load);
         value.omission = omission(self.send(&staging, &load))?;
@@ -344,7 +374,9 @@ impl<'a> Loader<'a> {
         for key in keys {
             self.guard(&key.key, &mut load);
             load.extend_from_slice(&key.load);
-            key.expires_at_ms.iter().for_each(|at| encode(&LoadStep::Expire(Some(expiry(*at))), &mut load));
+            key.expires_at_ms
+                .iter()
+                .for_each(|at| encode(&LoadStep::Expire(Some(self.expiry(*at))), &mut load));
         }
         self.send(&first.key, &load)
     }
@@ -364,7 +396,17 @@ impl<'a> Loader<'a> {
     }
 
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
+        let load = if self.claim.is_empty() { load } else { &[&self.claim, load].concat() };
         self.client.load(Some(key), load, None).map(drop)
+    }
+
+    /// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one. The commands that follow under a
+    /// lock have absolute times, and may need a key that has expired.
+    fn expiry(&self, expires_at_ms: u64) -> Expiry {
+        match i64::try_from(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)) {
+            Ok(ttl @ ..=MAX_TTL_MS) if self.claim.is_empty() => Expiry::In(ttl),
+            _ => Expiry::At(expires_at_ms.try_into().unwrap_or(i64::MAX)),
+        }
     }
 
     fn omit(&mut self, key: Vec<u8>, omission: Omission) {
@@ -397,7 +439,7 @@ pub fn matches_pattern(pattern: Option<&[u8]>, name: &[u8]) -> bool {
 fn omission(result: Result<()>) -> Result<Option<Omission>> {
     let Err(error) = result else { return Ok(None) };
     match error.code() {
-        ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io => Err(error),
+        ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io | ErrorCode::Locked => Err(error),
         _ if error.is_transient() => Err(error),
         ErrorCode::ConditionFailed => Ok(Some(Omission::Exists)),
         ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(Omission::Rejected(error.to_string()))),
@@ -406,21 +448,13 @@ fn omission(result: Result<()>) -> Result<Option<Omission>> {
     }
 }
 
-fn parse_reply<T: serde::de::DeserializeOwned>(reply: &[u8]) -> Result<T> {
+pub(super) fn parse_reply<T: serde::de::DeserializeOwned>(reply: &[u8]) -> Result<T> {
     serde_json::from_slice(reply)
         .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))
 }
 
-fn encode(step: &LoadStep, load: &mut Vec<u8>) {
+pub(super) fn encode(step: &LoadStep, load: &mut Vec<u8>) {
     *load = codec::encode_into(step, std::mem::take(load)).expect("every step has a known length");
-}
-
-/// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one.
-fn expiry(expires_at_ms: u64) -> Expiry {
-    match i64::try_from(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)) {
-        Ok(ttl @ ..=MAX_TTL_MS) => Expiry::In(ttl),
-        _ => Expiry::At(expires_at_ms.try_into().unwrap_or(i64::MAX)),
-    }
 }
 
 fn weight(item: &Item, key: &[u8]) -> usize {

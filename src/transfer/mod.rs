@@ -8,12 +8,13 @@
 //! | `backup` | the snapshots of the groups | an [`archive`] |
 //! | `restore` | an [`archive`] | the [`loader`] |
 //! | `export` | the snapshots of the groups | an [`rdb`] file |
-//! | `import` | a [`redis`] server or an [`rdb`] file | the [`loader`] |
+//! | `import` | a [`redis`] server or its files | the [`loader`] |
 
 pub mod archive;
 pub mod backup;
 mod gzip;
 pub mod loader;
+pub mod lock;
 pub mod rdb;
 pub mod redis;
 pub mod restore;

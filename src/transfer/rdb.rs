@@ -2,12 +2,13 @@
 
 use super::backup::Format;
 use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
+use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, split_database};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::export::ExportedFragment;
 use crate::kv::dump::{Fragment, KeyInfo};
-use crate::kv::rdb::{self, DecodeError, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
+use crate::kv::rdb::{self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
 use crate::kv::types::items::Element;
 use crate::text;
 use std::io::{self, Read, Write};
@@ -25,7 +26,7 @@ impl From<DecodeError> for Error {
             }
             DecodeError::Unknown(what) => {
                 Error::new(ErrorCode::Corrupt, format!("the RDB file has {what}, which is not supported"))
-                    .hint("load the file into its server, then run `catstore import redis://HOST:PORT`")
+                    .hint("it was written by a newer server than this version of catstore knows")
             }
         }
     }
@@ -35,38 +36,60 @@ impl From<DecodeError> for Error {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Selection<'a> {
     pub database: Option<u8>,
+    /// The database that `database` is stored as.
+    pub into: Option<u8>,
     /// A glob-style pattern.
     pub pattern: Option<&'a [u8]>,
+    /// Whether keys that have expired are included, because later commands may change their TTL.
+    pub with_expired: bool,
 }
 
 impl Selection<'_> {
-    fn includes(&self, header: &KeyHeader) -> bool {
-        self.database.is_none_or(|database| header.database == u64::from(database))
-            && header.name.as_deref().is_none_or(|name| matches_pattern(self.pattern, name))
+    /// Returns the database that the keys of `database` are stored in, if they are imported.
+    pub fn target(&self, database: u64) -> Option<u64> {
+        self.database
+            .is_none_or(|only| database == u64::from(only))
+            .then(|| self.into.map_or(database, u64::from))
     }
 }
 
-/// What has become of the selected keys of a file.
+/// What has become of the keys of a file.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Imported {
     pub keys: u64,
-    /// The number of keys that were skipped because they had expired.
+    /// The numbers of keys that were skipped because they had expired, and because they were not selected.
     pub expired: u64,
+    pub unselected: u64,
     /// The number of problems that were reported.
     pub problems: u64,
+    /// The databases that the selected keys belong in.
+    pub databases: Option<Databases>,
+    /// Whether the file is the first of an `appendonlydir`.
+    pub is_aof_base: bool,
+    /// The database that is selected for the commands that follow in a replication stream.
+    pub stream_database: u64,
 }
 
-/// Reads a file, and writes its keys to the same databases if there is a `loader`. Calls `report` with a sentence for
-/// everything that cannot be imported.
+impl Imported {
+    /// Fails if there were problems.
+    pub fn check_complete(&self) -> Result<()> {
+        let detail = || format!("{} could not be imported", text::pluralize(self.problems, "item"));
+        if self.problems == 0 { Ok(()) } else { Err(Error::new(ErrorCode::Conflict, detail())) }
+    }
+}
+
+/// Reads a file, and writes its keys if there is a `loader`. Calls `report` with a sentence for everything that cannot be
+/// imported, and `proceed` before each key.
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Corrupt`] if the file cannot be decoded, and the errors of the loader.
+/// [`ErrorCode::Corrupt`] if the file cannot be decoded, and the errors of the loader and of `proceed`.
 pub fn import(
     input: impl Read,
     selection: Selection<'_>,
     mut loader: Option<&mut Loader<'_>>,
-    report: &dyn Fn(String),
+    report: fn(&str),
+    proceed: &dyn Fn() -> Result<()>,
 ) -> Result<Imported> {
     let mut file = FileReader::new(input).map_err(|error| match error {
         DecodeError::Malformed(_) => Error::new(ErrorCode::Usage, "this is not an RDB file")
@@ -77,14 +100,39 @@ pub fn import(
     let (mut imported, mut is_finished) = (Imported::default(), false);
     while !is_finished {
         let mut problems = Vec::new();
+        proceed()?;
         match file.next_record()? {
-            Some(Record::Unsupported(_)) if selection.database.is_some() || selection.pattern.is_some() => {}
-            Some(Record::Unsupported(what)) => problems.push(format!("cannot import {what}")),
-            Some(Record::Key(header)) => {
-                let is_selected = selection.includes(&header);
-                let is_expired = header.expires_at_ms.is_some_and(|at| at <= wall_clock_ms());
-                imported.expired += u64::from(is_selected && is_expired);
-                if is_selected && !is_expired {
+            Some(Record::Functions(_)) if selection.database.is_some() || selection.pattern.is_some() => {}
+            Some(Record::Functions(name)) => {
+                problems.push(format!("cannot import the library of functions \"{name}\""))
+            }
+            // Redis 8 comes with modules that write this even if they are not used.
+            Some(Record::ModuleData(_)) => {}
+            Some(Record::Property(name, value)) => match &name[..] {
+                b"aof-base" => imported.is_aof_base = value == b"1",
+                b"repl-stream-db" => {
+                    imported.stream_database = String::from_utf8_lossy(&value).parse().unwrap_or(0)
+                }
+                _ => {}
+            },
+            Some(Record::Key(mut header)) => {
+                let matches =
+                    header.name.as_deref().is_none_or(|name| matches_pattern(selection.pattern, name));
+                let target = selection.target(header.database).filter(|_| matches);
+                let is_expired =
+                    !selection.with_expired && header.expires_at_ms.is_some_and(|at| at <= wall_clock_ms());
+                imported.unselected += u64::from(target.is_none());
+                imported.expired += u64::from(target.is_some() && is_expired);
+                if let Some(database @ ..DATABASE_COUNT) =
+                    target.and_then(|database| database.try_into().ok())
+                    && imported.databases.is_none_or(|known| !known.contains(database))
+                {
+                    imported.databases = Databases::of(
+                        imported.databases.iter().flat_map(|known| known.iter()).chain([database]),
+                    );
+                }
+                if let Some(database) = target.filter(|_| !is_expired) {
+                    header.database = database;
                     let is_kept =
                         copy_value(&mut file, &header, &mut spool, loader.as_deref_mut(), &mut problems)?;
                     imported.keys += u64::from(is_kept);
@@ -102,7 +150,7 @@ pub fn import(
             problems.push(format!("cannot import {}: {reason}", describe(database.into(), name)));
             imported.keys -= 1;
         }
-        imported.problems += problems.into_iter().map(report).count() as u64;
+        imported.problems += problems.iter().map(|problem| report(problem)).count() as u64;
     }
     Ok(imported)
 }
@@ -174,15 +222,17 @@ fn copy_value(
 
 /// The format of an exported file.
 pub struct RdbFile {
+    dialect: Dialect,
     /// `None` until the header has been written.
     writer: Option<FileWriter>,
     encoder: Encoder<SpooledTempFile>,
     is_within_value: bool,
 }
 
-impl Default for RdbFile {
-    fn default() -> RdbFile {
+impl RdbFile {
+    pub fn new(dialect: Dialect) -> RdbFile {
         RdbFile {
+            dialect,
             writer: None,
             encoder: Encoder::new(tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES)),
             is_within_value: false,
@@ -198,7 +248,7 @@ impl Format for RdbFile {
     }
 
     fn roll_back(&mut self, writer: Option<FileWriter>) {
-        *self = RdbFile { writer, ..RdbFile::default() };
+        *self = RdbFile { writer, ..RdbFile::new(self.dialect) };
     }
 
     fn write(
@@ -207,14 +257,15 @@ impl Format for RdbFile {
         fragment: ExportedFragment,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()> {
-        let ExportedFragment { info, length, fragment, is_last, .. } = fragment;
+        let ExportedFragment { info, length, has_field_ttls, fragment, is_last, .. } = fragment;
         let writer = match &mut self.writer {
             Some(writer) => writer,
-            absent => absent.insert(FileWriter::new(out)?),
+            absent => absent.insert(FileWriter::new(out, self.dialect)?),
         };
         if !std::mem::replace(&mut self.is_within_value, !is_last) {
-            writer.begin_key(out, split_database(&info.key), rdb::type_of(info.key_type), expires_at_ms)?;
-            self.encoder.begin(&mut writer.through(out), info.key_type, length)?;
+            let value_type = rdb::type_of(info.key_type, has_field_ttls.then_some(self.dialect));
+            writer.begin_key(out, split_database(&info.key), value_type, expires_at_ms)?;
+            self.encoder.begin(&mut writer.through(out), value_type, length)?;
         }
         let (out, now) = (&mut writer.through(out), wall_clock_ms());
         match fragment {
@@ -226,6 +277,6 @@ impl Format for RdbFile {
     }
 
     fn finish(self, out: &mut dyn Write) -> io::Result<()> {
-        self.writer.map_or_else(|| FileWriter::new(out), Ok)?.finish(out)
+        self.writer.map_or_else(|| FileWriter::new(out, self.dialect), Ok)?.finish(out)
     }
 }

@@ -492,6 +492,7 @@ fn worker_notes(worker: &WorkerStatus) -> String {
                 "{label} keeps its previous data until its disk is full; unless writes are missing, delete it: {path}\n"
             );
         }
+        text.extend(report.locks.iter().map(|lock| format!("{lock}\n")));
         if report.repaired_values > 0 {
             text += &format!("{label} repaired {repaired} from other replicas\n");
         }

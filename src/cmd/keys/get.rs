@@ -226,7 +226,7 @@ impl Args {
 fn format_item(item: &Item) -> String {
     let columns: Vec<&[u8]> = match item {
         Item::Value(value) => vec![&value.0],
-        Item::Field { field, value } => vec![&field.0, &value.0],
+        Item::Field { field, value, .. } => vec![&field.0, &value.0],
         Item::Scored { member, score } => vec![&member.0, score.as_bytes()],
         Item::Entry { id, fields } => {
             let strings = fields.iter().flat_map(|(field, value)| [&field.0[..], &value.0[..]]);

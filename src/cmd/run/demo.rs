@@ -8,7 +8,7 @@ use crate::cmd::admin::status;
 use crate::cmd::terminal::{output, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shell_quote;
-use crate::transfer::redis::connection::{Connection, error_text};
+use crate::transfer::redis::connection::Connection;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::fs::{self, File};
 use std::io;
@@ -126,10 +126,7 @@ fn store_samples(client: &Client, port: u16) -> Result<()> {
     let mut connection = Connection::open(&format!("127.0.0.1:{port}"), None).map_err(failed)?;
     for line in SAMPLE_COMMANDS {
         let words: Vec<&str> = line.split(' ').collect();
-        let reply = connection.call(redis::Cmd::new().arg(words)).map_err(failed)?;
-        if let Some(text) = error_text(&reply) {
-            return Err(failed(io::Error::other(text)));
-        }
+        connection.call(&words).and_then(|reply| reply.map_err(io::Error::other)).map_err(failed)?;
     }
     Ok(())
 }

@@ -25,14 +25,6 @@ pub fn bytes_bar(name: &str, length: u64) -> ProgressBar {
     bar.with_prefix(output::truncate_line(name))
 }
 
-/// Returns a progress bar that counts keys. `total` is the estimated number of keys, if known.
-pub fn keys_bar(total: Option<u64>) -> ProgressBar {
-    let Some(total) = total else { return styled_bar("{human_pos} keys in {elapsed} {wide_msg}") };
-    let bar = styled_bar("[{bar:30}] {human_pos} of {human_len} keys, {eta} left {wide_msg}");
-    bar.set_length(total);
-    bar
-}
-
 fn styled_bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is valid");
     ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear)

@@ -4,6 +4,7 @@ use crate::cmd::keys::get;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress, signals};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::rdb::Dialect;
 use crate::system::lower_thread_priority;
 use crate::text;
 use crate::transfer::backup::{Archive, Backup, Format};
@@ -37,6 +38,9 @@ pub struct ExportArgs {
     /// Export only this database [default: all of them]
     #[arg(long, value_name = "N", value_parser = parse_database)]
     db: Option<u8>,
+    /// Write the format of Valkey 9, which stores the TTLs of hash fields differently from Redis
+    #[arg(long)]
+    valkey: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -55,7 +59,7 @@ impl ExportArgs {
     /// Writes the RDB file.
     pub fn run(self) -> Result<()> {
         Keys { client: &self.client, prefix: &[], database: self.db, compresses: false }
-            .save(RdbFile::default(), Some(&self.file))
+            .save(RdbFile::new(if self.valkey { Dialect::Valkey } else { Dialect::Redis }), Some(&self.file))
     }
 }
 

@@ -1,5 +1,51 @@
-//! Reads the keys of a running Redis server.
+//! Imports from Redis and Valkey: from their files, and from a running server as one of its replicas.
+//!
+//! Both are a snapshot in the RDB format, which commands may follow. A snapshot alone is [loaded](super::rdb) like a
+//! backup. Commands are [applied](applier) under a [lock](super::lock), because their effect depends on the exact state.
+//!
+//! The source is not trusted: whatever it sends takes bounded memory, and at most half of the free space in `$TMPDIR`.
 
+pub mod applier;
 pub mod connection;
-pub mod ledger;
+pub mod cut_over;
+pub mod files;
+pub mod follow;
+pub mod replication;
 pub mod source;
+mod spool;
+pub mod survey;
+
+use super::rdb::Selection;
+use crate::kv::dump::load::CommandParser;
+use indicatif::ProgressBar;
+
+/// What to import, and how to report on it.
+#[derive(Clone, Copy)]
+pub struct Import<'a> {
+    pub selection: Selection<'a>,
+    /// Names the source in messages and in the audit log. It must hold no secret.
+    pub source: &'a str,
+    pub parse: CommandParser,
+    /// Creates a progress bar from a label and a number of bytes.
+    pub progress: fn(&str, u64) -> ProgressBar,
+    /// Prints a line.
+    pub report: fn(&str),
+    /// Shows what is happening right now, or nothing.
+    pub show: fn(Option<&str>),
+}
+
+impl Import<'_> {
+    fn lock_purpose(&self) -> String {
+        format!("an import from {}", self.source)
+    }
+
+    /// Describes the import for the audit log.
+    fn purpose(&self) -> String {
+        let Selection { database, into, pattern, .. } = self.selection;
+        let mut purpose = format!("import from {}", self.source);
+        purpose.extend(database.map(|database| format!(" --db {database}")));
+        purpose.extend(into.map(|database| format!(" --into-db {database}")));
+        purpose.extend(pattern.map(|pattern| format!(" --match {}", crate::text::escape(pattern))));
+        purpose
+    }
+}

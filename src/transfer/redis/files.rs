@@ -1,0 +1,298 @@
+//! Imports an RDB file, an append-only file, or the `appendonlydir` of Redis 7 and later.
+//!
+//! The files are read twice, so that a damaged one changes nothing.
+
+use super::Import;
+use super::applier::{Action, Applier, unreadable_command};
+use super::connection::read_command;
+use crate::access::Databases;
+use crate::client::Client;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::TransactionLimits;
+use crate::transfer::loader::Loader;
+use crate::transfer::lock;
+use crate::transfer::rdb::{self, Imported, Selection};
+use bytes::Bytes;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+
+/// One file, as far as it had been written when it was opened.
+pub struct Input {
+    file: File,
+    pub(super) length: u64,
+}
+
+impl Input {
+    pub fn new(file: File) -> Result<Input> {
+        Ok(Input { length: file.metadata().map_err(unreadable)?.len(), file })
+    }
+
+    /// Reads the file from `start` on, with a progress bar.
+    fn read(&self, import: &Import<'_>, label: &str, start: u64) -> Result<io::Take<impl BufRead + '_>> {
+        (&self.file).seek(SeekFrom::Start(start)).map_err(unreadable)?;
+        let input = (import.progress)(label, self.length - start).wrap_read(&self.file);
+        Ok(BufReader::with_capacity(1 << 20, input).take(self.length - start))
+    }
+
+    /// Reads the snapshot that the file starts with, and writes its keys if there is a `loader`. Returns its length too.
+    /// Stops when `proceed` fails.
+    pub(super) fn read_snapshot(
+        &self,
+        import: &Import<'_>,
+        loader: Option<&mut Loader<'_>>,
+        proceed: &dyn Fn() -> Result<()>,
+    ) -> Result<(Imported, u64)> {
+        let mut input = self.read(import, if loader.is_some() { "importing" } else { "checking" }, 0)?;
+        let imported = rdb::import(&mut input, import.selection, loader, import.report, proceed)?;
+        Ok((imported, self.length - input.limit()))
+    }
+
+    fn has_commands_at(&self, offset: u64) -> bool {
+        let mut first = [0];
+        std::os::unix::fs::FileExt::read_exact_at(&self.file, &mut first, offset).is_ok()
+            && matches!(first, [b'*' | b'#'])
+    }
+}
+
+/// The files of a server, in the order in which they were written.
+pub struct Files {
+    inputs: Vec<Input>,
+    is_directory: bool,
+}
+
+/// What an import of files has done.
+pub struct Outcome {
+    pub snapshot: Imported,
+    /// The number of later writes.
+    pub writes: u64,
+}
+
+impl Files {
+    pub fn of_snapshot(file: File) -> Result<Files> {
+        Ok(Files { inputs: vec![Input::new(file)?], is_directory: false })
+    }
+
+    /// Opens a file or a directory, or standard input for `-`. A pipe is copied to a temporary file.
+    pub fn open(path: &str) -> Result<Files> {
+        let opened = if path == "-" {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        } else {
+            File::open(path)
+        };
+        let mut file = opened.map_err(unreadable)?;
+        let metadata = file.metadata().map_err(unreadable)?;
+        if metadata.is_dir() {
+            return Ok(Files { inputs: open_directory(Path::new(path))?, is_directory: true });
+        }
+        if [".base.aof", ".incr.aof", ".manifest"].iter().any(|suffix| path.ends_with(suffix)) {
+            return Err(part_of_directory());
+        }
+        if metadata.is_file() {
+            return Files::of_snapshot(file);
+        }
+        let copied = tempfile::tempfile().and_then(|mut copy| io::copy(&mut file, &mut copy).map(|_| copy));
+        Files::of_snapshot(copied.map_err(|error| {
+            Error::new(ErrorCode::Io, "cannot copy the input to a temporary file")
+                .cause(error)
+                .hint("set TMPDIR to a directory with more free space")
+        })?)
+    }
+
+    /// Imports the files, or only checks them if there is no `client`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is damaged, or if commands follow a snapshot and anything cannot be imported. The problems of a
+    /// snapshot alone are reported and counted.
+    pub fn import(&self, import: Import<'_>, client: Option<&Client>) -> Result<Outcome> {
+        let unchanged = |error: Error| error.context("nothing was imported");
+        let quiet = Import { report: |_| {}, ..import };
+        let (mut snapshot, start) = match &self.inputs[0] {
+            first if first.has_commands_at(0) || first.length == 0 && self.is_directory => {
+                (Imported::default(), 0)
+            }
+            first => first
+                .read_snapshot(if client.is_some() { &quiet } else { &import }, None, &|| Ok(()))
+                .map_err(unchanged)?,
+        };
+        if snapshot.is_aof_base && !self.is_directory {
+            return Err(unchanged(part_of_directory()));
+        }
+        let (writes, databases) =
+            self.check_commands(&import, start, snapshot.databases).map_err(unchanged)?;
+        match (client, databases) {
+            (None, _) => {}
+            (Some(client), Some(databases)) if writes > 0 => {
+                snapshot = self.replay(import, client, start, databases)?;
+            }
+            (Some(client), _) if start > 0 => {
+                let mut loader = Loader::new(client, &import.purpose())?;
+                let read = self.inputs[0].read_snapshot(&import, Some(&mut loader), &|| Ok(()));
+                snapshot = read.map_err(|error| error.context("the import is incomplete"))?.0;
+            }
+            (Some(_), _) => {}
+        }
+        Ok(Outcome { snapshot, writes })
+    }
+
+    /// Returns the number of writes after the snapshot, which ends at `start`, and adds their databases to `databases`.
+    fn check_commands(
+        &self,
+        import: &Import<'_>,
+        start: u64,
+        databases: Option<Databases>,
+    ) -> Result<(u64, Option<Databases>)> {
+        let mut databases: Vec<u8> = databases.iter().flat_map(|databases| databases.iter()).collect();
+        let mut writes = 0;
+        let mut selected = 0;
+        let mut is_in_multi = false;
+        self.for_each_command(import, "checking", start, TransactionLimits::MAX_BYTES as usize, |command| {
+            match import.interpret(&mut selected, command)? {
+                Action::Skip => return Ok(()),
+                Action::Begin => is_in_multi = true,
+                Action::End => is_in_multi = false,
+                Action::Flush(_) => writes += 1,
+                Action::Write(database, command) => {
+                    writes += 1;
+                    // `MOVE` and `COPY` write to a database that they name.
+                    let keys = (import.parse)(database, &command).ok().flatten();
+                    databases
+                        .extend(keys.iter().flat_map(|command| command.keys()).map(|key| key.database()));
+                    databases.sort_unstable();
+                    databases.dedup();
+                }
+            }
+            Ok(())
+        })?;
+        if is_in_multi {
+            return Err(unreadable_command(io::ErrorKind::UnexpectedEof.into()));
+        }
+        if writes > 0 && import.selection.pattern.is_some() {
+            return Err(Error::new(
+                ErrorCode::Usage,
+                "--match cannot select among the commands of an append-only file",
+            ));
+        }
+        Ok((writes, Databases::of(databases)))
+    }
+
+    fn replay(
+        &self,
+        import: Import<'_>,
+        client: &Client,
+        start: u64,
+        databases: Databases,
+    ) -> Result<Imported> {
+        let import = Import { selection: Selection { with_expired: true, ..import.selection }, ..import };
+        let earlier = Applier::find_lock(client, databases)?;
+        if let Some(other) = earlier.as_ref().filter(|lock| lock.purpose != import.lock_purpose()) {
+            return Err(other.error());
+        }
+        let mut applier = Applier::new(client, import, databases, earlier.as_ref())?;
+        let mut replay = || {
+            let snapshot = applier.load("", 0, |loader| match start {
+                0 => Ok(Imported::default()),
+                _ => Ok(self.inputs[0].read_snapshot(&import, Some(loader), &|| Ok(()))?.0),
+            })?;
+            self.for_each_command(&import, "replaying", start, applier.max_bytes, |command| {
+                applier.push(command, applier.position.offset + 1)
+            })?;
+            applier.commit().map(|()| snapshot)
+        };
+        match replay() {
+            Ok(snapshot) => {
+                lock::release(client, &applier.lock.lock, None).map(|()| snapshot).map_err(|error| {
+                    error
+                        .context("everything was imported, but may still be locked")
+                        .hint("run `catstore import --unlock`")
+                })
+            }
+            Err(error) => Err(applier.abandon(error)),
+        }
+    }
+
+    fn for_each_command(
+        &self,
+        import: &Import<'_>,
+        label: &str,
+        start: u64,
+        max_bytes: usize,
+        mut visit: impl FnMut(Vec<Bytes>) -> Result<()>,
+    ) -> Result<()> {
+        // Tools leave other bytes after a snapshot, such as the mark that ended its transfer.
+        if !self.is_directory && !self.inputs[0].has_commands_at(start) {
+            return Ok(());
+        }
+        for (input, start) in self.inputs.iter().zip([start].into_iter().chain(std::iter::repeat(0))) {
+            let mut commands = input.read(import, label, start)?;
+            while commands.limit() > 0 {
+                visit(read_command(&mut commands, max_bytes).map_err(unreadable_command)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Opens the files that the manifest in `dir` lists. Each line reads `file NAME seq NUMBER type b|h|i`.
+fn open_directory(dir: &Path) -> Result<Vec<Input>> {
+    let paths = dir.read_dir().map_err(unreadable)?.filter_map(|entry| Some(entry.ok()?.path()));
+    let manifests: Vec<_> =
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "manifest")).collect();
+    let [manifest] = &manifests[..] else {
+        let detail = format!("an appendonlydir has one manifest, but this directory has {}", manifests.len());
+        return Err(
+            Error::new(ErrorCode::Usage, detail).hint("give an appendonlydir, an RDB file or a redis:// URL")
+        );
+    };
+    let text = File::open(manifest)
+        .and_then(|file| io::read_to_string(file.take(MAX_MANIFEST_BYTES)))
+        .map_err(unreadable)?;
+    let corrupt =
+        || Error::new(ErrorCode::Corrupt, "the manifest is malformed or truncated; nothing was imported");
+    let mut base = Vec::new();
+    let mut increments = Vec::new();
+    for line in text.strip_suffix('\n').ok_or_else(corrupt)?.lines().filter(|line| !line.starts_with('#')) {
+        let (name, rest) =
+            line.strip_prefix("file ").and_then(|line| line.rsplit_once(" seq ")).ok_or_else(corrupt)?;
+        let name = Some(name.trim_matches('"')).filter(|name| !name.contains('/')).ok_or_else(corrupt)?;
+        let list = match rest.split(' ').nth(2) {
+            Some("b") if base.is_empty() => &mut base,
+            Some("i") => &mut increments,
+            Some("h") => continue,
+            _ => return Err(corrupt()),
+        };
+        let missing = |error| {
+            let detail = format!(
+                "cannot open {}, which the manifest lists; nothing was imported",
+                crate::text::sanitize(name)
+            );
+            Error::new(ErrorCode::Corrupt, detail).cause(error)
+        };
+        let input = Input::new(File::open(dir.join(name)).map_err(missing)?)?;
+        if input.length == 0 && name.ends_with(".rdb") {
+            return Err(missing(io::Error::other("it is empty")));
+        }
+        list.push(input);
+    }
+    // Redis always has a file to append to.
+    if increments.is_empty() { Err(corrupt()) } else { Ok(base.into_iter().chain(increments).collect()) }
+}
+
+fn part_of_directory() -> Error {
+    Error::new(
+        ErrorCode::Usage,
+        "this file is one part of an appendonlydir, and lacks what the other files hold",
+    )
+    .hint("import the directory, with its manifest and its .incr.aof files")
+}
+
+/// The name is omitted, because it may be a mistyped URL with a password.
+fn unreadable(error: io::Error) -> Error {
+    Error::new(ErrorCode::Usage, "cannot read the file")
+        .cause(error)
+        .hint("give an RDB file, an appendonlydir or a redis:// URL")
+}

@@ -1,0 +1,229 @@
+//! Keeps locked databases in step with a running server, until the [cut-over](super::cut_over).
+
+use super::Import;
+use super::applier::{Applier, Progress, unreadable_command};
+use super::connection::read_command;
+use super::files::Input;
+use super::replication::{Link, Request, other_history};
+use super::source::{Source, count_replicas};
+use super::spool::{End, Lag, Spool};
+use crate::access::Databases;
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::error::{Error, ErrorCode, Result};
+use crate::text::{format_bytes, pluralize};
+use crate::transfer::rdb::Selection;
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::time::{Duration, Instant};
+
+/// How often an idle import looks whether it has been cut over, and updates what it shows.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a lag or an outage is reported in a line of its own.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the lock of another import may keep changing.
+const TAKEOVER_PATIENCE: Duration = Duration::from_secs(2);
+/// How long the transfer of a snapshot is attempted again.
+const DOWNLOAD_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Downloads the snapshot of `link`, and shows the progress.
+pub fn download(import: &Import<'_>, link: &mut Link) -> Result<File> {
+    (import.show)(Some(&format!("waiting for a snapshot of {}", import.source)));
+    let file = link
+        .download(|bytes| (import.show)(Some(&format!("receiving the snapshot: {}", format_bytes(bytes)))));
+    (import.show)(None);
+    file
+}
+
+/// Returns when the import has been cut over. It continues an earlier import unless it is to `start_over`.
+pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: bool) -> Result<()> {
+    let import = Import { selection: Selection { with_expired: true, ..import.selection }, ..import };
+    // The last batch of an import that was killed may still be under way.
+    let backoff = Backoff::up_to(POLL_INTERVAL).within(TAKEOVER_PATIENCE);
+    let is_locked = |error: &Error| error.code() == ErrorCode::Locked;
+    let (applier, link) = backoff.retry(is_locked, || take_over(client, source, import, start_over))?;
+    let mut follower = Follower { source, import, applier, shown_at: Instant::now(), reported: None };
+    let result = follower.run(link);
+    (import.show)(None);
+    match result {
+        Err(error) if error.code() == ErrorCode::Locked && follower.applier.lock.is_completed()? => Ok(()),
+        Err(error) => Err(follower.applier.abandon(error)),
+        Ok(never) => match never {},
+    }
+}
+
+/// Locks the databases. Returns the link on which an earlier import continues, if there is one.
+fn take_over<'a>(
+    client: &'a Client,
+    source: &Source,
+    import: Import<'a>,
+    start_over: bool,
+) -> Result<(Applier<'a>, Option<Link>)> {
+    let mapping = (import.selection.database, import.selection.into);
+    let databases = mapping.1.or(mapping.0).map_or(Databases::ALL, Databases::only);
+    let earlier = Applier::find_lock(client, databases)?;
+    // A mistaken command must not displace an import that is running.
+    let link = match earlier.as_ref().and_then(|lock| Some((lock, Progress::position_of(lock)?))) {
+        Some((lock, position)) if !start_over => {
+            if position.mapping != mapping {
+                return Err(lock.error());
+            }
+            let link = Link::open(source, Request::After(&position.replication_id, position.offset))?;
+            if link.is_full && link.replication_id != position.replication_id {
+                return Err(other_history(&source.address));
+            }
+            Some(link)
+        }
+        _ => match earlier.as_ref().filter(|lock| !start_over && lock.purpose != import.lock_purpose()) {
+            Some(other) => return Err(other.error()),
+            None => None,
+        },
+    };
+    let replicas = source.connect()?.info("replication").map_or(0, |info| count_replicas(&info));
+    let mut applier = Applier::new(client, import, databases, earlier.as_ref())?;
+    applier.position.replicas = replicas;
+    if link.is_some() {
+        applier.save_position()?;
+    }
+    Ok((applier, link))
+}
+
+struct Follower<'a> {
+    source: &'a Source,
+    import: Import<'a>,
+    applier: Applier<'a>,
+    shown_at: Instant,
+    /// When the last line was printed, and whether it said that the copy is in step.
+    reported: Option<(Instant, bool)>,
+}
+
+impl Follower<'_> {
+    fn run(&mut self, link: Option<Link>) -> Result<std::convert::Infallible> {
+        let mut link = link.map_or_else(|| Link::open(self.source, Request::Everything), Ok)?;
+        loop {
+            let mut spool = match link.is_full {
+                true => self.copy(link)?,
+                false => Spool::start(self.source, link)?,
+            };
+            link = self.apply(&mut spool)?;
+            (self.import.report)("the source no longer has the writes that were missed; copying it again");
+        }
+    }
+
+    /// Replaces the keys with the snapshot of `link`, and returns the commands after it.
+    fn copy(&mut self, link: Link) -> Result<Spool> {
+        let started = Instant::now();
+        let replication_id = link.replication_id.clone();
+        let mut first = Some(link);
+        let backoff = Backoff::up_to(Duration::from_secs(2)).within(DOWNLOAD_PATIENCE);
+        let (file, link) = backoff.retry(Error::is_transient, || {
+            let mut link = first.take().map_or_else(|| Link::open(self.source, Request::Everything), Ok)?;
+            if link.replication_id != replication_id
+                && Progress::position_of(&self.applier.lock.lock).is_some()
+            {
+                return Err(other_history(&self.source.address));
+            }
+            download(&self.import, &mut link).map(|file| (file, link))
+        })?;
+        let (replication_id, offset) = (link.replication_id.clone(), link.offset);
+        let spool = Spool::start(self.source, link)?;
+        let snapshot = Input::new(file)?;
+        (self.import.report)(&format!("copying a snapshot of {}", format_bytes(snapshot.length)));
+        // The earlier copy is kept until its replacement is known to be complete.
+        snapshot.read_snapshot(&self.import, None, &|| Ok(()))?.0.check_complete()?;
+        let proceed = || match spool.is_superseded() {
+            true => Err(Error::new(ErrorCode::Conflict, "the snapshot has been superseded")),
+            false => Ok(()),
+        };
+        let import = self.import;
+        match self.applier.load(&replication_id, offset, |loader| {
+            Ok(snapshot.read_snapshot(&import, Some(loader), &proceed)?.0)
+        }) {
+            Err(error) if error.code() == ErrorCode::Conflict && spool.is_superseded() => {}
+            imported => {
+                let (keys, seconds) = (pluralize(imported?.keys, "key"), started.elapsed().as_secs_f64());
+                (import.report)(&format!("copied {keys} in {seconds:.1}s"));
+            }
+        }
+        self.reported = None;
+        Ok(spool)
+    }
+
+    /// Applies the commands of `spool`. Returns the link on which the source starts over.
+    fn apply(&mut self, spool: &mut Spool) -> Result<Link> {
+        let mut input = BufReader::with_capacity(256 << 10, spool);
+        while !input.get_ref().is_superseded() {
+            if input.buffer().is_empty() {
+                self.wait_for_commands(input.get_ref())?;
+            }
+            match read_command(&mut input, self.applier.max_bytes) {
+                Ok(command) => {
+                    self.applier.push(command, input.get_ref().offset - input.buffer().len() as u64)?
+                }
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+                Err(error) => return self.stop(unreadable_command(error)),
+            }
+            if self.shown_at.elapsed() >= POLL_INTERVAL {
+                self.show(input.get_ref());
+            }
+        }
+        match input.get_ref().take_end() {
+            Some(End::Superseded(link)) => Ok(link),
+            Some(End::Failed(error)) => self.stop(error),
+            None => unreachable!("the spool has ended without a reason"),
+        }
+    }
+
+    /// Fails with `error`. The source may have lost its data, so the copy first gets every write that has arrived.
+    fn stop(&mut self, error: Error) -> Result<Link> {
+        if !self.applier.is_in_multi {
+            self.applier.commit()?;
+        }
+        Err(error)
+    }
+
+    /// Commits what has been read unless more has arrived, and then waits for more.
+    fn wait_for_commands(&mut self, spool: &Spool) -> Result<()> {
+        if spool.wait(Duration::ZERO) {
+            return Ok(());
+        }
+        self.applier.position.replication_id = spool.replication_id();
+        if !self.applier.is_in_multi {
+            self.applier.commit()?;
+        }
+        self.show(spool);
+        while !spool.wait(POLL_INTERVAL) {
+            self.applier.lock.check()?;
+            self.show(spool);
+        }
+        Ok(())
+    }
+
+    fn show(&mut self, spool: &Spool) {
+        let Lag { bytes, time, outage } = spool.set_applied(self.applier.committed);
+        self.applier.position.replication_id = spool.replication_id();
+        let is_in_step =
+            outage.is_none() && time < Duration::from_secs(1) && (self.reported.is_some() || bytes < 1 << 20);
+        let is_due = self.reported.is_none_or(|(at, was_in_step)| {
+            is_in_step != was_in_step || !is_in_step && at.elapsed() >= REPORT_INTERVAL
+        });
+        if !is_due && self.shown_at.elapsed() < POLL_INTERVAL {
+            return;
+        }
+        let lag = format!("{} and {:.1}s behind", format_bytes(bytes), time.as_secs_f64());
+        let state = match outage {
+            Some(outage) => {
+                format!("{outage}; reconnecting. After a failover, run this again with the new master")
+            }
+            None if is_in_step => format!("in step with {}: {lag}", self.import.source),
+            None => format!("catching up: {lag}"),
+        };
+        if is_due {
+            let advice = if is_in_step { "; finish with `catstore import URL --cut-over`" } else { "" };
+            (self.import.report)(&format!("{state}{advice}"));
+            self.reported = Some((Instant::now(), is_in_step));
+        }
+        (self.import.show)(Some(&format!("{state}, {} applied", pluralize(self.applier.writes, "write"))));
+        self.shown_at = Instant::now();
+    }
+}

@@ -1,0 +1,111 @@
+//! Finds out from the statistics of a server what its applications use and catstore lacks.
+
+use super::source::Session;
+use crate::access::Databases;
+use crate::client::Client;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::types::lock::GroupLocks;
+use crate::transfer::lock;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The commands with which operators and replicas manage Redis. Applications do not depend on them.
+const MANAGEMENT_COMMANDS: &str = "acl bgrewriteaof bgsave commandlog debug failover hotkeys lastsave module pfdebug \
+    pfselftest psync replconf replicaof save shutdown slaveof sync";
+/// The modules that are part of every Redis 8 or Valkey 9.
+const BUILT_IN_MODULES: [&str; 2] = ["vectorset", "lua"];
+const STOP_WRITERS: &str = "so you will have to stop the applications for the cut-over";
+const MAX_SKEW_MS: u64 = 3000;
+
+/// What a user should know before moving.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Survey {
+    /// What will not work on catstore.
+    pub warnings: Vec<String>,
+    pub notes: Vec<String>,
+}
+
+/// Asks a server for its statistics. `has_command` tells whether catstore has a command.
+pub fn survey(session: &mut Session, has_command: fn(&str) -> bool) -> Result<Survey> {
+    let mut survey = match session.info("everything") {
+        Ok(info) => evaluate(&info, has_command),
+        Err(error) if error.code() == ErrorCode::Forbidden => Survey {
+            notes: vec![format!("cannot check which features are in use: {error}")],
+            ..Survey::default()
+        },
+        Err(error) => return Err(error),
+    };
+    match session.call(&["CONFIG", "GET", "notify-keyspace-events"])? {
+        Ok(flags) if flags.is_empty() => {}
+        Ok(flags) => survey.notes.push(format!(
+            "settings are not copied; send `CONFIG SET notify-keyspace-events {}` to catstore",
+            crate::text::excerpt(flags.as_bytes())
+        )),
+        Err(_) => survey.notes.push(format!("the source refuses CONFIG, {STOP_WRITERS}")),
+    }
+    Ok(survey)
+}
+
+/// Returns whether the server has run scripts, and lets them write whatever `min-replicas-to-write` is.
+pub(super) fn has_unstoppable_scripts(info: &BTreeMap<String, String>) -> bool {
+    info.get("redis_version").is_some_and(|version| version.starts_with("6."))
+        && info.keys().any(|name| name.starts_with("cmdstat_eval"))
+}
+
+/// Fails if the server's clock disagrees with the cluster's, because expiry times are copied as they are. Passes if either
+/// side does not tell its time.
+pub fn compare_clocks(client: &Client, session: &mut Session) -> Result<()> {
+    let mut source_time = || {
+        let info = session.info("server").ok()?;
+        Some(info.get("server_time_usec")?.parse::<u64>().ok()? / 1000)
+    };
+    let times = (source_time(), lock::describe(client, Databases::only(1)), source_time());
+    let (Some(before), Ok(GroupLocks { time, .. }), Some(after)) = times else { return Ok(()) };
+    match before.saturating_sub(time).max(time.saturating_sub(after)) {
+        ..=MAX_SKEW_MS => Ok(()),
+        skew => {
+            let detail = format!(
+                "the clocks of the source and of catstore differ by {} s, so keys would expire early or late",
+                skew / 1000
+            );
+            Err(Error::new(ErrorCode::Conflict, detail).hint("synchronize them"))
+        }
+    }
+}
+
+fn evaluate(info: &BTreeMap<String, String>, has_command: fn(&str) -> bool) -> Survey {
+    let field = |name| info.get(name).map_or("", String::as_str);
+    let with_prefix =
+        |prefix| info.iter().filter_map(move |(name, value)| Some((name.strip_prefix(prefix)?, value)));
+    let list = |names: BTreeSet<&str>| Vec::from_iter(names).join(", ");
+    let mut survey = Survey::default();
+
+    let used = with_prefix("cmdstat_").filter(|(_, statistics)| !statistics.starts_with("calls=0,"));
+    let used = used.map(|(name, _)| name.split('|').next().unwrap_or(name));
+    let is_lacking =
+        |name: &&str| !has_command(name) && !MANAGEMENT_COMMANDS.split(' ').any(|known| known == *name);
+    let lacking = list(used.filter(is_lacking).collect()).to_uppercase();
+    if !lacking.is_empty() {
+        survey.warnings.push(format!("the source has executed commands that catstore lacks: {lacking}"));
+    }
+    let modules = list(
+        with_prefix("name=").map(|(name, _)| name).filter(|name| !BUILT_IN_MODULES.contains(name)).collect(),
+    );
+    if !modules.is_empty() {
+        survey.notes.push(format!("catstore has no modules, and the source has loaded these: {modules}"));
+    }
+    if !matches!(field("maxmemory_policy"), "" | "noeviction") && field("maxmemory") != "0" {
+        survey.warnings.push(format!(
+            "the source evicts keys ({}), and catstore does not; keys without a TTL stay until the disk is full",
+            field("maxmemory_policy")
+        ));
+    }
+    if has_unstoppable_scripts(info) {
+        survey.notes.push(format!("Redis 6 cannot keep scripts from writing, {STOP_WRITERS}"));
+    }
+    if field("cluster_enabled") == "1" {
+        survey.warnings.push(
+            "the source is one node of a Redis Cluster; only the keys of its shard are imported".to_owned(),
+        );
+    }
+    survey
+}
