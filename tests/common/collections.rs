@@ -56,17 +56,42 @@ pub fn create_samples(redis: &mut Redis) -> Vec<&'static str> {
     }
     redis.call(&[&b"HSET"[..], b"hash", b"\xff\0", b"\xfe\n"]);
     redis.call(&["RPUSH", "list", ""]);
+    // These fail on Redis 7.0.
+    redis.pipeline(&["HEXPIRE hash 1800 FIELDS 1 age", "HEXPIRE large-hash 7200 FIELDS 3 f7 f70 f700"]);
     let small = ["string", "expiring", "bitmap", "hash", "list", "set", "zset", "stream", "empty-stream"];
     [&small[..], &["large-hash", "large-list", "large-set", "large-zset", "large-stream"]].concat()
+}
+
+/// How closely two keys must agree.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Likeness {
+    /// Times may differ by a minute.
+    Copy,
+    /// Also ignores the statistics of consumer groups, which Redis does not send to its replicas.
+    Replica,
 }
 
 /// Asserts that `keys` have the same contents on both servers.
 #[track_caller]
 pub fn assert_same_keys(expected: &mut Redis, actual: &mut Redis, keys: &[&str]) {
+    assert_alike(expected, actual, keys, Likeness::Copy);
+}
+
+#[track_caller]
+pub fn assert_alike(expected: &mut Redis, actual: &mut Redis, keys: &[&str], likeness: Likeness) {
     for key in keys {
-        let (expected, actual) = (describe(expected, key), describe(actual, key));
+        let (expected, expected_times) = describe(expected, key, likeness);
+        let (actual, actual_times) = describe(actual, key, likeness);
         let difference = expected.iter().zip(&actual).find(|(a, b)| a != b);
         assert!(expected == actual, "{key} differs: {:.600}", format!("{difference:?}"));
+        let is_close = |(a, b): (&i64, &i64)| a == b || *a.min(b) >= 0 && a.abs_diff(*b) < 60_000;
+        let is_same = expected_times.len() == actual_times.len()
+            && expected_times.iter().zip(&actual_times).all(is_close);
+        assert!(
+            is_same,
+            "the times of {key} differ: {:.600}",
+            format!("{expected_times:?}, {actual_times:?}")
+        );
     }
 }
 
@@ -85,22 +110,31 @@ fn fields(reply: Value, names: &[&str]) -> Vec<Value> {
     names.iter().map(value).collect()
 }
 
-fn describe(redis: &mut Redis, key: &str) -> Vec<Value> {
-    let mut query = |command: &str| redis.query(&command.replace("KEY", key)).expect("the connection works");
-    let (Value::Simple(key_type), Value::Integer(ttl)) = (query("TYPE KEY"), query("TTL KEY")) else {
+/// Returns the contents of `key`, and its TTLs and idle times in milliseconds.
+fn describe(redis: &mut Redis, key: &str, likeness: Likeness) -> (Vec<Value>, Vec<i64>) {
+    let (Value::Simple(key_type), Value::Integer(ttl)) =
+        (redis.call(&["TYPE", key]), redis.call(&["PTTL", key]))
+    else {
         panic!()
     };
+    let mut times = vec![ttl];
+    if key_type == "hash" {
+        times.extend(field_ttls(redis, key));
+    }
+    let mut query = |command: &str| redis.query(&command.replace("KEY", key)).expect("the connection works");
     let sorted = |reply: Value, width: usize| {
         let mut groups: Vec<Value> =
             elements(reply).chunks(width).map(|group| Value::Array(group.to_vec())).collect();
         groups.sort();
         groups
     };
-    // Times are compared in units of ten minutes.
-    let mut values =
-        vec![Value::Simple(key_type.clone()), Value::Integer(if ttl < 0 { ttl } else { (ttl + 300) / 600 })];
+    let mut values = vec![Value::Simple(key_type.clone())];
     match key_type.as_str() {
-        "string" => values.push(query("GET KEY")),
+        "string" => values.push(match query("GET KEY") {
+            // A HyperLogLog has several encodings.
+            Value::Bulk(bytes) if bytes.starts_with(b"HYLL") => query("PFCOUNT KEY"),
+            value => value,
+        }),
         "hash" => values.extend(sorted(query("HGETALL KEY"), 2)),
         "set" => values.extend(sorted(query("SMEMBERS KEY"), 1)),
         "list" => values.extend(elements(query("LRANGE KEY 0 -1"))),
@@ -119,14 +153,17 @@ fn describe(redis: &mut Redis, key: &str) -> Vec<Value> {
             ));
             values.extend(elements(query("XRANGE KEY - +")));
             for group in elements(query("XINFO GROUPS KEY")) {
-                let group = fields(group, &["name", "consumers", "last-delivered-id", "entries-read"]);
+                let has_statistics = likeness != Likeness::Replica;
+                let mut group = fields(group, &["name", "last-delivered-id", "consumers", "entries-read"]);
+                group.truncate(if has_statistics { 4 } else { 2 });
                 let Value::Bulk(name) = &group[0] else { panic!() };
                 for pending in
                     elements(query(&format!("XPENDING KEY {} - + 10000", String::from_utf8_lossy(name))))
                 {
                     let mut columns = elements(pending);
-                    let Value::Integer(idle_ms) = &mut columns[2] else { panic!() };
-                    *idle_ms = (*idle_ms + 1000) / 600_000;
+                    let Value::Integer(idle_ms) = columns.remove(2) else { panic!() };
+                    times.extend(has_statistics.then_some(idle_ms));
+                    columns.truncate(if has_statistics { 3 } else { 2 });
                     values.push(Value::Array(columns));
                 }
                 values.extend(group);
@@ -134,5 +171,20 @@ fn describe(redis: &mut Redis, key: &str) -> Vec<Value> {
         }
         other => panic!("{key} has type {other}"),
     }
-    values
+    (values, times)
+}
+
+/// Returns the TTL of each field, in the order of their names.
+fn field_ttls(redis: &mut Redis, key: &str) -> Vec<i64> {
+    let mut fields = elements(redis.call(&["HKEYS", key]));
+    fields.sort();
+    let mut command = ["HPTTL", key, "FIELDS", &fields.len().to_string()].map(Vec::from).to_vec();
+    command.extend(
+        fields.iter().map(|field| if let Value::Bulk(name) = field { name.clone() } else { panic!() }),
+    );
+    match redis.call(&command) {
+        Value::Array(ttls) => ttls.iter().map(|ttl| ttl.text().parse().unwrap()).collect(),
+        // Redis 7.0 has no field TTLs.
+        _ => vec![-1; fields.len()],
+    }
 }

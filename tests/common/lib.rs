@@ -23,6 +23,7 @@ pub mod linearizability;
 pub mod mixed_cluster;
 pub mod net;
 pub mod node_process;
+pub mod random_commands;
 pub mod redis_client;
 pub mod sharded_cluster;
 pub mod tenants;
@@ -85,6 +86,10 @@ pub fn skip(reason: &str) {
         std::env::var_os("CI").is_none_or(|value| value.is_empty()),
         "CI is set, and this test cannot run: {reason}"
     );
+    report_skipped(reason);
+}
+
+fn report_skipped(reason: &str) {
     let line = format!("skipped {}: {reason}\n", std::thread::current().name().unwrap_or_default());
     match std::env::var_os("CATSTORE_SKIPPED_TESTS") {
         Some(path) => {

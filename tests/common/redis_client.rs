@@ -136,3 +136,21 @@ pub fn start_redis_server(env: &TestEnv, program: &str, options: &[&str]) -> (Ch
     });
     (server, port)
 }
+
+/// Returns the path of the Redis 8 that `scripts/setup test` installs. It comes from conda-forge, so a machine with only apt
+/// lacks it, and the test is then reported as skipped even in CI.
+pub fn current_redis() -> Option<String> {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/redis-8/bin/redis-server");
+    if !std::path::Path::new(path).exists() {
+        super::report_skipped("Redis 8 is missing; install micromamba, and run `scripts/setup test`");
+        return None;
+    }
+    Some(path.to_owned())
+}
+
+/// Returns the builds of Redis and Valkey that `CATSTORE_TEST_SERVERS` lists, separated by spaces. The default is the one
+/// that the system has.
+pub fn servers_to_test() -> Vec<String> {
+    let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
+    list.split(' ').map(str::to_owned).collect()
+}

@@ -1,454 +1,31 @@
-//! Sends the same random commands, transactions and pipelines to catstore and to a real Redis, and compares
+//! Sends the same random commands, transactions and pipelines to catstore and to a current Redis, and compares
 //! the replies and the resulting data. `CATSTORE_DIFFERENTIAL_STEPS` sets the length of a run.
 
-use catstore_harness::redis_client::{Redis, encode_command, start_redis_server};
+use catstore_harness::random_commands::{
+    BEGIN_COMMANDS, BITMAP_KEYS, CONTROL_COMMANDS, Command, DATABASES, FAMILIES, FLUSH_COMMANDS, HASH_KEYS,
+    KEYS, KEYSPACE_COMMANDS, LARGE_COMMANDS, LIST_KEYS, SET_KEYS, SORTED_SET_KEYS, STREAM_KEYS,
+    SUBSCRIBER_COMMANDS, WATCH_COMMANDS, expand, family, generate, generate_pipeline,
+};
+use catstore_harness::redis_client::{Redis, current_redis, encode_command, start_redis_server};
 use catstore_harness::{ChildGuard, Cluster, Rng};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::io::{BufRead as _, Read as _};
 
-/// Command templates. `a|b` is a choice, and a leading `?` makes an item optional. `+` joins arguments within
-/// an item, and `;` separates commands. See [`argument`] for the `$` placeholders.
-const COMMANDS: &[&str] = &[
-    "APPEND $key $value",
-    "COPY $key $key ?DB+$db ?REPLACE",
-    "DECR|INCR $key",
-    "DECRBY|INCRBY $key $integer",
-    "DEL|UNLINK|EXISTS|TOUCH|MGET $key ?$key ?$key",
-    "EXPIRE|PEXPIRE $key $ttl",
-    "EXPIREAT $key $time ?NX|XX ?GT|LT",
-    "PEXPIREAT $key 1|4000000000000|4100000000000|x ?NX|XX|GT|LT",
-    "EXPIRETIME|PEXPIRETIME|TTL|PTTL|TYPE|STRLEN|PERSIST $key",
-    "GET $key",
-    "GET|GETDEL $key",
-    "GETEX $key ?EX+$ttl|EXAT+$time|PERSIST",
-    "GETRANGE|SUBSTR $key $index $index",
-    "GETSET|SETNX $key $value",
-    // Keep the value of the key `float` small: Redis rounds to a `long double`, whose precision depends on the CPU.
-    "INCRBYFLOAT float $float",
-    "SET float 0|7|1.5|1e2|007|cat ?EX+$ttl",
-    "MSET|MSETNX $key $value ?$key+$value ?$key+$value",
-    "RENAME|RENAMENX $key $key",
-    "SET $key $value",
-    "SET $key $value ?NX|XX ?GET ?EX+$ttl|PX+$ttl|EXAT+$time|KEEPTTL ?NX|KEEPTTL",
-    "SETEX|PSETEX $key $ttl $value",
-    "SETRANGE $key $index $value",
-    "MOVE $key $db",
-    "OBJECT ENCODING|REFCOUNT|IDLETIME missing",
-    "ECHO|PING $value",
-    "TIME",
-    "PUBLISH $channel $value",
-    "PUBLISH|SPUBLISH $channel $value",
-    "LCS $key $key ?LEN|IDX|IDX ?MINMATCHLEN+2|MINMATCHLEN+-1 ?WITHMATCHLEN",
-];
-const HASH_COMMANDS: &[&str] = &[
-    "HSET|HMSET $hash $member $value ?$member+$value ?$member+$value ?$member",
-    "HSET|HSETNX $hash $member $value",
-    "HDEL|HMGET $hash $member ?$member ?$member",
-    "HGET|HEXISTS|HSTRLEN $hash $member",
-    "HINCRBY $hash $member $integer",
-    "HINCRBYFLOAT $hash float $float",
-    "HSET $hash float 0|7|1.5|1e2|007|cat",
-    "HLEN|HGETALL|HKEYS|HVALS|TYPE|PERSIST $hash",
-    "HRANDFIELD $hash 0|2|-3|1000|x|-9223372036854775808 ?WITHVALUES|x",
-    "HRANDFIELD $hash",
-    "HSCAN $hash 0 COUNT 1000 ?MATCH+*|MATCH+?|MATCH+[a1]*",
-    "COPY|RENAME|RENAMENX $hash $hash",
-    "MOVE $hash $db",
-    "EXPIRE $hash $ttl",
-];
-/// Random members are popped only from a temporary copy of a set, so that both servers keep the same data.
-const SET_COMMANDS: &[&str] = &[
-    "SADD $set $member ?$member ?$member+$member",
-    "SADD|SREM|SMISMEMBER $set $member ?$member ?$member",
-    "SISMEMBER $set $member",
-    "SCARD|SMEMBERS|TYPE $set",
-    "SMOVE $set $set $member",
-    "SPOP|SRANDMEMBER $set 0|1000|x ?x",
-    "SRANDMEMBER $set ?2|-3",
-    "SUNIONSTORE random $set ; SPOP random ?1|2|-1 ; SCARD random ; DEL random",
-    "SSCAN $set 0 COUNT 1000 ?MATCH+*|MATCH+?|MATCH+[a1]*",
-    "SUNION|SINTER|SDIFF $set ?$set ?$set",
-    "SUNIONSTORE|SINTERSTORE|SDIFFSTORE $set $set ?$set ?$set",
-    "SINTERCARD 2|2|2|0|3 $set $set ?LIMIT+$index",
-    "COPY|RENAME $set $set",
-    "MOVE $set $db",
-];
-/// The timeouts of blocking commands are short, because nothing is pushed while they wait.
-const LIST_COMMANDS: &[&str] = &[
-    "LPUSH|RPUSH $list $element $element $element ?$value ?$element+$element+$element",
-    "LPUSH|RPUSH|LPUSHX|RPUSHX $list $element ?$element",
-    "LPOP|RPOP $list ?$rank",
-    "LMPOP 2|2|2|0|3 $list $list LEFT|RIGHT ?COUNT+$rank",
-    "LMOVE $list $list LEFT|RIGHT LEFT|RIGHT|RIGHT|x",
-    "RPOPLPUSH $list $list",
-    "BLPOP|BRPOP|BRPOPLPUSH $list $list $timeout",
-    "BLMOVE $list $list LEFT|RIGHT LEFT|RIGHT $timeout",
-    "BLMPOP $timeout 2 $list $list LEFT|RIGHT ?COUNT+$rank",
-    "LLEN|TYPE $list",
-    "LINDEX $list $rank",
-    "LSET $list $rank $value",
-    "LRANGE|LRANGE|LTRIM $list $rank $rank",
-    "LINSERT $list BEFORE|AFTER|AFTER|x $element $value",
-    "LREM $list $rank $element",
-    "LPOS $list $element ?RANK+$rank ?COUNT+$rank ?MAXLEN+$rank",
-    "COPY|RENAME $list $list",
-];
-/// Lexicographic ranges are defined only if all scores are equal, as they are in the key `lex`.
-const SORTED_SET_COMMANDS: &[&str] = &[
-    "ZADD $zset $score $name $score $name $score $name ?$score+$name+$score+$name",
-    "ZADD $zset ?NX|XX ?GT|LT ?CH ?INCR $score $name ?$score+$name",
-    "ZINCRBY $zset $score $name",
-    "ZREM|ZMSCORE $zset $name ?$name",
-    "ZSCORE|ZRANK|ZREVRANK $zset $name",
-    "ZCARD|TYPE $zset",
-    "ZPOPMIN|ZPOPMAX $zset ?$rank",
-    "ZMPOP 2|2|2|0|3 $zset $zset MIN|MAX ?COUNT+$rank",
-    "BZPOPMIN|BZPOPMAX $zset $zset $timeout",
-    "BZMPOP $timeout 2 $zset $zset MIN|MAX ?COUNT+$rank",
-    "ZCOUNT|ZCOUNT|ZREMRANGEBYSCORE $zset $bound $bound",
-    "ZRANGE|ZREVRANGE|ZREMRANGEBYRANK $zset $rank $rank ?WITHSCORES|REV|LIMIT+1+-1|LIMIT+0+1",
-    "ZRANGEBYSCORE|ZREVRANGEBYSCORE $zset $bound $bound ?WITHSCORES ?LIMIT+$rank+$rank",
-    "ZRANGE|ZRANGESTORE+$zset $zset $bound $bound BYSCORE ?REV ?LIMIT+$rank+$rank ?WITHSCORES",
-    "ZRANGESTORE $zset $zset $rank $rank ?REV",
-    "ZADD lex 0 $name 0 $name",
-    "ZLEXCOUNT|ZREMRANGEBYLEX|ZRANGEBYLEX|ZREVRANGEBYLEX lex $lex $lex",
-    "ZRANGE|ZRANGESTORE+$zset lex $lex $lex BYLEX ?REV ?LIMIT+$rank+$rank",
-    "ZUNION|ZINTER|ZDIFF 2|2|2|0|3 $zset $zset|$set ?WEIGHTS+$score+$score ?AGGREGATE+MIN|AGGREGATE+MAX ?WITHSCORES",
-    "ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE $zset 2 $zset $zset|$set ?WEIGHTS+2+0.1|WEIGHTS+inf+3 ?AGGREGATE+MAX",
-    "ZINTERCARD 2 $zset $zset|$set ?LIMIT+$rank",
-    "ZRANDMEMBER $zset 0|2|-3|1000|x ?WITHSCORES|x",
-    "ZRANDMEMBER $zset",
-    "ZSCAN $zset 0 COUNT 1000 ?MATCH+*|MATCH+?",
-    "COPY|RENAME $zset $zset",
-];
-/// IDs are explicit, and trimming is exact. Consumer groups are created only on `$log` keys, which are never
-/// watched.
-const STREAM_COMMANDS: &[&str] = &[
-    "XADD $stream ?NOMKSTREAM ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index $id|3-* a $value ?b+$value|b",
-    "XADD $log 1-*|2-*|2-* a $value",
-    "XADD $log 1-*|2-*|2-* a b",
-    "XADD random * a $value ; XRANGE random - 99999999999999 ; DEL random",
-    "XREAD BLOCK 1|-1|x STREAMS $stream $id|$",
-    "XREADGROUP GROUP $group $group BLOCK 1 STREAMS $log >|0",
-    "XRANGE|XREVRANGE $stream $edge $edge ?COUNT+$index",
-    "XLEN|XLEN|TYPE|DEL $stream",
-    "XDEL $stream $id ?$id ?$id",
-    "XTRIM $stream MAXLEN+$index|MINID+$id ?LIMIT+$index",
-    "XSETID $log $id ?ENTRIESADDED+$index ?MAXDELETEDID+$id",
-    "XREAD ?COUNT+$index STREAMS $stream+$id|$stream+$|$stream+$stream+$id+$id|$stream+>|$stream",
-    "XGROUP CREATE $log $group 0|0|$|$id ?MKSTREAM ?ENTRIESREAD+$index",
-    "XGROUP SETID+$stream+$group+$edge|DESTROY+$stream+$group|CREATECONSUMER+$stream+$group+$group|DELCONSUMER+$stream+$group+$group",
-    "XREADGROUP GROUP $group $group ?COUNT+$index ?NOACK STREAMS $stream+>|$log+$log+>+$id|$stream+0|$stream+$id",
-    "XREADGROUP GROUP $group $group STREAMS $log >",
-    "XACK $stream $group $id ?$id ?$id",
-    "XPENDING $stream $group ?-+$edge+10",
-    "XPENDING $stream $group ?IDLE+9000000 $edge $edge $index ?$group",
-    "XCLAIM $stream $group $group 0|0|9000000 $id ?$id ?IDLE+20000000|TIME+5 ?RETRYCOUNT+$index ?FORCE ?JUSTID ?LASTID+$id",
-    "XAUTOCLAIM $stream $group $group 0|0|9000000 $edge ?COUNT+$index ?JUSTID",
-    "XINFO STREAM+$stream|STREAM+$stream+FULL|STREAM+$stream+FULL+COUNT+$index|GROUPS+$stream|CONSUMERS+$stream+$group",
-];
-/// The offsets straddle block boundaries.
-const BITMAP_COMMANDS: &[&str] = &[
-    "SETBIT $bitmap $bit 0|1|1|2",
-    "GETBIT $bitmap $bit",
-    "SETRANGE $bitmap 0|1020|4095|9000|536870912 $value",
-    "APPEND $bitmap $value",
-    "GET|STRLEN|BITCOUNT|DEL $bitmap",
-    "GETRANGE $bitmap $index|$bit $index|$bit",
-    "BITCOUNT $bitmap $index|$bit $index|$bit ?BIT|BYTE",
-    "BITPOS $bitmap 0|1 ?$index|$bit ?$index|$bit ?BIT|BYTE",
-    "BITOP AND|OR|XOR|NOT $bitmap $bitmap ?$bitmap ?$bitmap",
-    "BITFIELD $bitmap ?OVERFLOW+SAT SET|INCRBY $width $bit|#1023 -3|100|70000 ?GET+$width+$bit",
-    "BITFIELD b0 OVERFLOW FAIL|SAT|WRAP INCRBY $width $bit -3|100|70000 ?SET+u8+$bit+$integer",
-    "BITFIELD_RO $bitmap ?GET+$width+$bit ?GET+$width+#2|SET+u8+0+1",
-    "COPY|RENAME $bitmap $bitmap",
-];
-/// The order of equal elements is unspecified if they are sorted as text by other keys, and so is that of a set that is
-/// not sorted. Neither is used. Each server restores only its own dumps, because the encodings differ.
-const DERIVED_COMMANDS: &[&str] = &[
-    "SORT|SORT_RO $list|$set|$zset ?ALPHA ?ALPHA ?DESC ?LIMIT+$rank+$rank ?GET+#|GET+k*|GET+h*->a ?STORE+$list",
-    "SORT $list|$set|$zset BY k*|h*->1 ?DESC ?LIMIT+$rank+$rank ?GET+k*+GET+# ?STORE+$list",
-    "DEL kept ; ZADD kept 3 a 1 b 2 c ; ZSCAN kept 0 ; SORT kept BY nosort ?DESC ?LIMIT+$rank+$rank ?GET+#",
-    "PFADD $sketch ?$value ?$long ?$long",
-    "PFADD $sketch ~$count",
-    "PFCOUNT $sketch ?$sketch|$key",
-    "PFMERGE $sketch ?$sketch ?$sketch|$list",
-    "GEOADD $geo ?NX|XX ?CH 13.361389+38.115556+a|15.087269+37.502669+b|-179.9+-84+c ?179.99+0.5+d|181+0+e|12.7+38.7+ab",
-    "GEOPOS|GEOHASH $geo ?$name ?$name",
-    "GEODIST $geo $name $name ?$unit",
-    "GEORADIUS|GEORADIUS_RO $geo 15+37|-180+0 $distance $unit ?WITHCOORD ?WITHDIST ?WITHHASH ?COUNT+$rank ?ANY ?ASC|DESC",
-    "GEORADIUSBYMEMBER g0 a 200|30000 km ?DESC ?STORE+{t}g1|STOREDIST+distances",
-    "GEORADIUSBYMEMBER_RO $geo $name 200|30000 km ?WITHDIST",
-    "GEOSEARCH $geo FROMLONLAT 15 37 BYRADIUS|BYBOX+400 $distance $unit ?ASC ?WITHCOORD+WITHDIST",
-    "GEOSEARCH $geo FROMMEMBER b BYRADIUS|BYBOX+400 100|15000 km ?DESC",
-    "GEOSEARCHSTORE {t}g1 g0 FROMLONLAT 15 37 BYRADIUS $distance km ?COUNT+2",
-    "DUMP missing",
-    "RESTORE $key 0|5000|-5|x $value ?REPLACE ?IDLETIME+$index|FREQ+$index",
-    "EVAL $copy 2 $key+$key|$hash+$hash|$set+$set|$list+$list|$zset+$zset|$log+$log|$bitmap+$bitmap|$sketch+$sketch",
-];
-/// `$script` passes its arguments to a command. The other scripts use tabs as whitespace, because templates are
-/// split on spaces.
-const SCRIPT_COMMANDS: &[&str] = &[
-    "EVAL|EVAL_RO $script 0 GET|INCR|DEL|TYPE|STRLEN|NOSUCHCOMMAND|MULTI $key",
-    "EVAL $script 0 SET|APPEND|ECHO $key $value",
-    "EVAL $script 0 HSET|HINCRBY $hash $member $integer",
-    "EVAL $script 0 RPUSH|LPOP $list ?1|2",
-    "EVAL $script 0 ZADD|ZINCRBY $zset $score a|b",
-    "EVAL $script 0 ZRANGE $zset 0 -1 ?WITHSCORES",
-    "EVAL return{KEYS,ARGV} 0|1|2|-1|x $key ?$value",
-    "EVAL redis.call('append',KEYS[1],'x')return\tredis.call('incr',KEYS[1]) 1 $key",
-    "EVAL return\tredis[ARGV[1]](ARGV[2]) 0 error_reply|status_reply|sha1hex $value",
-    "EVAL return\tredis.call('echo',tonumber(ARGV[1])/3) 0 0|1|-3|1e20|0.0001|7205759403792793",
-    "EVAL return{cjson.encode({ARGV,ARGV[2]/7}),cmsgpack.pack(ARGV,ARGV[2]/2)} 0 $value 1|-300|1e17",
-    "EVAL return{struct.pack(ARGV[1],7,-2),bit.tohex(bit.ror(ARGV[2],3))} 0 >hi3|<!bd|Bf|c1s 5|-1|1e10",
-    "EVAL redis.setresp(ARGV[1])return{true,false,{double=1.5},{big_number='12'},{map={a=1}},{set={b=1}}} 0 2|3",
-    "EVALSHA|EVALSHA_RO ffffffffffffffffffffffffffffffffffffffff 0",
-    "SCRIPT FLUSH|LOAD+return(1)|LOAD+return(2)|EXISTS+$digest+x",
-    "EVALSHA|EVALSHA_RO $digest 0",
-    "EVAL $script 0 DBSIZE|SCAN+0+MATCH+k0+COUNT+1000",
-];
-/// Commands for collections that grow past every threshold: packing, the levels of a tree, overflow rows, background
-/// deletion, moving members, long transactions and streamed replies. A leading `~` repeats an item.
-const LARGE_COMMANDS: &[&str] = &[
-    "LPUSH|RPUSH l ~$blob",
-    "LPUSH|RPUSH l ~$element",
-    "LPOP|RPOP l $count",
-    "LINDEX l $position ; LSET l $position $blob ; LLEN l",
-    "LINSERT l BEFORE|AFTER $long $blob",
-    "LREM l $position $element",
-    "LPOS l $element RANK $count COUNT $count",
-    "LRANGE l $position $position ; LRANGE l 0 -1",
-    "LTRIM l $count -1|-2|-100|-900",
-    "ZADD z ~$position+$long",
-    "ZADD z GT|NX|CH ~$position+$long",
-    "ZADD lex ~0+$long",
-    "ZREM|ZMSCORE z ~$long",
-    "ZRANK|ZREVRANK z|lex $long ; ZCOUNT z $position $position ; ZRANGE z 0 -1 WITHSCORES",
-    "ZRANGE z $position $position ?BYSCORE ?REV ?WITHSCORES",
-    "ZRANGEBYSCORE|ZREVRANGEBYSCORE z $position $position LIMIT $count $count",
-    "ZREMRANGEBYRANK|ZREMRANGEBYSCORE z $position $position",
-    "ZLEXCOUNT|ZRANGEBYLEX|ZREVRANGEBYLEX|ZREMRANGEBYLEX lex $between $between",
-    "ZPOPMIN|ZPOPMAX z $count",
-    "ZUNIONSTORE|ZINTERSTORE|ZDIFFSTORE z 2 z lex|s",
-    "HSET h ~$long+$blob",
-    "HDEL|HMGET h ~$long ; HLEN h ; HGETALL|HKEYS h",
-    "SADD s ~$long",
-    "SREM|SMISMEMBER s ~$long ; SMEMBERS s",
-    "EVAL $churn 2 h s $count",
-    "EVAL $append 1 x $count $blob ; XGROUP CREATE x g 0",
-    "XREADGROUP GROUP g a|b COUNT $count STREAMS x > ; XPENDING x g",
-    "XACK x g ~$entry ; XPENDING x g $entry + $count ?a",
-    "XAUTOCLAIM x g a|b 0 $entry COUNT $count JUSTID",
-    "XDEL x ~$entry ; XRANGE x - +",
-    "XREVRANGE x $entry - COUNT $count ; XLEN x",
-    "XTRIM x MAXLEN+$count|MINID+$entry",
-    "XGROUP DELCONSUMER+x+g+a|DESTROY+x+g",
-    "COPY l copy REPLACE ; RENAME copy l ; COPY z copy ; RENAME copy z ; COPY x copy ; RENAME copy x",
-    "DEL l|z|h|s|x|lex|missing",
-];
-/// Each command is drawn from one of these lists.
-const FAMILIES: &[&[&str]] = &[
-    COMMANDS,
-    HASH_COMMANDS,
-    SET_COMMANDS,
-    STREAM_COMMANDS,
-    BITMAP_COMMANDS,
-    LIST_COMMANDS,
-    SORTED_SET_COMMANDS,
-    SCRIPT_COMMANDS,
-    DERIVED_COMMANDS,
-];
-/// Commands that are rejected before they are queued.
-const INVALID_COMMANDS: &[&str] = &["GET", "NOSUCHCOMMAND $key", "SET $key"];
-/// Commands that are only sent outside a transaction.
-const KEYSPACE_COMMANDS: &[&str] = &[
-    "DBSIZE|RANDOMKEY",
-    "KEYS *|k[0-3]|?1",
-    "SCAN 0 COUNT 1000 ?MATCH+k*|MATCH+?0 ?TYPE+string|TYPE+hash|TYPE+zset|TYPE+stream",
-    "SELECT $db",
-    "SELECT $db|16|x",
-    "PUBSUB CHANNELS|CHANNELS+$pattern|NUMPAT|NUMSUB|NUMSUB+$channel+$channel|SHARDNUMSUB+$channel",
-];
-/// Commands sent on the subscriber connection. Each has exactly one reply.
-const SUBSCRIBER_COMMANDS: &[&str] = &[
-    "SUBSCRIBE|UNSUBSCRIBE|SSUBSCRIBE|SUNSUBSCRIBE $channel",
-    "PSUBSCRIBE|PUNSUBSCRIBE $pattern",
-    "PING ?$value",
-    "GET missing",
-];
-const CONTROL_COMMANDS: &[&str] = &["UNWATCH|EXEC|DISCARD"];
-const WATCH_COMMANDS: &[&str] = &["WATCH $key ?$key"];
-const BEGIN_COMMANDS: &[&str] = &["MULTI"];
-const FLUSH_COMMANDS: &[&str] = &["FLUSHDB|FLUSHALL ?SYNC|ASYNC"];
 /// The commands that have no template, and why.
 const EXCEPTIONS: &[(&str, &str)] = &[
     (
-        "CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY MONITOR ROLE SLOWLOG WAIT",
+        "CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY MONITOR ROLE SLOWLOG WAIT WAITAOF",
         "the reply describes the server",
     ),
     ("AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
     ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
-    ("DELEX", "Redis 7.0 does not have it"),
 ];
-const KEYS: [&str; 6] = ["k0", "k1", "k2", "k3", "{t}4", "{t}5"];
-const HASH_KEYS: [&str; 3] = ["h0", "{t}h1", "{t}h2"];
-const SET_KEYS: [&str; 3] = ["s0", "{t}s1", "{t}s2"];
-const LIST_KEYS: [&str; 3] = ["l0", "{t}l1", "{t}l2"];
-const SORTED_SET_KEYS: [&str; 3] = ["z0", "{t}z1", "{t}z2"];
-const STREAM_KEYS: [&str; 2] = ["x0", "x1"];
-const BITMAP_KEYS: [&str; 3] = ["b0", "{t}b1", "{t}b2"];
-const DATABASES: [&str; 2] = ["0", "1"];
 
-type Command = Vec<String>;
-
-fn pick<'a>(rng: &mut Rng, choices: &[&'a str]) -> &'a str {
-    choices[rng.below(choices.len() as u64) as usize]
-}
-
-/// Returns a number below 4,096. Each order of magnitude is about equally likely.
-fn magnitude(rng: &mut Rng) -> u64 {
-    let limit = 4 << rng.below(11);
-    rng.below(limit)
-}
-
-fn argument(rng: &mut Rng, template: &str) -> String {
-    match template {
-        "$key" => pick(rng, &KEYS),
-        "$hash" | "$set" if rng.below(8) == 0 => pick(rng, &KEYS),
-        "$hash" => pick(rng, &HASH_KEYS),
-        "$set" => pick(rng, &SET_KEYS),
-        // Too long to be packed into the header.
-        "$member" if rng.below(12) == 0 => return "m".repeat(1100),
-        "$member" => pick(rng, &["", "a", "b", "ab", "1", "-2", "10"]),
-        "$list" | "$zset" if rng.below(8) == 0 => pick(rng, &KEYS),
-        "$list" => pick(rng, &LIST_KEYS),
-        "$zset" => pick(rng, &SORTED_SET_KEYS),
-        "$element" => pick(rng, &["", "a", "b", "7"]),
-        // Too long to be stored as a bound in the header.
-        "$name" if rng.below(4) == 0 => return "n".repeat(55) + pick(rng, &["", "1", "2"]),
-        "$name" => pick(rng, &["", "a", "b", "ab", "c", "d", "1", "10"]),
-        "$score" if rng.below(30) == 0 => pick(rng, &["nan", "x", "1e999", ""]),
-        "$score" => pick(rng, &["0", "1", "1", "2", "-3", "0.1", "7205759403792793", "1e30", "inf", "-inf"]),
-        "$bound" => {
-            pick(rng, &["-inf", "-inf", "inf", "+inf", "(inf", "0", "(0", "1", "(1", "2.5", "-3", "x"])
-        }
-        "$lex" => pick(rng, &["-", "-", "+", "+", "[", "(", "[a", "(a", "[c", "(c", "[nn", "x"]),
-        "$rank" => pick(rng, &["0", "0", "1", "2", "3", "7", "100", "-1", "-1", "-2", "-5", "-100", "x"]),
-        "$timeout" => pick(rng, &["0.001", "0.001", "0.001", "-1", "x"]),
-        "$stream" | "$bitmap" if rng.below(8) == 0 => pick(rng, &KEYS),
-        "$stream" | "$log" => pick(rng, &STREAM_KEYS),
-        "$group" => pick(rng, &["a", "a", "b"]),
-        "$id" | "$edge" if rng.below(12) == 0 => pick(rng, &["0", "2", "(2-1", "(0", "-", "1-", "x"]),
-        "$edge" if rng.below(2) == 0 => pick(rng, &["-", "+"]),
-        "$id" | "$edge" => return format!("{}-{}", 1 + rng.below(2), rng.below(5)),
-        "$bitmap" => pick(rng, &BITMAP_KEYS),
-        "$bit" => pick(rng, &["0", "3", "9", "1023", "8187", "8192", "32767", "40955", "100000", "-1", "x"]),
-        "$width" => pick(rng, &["u1", "i5", "u8", "i16", "u63", "i64", "u64"]),
-        "$script" => pick(
-            rng,
-            &[
-                "return redis.call(unpack(ARGV))",
-                "return {redis.pcall(unpack(ARGV))}",
-                "redis.setresp(3) return {pcall(redis.call, unpack(ARGV))}",
-            ],
-        ),
-        // The SHA-1 of `return(1)`.
-        "$digest" => "930269f31393d0be681588b6ab08dccee7d6bb67",
-        "$sketch" => pick(rng, &["p0", "{t}p1", "{t}p2"]),
-        "$geo" => pick(rng, &["g0", "g0", "{t}g1"]),
-        "$unit" => pick(rng, &["m", "km", "km", "KM", "mi", "ft", "x"]),
-        "$distance" => pick(rng, &["0", "100", "200", "15000", "200000", "-1"]),
-        "$copy" => "local dump = redis.call('dump', KEYS[1]) return dump and redis.call('restore', KEYS[2], 0, dump, 'replace')",
-        "$channel" => pick(rng, &["a", "ab", "b1", "c"]),
-        // No channel matches both patterns, because the order of their messages would be unspecified.
-        "$pattern" => pick(rng, &["a*", "b?"]),
-        "$db" => pick(rng, &DATABASES),
-        // Long enough to be stored in the value log.
-        "$value" if rng.below(10) == 0 => return "v".repeat(200 + rng.below(2000) as usize),
-        "$value" => {
-            pick(rng, &["", "0", "7", "-12", "1.5", " 1", "007", "9223372036854775807", "cat", "a b"])
-        }
-        "$integer" => {
-            pick(rng, &["0", "1", "-3", "1000", "9223372036854775807", "-9223372036854775808", "x"])
-        }
-        "$float" => pick(rng, &["0.5", "-1.25", "3", "1e3", "inf", "nan", "x"]),
-        "$index" => pick(rng, &["0", "1", "2", "5", "300", "-1", "-2", "-400", "x"]),
-        // No key may expire during the run, and relative times must be far from the absolute ones.
-        "$ttl" => pick(rng, &["10000000", "20000000", "30000000", "0", "-5", "9223372036854775807", "x"]),
-        "$time" => pick(rng, &["4000000000", "4100000000", "4200000000", "x"]),
-        "$count" => return (1 + magnitude(rng)).to_string(),
-        "$position" => return format!("{}{}", pick(rng, &["", "-"]), 1 + magnitude(rng)),
-        "$entry" => return format!("1-{}", magnitude(rng)),
-        "$long" => {
-            let number = magnitude(rng);
-            return "m".repeat([1, 1, 1, 1, 1, 70, 70, 300][number as usize % 8]) + &number.to_string();
-        }
-        "$between" => return pick(rng, &["[", "("]).to_owned() + &argument(rng, "$long"),
-        "$blob" if rng.below(300) == 0 => return "b".repeat(400_000),
-        "$blob" => return argument(rng, "$long"),
-        "$append" => "for i = 1, ARGV[1] + 0 do redis.call('xadd', KEYS[1], '1-*', i, ARGV[2]:sub(-400)) end",
-        "$churn" => {
-            "for i = 1, 4 * ARGV[1] do redis.call('hset', KEYS[1], i, i) redis.call('hdel', KEYS[1], i) \
-             redis.call('sadd', KEYS[2], 'c' .. i) redis.call('srem', KEYS[2], 'c' .. i) end"
-        }
-        literal => literal,
-    }
-    .to_owned()
-}
-
-/// Returns the commands of a random template.
-fn generate(rng: &mut Rng, templates: &[&str]) -> Vec<Command> {
-    pick(rng, templates).split(" ; ").map(|template| expand(rng, template)).collect()
-}
-
-fn expand(rng: &mut Rng, template: &str) -> Command {
-    let mut command = Command::new();
-    for item in template.split(' ') {
-        if item.starts_with('?') && rng.below(3) > 0 {
-            continue;
-        }
-        let (count, item) = item.strip_prefix('~').map_or((1, item), |item| (1 + magnitude(rng), item));
-        let choices: Vec<&str> = item.strip_prefix('?').unwrap_or(item).split('|').collect();
-        for _ in 0..count {
-            command.extend(pick(rng, &choices).split('+').map(|template| argument(rng, template)));
-        }
-    }
-    command
-}
-
-fn family(rng: &mut Rng) -> &'static [&'static str] {
-    FAMILIES[rng.below(FAMILIES.len() as u64) as usize]
-}
-
-/// Generates the commands that a client sends in a single write.
-fn generate_pipeline(rng: &mut Rng) -> Vec<Command> {
-    let mut pipeline = Vec::new();
-    for _ in 0..[1, 1, 2, 20][rng.below(4) as usize] {
-        match rng.below(200) {
-            0 => pipeline.extend(generate(rng, CONTROL_COMMANDS)),
-            1..=8 => pipeline.extend(generate(rng, KEYSPACE_COMMANDS)),
-            9..=22 => pipeline.extend(generate(rng, WATCH_COMMANDS)),
-            23..=50 => {
-                pipeline.extend(generate(rng, BEGIN_COMMANDS));
-                for _ in 0..rng.below(5) {
-                    let templates = match rng.below(40) {
-                        0 => INVALID_COMMANDS,
-                        1 => &["SELECT $db", "PING", "UNWATCH", "MULTI"],
-                        _ => family(rng),
-                    };
-                    pipeline.extend(generate(rng, templates));
-                }
-                pipeline.extend(generate(rng, &["EXEC|EXEC|EXEC|EXEC|DISCARD"]));
-            }
-            _ => {
-                let templates = family(rng);
-                pipeline.extend(generate(rng, templates));
-            }
-        }
-    }
-    pipeline
-}
+/// The fields of `XINFO` whose values are times or details of the encoding, and those that Redis 7.4 lacks.
+const UNSTABLE_FIELDS: &str = "idle inactive seen-time active-time radix-tree-keys radix-tree-nodes";
+const NEWER_FIELDS: &str =
+    "idmp-duration idmp-maxsize pids-tracked iids-tracked iids-added iids-duplicates nacked-count";
 
 /// A RESP2 or RESP3 value with its type byte. Unlike a client library, this preserves the exact type.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -515,8 +92,8 @@ impl Frame {
         let is_unstable = |index: usize| match &items[..] {
             // A pending entry, with or without its consumer.
             [.., Frame::Scalar(':', _), Frame::Scalar(':', _)] => index + 2 == items.len(),
-            _ => ["idle", "seen-time", "radix-tree-keys", "radix-tree-nodes"]
-                .iter()
+            _ if NEWER_FIELDS.split(' ').any(|field| items[index].is(field)) => true,
+            _ => (UNSTABLE_FIELDS.split(' ').chain(NEWER_FIELDS.split(' ')))
                 .any(|field| index > 0 && items[index - 1].is(field)),
         };
         let kept = (0..items.len()).filter(|index| !is_unstable(*index));
@@ -560,7 +137,7 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
         // Redis keeps the order only of a sorted set that has always been small.
         ("ZSCAN", _) if has("kept") => reply.clone(),
         (name @ ("SCAN" | "SSCAN" | "HSCAN" | "ZSCAN"), Frame::Aggregate(kind, items)) => {
-            let width = if name.starts_with('S') { 1 } else { 2 };
+            let width = if name.starts_with('S') || has("NOVALUES") { 1 } else { 2 };
             Frame::Aggregate(*kind, items.iter().map(|item| item.sorted(width)).collect())
         }
         // Redis converts 2^63 to an integer with a C cast, whose result depends on the CPU.
@@ -568,6 +145,15 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
             (':', b"-9223372036854775808") => i64::MAX.to_string().into(),
             _ => bytes.into(),
         }),
+        // In units of 1,000 seconds. The templates use multiples of that.
+        (name @ ("HTTL" | "HEXPIRETIME" | "HPTTL" | "HPEXPIRETIME"), Frame::Aggregate(kind, times)) => {
+            let unit = if name.starts_with("HP") { 1_000_000 } else { 1000 };
+            let round = |time: &Frame| match time.integer() {
+                Some(time @ 0..) => Frame::Scalar(':', ((time + unit / 2) / unit).to_string().into()),
+                _ => time.clone(),
+            };
+            Frame::Aggregate(*kind, times.iter().map(round).collect())
+        }
         ("XINFO" | "XPENDING", _) => reply.without_times(),
         _ => reply.clone(),
     }
@@ -576,11 +162,16 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
 fn agree(command: &[String], ours: &Frame, theirs: &Frame) -> bool {
     const LCS_TOO_LARGE: &str =
         "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
+    const REWORDED: &str = "DELEX HEXPIRE HEXPIREAT HEXPIRETIME HGETDEL HGETEX HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME \
+                            HPTTL HSETEX HTTL";
+    let is_error = |reply: &Frame| matches!(reply, Frame::Scalar('-', _));
     match (&command[0][..], ours.integer(), theirs.integer()) {
         ("TTL" | "EXPIRETIME", Some(ours @ 0..), Some(theirs @ 0..)) => ours.abs_diff(theirs) <= 60,
         ("PTTL" | "PEXPIRETIME", Some(ours @ 0..), Some(theirs @ 0..)) => ours.abs_diff(theirs) <= 60_000,
         // catstore needs a bit for each cell of the table, and Redis four bytes, so Redis gives up sooner.
-        ("LCS", ..) if theirs.is(LCS_TOO_LARGE) => !matches!(ours, Frame::Scalar('-', _)),
+        ("LCS", ..) if theirs.is(LCS_TOO_LARGE) => !is_error(ours),
+        // Redis 8 has changed the order and the words of their checks.
+        (name, ..) if REWORDED.split(' ').any(|known| known == name) && is_error(ours) => is_error(theirs),
         _ => ours == theirs || normalize(command, ours) == normalize(command, theirs),
     }
 }
@@ -631,6 +222,7 @@ fn dump() -> Vec<Command> {
         }
         for key in KEYS.iter().chain(&HASH_KEYS).chain(&SET_KEYS) {
             commands.extend(["HGETALL", "SMEMBERS", "EXPIRETIME"].map(|name| vec![name, key]));
+            commands.push(vec!["HEXPIRETIME", key, "FIELDS", "7", "", "a", "b", "ab", "1", "-2", "10"]);
         }
     }
     commands.into_iter().map(|command| command.into_iter().map(str::to_owned).collect()).collect()
@@ -644,10 +236,11 @@ struct Servers {
 }
 
 impl Servers {
-    fn start() -> Servers {
+    fn start() -> Option<Servers> {
+        let program = current_redis()?;
         let cluster = Cluster::start();
-        let (redis, redis_port) = start_redis_server(&cluster.env, "redis-server", &["--hz", "100"]);
-        Servers { cluster, redis_port, _redis: redis }
+        let (redis, redis_port) = start_redis_server(&cluster.env, &program, &["--hz", "100"]);
+        Some(Servers { cluster, redis_port, _redis: redis })
     }
 
     /// Connects to the node on `port` and to Redis.
@@ -687,7 +280,7 @@ impl Client {
 
 fn compare_random_commands(protocol: &str) {
     const SUBSCRIBER: usize = 2;
-    let servers = Servers::start();
+    let Some(servers) = Servers::start() else { return };
     let (worker, gateway) = (servers.cluster.server.port, servers.cluster.gateway().port);
     // The commands of two clients are interleaved, so that each client modifies keys that the other is watching.
     // One of them connects through the gateway, which forwards its commands.
@@ -737,11 +330,10 @@ fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
 /// Cases that random commands reach only once in many runs.
 #[test]
 fn rare_cases_get_the_same_replies_as_from_redis() {
-    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let Some(servers) = Servers::start() else { return };
+    let mut rng = Rng::from_env();
     let mut client = servers.connect(servers.cluster.server.port, "2");
     let differences = [
-        "RPUSH l 3\0x \0 -1 ; SORT l",
-        "RPUSH ids 1 2 ; SETRANGE k2 9000 x ; SET k1 5 ; SORT ids BY k*",
         "ZADD z 0 a 2 b ; ZCOUNT z (\0 2\0x ; ZADD z 1\0 c",
         "XGROUP CREATE x g 0 MKSTREAM ; XSETID x 3 MAXDELETEDID 2 ; XSETID x 1 ; EVAL $copy 2 x y ; XINFO STREAM y",
         "RPUSH huge 1e999 ; SORT huge",
@@ -756,7 +348,8 @@ fn rare_cases_get_the_same_replies_as_from_redis() {
 
 #[test]
 fn random_commands_cause_the_same_notifications_as_in_redis() {
-    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let Some(servers) = Servers::start() else { return };
+    let mut rng = Rng::from_env();
     let [mut client, mut subscriber] =
         [&servers.cluster.server, servers.cluster.gateway()].map(|node| servers.connect(node.port, "2"));
     subscriber.send(&[expand(&mut rng, "PSUBSCRIBE __keyevent@*")]);
@@ -768,7 +361,12 @@ fn random_commands_cause_the_same_notifications_as_in_redis() {
         client.send(&pipeline);
         let [ours, theirs] = [&mut subscriber.ours, &mut subscriber.theirs].map(|server| {
             let messages = std::iter::repeat_with(|| Frame::read(server).items()[2..].to_vec());
-            messages.take_while(|message| !message[1].is("end")).collect::<Vec<_>>()
+            let mut messages: Vec<_> = messages.take_while(|message| !message[1].is("end")).collect();
+            // Redis reports the TTL of each key before the key, and Valkey after it, as for `SET`.
+            if pipeline[0][0] == "MSETEX" {
+                messages.sort();
+            }
+            messages
         });
         // Redis does not report that a `BITFIELD` has padded a string, if all of its operations fail.
         if pipeline[0].iter().any(|argument| argument == "FAIL") {
@@ -785,7 +383,8 @@ fn random_commands_cause_the_same_notifications_as_in_redis() {
 
 #[test]
 fn large_collections_get_the_same_replies_as_from_redis() {
-    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let Some(servers) = Servers::start() else { return };
+    let mut rng = Rng::from_env();
     let mut clients = [(&servers.cluster.server, "2"), (servers.cluster.gateway(), "3")]
         .map(|(node, protocol)| servers.connect(node.port, protocol));
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
@@ -809,7 +408,8 @@ fn large_collections_get_the_same_replies_as_from_redis() {
 
 #[test]
 fn listpack_keeps_the_same_order_as_in_redis() {
-    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let Some(servers) = Servers::start() else { return };
+    let mut rng = Rng::from_env();
     let mut client = servers.connect(servers.cluster.server.port, "2");
     // There are enough deletions to move the rows to a new table, and finally the hash is as large as it can be.
     for step in 0..=40 {
@@ -829,7 +429,8 @@ fn listpack_keeps_the_same_order_as_in_redis() {
 
 #[test]
 fn valid_commands_have_the_same_keys_and_flags_as_in_redis() {
-    let (servers, mut rng) = (Servers::start(), Rng::from_env());
+    let Some(servers) = Servers::start() else { return };
+    let mut rng = Rng::from_env();
     let mut client = servers.connect(servers.cluster.server.port, "3");
     for template in FAMILIES.iter().copied().flatten().flat_map(|template| [*template; 10]) {
         for command in generate(&mut rng, &[template]) {
@@ -859,7 +460,7 @@ fn every_command_has_a_template_and_the_same_arity_as_in_redis() {
         .collect();
     let exceptions: BTreeSet<&str> = EXCEPTIONS.iter().flat_map(|(names, _)| names.split(' ')).collect();
 
-    let servers = Servers::start();
+    let Some(servers) = Servers::start() else { return };
     let mut client = servers.connect(servers.cluster.server.port, "2");
     let [ours, _] = client.send(&[vec!["COMMAND".into(), "LIST".into()]]);
     let names =
