@@ -178,7 +178,9 @@ def test_collections(cluster, console, node_args=()):
     add("field", {"Field": "name", "Value": "Felix"}, error="already exists")
     add("field", {"Field": "color", "Value": "gray"})
     edit("Tom", {"Value": "lost"}, meanwhile=["HSET", "hash", "name", "Kitty"], error=CONFLICT)
+    redis("HEXPIRE", "hash", 500, "FIELDS", 1, "name")
     edit("Kitty", {"Value": "Felix"}, meanwhile=["HSET", "hash", "color", "black"])
+    assert redis("HTTL", "hash", "FIELDS", 1, "name")[0] > 400
     remove(console.row("black"))
     assert redis("HGETALL", "hash") == [b"name", b"Felix"] and redis("TTL", "hash") > 900
 

@@ -128,9 +128,10 @@ impl Generator<'_> {
             return parse(&format!("SORT {source} ALPHA STORE {}", text(&key)));
         }
         let (elements, mut encoder) = (self.elements(Kind::List), rdb::Encoder::new(Cursor::new(Vec::new())));
-        let mut payload = vec![rdb::type_of(KeyType::List)];
+        let value_type = rdb::type_of(KeyType::List, None);
+        let mut payload = vec![value_type];
         encoder
-            .begin(&mut payload, KeyType::List, elements.split(' ').count() as u64)
+            .begin(&mut payload, value_type, elements.split(' ').count() as u64)
             .expect("writes to memory");
         for element in elements.split(' ') {
             encoder.push(&mut payload, Item::Value(JsonBytes(element.into())), 0).expect("writes to memory");

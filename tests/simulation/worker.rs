@@ -85,6 +85,7 @@ pub fn random_config(sys: &mut System) -> kv::Config {
         },
         max_ignored_tombstones: sys.between(0, 3),
         max_tombstones_per_row: sys.between(0, 1),
+        min_moved_rows: 1,
         batch_bytes: sys.between(100, 2000) as usize,
         batch_work_bytes: sys.between(100, 2000),
         step_rows: sys.between(3, 30) as usize,

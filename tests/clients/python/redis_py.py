@@ -2,8 +2,10 @@
 
 import os
 import threading
+import time
 
 import redis
+import redis.cache
 
 host, port = os.environ["CATSTORE_ADDRESS"].rsplit(":", 1)
 client = redis.Redis(host=host, port=int(port))
@@ -57,3 +59,10 @@ assert lock.acquire()
 assert not client.lock("lock").acquire(blocking=False)
 assert lock.extend(30) and lock.reacquire() and lock.owned()
 lock.release()
+
+cached = redis.Redis(host=host, port=int(port), protocol=3, cache_config=redis.cache.CacheConfig())
+assert cached.get("A") == cached.get("A") == b"happy" and cached.get_cache().size == 1
+client.set("A", "changed")
+deadline = time.monotonic() + 10
+while cached.get("A") != b"changed":
+    assert time.monotonic() < deadline, "the cached value was not invalidated"

@@ -118,7 +118,8 @@ const READ_COMMANDS: &str = "\
     xinfo groups K,xinfo consumers K g,xlen K,xpending K g,xrange K - +,xread streams app/a K 0 0,\
     xrevrange K + -,psubscribe K*,pubsub numsub K,punsubscribe,subscribe K,unsubscribe,\
     dump K,geodist K a b,geohash K a,geopos K a,georadius_ro K 0 0 1 m,georadiusbymember_ro K a 1 m,\
-    geosearch K fromlonlat 0 0 byradius 1 m,lcs app/a K,lolwut,pfcount K,sort_ro K,ssubscribe K,sunsubscribe";
+    geosearch K fromlonlat 0 0 byradius 1 m,lcs app/a K,lolwut,pfcount K,sort_ro K,ssubscribe K,sunsubscribe,\
+    hexpiretime K fields 1 f,hpexpiretime K fields 1 f,hpttl K fields 1 f,httl K fields 1 f,waitaof 0 0 0";
 /// The blocking commands follow an `MSET`, so they fail with a type error instead of blocking.
 const WRITE_COMMANDS: &str = "\
     append K x,copy K app/a,copy app/a K db 2,decr K,decrby K 1,del app/a K,delex K,eval LUA 1 K x,\
@@ -140,7 +141,10 @@ const WRITE_COMMANDS: &str = "\
     xadd K * f x,xautoclaim K g c 0 0,xclaim K g c 0 1,xdel K 1,xgroup create K g 0,xgroup destroy K g,\
     xreadgroup group g c streams app/a K > >,xsetid K 1,xtrim K maxlen 1,geoadd K 0 0 a,georadius K 0 0 1 m,\
     georadiusbymember app/absent a 1 m store K,geosearchstore app/a K fromlonlat 0 0 byradius 1 m,pfadd K x,\
-    pfmerge app/absent K,restore K 0 x replace,sort K,sort app/absent store K,spublish K x";
+    pfmerge app/absent K,restore K 0 x replace,sort K,sort app/absent store K,spublish K x,\
+    hexpire K 9 fields 1 f,hexpireat K 9 fields 1 f,hpexpire K 9 fields 1 f,hpexpireat K 9 fields 1 f,\
+    hpersist K fields 1 f,hgetdel K fields 1 f,hgetex K fields 1 f,hsetex K fields 1 f x,\
+    msetex 2 app/a x K x ex 9,restore-asking K 0 x replace";
 const LUA: &str =
     "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredis.call('del',KEYS[1])\telse\treturn\t0\tend";
 

@@ -12,8 +12,9 @@ fn redis(node: &Node, command: &str) -> Value {
     Redis::connect(node.port).unwrap().query(command).unwrap()
 }
 
-fn reports_master_role(node: &Node) -> bool {
-    matches!(redis(node, "ROLE"), Value::Array(fields) if fields[0] == Value::Bulk("master".into()))
+/// Returns whether `ROLE` says that the node is a master, or a replica that is connected to one.
+fn has_working_role(node: &Node) -> bool {
+    redis(node, "ROLE").text().split(' ').any(|word| matches!(word, "master" | "connected"))
 }
 
 /// Waits until every kind of health check gives the expected result.
@@ -23,7 +24,7 @@ fn wait_for_health(node: &Node, healthy: bool) {
         node.get("/livez").assert_status(200);
         let http_status_matches = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
         let pong = redis(node, "PING") == Value::Simple("PONG".into());
-        (http_status_matches && pong == healthy && reports_master_role(node) == healthy).then_some(())
+        (http_status_matches && pong == healthy && has_working_role(node) == healthy).then_some(())
     });
 }
 

@@ -2,6 +2,7 @@
 
 mod backup_restore;
 mod extreme_shapes;
+mod live_import;
 mod malicious_archives;
 mod rdb_files;
 mod redis_import;

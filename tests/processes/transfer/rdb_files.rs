@@ -1,16 +1,11 @@
 //! RDB files and `DUMP` payloads travel between catstore and real servers.
 //!
-//! `CATSTORE_TEST_SERVERS` lists the programs to test with, separated by spaces. `make test-rdb` adds Redis 8 and Valkey.
+//! `make test-import` adds Redis 8 and Valkey.
 
 use catstore_harness::collections::{assert_same_keys, create_samples};
-use catstore_harness::redis_client::{Redis, Value, start_redis_server};
+use catstore_harness::redis_client::{Redis, Value, servers_to_test, start_redis_server};
 use catstore_harness::{ChildGuard, Cluster, TestEnv, run_command, slot_counts, wait_until};
 use std::path::Path;
-
-fn programs() -> Vec<String> {
-    let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
-    list.split(' ').map(str::to_owned).collect()
-}
 
 /// Starts a server that loads and saves `file`.
 fn start_server(env: &TestEnv, program: &str, file: &Path) -> (ChildGuard, Redis) {
@@ -28,7 +23,7 @@ fn every_type_survives_a_round_trip_through_two_groups() {
     wait_until("the slots are balanced", || {
         (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    for program in programs() {
+    for program in servers_to_test() {
         let dir = tempfile::tempdir().unwrap();
         let [saved, exported] = ["saved.rdb", "exported.rdb"].map(|name| dir.path().join(name));
         let (_server, mut source) = start_server(&cluster.env, &program, &saved);
@@ -48,7 +43,8 @@ fn every_type_survives_a_round_trip_through_two_groups() {
         assert_same_keys(&mut source, &mut target, &keys);
         assert_eq!(target.query("PFCOUNT visitors").unwrap(), Value::Integer(3));
 
-        cluster.run(&["export", exported.to_str().unwrap()]).assert_exit(0);
+        let dialect = if program.contains("valkey") { &["--valkey"][..] } else { &[] };
+        cluster.run(&[&["export", exported.to_str().unwrap()], dialect].concat()).assert_exit(0);
         let mut check = cluster.env.command(&program.replace("-server", "-check-rdb"));
         check.arg(&exported);
         run_command(check, b"").assert_exit(0);
@@ -78,12 +74,17 @@ fn dumps_are_restored_in_both_directions() {
         );
     }
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
-    for program in programs() {
+    for program in servers_to_test() {
         let [(_first, mut source), (_second, mut back)] =
             [(); 2].map(|()| start_server(&cluster.env, &program, &dir.path().join("none.rdb")));
         let (keys, mut target) = (create_samples(&mut source), Redis::connect(cluster.server.port).unwrap());
         for key in &keys {
             copy(&mut source, &mut target, key);
+            // Valkey has a format of its own for field TTLs.
+            if program.contains("valkey") && key.ends_with("hash") {
+                copy(&mut source, &mut back, key);
+                continue;
+            }
             copy(&mut target, &mut back, key);
         }
         assert_same_keys(&mut source, &mut target, &keys);
@@ -93,7 +94,7 @@ fn dumps_are_restored_in_both_directions() {
 
 /// The samples have a key of every type, and a hash with a field that expires.
 #[test]
-fn unsupported_keys_are_named_and_a_damaged_file_changes_nothing() {
+fn damaged_file_changes_nothing() {
     let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
     let mut target = Redis::connect(cluster.server.port).unwrap();
     for sample in ["redis-8", "valkey-9"] {
@@ -116,33 +117,13 @@ fn unsupported_keys_are_named_and_a_damaged_file_changes_nothing() {
         }
         assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(0));
 
-        let stderr = cluster.run(&["import", &path]).assert_exit(4).stderr;
-        assert!(stderr.contains("\"expiring-field\" in database 0: one of its fields has a TTL"), "{stderr}");
-        assert_eq!(target.pipeline(&["DBSIZE", "XLEN stream"]), [Value::Integer(8), Value::Integer(2)]);
-    }
-}
-
-#[test]
-fn import_from_a_server_names_the_hashes_with_field_ttls() {
-    let cluster = Cluster::start();
-    for program in programs() {
-        let (_server, port) = start_redis_server(&cluster.env, &program, &[]);
-        let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
-        source.pipeline(
-            &(0..5000).map(|field| format!("HSET large {field} {field:01000}")).collect::<Vec<_>>(),
-        );
-        source.pipeline(&["HSET small a 1 b 2", "HSET plain a 1", "HEXPIRE large 999 FIELDS 1 7"]);
-        // Redis 7.0 has no such command.
-        if let Value::Error(_) = source.query("HEXPIRE small 999 FIELDS 1 b").unwrap() {
-            continue;
-        }
-        let url = format!("redis://127.0.0.1:{port}");
-        cluster.run(&["import", &url, "--match", "p*"]).assert_exit(0);
-        let stderr = cluster.run(&["import", &url]).assert_exit(4).stderr;
-        for key in ["small", "large"] {
-            assert!(stderr.contains(&format!("\"{key}\": one of its fields has a TTL")), "{stderr}");
-        }
-        assert_eq!(target.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("plain".into())]));
+        cluster.run(&["import", &path]).assert_exit(0);
+        assert_eq!(target.pipeline(&["DBSIZE", "XLEN stream"]), [Value::Integer(9), Value::Integer(2)]);
+        let fields = target.query("HKEYS expiring-field").unwrap().text();
+        let ttls = target
+            .query(&format!("HTTL expiring-field FIELDS {} {fields}", fields.split(' ').count()))
+            .unwrap();
+        assert!(ttls.text().split(' ').any(|ttl| !ttl.starts_with('-')), "{ttls:?}");
     }
 }
 

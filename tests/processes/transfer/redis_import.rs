@@ -1,18 +1,22 @@
 //! `catstore import` copies every type from a real Redis server, replaces existing keys, and reports the keys that
 //! it cannot copy.
 
-use catstore_harness::collections::{assert_same_keys, create_samples};
-use catstore_harness::redis_client::{Redis, Value, start_redis_server};
+use catstore_harness::collections::{Likeness, assert_alike, assert_same_keys, create_samples};
+use catstore_harness::redis_client::{Redis, Value, encode_command, servers_to_test, start_redis_server};
 use catstore_harness::{ChildGuard, Cluster, Group, TestEnv, binary, run_command, slot_counts, wait_until};
-use std::io::BufReader;
+use std::io::{self, BufReader, Read as _};
 use std::net::TcpListener;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 
 const PASSWORD: &str = "top/secret";
 
 /// Starts Redis with a password. Returns its process, its address and a connection.
 fn start_redis(env: &TestEnv) -> (ChildGuard, String, Redis) {
-    let (server, port) = start_redis_server(env, "redis-server", &["--requirepass", PASSWORD]);
+    let (server, port) = start_redis_server(
+        env,
+        "redis-server",
+        &["--requirepass", PASSWORD, "--repl-diskless-sync-delay", "0"],
+    );
     let mut redis = Redis::connect(port).unwrap();
     assert_eq!(redis.call(&["AUTH", PASSWORD]), Value::ok());
     (server, format!("127.0.0.1:{port}"), redis)
@@ -51,7 +55,9 @@ fn imports_every_type_into_two_groups() {
         "a large string can be modified"
     );
 
-    cluster.run(&["import", &url(&address), "--match", "*list", "--db", "3"]).assert_exit(0);
+    cluster
+        .run(&["import", &url(&address), "--match", "*list", "--db", "0", "--into-db", "3"])
+        .assert_exit(0);
     assert_eq!(target.pipeline(&["SELECT 3", "DBSIZE"])[1], Value::Integer(2));
     assert_same_keys(&mut source, &mut target, &["list", "large-list"]);
 }
@@ -73,8 +79,8 @@ fn reports_keys_that_cannot_be_imported() {
     import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.server.address()]);
     import.env("REDISCLI_AUTH", PASSWORD);
     let output = run_command(import, b"").assert_exit(4);
-    assert!(output.text().starts_with("imported 2 keys into database 2"), "{}", output.text());
-    for text in ["import \"xxx", "import \"bad-set\"", "import \"bad-list\"", "3 keys could not be imported"]
+    assert!(output.text().starts_with("imported 2 keys"), "{}", output.text());
+    for text in ["import \"xxx", "import \"bad-set\"", "import \"bad-list\"", "3 items could not be imported"]
     {
         assert!(output.stderr.contains(text), "{}", output.stderr);
     }
@@ -119,90 +125,106 @@ fn large_list_survives_a_leader_failure() {
 }
 
 #[test]
-fn fails_only_if_the_imported_keys_change() {
+fn appendonlydir_is_imported_whole_or_not_at_all() {
     let cluster = Cluster::start();
-    let (_server, address, mut source) = start_redis(&cluster.env);
-    source.pipeline(&(0..2000).map(|n| format!("SET jobs:{n} x PX {}", 1 + 3 * n)).collect::<Vec<_>>());
-    // These keys remain, so that every import takes long enough to overlap a write.
-    source.pipeline(&(0..3000).map(|n| format!("SET jobs:kept:{n} x EX 3600")).collect::<Vec<_>>());
-    assert_eq!(source.query("ACL SETUSER default -info").unwrap(), Value::ok());
-    let (url, stop) = (url(&address), AtomicBool::new(false));
-    let [filtered, accepted, changed] = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
-                source.pipeline(&["INCR busy", "SELECT 1", "INCR jobs:0", "SELECT 0"]);
-            }
+    let mut target = Redis::connect(cluster.server.port).unwrap();
+    for program in servers_to_test() {
+        let dir = tempfile::tempdir().unwrap();
+        let options =
+            ["--dir", dir.path().to_str().unwrap(), "--appendonly", "yes", "--appendfsync", "always"];
+        let (_server, port) = start_redis_server(&cluster.env, &program, &options);
+        let mut source = Redis::connect(port).unwrap();
+        source.pipeline(&["SET early 1", "SET deleted 1", "BGREWRITEAOF"]);
+        wait_until("the base file is written", || {
+            let info = source.query("INFO persistence").unwrap().text();
+            (info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0"))
+                .then_some(())
         });
-        let outputs = [&["--match", "jobs:*"][..], &["--allow-changes"], &[]]
-            .map(|options| cluster.run(&[&["import", &url], options].concat()));
-        stop.store(true, Ordering::Relaxed);
-        outputs
-    });
-    filtered.assert_exit(0);
-    let stderr = changed.assert_exit(4).stderr;
-    assert!(stderr.contains("1 key changed, such as \"busy\""), "{stderr}");
-    accepted.assert_exit(0);
+        let keys = [create_samples(&mut source), vec!["early"]].concat();
+        source.transaction(&["INCR early", "DEL deleted"]);
+
+        let files = dir.path().join("appendonlydir");
+        let find = |part: &str| {
+            let mut paths = files.read_dir().unwrap().map(|entry| entry.unwrap().path());
+            paths.find(|path| path.to_str().unwrap().contains(part)).unwrap()
+        };
+        let increments = std::fs::read(find(".incr.")).unwrap();
+        target.query("FLUSHALL").unwrap();
+        cluster.run(&["import", find(".base.").to_str().unwrap()]).assert_exit(2);
+        for damaged in [
+            increments[..increments.len() - 1].to_vec(),
+            increments[..increments.len() - encode_command(&["EXEC"]).len()].to_vec(),
+            [increments.clone(), encode_command(&["JSON.SET", "a", "$", "1"])].concat(),
+            [increments.clone(), encode_command(&["LPUSH", "early", "x"])].concat(),
+        ] {
+            std::fs::write(find(".incr."), damaged).unwrap();
+            let output = cluster.run(&["import", files.to_str().unwrap()]);
+            assert!(output.code != 0 && output.stderr.contains("nothing was imported"), "{}", output.stderr);
+            assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(0));
+        }
+        std::fs::write(find(".incr."), increments).unwrap();
+        cluster.run(&["import", files.to_str().unwrap()]).assert_exit(0);
+        assert_alike(&mut source, &mut target, &keys, Likeness::Replica);
+        assert_eq!(target.pipeline(&["DBSIZE", "INCR early"]), [keys.len() as i64, 3].map(Value::Integer));
+    }
 }
 
 #[test]
-fn fails_if_a_change_is_undone_before_it_can_be_seen() {
-    let cluster = Cluster::start();
-    let (_server, address, mut source) = start_redis(&cluster.env);
-    source.pipeline(&(0..3000).map(|n| format!("RPUSH idle:{n} job")).collect::<Vec<_>>());
-    let stop = AtomicBool::new(false);
-    let output = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
-                source.transaction(&["LMOVE idle:0 active LEFT LEFT", "LMOVE active idle:0 LEFT LEFT"]);
-            }
-        });
-        let output = cluster.run(&["import", &url(&address)]);
-        stop.store(true, Ordering::Relaxed);
-        output
-    });
-    let stderr = output.assert_exit(4).stderr;
-    assert!(stderr.contains("Redis executed"), "{stderr}");
+fn dry_run_names_what_catstore_lacks() {
+    let env = TestEnv::new();
+    let (_server, address, mut source) = start_redis(&env);
+    source.pipeline(&["SWAPDB 0 1", "GET a", "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru"]);
+    let stderr = env.run(&["import", &url(&address), "--dry-run"]).assert_exit(4).stderr;
+    assert!(stderr.contains("lacks: SWAPDB\n") && stderr.contains("allkeys-lru"), "{stderr}");
 }
 
-/// Starts a server that answers each command with the entry for its name, or with an error. Returns its URL.
-fn start_fake_redis(replies: Vec<(&'static str, &'static str)>) -> String {
+/// Starts a server that answers `PSYNC` with `stream`, followed by an endless number of ones if `is_endless`, and every other
+/// command with an error. Returns its URL.
+fn start_hostile_source(stream: Vec<u8>, is_endless: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());
-    std::thread::spawn(move || {
-        let socket = listener.accept().unwrap().0;
-        socket.set_nodelay(true).unwrap();
-        let mut client = Redis(BufReader::new(socket));
-        while let Ok(Value::Array(command)) = client.read() {
-            let reply = replies.iter().find(|(name, _)| command[0] == Value::Bulk((*name).into()));
-            let reply = reply.map_or("-ERR \x1b[2J", |(_, reply)| reply).replace('|', "\r\n") + "\r\n";
-            let _ = client.send(reply.as_bytes());
+    let stream = Arc::new(stream);
+    let serve = move |mut client: Redis| -> io::Result<()> {
+        while !client.read()?.text().starts_with("PSYNC") {
+            client.send(b"-ERR \x1b[2J\r\n")?;
         }
+        client.send(&stream)?;
+        io::copy(&mut io::repeat(b'1').take(if is_endless { 1 << 30 } else { 0 }), client.0.get_mut())
+            .map(drop)
+    };
+    std::thread::spawn(move || {
+        listener.incoming().for_each(|socket| drop(serve(Redis(BufReader::new(socket.unwrap())))))
     });
     url
 }
 
 #[test]
-fn hostile_source_cannot_harm_existing_keys_or_run_forever() {
+fn hostile_source_gets_a_clear_error() {
     let cluster = Cluster::start();
-    ["admin", "jobs:1"].iter().for_each(|key| drop(cluster.server.put(key, "good")));
-    let common = [("PING", "+PONG"), ("PTTL", ":-1"), ("SCARD", ":1"), ("SCAN", "*2|$1|0|*1|$6|jobs:1")];
-    let cases: [(&[_], i32, &str); 7] = [
-        (
-            &[("SCAN", "*2|$1|0|*1|$5|admin"), ("TYPE", "+string"), ("GETRANGE", "$4|evil")],
-            4,
-            "does not match",
-        ),
-        (&[("SCAN", "*2|$1|7|*0")], 4, "does not end"),
-        (&[("SCAN", "*4000000000")], 3, "endless"),
-        (&[("TYPE", "+string"), ("GET", "$90000000000")], 3, "512 MiB"),
-        (&[("TYPE", "+set"), ("SSCAN", "*2|$1|0|*0")], 4, "kept changing"),
-        (&[("TYPE", "+zset"), ("ZSCAN", "*2|$1|0|*2|$1|a|$3|nan")], 4, "not a valid float"),
-        (&[], 4, "\\x1B[2J"),
+    let start = format!("+FULLRESYNC {} 0\r\n", "a".repeat(40)).into_bytes();
+    // A checksum of zero is not verified.
+    let snapshot = |keys: &[u8]| {
+        let file = [b"REDIS0010", keys, b"\xff", &[0; 8]].concat();
+        [&start[..], format!("${}\r\n", file.len()).as_bytes(), &file].concat()
+    };
+    let then = |commands: &[u8]| [&snapshot(b"\x00\x01a\x011")[..], commands].concat();
+    let cases = [
+        (b"+".to_vec(), true, "protocol"),
+        (b"+FULLRESYNC \x1b[2J 0\r\n".to_vec(), false, "protocol"),
+        (b"-NOPERM \x1b[2J\r\n".to_vec(), false, "import an RDB file"),
+        (snapshot(b"\x00\x01a\x81\x00\x00\x10\x00\x00\x00\x00\x00"), false, "nothing was imported"),
+        (snapshot(b"\x02\x01a\x81\x7f\xff\xff\xff\xff\xff\xff\xff\x01x"), false, "nothing was imported"),
+        (then(b"*1\r\n$90000000000\r\n"), true, "too large"),
+        (then(b"*1\r\n"), true, "malformed"),
+        (then(&encode_command(&["JSON.SET\x1b[2J", "a"])), true, "unknown command"),
+        (then(&encode_command(&["LPUSH", "a", "x"])), true, "WRONGTYPE"),
+        (then(&encode_command(&["CONFIG", "SET", "a", "x"])), true, "cannot be replayed"),
     ];
-    for (replies, code, text) in cases {
-        let url = start_fake_redis([replies, &common].concat());
-        let stderr = cluster.run(&["import", &url, "--match", "jobs:*"]).assert_exit(code).stderr;
-        assert!(stderr.contains(text) && !stderr.contains('\x1b'), "{text}: {stderr}");
-        ["admin", "jobs:1"].iter().for_each(|key| cluster.server.assert_value(key, "good"));
+    for (stream, is_endless, text) in cases {
+        let output = cluster.run(&["import", &start_hostile_source(stream, is_endless), "--follow"]);
+        let stderr = output.stderr;
+        assert!(output.code > 2 && stderr.contains(text) && !stderr.contains('\x1b'), "{text}: {stderr}");
+        cluster.run(&["import", "--unlock"]).assert_exit(0);
+        assert_eq!(Redis::connect(cluster.server.port).unwrap().query("FLUSHALL").unwrap(), Value::ok());
     }
 }

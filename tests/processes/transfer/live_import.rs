@@ -1,0 +1,308 @@
+//! `catstore import --follow` stays in step with a real server through failures, and its cut-over loses no write.
+//!
+//! `make test-import` adds Redis 8, Valkey, a million keys and BullMQ.
+
+use catstore_harness::collections::{Likeness, assert_alike};
+use catstore_harness::random_commands::{DATABASES, generate_pipeline};
+use catstore_harness::redis_client::{Redis, Value, encode_command, servers_to_test, start_redis_server};
+use catstore_harness::test_env::CapturedPipe;
+use catstore_harness::{
+    ChildGuard, Cluster, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
+};
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// A process that runs while the test does other things.
+struct Background {
+    process: ChildGuard,
+    output: CapturedPipe,
+}
+
+impl Background {
+    fn start(mut command: Command) -> Background {
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        Background { output: CapturedPipe::from(child.stderr.take().unwrap()), process: ChildGuard(child) }
+    }
+
+    fn follow(env: &TestEnv, url: &str, master: &str, options: &[&str]) -> Background {
+        let mut command = env.command(binary());
+        command.args(["import", url, "--follow", "--master", master]).args(options);
+        Background::start(command)
+    }
+
+    /// Waits until the output has all of `texts`, in this order.
+    fn wait_for(&mut self, texts: &[&str]) {
+        wait_up_to(PATIENCE, &format!("the process prints {texts:?}"), || {
+            let has_exited = self.process.0.try_wait().unwrap().is_some();
+            let output = self.output.text();
+            let rest = texts.iter().try_fold(&output[..], |rest, text| Some(rest.split_once(text)?.1));
+            assert!(rest.is_some() || !has_exited, "{}", String::from_utf8_lossy(&self.output.join()));
+            rest.map(drop)
+        });
+    }
+
+    fn assert_exit(mut self, code: i32) -> String {
+        let status = wait_up_to(PATIENCE, "the process exits", || self.process.0.try_wait().unwrap());
+        let output = String::from_utf8_lossy(&self.output.join()).into_owned();
+        assert_eq!(status.code(), Some(code), "{output}");
+        output
+    }
+}
+
+fn start_source(env: &TestEnv, program: &str) -> (ChildGuard, u16) {
+    let options = ["--repl-diskless-sync-delay", "0", "--repl-backlog-size", "1mb", "--hz", "100"];
+    start_redis_server(env, program, &options)
+}
+
+fn info(redis: &mut Redis, field: &str) -> u64 {
+    let text = redis.query("INFO").unwrap().text();
+    text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap().parse().unwrap()
+}
+
+/// Sends random commands until `stop` is set. Returns how many increments of the key `count` were acknowledged.
+fn write_randomly(port: u16, stop: &AtomicBool) -> i64 {
+    let mut rng = Rng::from_env();
+    let [mut random, mut counter] = [(); 2].map(|()| Redis::connect(port).unwrap());
+    let mut count = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let pipeline = generate_pipeline(&mut rng);
+        random
+            .send(&pipeline.iter().flat_map(|command| encode_command(command)).collect::<Vec<_>>())
+            .unwrap();
+        pipeline.iter().for_each(|_| drop(random.read().unwrap()));
+        count += i64::from(matches!(counter.query("INCR count").unwrap(), Value::Integer(_)));
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    count
+}
+
+fn assert_same_databases(source: &mut Redis, target: &mut Redis, filler: u64) {
+    for database in DATABASES {
+        let names = [&mut *source, &mut *target].map(|server| {
+            server.query(&format!("SELECT {database}")).unwrap();
+            let Value::Array(keys) = server.query("KEYS *").unwrap() else { panic!() };
+            // BullMQ's locks expire during the comparison.
+            let is_stable = |name: &String| !name.ends_with(":lock") && !name.ends_with(":stalled-check");
+            let mut names: Vec<String> = keys.iter().map(Value::text).filter(is_stable).collect();
+            names.sort();
+            names
+        });
+        assert!(names[0] == names[1], "{:?}", names[0].iter().zip(&names[1]).find(|(a, b)| a != b));
+        let (strings, others): (Vec<&str>, Vec<&str>) =
+            names[0].iter().map(String::as_str).partition(|name| name.starts_with("filler:"));
+        assert!(database != "0" || strings.len() as u64 == filler);
+        for names in strings.chunks(1000) {
+            let read = [&["MGET"], names].concat();
+            assert!(source.call(&read) == target.call(&read), "{names:?}");
+        }
+        assert_alike(source, target, &others, Likeness::Replica);
+    }
+}
+
+#[test]
+fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
+    let filler = std::env::var("CATSTORE_TEST_KEYS").map_or(20_000, |keys| keys.parse().unwrap());
+    for program in servers_to_test() {
+        let mut group = Group::start(3, &[]);
+        let (_server, port) = start_source(&group.env, &program);
+        let mut source = Redis::connect(port).unwrap();
+        source.call(&[
+            "EVAL",
+            "for n = 1, ARGV[1] do redis.call('set', 'filler:' .. n, n) end",
+            "0",
+            &filler.to_string(),
+        ]);
+        source.query("ACL SETUSER importer on >secret ~* &* +@all").unwrap();
+        let url = format!("redis://importer:secret@127.0.0.1:{port}");
+        let mut jobs = std::env::var("CATSTORE_TEST_JOBS").ok().map(|script| {
+            let mut command = group.env.command("node");
+            command.args([script, port.to_string(), group.gateway().port.to_string()]);
+            Background::start(command)
+        });
+        let stop = AtomicBool::new(false);
+        let count = std::thread::scope(|scope| {
+            let _stop = StopOnDrop(&stop);
+            let writer = scope.spawn(|| write_randomly(port, &stop));
+            let follow = |group: &Group| Background::follow(&group.env, &url, &group.addresses(), &[]);
+            let mut target = Redis::connect(group.gateway().port).unwrap();
+            let mut import = follow(&group);
+            wait_up_to(PATIENCE, "the copy has begun", || {
+                (target.query("DBSIZE").ok()?.text() != "0").then_some(())
+            });
+            drop(import);
+            import = follow(&group);
+            import.wait_for(&["in step"]);
+            target.query("SET intruder 1").unwrap().assert_error("READONLY");
+
+            let leader = group.wait_stable_under_load();
+            group.servers[leader].kill_and_restart();
+            let partial = info(&mut source, "sync_partial_ok");
+            drop(import);
+            import = follow(&group);
+            import.wait_for(&["in step"]);
+            println!(
+                "{program}: {} of 1 restarts continued the copy",
+                info(&mut source, "sync_partial_ok") - partial
+            );
+
+            source.pipeline(&["ACL SETUSER importer off", "CLIENT KILL USER importer"]);
+            source.call(&["SET", "overflow", &"x".repeat(3 << 20)]);
+            source.pipeline(&["DEL overflow", "ACL SETUSER importer on"]);
+            import.wait_for(&["copying it again"]);
+            let leader = group.wait_stable_under_load();
+            group.servers[leader].kill_and_restart();
+            import.wait_for(&["copying it again", "copied", "in step"]);
+
+            print!("{program}: {}", group.run(&["import", &url, "--cut-over"]).assert_exit(0).text());
+            import.assert_exit(0);
+            source.query("SET late 1").unwrap().assert_error("NOREPLICAS");
+            stop.store(true, Ordering::Relaxed);
+            writer.join().unwrap()
+        });
+        let mut target = Redis::connect(group.gateway().port).unwrap();
+        assert_eq!(target.query("GET count").unwrap().text(), count.to_string());
+        assert_same_databases(&mut source, &mut target, filler);
+        assert_eq!(target.query("SET late 1").unwrap(), Value::ok());
+        if let Some(mut jobs) = jobs.take() {
+            writeln!(jobs.process.0.stdin.take().unwrap()).unwrap();
+            print!("{program}: {}", jobs.assert_exit(0));
+        }
+    }
+}
+
+#[test]
+fn source_that_restarts_empty_does_not_erase_the_copy() {
+    let cluster = Cluster::start();
+    let (server, port) = start_source(&cluster.env, "redis-server");
+    Redis::connect(port).unwrap().pipeline(&["SET other 1", "SELECT 2", "SET kept 1"]);
+    let url = format!("redis://127.0.0.1:{port}/2");
+    let follow = |options: &[&str]| {
+        Background::follow(
+            &cluster.env,
+            &url,
+            &cluster.server.address(),
+            &[&["--into-db", "5"], options].concat(),
+        )
+    };
+    let mut target = Redis::connect(cluster.server.port).unwrap();
+    target.pipeline(&["SELECT 5", "SET old 1"]);
+    assert!(follow(&[]).assert_exit(4).contains("not empty"));
+    target.query("DEL old").unwrap();
+
+    let mut import = follow(&[]);
+    import.wait_for(&["in step"]);
+    assert_eq!(target.pipeline(&["SELECT 0", "SET free 1", "SELECT 5"])[1], Value::ok());
+    target.query("FLUSHALL").unwrap().assert_error("READONLY");
+    wait_until("the status shows the lock", || {
+        cluster.run(&["status"]).text().contains("locked by an import from 127.0.0.1").then_some(())
+    });
+    drop(server);
+    let mut command = cluster.env.command("redis-server");
+    command.args(["--port", &port.to_string(), "--save", "", "--repl-diskless-sync-delay", "0"]);
+    let _empty = Background::start(command);
+    assert!(import.assert_exit(4).contains("--start-over"));
+    follow(&[]).assert_exit(4);
+    cluster.run(&["import", &url, "--cut-over"]).assert_exit(4);
+    assert_eq!(target.query("GET kept").unwrap().text(), "1");
+
+    import = follow(&["--start-over"]);
+    import.wait_for(&["in step"]);
+    assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(0));
+    cluster.run(&["import", "--unlock"]).assert_exit(0);
+    import.assert_exit(4);
+}
+
+#[test]
+fn locked_keys_expire_only_when_the_source_says_so() {
+    let cluster = Cluster::start();
+    let (_server, port) = start_source(&cluster.env, "redis-server");
+    let url = format!("redis://127.0.0.1:{port}");
+    let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
+    source.pipeline(&["SET renewed 1 PX 4000", "SET expiring 1 PX 4000"]);
+    let mut import = Background::follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    import.wait_for(&["in step"]);
+    drop(import);
+    let renewed = source.pipeline(&["PERSIST renewed", "INCR renewed", "GET renewed"]).pop().unwrap();
+    wait_until("the TTLs have passed", || {
+        (target.query("EXISTS renewed expiring").ok()? == Value::Integer(0)).then_some(())
+    });
+    import = Background::follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    import.wait_for(&["in step"]);
+    cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
+    assert_eq!(target.pipeline(&["GET renewed", "GET expiring"]), [renewed, Value::Nil]);
+}
+
+#[test]
+fn cut_over_refuses_whatever_could_lose_a_write() {
+    let cluster = Cluster::start();
+    let (_server, port) = start_source(&cluster.env, "redis-server");
+    let (_replica, replica_port) = start_source(&cluster.env, "redis-server");
+    let [mut source, mut replica, mut target] =
+        [port, replica_port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
+    replica.query(&format!("REPLICAOF 127.0.0.1 {port}")).unwrap();
+    wait_until("the replica is connected", || {
+        (source.query("WAIT 1 100").unwrap() == Value::Integer(1)).then_some(())
+    });
+    source.pipeline(&["SELECT 3", "SET other 1", "SELECT 0"]);
+    let url = format!("redis://127.0.0.1:{port}/0");
+    let follow = || Background::follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    let cut_over = |option: &str| cluster.run(&["import", &url, "--cut-over", option]);
+    let mut import = follow();
+    import.wait_for(&["in step"]);
+    assert!(cluster.run(&["import", &url, "--cut-over"]).assert_exit(4).stderr.contains("not imported: 3"));
+    replica.query("REPLICAOF NO ONE").unwrap();
+    assert!(cut_over("--ignore-other-databases").assert_exit(4).stderr.contains("lost a replica"));
+    drop(import);
+    import = follow();
+    import.wait_for(&["in step"]);
+
+    let stop = AtomicBool::new(false);
+    let count = std::thread::scope(|scope| {
+        let stopper = StopOnDrop(&stop);
+        let writer = scope.spawn(|| {
+            let attempts =
+                std::iter::from_fn(|| (!stop.load(Ordering::Relaxed)).then(|| source.query("INCR count")));
+            attempts.filter(|reply| matches!(reply, Ok(Value::Integer(_)))).count()
+        });
+        wait_until("the import has a write", || {
+            (target.query("EXISTS count").ok()? == Value::Integer(1)).then_some(())
+        });
+        assert!(cut_over("--writers-stopped").assert_exit(4).stderr.contains("still writes"));
+        // None of those that fail may let the source accept writes again.
+        let rivals = [(); 6].map(|()| scope.spawn(|| cut_over("--ignore-other-databases").code));
+        assert!(rivals.map(|rival| rival.join().unwrap()).contains(&0));
+        drop(stopper);
+        writer.join().unwrap()
+    });
+    import.assert_exit(0);
+    source.query("INCR count").unwrap().assert_error("NOREPLICAS");
+    assert_eq!(target.query("GET count").unwrap().text(), count.to_string());
+    assert!(cut_over("--ignore-other-databases").assert_exit(4).stderr.contains("already"));
+}
+
+#[test]
+fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
+    let cluster = Cluster::start();
+    let (_server, port) = start_source(&cluster.env, "redis-server");
+    let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
+    source.call(&["EVAL", "for n = 1, 20000 do redis.call('sadd', 'set', n) end", "0"]);
+    let mut import = Background::follow(
+        &cluster.env,
+        &format!("redis://127.0.0.1:{port}"),
+        &cluster.server.address(),
+        &[],
+    );
+    import.wait_for(&["in step"]);
+    source.pipeline(&["SUNIONSTORE copy set", "INCR count"].repeat(30));
+    source.call(&[&b"SET"[..], b"\xff\xdb\x01key", b"value"]);
+    assert!(import.assert_exit(4).contains("reserved"));
+    assert_eq!(
+        target.pipeline(&["GET count", "SELECT 1", "EXISTS key"]),
+        [Value::Bulk("30".into()), Value::ok(), Value::Integer(0)]
+    );
+}
