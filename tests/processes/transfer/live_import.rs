@@ -70,7 +70,9 @@ fn write_randomly(port: u16, stop: &AtomicBool) -> i64 {
     let [mut random, mut counter] = [(); 2].map(|()| Redis::connect(port).unwrap());
     let mut count = 0;
     while !stop.load(Ordering::Relaxed) {
-        let pipeline = generate_pipeline(&mut rng);
+        let mut pipeline = generate_pipeline(&mut rng);
+        // A `BITFIELD` whose operations all fail pads its string, but the source does not tell its replicas.
+        pipeline.retain(|command| !command.iter().any(|argument| argument == "FAIL"));
         random
             .send(&pipeline.iter().flat_map(|command| encode_command(command)).collect::<Vec<_>>())
             .unwrap();
