@@ -509,36 +509,36 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn records_round_trip(
-                version: u64,
-                modified: u64,
-                expires in proptest::option::of(1u64..),
-                content_type in ".{0,20}",
-                value: Vec<u8>
-            ) {
-                let meta = Meta {
-                    value_type: ValueType::String,
-                    version,
-                    modified,
-                    expires,
-                    checksum: checksum(&value),
-                    content_type,
-                    size: value.len() as u64,
-                    chunks: None,
-                    indirect: false,
-                    collection: None,
-    field_expiry: None,
-                };
-                let record = Record::decode(encode(&meta, &value)).unwrap();
-                prop_assert_eq!(record.value(), &value[..]);
-                prop_assert_eq!(&record.meta, &meta);
-                prop_assert_eq!(&record.into_value()[..], &value[..]);
-            }
-
-            #[test]
-            fn arbitrary_bytes_never_panic(row: Vec<u8>) {
-                let _ = Record::decode(row);
-            }
+        #[test]
+        fn records_round_trip(
+            version: u64,
+            modified: u64,
+            expires in proptest::option::of(1u64..),
+            content_type in ".{0,20}",
+            value: Vec<u8>
+        ) {
+            let meta = Meta {
+                value_type: ValueType::String,
+                version,
+                modified,
+                expires,
+                checksum: checksum(&value),
+                content_type,
+                size: value.len() as u64,
+                chunks: None,
+                indirect: false,
+                collection: None,
+                field_expiry: None,
+            };
+            let record = Record::decode(encode(&meta, &value)).unwrap();
+            prop_assert_eq!(record.value(), &value[..]);
+            prop_assert_eq!(&record.meta, &meta);
+            prop_assert_eq!(&record.into_value()[..], &value[..]);
         }
+
+        #[test]
+        fn arbitrary_bytes_never_panic(row: Vec<u8>) {
+            let _ = Record::decode(row);
+        }
+    }
 }
