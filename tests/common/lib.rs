@@ -10,6 +10,7 @@
 // Helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
 
+pub mod background;
 pub mod cgroup;
 pub mod cluster;
 pub mod collections;

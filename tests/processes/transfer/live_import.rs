@@ -2,56 +2,21 @@
 //!
 //! `make test-import` adds Redis 8, Valkey, a million keys and BullMQ.
 
+use catstore_harness::background::{Background, PATIENCE};
 use catstore_harness::collections::{Likeness, assert_alike};
 use catstore_harness::random_commands::{DATABASES, generate_pipeline};
 use catstore_harness::redis_client::{Redis, Value, encode_command, servers_to_test, start_redis_server};
-use catstore_harness::test_env::CapturedPipe;
 use catstore_harness::{
     ChildGuard, Cluster, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
 };
 use std::io::Write as _;
-use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(600);
-
-/// A process that runs while the test does other things.
-struct Background {
-    process: ChildGuard,
-    output: CapturedPipe,
-}
-
-impl Background {
-    fn start(mut command: Command) -> Background {
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        Background { output: CapturedPipe::from(child.stderr.take().unwrap()), process: ChildGuard(child) }
-    }
-
-    fn follow(env: &TestEnv, url: &str, master: &str, options: &[&str]) -> Background {
-        let mut command = env.command(binary());
-        command.args(["import", url, "--follow", "--master", master]).args(options);
-        Background::start(command)
-    }
-
-    /// Waits until the output has all of `texts`, in this order.
-    fn wait_for(&mut self, texts: &[&str]) {
-        wait_up_to(PATIENCE, &format!("the process prints {texts:?}"), || {
-            let has_exited = self.process.0.try_wait().unwrap().is_some();
-            let output = self.output.text();
-            let rest = texts.iter().try_fold(&output[..], |rest, text| Some(rest.split_once(text)?.1));
-            assert!(rest.is_some() || !has_exited, "{}", String::from_utf8_lossy(&self.output.join()));
-            rest.map(drop)
-        });
-    }
-
-    fn assert_exit(mut self, code: i32) -> String {
-        let status = wait_up_to(PATIENCE, "the process exits", || self.process.0.try_wait().unwrap());
-        let output = String::from_utf8_lossy(&self.output.join()).into_owned();
-        assert_eq!(status.code(), Some(code), "{output}");
-        output
-    }
+fn follow(env: &TestEnv, url: &str, master: &str, options: &[&str]) -> Background {
+    let mut command = env.command(binary());
+    command.args(["import", url, "--follow", "--master", master]).args(options);
+    Background::start(command)
 }
 
 fn start_source(env: &TestEnv, program: &str) -> (ChildGuard, u16) {
@@ -130,7 +95,7 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
         let count = std::thread::scope(|scope| {
             let _stop = StopOnDrop(&stop);
             let writer = scope.spawn(|| write_randomly(port, &stop));
-            let follow = |group: &Group| Background::follow(&group.env, &url, &group.addresses(), &[]);
+            let follow = |group: &Group| self::follow(&group.env, &url, &group.addresses(), &[]);
             let mut target = Redis::connect(group.gateway().port).unwrap();
             let mut import = follow(&group);
             wait_up_to(PATIENCE, "the copy has begun", || {
@@ -184,12 +149,7 @@ fn source_that_restarts_empty_does_not_erase_the_copy() {
     Redis::connect(port).unwrap().pipeline(&["SET other 1", "SELECT 2", "SET kept 1"]);
     let url = format!("redis://127.0.0.1:{port}/2");
     let follow = |options: &[&str]| {
-        Background::follow(
-            &cluster.env,
-            &url,
-            &cluster.server.address(),
-            &[&["--into-db", "5"], options].concat(),
-        )
+        self::follow(&cluster.env, &url, &cluster.server.address(), &[&["--into-db", "5"], options].concat())
     };
     let mut target = Redis::connect(cluster.server.port).unwrap();
     target.pipeline(&["SELECT 5", "SET old 1"]);
@@ -226,14 +186,14 @@ fn locked_keys_expire_only_when_the_source_says_so() {
     let url = format!("redis://127.0.0.1:{port}");
     let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
     source.pipeline(&["SET renewed 1 PX 4000", "SET expiring 1 PX 4000"]);
-    let mut import = Background::follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    let mut import = self::follow(&cluster.env, &url, &cluster.server.address(), &[]);
     import.wait_for(&["in step"]);
     drop(import);
     let renewed = source.pipeline(&["PERSIST renewed", "INCR renewed", "GET renewed"]).pop().unwrap();
     wait_until("the TTLs have passed", || {
         (target.query("EXISTS renewed expiring").ok()? == Value::Integer(0)).then_some(())
     });
-    import = Background::follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    import = self::follow(&cluster.env, &url, &cluster.server.address(), &[]);
     import.wait_for(&["in step"]);
     cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
     assert_eq!(target.pipeline(&["GET renewed", "GET expiring"]), [renewed, Value::Nil]);
@@ -252,15 +212,15 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
     });
     source.pipeline(&["SELECT 3", "SET other 1", "SELECT 0"]);
     let url = format!("redis://127.0.0.1:{port}/0");
-    let follow = || Background::follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    let start = || follow(&cluster.env, &url, &cluster.server.address(), &[]);
     let cut_over = |option: &str| cluster.run(&["import", &url, "--cut-over", option]);
-    let mut import = follow();
+    let mut import = start();
     import.wait_for(&["in step"]);
     assert!(cluster.run(&["import", &url, "--cut-over"]).assert_exit(4).stderr.contains("not imported: 3"));
     replica.query("REPLICAOF NO ONE").unwrap();
     assert!(cut_over("--ignore-other-databases").assert_exit(4).stderr.contains("lost a replica"));
     drop(import);
-    import = follow();
+    import = start();
     import.wait_for(&["in step"]);
 
     let stop = AtomicBool::new(false);
@@ -293,12 +253,8 @@ fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
     let (_server, port) = start_source(&cluster.env, "redis-server");
     let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
     source.call(&["EVAL", "for n = 1, 20000 do redis.call('sadd', 'set', n) end", "0"]);
-    let mut import = Background::follow(
-        &cluster.env,
-        &format!("redis://127.0.0.1:{port}"),
-        &cluster.server.address(),
-        &[],
-    );
+    let mut import =
+        follow(&cluster.env, &format!("redis://127.0.0.1:{port}"), &cluster.server.address(), &[]);
     import.wait_for(&["in step"]);
     source.pipeline(&["SUNIONSTORE copy set", "INCR count"].repeat(30));
     source.call(&[&b"SET"[..], b"\xff\xdb\x01key", b"value"]);
