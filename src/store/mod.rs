@@ -127,6 +127,7 @@ pub mod memtable;
 pub mod page_cache;
 pub mod prefetch;
 pub mod record;
+pub mod scratch;
 pub mod state;
 #[cfg(test)]
 mod tests;

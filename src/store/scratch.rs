@@ -1,0 +1,108 @@
+//! A state without a Raft log, in a temporary directory. A restore replays archived entries into it.
+
+use super::disk::SystemDisk;
+use super::fs_util;
+use super::gc::{self, GARBAGE_ALLOWANCE, GcOptions};
+use super::leveldb::{LevelDbContext, LevelDbState};
+use super::log::SEGMENT_SIZE;
+use super::memtable::Memtable;
+use super::state::{State, WriteBatch};
+use super::value_log::{MAX_INLINE_SIZE, ValueLog, ValueLogWriter};
+use crate::error::Result;
+use crate::system::{scale_to_memory, spawn};
+use std::borrow::Cow;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use tempfile::TempDir;
+
+const MEMTABLE_BYTES: usize = 32 << 20;
+/// Garbage is looked for whenever this many bytes of values have been written.
+const COLLECTION_INTERVAL: usize = 256 << 20;
+
+/// The files are deleted on drop.
+pub struct ScratchState {
+    state: Arc<dyn State>,
+    values: ValueLogWriter,
+    /// The size of the values that were written since the last collection.
+    written: usize,
+    context: LevelDbContext,
+    index_dir: TempDir,
+    dir: TempDir,
+}
+
+fn temporary_dir(parent: &Path) -> Result<TempDir> {
+    tempfile::tempdir_in(parent).map_err(|cause| fs_util::io_error("use", parent, cause))
+}
+
+fn create_index(parent: &Path, context: &LevelDbContext) -> Result<(Arc<dyn State>, TempDir)> {
+    let dir = temporary_dir(parent)?;
+    let index = LevelDbState::open(dir.path(), true, context)?;
+    Ok((Memtable::new(index, scale_to_memory(MEMTABLE_BYTES), |work| spawn("index", work)), dir))
+}
+
+impl ScratchState {
+    /// Creates an empty state in a new directory under `parent`.
+    pub fn create(parent: &Path) -> Result<ScratchState> {
+        let dir = temporary_dir(parent)?;
+        let value_log =
+            Arc::new(ValueLog::new(Arc::new(SystemDisk::new(dir.path())), SEGMENT_SIZE, MAX_INLINE_SIZE)?);
+        let lock = Arc::new(File::open(dir.path()).map_err(|cause| fs_util::io_error("use", parent, cause))?);
+        let values = value_log.writer();
+        let context = LevelDbContext { cache_size: 0, value_log, lock };
+        let (state, index_dir) = create_index(dir.path(), &context)?;
+        Ok(ScratchState { state, values, written: 0, context, index_dir, dir })
+    }
+
+    /// Large values can be read from it only after [`ScratchState::flush`].
+    pub fn state(&self) -> &Arc<dyn State> {
+        &self.state
+    }
+
+    pub fn write(&mut self, mut batch: WriteBatch) -> Result<()> {
+        for (row, value) in &mut batch.changes {
+            if let Some(value) = value
+                && let Cow::Owned(indirect) = self.values.separate(row, value)?
+            {
+                self.written += value.len();
+                *value = indirect;
+            }
+        }
+        self.state.write_owned(batch)
+    }
+
+    /// Removes all rows.
+    pub fn clear(&mut self) -> Result<()> {
+        (self.state, self.index_dir) = create_index(self.dir.path(), &self.context)?;
+        Ok(())
+    }
+
+    pub fn flush(&mut self) -> Result<()> {
+        self.values.sync()?;
+        self.values.commit();
+        self.values = self.context.value_log.writer();
+        self.state.flush()
+    }
+
+    /// Reclaims the space of overwritten values from time to time. No view may exist.
+    pub fn collect_garbage(&mut self) -> Result<()> {
+        if self.written < COLLECTION_INTERVAL {
+            return Ok(());
+        }
+        self.written = 0;
+        self.flush()?;
+        let options = GcOptions {
+            first_segment: 0,
+            install_count: self.context.value_log.install_count(),
+            garbage_allowance: GARBAGE_ALLOWANCE,
+            force_scan: false,
+            low_disk_space: false,
+            copy_budget: u64::MAX,
+        };
+        let state = &*self.state;
+        gc::collect(state, options, &mut |moved| state.write(&gc::relocation_batch(state, &moved)?), &|| {
+            false
+        })
+        .map(drop)
+    }
+}
