@@ -306,6 +306,11 @@ pub trait StateMachine: Send + Sized + 'static {
         0
     }
 
+    /// Returns the last entry that an archiver no longer needs, if there is an archiver.
+    fn archived(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns a copy for another thread. The leader-local hints move to the copy.
     fn fork(&mut self) -> Self;
 

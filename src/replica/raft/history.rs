@@ -1,4 +1,4 @@
-//! Decides how much of the log is retained for readers of past changes. This module performs no I/O.
+//! Decides how much of the log is retained for readers of past changes: watchers, and an archiver. This module performs no I/O.
 
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
 use std::collections::VecDeque;
@@ -8,6 +8,9 @@ const SAMPLES: u64 = 300;
 /// History is retained only while this many bytes are free in addition to the disk reserve, so that it is released
 /// before writes are rejected.
 const FREE_MARGIN: u64 = 256 << 20;
+
+/// The most that is retained for an archiver. The whole log is read at startup.
+const MAX_UNARCHIVED_BYTES: u64 = 4 << 30;
 
 /// Limits on log retention. An entry is retained until either limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,8 +36,8 @@ impl Default for HistoryLimits {
 #[derive(Debug)]
 pub struct History {
     limits: HistoryLimits,
-    /// The effective size limit, reduced if the disk is filling up.
-    allowance: u64,
+    /// How many bytes the disk has room for.
+    room: u64,
     /// Pairs of a time and the applied index at that time.
     samples: VecDeque<(u64, u64)>,
     /// The last index that is known to be too old.
@@ -43,7 +46,7 @@ pub struct History {
 
 impl History {
     pub fn new(limits: HistoryLimits) -> History {
-        History { limits, allowance: limits.bytes, samples: VecDeque::new(), aged: 0 }
+        History { limits, room: u64::MAX, samples: VecDeque::new(), aged: 0 }
     }
 
     pub fn tick(&mut self, now: u64, applied: u64) {
@@ -61,12 +64,25 @@ impl History {
 
     pub fn set_free_space(&mut self, free: Option<u64>, reserve: u64) {
         let spare = free.map_or(u64::MAX, |free| free.saturating_sub(reserve).saturating_sub(FREE_MARGIN));
-        self.allowance = self.limits.bytes.min(spare / 2);
+        self.room = spare / 2;
     }
 
-    /// Returns the last index that may be discarded.
-    pub fn expired(&self, log: &dyn RaftLog) -> u64 {
-        if self.allowance == 0 || self.limits.millis == 0 {
+    /// Returns the last index that may be discarded. `archived` is the last one that the archiver does not need, if there is
+    /// an archiver.
+    pub fn expired(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
+        let bytes = if self.limits.millis == 0 { 0 } else { self.limits.bytes };
+        self.beyond(log, bytes).max(self.aged).min(self.expired_for_archiver(log, archived))
+    }
+
+    /// Like [`History::expired`], but disregards the watchers.
+    pub fn expired_for_archiver(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
+        archived.map_or(u64::MAX, |index| index.max(self.beyond(log, MAX_UNARCHIVED_BYTES)))
+    }
+
+    /// Returns the last index that is not among the last `bytes` of the log, or for which the disk has no room.
+    fn beyond(&self, log: &dyn RaftLog, bytes: u64) -> u64 {
+        let allowance = bytes.min(self.room);
+        if allowance == 0 {
             return u64::MAX;
         }
         // Assumes that every segment is full, which is true of all but a few.
@@ -74,13 +90,13 @@ impl History {
             let pointer = log.data_pointer(index);
             pointer.map_or(0, |at| u64::from(at.file) * u64::from(SEGMENT_SIZE) + u64::from(at.offset))
         };
-        let oldest = offset(log.last_index()).saturating_sub(self.allowance);
+        let oldest = offset(log.last_index()).saturating_sub(allowance);
         let (mut expired, mut retained) = (log.truncated().0, log.last_index());
         while expired + 1 < retained {
             let middle = expired.midpoint(retained);
             *(if offset(middle) < oldest { &mut expired } else { &mut retained }) = middle;
         }
-        expired.max(self.aged)
+        expired
     }
 }
 
@@ -101,12 +117,13 @@ mod tests {
         let mut history = History::new(HistoryLimits { millis: 3000, bytes: 1 << 20 });
         history.tick(0, 2);
         history.tick(2999, 10);
-        assert_eq!(history.expired(&log), 0);
+        assert_eq!(history.expired(&log, None), 0);
         history.tick(3000, 10);
-        assert_eq!(history.expired(&log), 2);
+        assert_eq!(history.expired(&log, None), 2);
+        assert_eq!(history.expired(&log, Some(1)), 1);
         history.set_free_space(Some(1000 + FREE_MARGIN + 600), 1000);
-        assert_eq!(history.expired(&log), 6);
+        assert_eq!(history.expired(&log, Some(1)), 6);
         history.set_free_space(Some(1000 + FREE_MARGIN), 1000);
-        assert_eq!(history.expired(&log), u64::MAX);
+        assert_eq!(history.expired(&log, None), u64::MAX);
     }
 }

@@ -219,7 +219,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.state = self.config.with_memtable(self.generations.replace(&rows, self.core.log_mut())?);
                 self.core.applied(now, entry.index, entry.term);
                 // A new generation is durable when it goes live, so the log can be truncated immediately.
-                self.core.truncate_log(entry.index.min(self.core.lowest_needed(now).saturating_sub(1)))?;
+                self.replicated = entry.index.min(self.core.lowest_needed(now).saturating_sub(1));
+                let archived = self.history.expired_for_archiver(self.core.log(), self.machine.archived());
+                self.core.truncate_log(self.replicated.min(archived))?;
                 self.unflushed = 0;
             }
         }

@@ -64,14 +64,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// previous run, which is not known until the first flush.
     pub(in crate::replica) fn may_hold_history(&self) -> bool {
         let has_applied_entries = self.machine.position().index > self.core.log().truncated().0;
-        self.holds_history() || self.flushed == 0 && self.config.history.millis > 0 && has_applied_entries
+        let has_readers = self.config.history.millis > 0 || self.machine.archived().is_some();
+        self.holds_history() || self.flushed == 0 && has_readers && has_applied_entries
     }
 
     /// Marks the entries up to `index` as no longer needed for recovery or replication. They are discarded as
     /// soon as their retention period has expired.
     pub(super) fn release_log(&mut self, index: u64) -> Result<()> {
         self.replicated = index;
-        self.core.truncate_log(index.min(self.history.expired(self.core.log())))
+        self.core.truncate_log(index.min(self.history.expired(self.core.log(), self.machine.archived())))
     }
 
     /// Discards expired history. Each truncation costs a sync, so the log is truncated only if that frees a segment
@@ -82,7 +83,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return Ok(());
         }
         let log = self.core.log();
-        let index = self.replicated.min(self.history.expired(log));
+        let index = self.replicated.min(self.history.expired(log, self.machine.archived()));
         let frees_segment = log.data_pointer(index + 1).is_some_and(|next| next.file > log.first_segment());
         if frees_segment || index == self.replicated { self.core.truncate_log(index) } else { Ok(()) }
     }

@@ -469,6 +469,11 @@ impl<M: StateMachine> Replica<M> {
         snapshot.ok_or_else(|| Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired")))
     }
 
+    /// Like [`Replica::snapshot_chunk`], for a backup.
+    pub fn backup_chunk(&self, id: u64, after: &[u8]) -> Result<Vec<u8>> {
+        self.snapshot_chunk(id, BACKUP_PEER, Some(after))
+    }
+
     /// Releases the rows of backup `id`. May block while files are deleted.
     pub fn release_backup(&self, id: u64) {
         let released = self.shared.offers.lock().remove(&id);
