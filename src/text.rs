@@ -89,6 +89,15 @@ pub fn format_seconds(count: u64) -> String {
     HumanDuration(Duration::from_secs(count)).to_string()
 }
 
+/// Formats Unix milliseconds as in RFC 3339, for example `2027-01-31T12:00:00.250Z`.
+pub fn format_time(millis: u64) -> String {
+    let Ok(time) = time::OffsetDateTime::from_unix_timestamp((millis / 1000) as i64) else {
+        return "-".to_owned();
+    };
+    let (hour, minute, second) = time.to_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", time.date(), millis % 1000)
+}
+
 /// Formats `value`, or returns `-` if it is absent or empty.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())

@@ -103,6 +103,7 @@ fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
         read_chunk(&*snapshot.view, snapshot.published.migrations.active_outgoing().unwrap(), &at, 1 << 20)
             .unwrap();
     target.step(Step::Import(Import {
+        is_archived: false,
         id,
         slots: SlotSet::all(),
         to,

@@ -94,7 +94,16 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
     }
     let (slots, bytes) = (published.slots.assigned_slots(), published.counters.bytes);
     replica.hold_backup(id, snapshot, bytes)?;
-    Ok(BackupView { node: String::new(), id, slots, clock: replica.clock(), bytes })
+    Ok(BackupView {
+        node: String::new(),
+        id,
+        slots,
+        clock: replica.clock(),
+        bytes,
+        index: published.counters.index,
+        time: published.counters.wall_clock(),
+        incarnation: published.migrations.incarnation(),
+    })
 }
 
 /// Returns the next fragments of backup `id`. Takes an encoded [`ExportPosition`] and returns an encoded [`Export`].
@@ -113,7 +122,8 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, position: &[u8]) -> Result<Vec
         .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
 }
 
-fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
+/// Returns the fragments of `snapshot` that follow `position`.
+pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
     let ExportPosition { prefix, key: first, mut within } = position;
     let (mut export, mut examined, mut bytes) = (Export::default(), 0, 0);
     let published = &snapshot.published;

@@ -20,6 +20,8 @@ use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+/// Marks the name under which a large value is built before it replaces a key.
+pub const STAGING_INFIX: &str = ".catstore-staging-";
 /// The maximum number of steps in a load.
 const MAX_STEPS: usize = 2 * STRICT_REQUEST_KEYS;
 /// The maximum length of a content type together with a content encoding.

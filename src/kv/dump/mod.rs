@@ -5,6 +5,7 @@
 
 pub mod export;
 pub mod load;
+pub mod replay;
 
 use super::types::items::Element;
 use crate::api::{Item, KeyType};

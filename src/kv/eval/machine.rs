@@ -48,7 +48,7 @@ pub fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
         .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the slot table").cause(error))
 }
 
-fn decode_slots(row: &[u8]) -> Result<SlotTable> {
+pub fn decode_slots(row: &[u8]) -> Result<SlotTable> {
     let slots: SlotTable = serde_json::from_slice(row)
         .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(error))?;
     slots.validate().map(|()| slots).map_err(|reason| Error::new(ErrorCode::Corrupt, reason))
@@ -252,6 +252,10 @@ impl StateMachine for Keyspace {
         self.applied.counters.bytes + self.applied.counters.unreferenced_bytes
     }
 
+    fn archived(&self) -> Option<u64> {
+        self.applied.migrations.archive.map(|hold| hold.released)
+    }
+
     fn fork(&mut self) -> Keyspace {
         let Keyspace { applied, key_counts, expiry_cursor, hints, pending: _ } = self;
         let (applied, key_counts, expiry_cursor) =
@@ -324,7 +328,7 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
 }
 
 /// Returns a record with `header` and the value of `record`, which is the contents of the row `source`.
-pub(super) fn linked_record(header: &[u8], source: &[u8], record: Option<Vec<u8>>) -> Result<Vec<u8>> {
+pub fn linked_record(header: &[u8], source: &[u8], record: Option<Vec<u8>>) -> Result<Vec<u8>> {
     let missing =
         || Error::new(ErrorCode::Corrupt, "a log entry refers to a value that this replica does not have");
     let record = record.ok_or_else(missing)?;

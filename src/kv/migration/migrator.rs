@@ -185,7 +185,8 @@ impl Migrator {
         let last = (out.phase == OutPhase::Frozen && self.reached_end).then_some(inputs.version);
         let Outgoing { id, slots, to, .. } = out;
         let source = Source { group: inputs.group, incarnation: inputs.migrations.incarnation(), index };
-        Step::Import(Import { id, slots, to, at, next, rows, clock, last, source })
+        let is_archived = inputs.migrations.archive.is_some();
+        Step::Import(Import { id, slots, to, at, next, rows, clock, last, source, is_archived })
     }
 
     /// Records the target's reply.

@@ -12,7 +12,7 @@ use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
     InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
 };
-use crate::kv::model::{Failure, Reply};
+use crate::kv::model::{ArchiveHold, Failure, Reply};
 use crate::kv::txn::Txn;
 use crate::store::keys;
 use crate::store::state::scan_kinds;
@@ -83,6 +83,8 @@ pub struct Import {
     pub last: Option<u64>,
     /// The source's last applied entry when the rows were read.
     pub source: Source,
+    /// Whether the source is being archived.
+    pub is_archived: bool,
 }
 
 /// The masters' slot assignment for a promoted group.
@@ -205,12 +207,18 @@ fn cancel(migrations: &mut Migrations, id: u64) {
 }
 
 fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
-    let Import { id, slots, to, at, next, rows, clock, last, source } = import;
+    let Import { id, slots, to, at, next, rows, clock, last, source, is_archived } = import;
     // The last import may use the reserved disk space, because requests are waiting for it.
     if last.is_none() {
         txn.require_disk_space();
     }
     if *at == TransferPosition::default() {
+        // The archiver may not have found a new group yet.
+        if *is_archived && txn.migrations().archive.is_none() && txn.migrations().active_incoming().is_none()
+        {
+            let is_from_empty = txn.slots().ranges().is_empty();
+            txn.migrations_mut().archive = Some(ArchiveHold { is_from_empty, ..txn.new_archive_hold() });
+        }
         begin_import(txn, *id, slots);
     }
     let fits = |incoming: &Incoming| {

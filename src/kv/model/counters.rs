@@ -64,6 +64,11 @@ impl Counters {
         Ok(counters)
     }
 
+    /// Returns the time of the last entry, in Unix milliseconds.
+    pub fn wall_clock(&self) -> u64 {
+        self.clock.saturating_add_signed(self.wall_offset)
+    }
+
     /// Sets the group clock, and advances the session clock by the same amount unless the group was down.
     pub fn set_time(&mut self, time: GroupTime) {
         let elapsed = time.clock.saturating_sub(self.clock);

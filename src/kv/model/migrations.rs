@@ -1,6 +1,6 @@
-//! A group's replicated migration state, and the locks that exclude migrations.
+//! A group's replicated migration state, the locks that exclude migrations, and the hold of an archiver.
 
-use super::Lock;
+use super::{ArchiveHold, Lock};
 use crate::api::SlotSet;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -38,6 +38,7 @@ pub struct Migrations {
     pub locks: Vec<Lock>,
     /// The last lock of each database, if it was completed.
     pub completed_locks: Vec<Lock>,
+    pub archive: Option<ArchiveHold>,
 }
 
 /// The source's view of a migration.

@@ -1,5 +1,6 @@
 //! Plain data: keys, replies, errors, counters, and the format of log entries.
 
+mod archive;
 mod cost;
 mod counters;
 pub mod entry;
@@ -16,6 +17,7 @@ mod reply;
 mod selection;
 mod summary;
 
+pub use archive::ArchiveHold;
 pub use cost::{Cost, Work};
 pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, add_owned};
 pub use failure::{Failure, malformed, migrating, not_owner};

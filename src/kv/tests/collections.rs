@@ -303,8 +303,18 @@ fn collections_migrate_with_their_garbage() {
     }
     let ((at, next), last) = (Default::default(), Some(source.machine.publish().counters.version));
     let clock = source.clock;
-    let import =
-        migration::Import { id: 2, slots, to: 0, at, next, rows, clock, last, source: Default::default() };
+    let import = migration::Import {
+        id: 2,
+        slots,
+        to: 0,
+        at,
+        next,
+        rows,
+        clock,
+        last,
+        source: Default::default(),
+        is_archived: false,
+    };
     target.run(migrate(migration::Step::Import(import)));
     assert_eq!(garbage(&target), 1);
     target.clean_up_after(1000);

@@ -34,8 +34,8 @@ pub use scan_cursors::ScanCursors;
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::{Migrations, Throttle};
 use super::model::{
-    Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags, Pin, Reply, Selection,
-    StreamedReply, add_owned, migrating,
+    ArchiveHold, Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags, Pin, Reply,
+    Selection, StreamedReply, add_owned, migrating,
 };
 use crate::access::Caller;
 use crate::api::slots::{SlotTable, split_database};
@@ -330,6 +330,11 @@ impl<'a> Txn<'a> {
     /// Returns a mutable reference to [`Txn::migrations`]. Changes are persisted when the batch is closed.
     pub fn migrations_mut(&mut self) -> &mut Migrations {
         self.state.migrations.to_mut()
+    }
+
+    /// Returns a hold on the entries from this one on.
+    pub fn new_archive_hold(&self) -> ArchiveHold {
+        ArchiveHold { released: self.counters().index, since: self.wall_clock(), ..ArchiveHold::default() }
     }
 
     /// Returns the number of keys in the slots that the group owns.

@@ -115,7 +115,7 @@ impl Command {
     /// Whether the command needs a separate log entry.
     pub fn is_exclusive(&self) -> bool {
         match self {
-            Command::Keyspace(command) => !command.is_read(),
+            Command::Keyspace(command) => command.is_exclusive(),
             Command::Lock(command) => command.is_exclusive(),
             Command::Internal(command) => *command != InternalCommand::Cleanup,
             Command::String(_)

@@ -3,6 +3,7 @@
 //! The router sends them to every group. Slots may migrate between those requests, so each reply lists the slots
 //! that it covers.
 
+use super::archive::HoldCommand;
 use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, SLOT_COUNT, database_slot, slot};
 use crate::codec::Blob;
@@ -41,6 +42,9 @@ pub enum KeyspaceCommand {
     Clear,
     /// Replies with [`Reply::Head`], the current position from which a watch can start.
     Head,
+    /// Replies with the time that an entry would get now, in Unix milliseconds, or with nil if the group is not archived.
+    ArchiveTime,
+    Hold(Box<HoldCommand>),
 }
 
 /// The arguments of a listing. Keys are in their stored form.
@@ -60,15 +64,22 @@ pub struct ListQuery {
 impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
         match self {
-            Self::List(_) | Self::Count | Self::Head => true,
-            Self::Flush { .. } | Self::Clear => false,
+            Self::List(_) | Self::Count | Self::Head | Self::ArchiveTime => true,
+            Self::Flush { .. } | Self::Clear | Self::Hold(_) => false,
+        }
+    }
+
+    pub(crate) fn is_exclusive(&self) -> bool {
+        match self {
+            Self::List(_) | Self::Count | Self::Head | Self::ArchiveTime | Self::Hold(_) => false,
+            Self::Flush { .. } | Self::Clear => true,
         }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let caller = txn.caller();
         match self {
-            Self::Head | Self::Count => Ok(()),
+            Self::Head | Self::Count | Self::ArchiveTime | Self::Hold(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Flush { database } => caller.check_all_keys(*database),
             Self::Clear => caller.check_all_keys(None),
@@ -83,6 +94,10 @@ impl KeyspaceCommand {
             }))),
             Self::Flush { database } => flush(txn, *database),
             Self::Clear => clear(txn),
+            Self::ArchiveTime => {
+                Ok(txn.migrations().archive.map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64)))
+            }
+            Self::Hold(command) => command.execute(txn),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The commands, with one file per data type. Each variant documents its reply.
 
+pub mod archive;
 pub mod bitmap;
 pub mod command;
 pub mod export;

@@ -87,6 +87,7 @@ fn late_steps_change_nothing() {
     pair.finish();
     let slots = half();
     let import = |at: TransferPosition, last| Import {
+        is_archived: false,
         source: Default::default(),
         id: 1,
         slots: slots.clone(),

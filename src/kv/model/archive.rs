@@ -1,0 +1,29 @@
+//! What a group knows about the archiver of a continuous backup.
+
+use serde::{Deserialize, Serialize};
+
+/// Makes every replica retain the entries that have not been archived yet, up to a limit. Times are in Unix milliseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveHold {
+    /// The random ID of the archiver that has the lease, or 0.
+    pub archiver: u64,
+    /// When it last renewed the lease, on the group clock.
+    pub renewed: u64,
+    /// The last entry that the archiver no longer needs.
+    pub released: u64,
+    /// When the hold was created.
+    pub since: u64,
+    /// Whether the group had no keys of its own then, and nothing has been released since. It then needs no base.
+    pub is_from_empty: bool,
+    /// The latest moment that can be restored.
+    pub restorable: Option<u64>,
+    /// How often entries were lost before they were archived.
+    pub gaps: u64,
+}
+
+impl ArchiveHold {
+    /// Returns for how many milliseconds before `now` the changes cannot be restored.
+    pub fn age(&self, now: u64) -> u64 {
+        now.saturating_sub(self.restorable.unwrap_or(self.since))
+    }
+}

@@ -1,0 +1,85 @@
+//! Commands on the [hold](ArchiveHold) of a continuous backup.
+
+use crate::access::Role;
+use crate::codec;
+use crate::kv::model::entry::encoding_error;
+use crate::kv::model::{ArchiveHold, Failure, Reply};
+use crate::kv::txn::Txn;
+use serde::{Deserialize, Serialize};
+
+/// How long after its last renewal an archiver keeps others out, in milliseconds.
+pub const LEASE_MS: u64 = 5000;
+
+/// A command of the archiver with this ID. It replies with an encoded [`HoldReply`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HoldCommand {
+    pub archiver: u64,
+    pub action: HoldAction,
+}
+
+/// The first three create the hold if necessary, and renew the lease. That logs an entry, which tells the archiver the time
+/// even if the group is idle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HoldAction {
+    Renew,
+    /// Reports progress. `seen` is the last entry that the archiver has read.
+    Advance {
+        seen: u64,
+        released: u64,
+        restorable: Option<u64>,
+    },
+    /// Releases all entries so far, because a new base is going to replace them.
+    Restart {
+        is_gap: bool,
+    },
+    /// Gives up the lease.
+    Pause,
+    /// Removes the hold.
+    End,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HoldReply {
+    Done(ArchiveHold),
+    /// Another archiver has the lease.
+    Busy,
+    /// The log is shorter than what the archiver has seen, so the group has been rolled back.
+    Diverged,
+}
+
+impl HoldCommand {
+    pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        txn.caller().check_role(Role::Admin)?;
+        let reply = self.update(txn);
+        txn.bulk(codec::encode(&reply).map_err(encoding_error)?.into())
+    }
+
+    fn update(&self, txn: &mut Txn<'_>) -> HoldReply {
+        let index = txn.counters().index;
+        let old = txn.migrations().archive.unwrap_or_else(|| txn.new_archive_hold());
+        if ![0, self.archiver].contains(&old.archiver) && txn.now() < old.renewed + LEASE_MS {
+            return HoldReply::Busy;
+        }
+        let renewed = ArchiveHold { archiver: self.archiver, renewed: txn.now(), ..old };
+        let new = match self.action {
+            HoldAction::Advance { seen, .. } if seen > index => return HoldReply::Diverged,
+            HoldAction::Renew => Some(renewed),
+            HoldAction::Advance { released, restorable, .. } => Some(ArchiveHold {
+                released: old.released.max(released),
+                is_from_empty: old.is_from_empty && released <= old.released,
+                restorable: old.restorable.max(restorable),
+                ..renewed
+            }),
+            HoldAction::Restart { is_gap } => Some(ArchiveHold {
+                released: index,
+                is_from_empty: false,
+                gaps: old.gaps + u64::from(is_gap),
+                ..renewed
+            }),
+            HoldAction::Pause => txn.migrations().archive.map(|old| ArchiveHold { archiver: 0, ..old }),
+            HoldAction::End => None,
+        };
+        txn.migrations_mut().archive = new;
+        HoldReply::Done(new.unwrap_or_default())
+    }
+}
