@@ -19,6 +19,10 @@ use ureq::http::Method;
 /// Delay before retrying a failed read of a backup.
 const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
+fn archive_request(body: &[u8]) -> NodeRequest<'_> {
+    NodeRequest::idempotent(Method::POST, "/admin/archive".to_owned()).body("application/octet-stream", body)
+}
+
 impl Client {
     /// Refreshes and returns the cluster topology, querying the masters first.
     ///
@@ -279,6 +283,36 @@ impl Client {
             NodeRequest::write(Method::POST, path, &[ErrorCode::ConditionFailed, ErrorCode::NotFound]);
         let request = request.body("application/octet-stream", load);
         self.execute_write(key.map_or(Target::Any, Target::Key), request, NodeResponse::bytes)
+    }
+
+    /// Sends a request of an archiver to the leader of `group`, and returns the reply. The encodings of both are not a stable
+    /// interface.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the group stays unavailable, or the token is not an administrator's.
+    pub fn archive_group(&self, group: u32, request: &[u8]) -> Result<Vec<u8>> {
+        self.execute(Target::Group(group), &archive_request(request), NodeResponse::bytes)
+    }
+
+    /// Like [`Client::archive_group`], but makes one attempt, on the node at `address`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node does not reply within `timeout`.
+    pub fn archive_node(&self, address: &str, request: &[u8], timeout: Duration) -> Result<Vec<u8>> {
+        let response = self.send_to_node(address, &archive_request(request), timeout);
+        response.and_then(|response| response.unlimited().bytes()).map_err(|failure| failure.error)
+    }
+
+    /// Opens a cluster that [awaits a restore](ClusterView::awaits_restore) to applications.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::NoQuorum`] if the masters have no leader.
+    pub fn finish_restore(&self) -> Result<()> {
+        let request = NodeRequest::idempotent(Method::POST, "/admin/restored".to_owned());
+        self.execute(Target::Masters, &request, NodeResponse::bytes).map(drop)
     }
 
     /// Releases the snapshot of a backup. Errors are ignored, because the node releases an unused snapshot

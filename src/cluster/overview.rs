@@ -83,6 +83,7 @@ pub fn group_status(
         draining: group.draining,
         waiting_reason: None,
         migration: None,
+        archive: size_report.and_then(|report| report.archive),
     }
 }
 

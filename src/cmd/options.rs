@@ -218,6 +218,7 @@ impl NodeArgs {
             command_timeout: self.command_timeout,
             zone: self.zone.clone(),
             server_group: None,
+            awaits_restore: false,
             sentinel: None,
         })
     }

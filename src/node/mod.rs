@@ -42,7 +42,7 @@ pub use storage::{bootstrap, topology};
 
 use crate::access::Caller;
 use crate::activity::Activity;
-use crate::api::ClusterView;
+use crate::api::{ArchiveStatus, ClusterView};
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
@@ -164,6 +164,7 @@ pub struct NodeStats {
     pub unreferenced_bytes: u64,
     /// The version of the group's most recent write.
     pub version: u64,
+    pub archive: Option<ArchiveStatus>,
 }
 
 enum NodeRole {
@@ -182,6 +183,8 @@ struct RoutingState {
     cursor_key: OnceLock<CursorKey>,
     /// A copy of [`ClusterView::forming`], which every request checks.
     is_forming: AtomicBool,
+    /// A copy of [`ClusterView::awaits_restore`], or the option until there is a view.
+    awaits_restore: AtomicBool,
     /// A copy of [`ClusterView::notify_flags`], which is shared with the worker's state machine.
     notify_flags: Arc<AtomicU16>,
     stopping: watch::Receiver<bool>,
@@ -376,6 +379,7 @@ impl Node {
             master_half: server.as_ref().map(|server| Arc::clone(&server.master)),
             cursor_key: OnceLock::new(),
             is_forming: AtomicBool::new(false),
+            awaits_restore: AtomicBool::new(options.awaits_restore),
             notify_flags,
             stopping: receiver,
         });
@@ -497,6 +501,16 @@ impl Node {
         if self.view().cluster.is_empty() { Err(router::no_routes()) } else { Ok(()) }
     }
 
+    /// Fails while applications are kept out, because the cluster [awaits a restore](ClusterView::awaits_restore).
+    #[inline]
+    pub fn check_restored(&self) -> Result<()> {
+        match self.state.awaits_restore.load(Ordering::Relaxed) {
+            true => Err(Error::new(ErrorCode::Starting, "the cluster was created with --await-restore")
+                .hint("retry when `catstore restore` has completed")),
+            false => Ok(()),
+        }
+    }
+
     /// Returns the routes with the last known voters, and with the leaders and live workers of which this node has
     /// recent news.
     pub fn current_view(&self) -> ClusterView {
@@ -590,6 +604,11 @@ impl Node {
             bytes: counters.bytes,
             unreferenced_bytes: counters.unreferenced_bytes,
             version: counters.version,
+            archive: snapshot.published.migrations.archive.map(|hold| ArchiveStatus {
+                is_restorable: hold.restorable.is_some(),
+                age_ms: hold.age(crate::clock::wall_clock_ms()),
+                gaps: hold.gaps,
+            }),
         }
     }
 
@@ -643,6 +662,7 @@ impl Node {
         let is_newer = cached.cluster.is_empty() || view.version() > cached.version();
         if is_newer {
             view.set_leaders(&cached.leaders());
+            self.state.awaits_restore.store(view.awaits_restore, Ordering::Relaxed);
             self.state.is_forming.store(view.forming, Ordering::Relaxed);
             self.state.notify_flags.store(view.notify_flags, Ordering::Relaxed);
             *cached = Arc::new(view);

@@ -72,6 +72,15 @@ pub async fn audited<T>(
     action.await.inspect_err(|error| audit::record(&who, format_args!("{what} failed: {}", error.detail())))
 }
 
+/// Adds to `what` the time that `catstore restore --at` needs to undo the deletion that follows, if there is a continuous
+/// backup.
+pub async fn with_restore_point(node: &Node, caller: &Caller, what: String) -> String {
+    match node.router.restore_point(caller).await {
+        Some(time) => format!("{what}; the state before it is --at {}", crate::text::format_time(time)),
+        None => what,
+    }
+}
+
 /// Extracts a bearer token, or the password of the Basic scheme that browsers use.
 fn token_of(authorization: &[u8]) -> Option<Cow<'_, [u8]>> {
     let credentials = |scheme: &[u8]| {

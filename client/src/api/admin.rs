@@ -125,4 +125,10 @@ pub struct BackupView {
     pub clock: u64,
     /// The approximate size of all keys and values, in bytes.
     pub bytes: u64,
+    /// The last log entry that the snapshot reflects.
+    pub index: u64,
+    /// The time of that entry, in Unix milliseconds.
+    pub time: u64,
+    /// The group's incarnation.
+    pub incarnation: u64,
 }

@@ -89,6 +89,19 @@ pub struct WorkerReport {
     pub set_aside: Option<String>,
     /// On a leader, a sentence about each lock that keeps applications from writing, such as that of a live import.
     pub locks: Vec<String>,
+    /// The state of the group's continuous backup, if it has one.
+    pub archive: Option<ArchiveStatus>,
+}
+
+/// How far a continuous backup has got with a group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveStatus {
+    /// Whether any moment can be restored.
+    pub is_restorable: bool,
+    /// The age of the latest such moment, or else of the backup, in milliseconds.
+    pub age_ms: u64,
+    /// How often changes were lost before they were archived.
+    pub gaps: u64,
 }
 
 impl WorkerReport {
@@ -223,6 +236,9 @@ pub struct GroupStatus {
     /// The ID of the group's active migration.
     #[serde(default)]
     pub migration: Option<u64>,
+    /// The state of its continuous backup, from the same report as `keys`.
+    #[serde(default)]
+    pub archive: Option<ArchiveStatus>,
 }
 
 /// The response to `GET /master`.
@@ -266,6 +282,9 @@ pub struct MasterStatus {
     /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
     #[serde(default)]
     pub forming: bool,
+    /// See [`ClusterView::awaits_restore`](super::ClusterView::awaits_restore).
+    #[serde(default)]
+    pub awaits_restore: bool,
     /// The zones and hosts whose loss would leave the masters without a quorum.
     #[serde(default)]
     pub critical_domains: Vec<String>,

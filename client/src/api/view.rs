@@ -38,6 +38,9 @@ pub struct ClusterView {
     /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
     #[serde(default)]
     pub forming: bool,
+    /// Whether the cluster was created with `--await-restore`, and keeps applications out until a restore has completed.
+    #[serde(default)]
+    pub awaits_restore: bool,
 }
 
 /// A group and its members.

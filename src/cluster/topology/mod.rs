@@ -102,6 +102,8 @@ pub struct Settings {
     pub split_transactions: bool,
     /// See [`ClusterView::notify_flags`].
     pub notify_flags: u16,
+    /// See [`ClusterView::awaits_restore`].
+    pub awaits_restore: bool,
 }
 
 impl Default for Settings {
@@ -113,6 +115,7 @@ impl Default for Settings {
             move_rate: None,
             split_transactions: false,
             notify_flags: 0,
+            awaits_restore: false,
         }
     }
 }
@@ -589,6 +592,7 @@ impl Topology {
             move_rate: self.settings.move_rate,
             split_transactions: self.settings.split_transactions,
             notify_flags: self.settings.notify_flags,
+            awaits_restore: self.settings.awaits_restore,
             forming: self.forming.is_some(),
         }
     }

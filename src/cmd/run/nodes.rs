@@ -149,6 +149,9 @@ struct SettingsArgs {
     #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
     #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
     cross_group_multi: Option<String>,
+    /// If this node creates the cluster, keep applications out of it until `catstore restore` has completed
+    #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
+    await_restore: bool,
 }
 
 /// The options of a node that stores keys.
@@ -256,6 +259,7 @@ impl ServerArgs {
         }
         let mut node =
             NodeOptions { server_group: Some(self.group), ..self.node.node_options("server", self.port)? };
+        node.awaits_restore = self.settings.await_restore;
         node.allow_hosts.extend(peers.iter().cloned());
         let data = node.data.clone();
         let master = NodeOptions { data: data.join("master"), cache: MASTER_HALF_CACHE, ..node.clone() };
@@ -293,7 +297,7 @@ impl SettingsArgs {
         }
         Ok(MasterOptions {
             reserve: default_reserve(&node.data).min(MASTER_DISK_RESERVE),
-            node,
+            node: NodeOptions { awaits_restore: self.await_restore, ..node },
             join: Vec::new(),
             known_nodes: Vec::new(),
             replace: None,

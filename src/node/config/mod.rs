@@ -51,6 +51,8 @@ pub struct NodeOptions {
     pub server_group: Option<String>,
     /// If set, a worker answers Sentinel commands.
     pub sentinel: Option<SentinelOptions>,
+    /// Whether a cluster that this node creates keeps applications out until it has been restored.
+    pub awaits_restore: bool,
 }
 
 /// How a worker answers the discovery commands of Redis Sentinel.
@@ -214,6 +216,7 @@ mod tests {
             command_timeout: Duration::ZERO,
             zone: None,
             server_group: None,
+            awaits_restore: false,
             sentinel: None,
         }
     }

@@ -325,12 +325,18 @@ fn cluster_mismatch(node: &Node, data: &str, worker: &str, theirs: &str, ours: &
     ))
 }
 
-/// Sets `notify-keyspace-events`, and returns the version of the topology that has the setting.
-pub async fn set_notifications(node: &Node, notify_flags: u16, deadline: Instant) -> Result<(u64, u64)> {
+/// Changes the settings, and returns the version of the topology that has them.
+pub async fn change_settings(
+    node: &Node,
+    change: impl FnOnce(&mut Settings),
+    deadline: Instant,
+) -> Result<(u64, u64)> {
     let leader = LeadingMaster::new(node, deadline)?;
-    let settings = leader.master.topology().settings;
-    if settings.notify_flags != notify_flags {
-        leader.change(TopologyCommand::UpdateSettings(Settings { notify_flags, ..settings })).await?;
+    let current = leader.master.topology().settings;
+    let mut settings = current;
+    change(&mut settings);
+    if settings != current {
+        leader.change(TopologyCommand::UpdateSettings(settings)).await?;
     }
     Ok(leader.master.topology().version())
 }

@@ -6,7 +6,7 @@ use super::{Master, applied_topology};
 use crate::cluster::founding::{Answer, DirectoryState, members};
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
-use crate::cluster::topology::{RecoveredTopology, Topology};
+use crate::cluster::topology::{RecoveredTopology, Settings, Topology};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::{MasterOptions, address};
 use crate::node::founding::{Found, Wanted, ask, is_own, search};
@@ -92,10 +92,12 @@ fn create_or_join(node: &Node, options: &MasterOptions, dir: &mut DataDir, run_i
             match find_cluster(node, &options.known_nodes, dir)? {
                 Found::Cluster { masters, .. } => masters,
                 Found::Nothing(cluster) => {
+                    let settings =
+                        Settings { awaits_restore: options.node.awaits_restore, ..Settings::default() };
                     return bootstrap_master(
                         dir,
                         node.address(),
-                        Topology { cluster, ..Topology::default() },
+                        Topology { cluster, settings, ..Topology::default() },
                         options.node.cache,
                     );
                 }

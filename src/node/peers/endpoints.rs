@@ -201,6 +201,10 @@ pub enum AdminRequest {
         /// The backup ID.
         id: u64,
     },
+    /// An encoded [`crate::kv::dump::replay::ArchiveRequest`].
+    Archive(Blob),
+    /// Clears [`ClusterView::awaits_restore`]. Must be sent to the master leader.
+    FinishRestore,
 }
 
 /// The result of an [`AdminRequest`]. JSON and text have no trailing newline.

@@ -220,7 +220,8 @@ fn create(
 ) -> Result<()> {
     let founders = options.peers.len();
     let forming = (founders > 1 || original.is_some()).then_some(founders);
-    let base = Topology { cluster, forming, ..original.map(Topology::into_copy).unwrap_or_default() };
+    let mut base = Topology { cluster, forming, ..original.map(Topology::into_copy).unwrap_or_default() };
+    base.settings.awaits_restore = options.master.node.awaits_restore;
     bootstrap_master(dir, node.address(), base, options.master.node.cache)
 }
 

@@ -59,6 +59,7 @@ impl AdminRequest {
             | AdminRequest::Promote(_)
             | AdminRequest::Rebalance(_)
             | AdminRequest::SetNotifications(_)
+            | AdminRequest::FinishRestore
             | AdminRequest::Drain(_) => NodeKind::Master,
             AdminRequest::Cluster if node.check_routes().is_err() => NodeKind::Master,
             AdminRequest::WorkerStatus { .. }
@@ -72,6 +73,7 @@ impl AdminRequest {
             | AdminRequest::VerificationStatus { .. }
             | AdminRequest::BeginBackup { .. }
             | AdminRequest::ReadBackup { .. }
+            | AdminRequest::Archive(_)
             | AdminRequest::EndBackup { .. } => NodeKind::Worker,
         }
     }
@@ -231,7 +233,16 @@ async fn execute(
         AdminRequest::Rebalance(request) => json(&requests::rebalance(node, request, deadline).await?),
         AdminRequest::Drain(request) => json(&requests::drain(node, request, deadline).await?),
         AdminRequest::SetNotifications(flags) => {
-            json(&requests::set_notifications(node, flags, deadline).await?)
+            json(&requests::change_settings(node, |settings| settings.notify_flags = flags, deadline).await?)
+        }
+        AdminRequest::FinishRestore => {
+            let version =
+                requests::change_settings(node, |settings| settings.awaits_restore = false, deadline).await?;
+            node.router.spread_settings(version).await;
+            Ok(AdminResponse::NoContent)
+        }
+        AdminRequest::Archive(request) => {
+            super::archive::serve(node, request).await.map(AdminResponse::Bytes)
         }
         AdminRequest::BeginBackup { group } => begin_backup(node, group, deadline).await,
         AdminRequest::ReadBackup { id, position } => {

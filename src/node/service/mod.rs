@@ -1,6 +1,7 @@
 //! Serves the requests of other nodes.
 
 mod admin;
+mod archive;
 
 use super::master::requests;
 use super::monitoring::health;

@@ -203,7 +203,8 @@ impl Worker {
         let replica = self.store.replica().ok();
         let snapshot = replica.as_ref().and_then(|replica| replica.snapshot().ok());
         let published = snapshot.as_ref().map(|snapshot| &snapshot.published);
-        let NodeStats { raft: stats, has_replica, keys, bytes, unreferenced_bytes, version } = node.stats();
+        let NodeStats { raft: stats, has_replica, keys, bytes, unreferenced_bytes, version, archive } =
+            node.stats();
         // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
@@ -252,6 +253,7 @@ impl Worker {
             peers: node.server.as_ref().map_or(0, |server| server.options.peers.len()),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
+            archive,
             locks: published
                 .filter(|_| stats.role == "leader")
                 .map(|state| state.migrations.locks.iter().map(|lock| lock.describe()).collect())

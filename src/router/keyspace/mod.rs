@@ -14,8 +14,8 @@ use crate::api::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
 use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Page, Reply,
-    Transaction,
+    DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome, Page,
+    Reply, Transaction,
 };
 use crate::limits::{Reservation, pools};
 use futures_util::{StreamExt as _, stream};
@@ -96,6 +96,32 @@ impl Router {
     ) -> Result<Reply> {
         let transaction = Transaction::single(KeyspaceCommand::Clear).with_id(id);
         Ok(self.execute_on(caller, group, transaction, options).await?.0.into_reply())
+    }
+
+    /// Returns a time, in Unix milliseconds, that separates the writes before this call from those after it in a continuous
+    /// backup. It is read from the leaders' clocks. Returns `None` if the cluster is not archived.
+    pub async fn restore_point(&self, caller: &Caller) -> Option<u64> {
+        /// A read and a write can see clocks that differ by a millisecond.
+        const MARGIN_MS: u64 = 2;
+        const MAX_WAIT: Duration = Duration::from_secs(1);
+        let reads = self.groups_with_slots().ok()?.into_iter().map(|group| {
+            self.execute_on(
+                caller,
+                group,
+                Transaction::single(KeyspaceCommand::ArchiveTime),
+                Options::new(MAX_WAIT),
+            )
+        });
+        let time = |result: Result<(Outcome, _)>| match result.map(|(outcome, _)| outcome.into_reply()) {
+            Ok(Reply::Integer(time)) => Some(time.unsigned_abs()),
+            Ok(_) => None,
+            Err(_) => Some(crate::clock::wall_clock_ms()),
+        };
+        let times: BTreeSet<u64> =
+            futures_util::future::join_all(reads).await.into_iter().filter_map(time).collect();
+        let point = times.last()? + MARGIN_MS;
+        tokio::time::sleep(MAX_WAIT.min(Duration::from_millis(point + MARGIN_MS - times.first()?))).await;
+        Some(point)
     }
 
     /// Removes all keys of `database`, or of every database. This is not atomic.

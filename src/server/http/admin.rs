@@ -5,6 +5,7 @@ use super::call::Call;
 use super::endpoint::AdminOperation;
 use super::params::{bad_request, number};
 use super::{respond, ui};
+use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
 use crate::server::admission::OpenConnection;
@@ -45,6 +46,10 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
             let (position, _reservation) = body::read(&mut call, MAX_BACKUP_POSITION_BYTES).await?;
             AdminRequest::ReadBackup { id: number(call.rest)?, position: position.to_vec() }
         }
+        AdminOperation::Archive => {
+            AdminRequest::Archive(Blob(body::read(&mut call, MAX_BACKUP_POSITION_BYTES).await?.0.into()))
+        }
+        AdminOperation::FinishRestore => AdminRequest::FinishRestore,
         AdminOperation::EndBackup => AdminRequest::EndBackup { id: number(call.rest)? },
     };
     match describe_change(&request) {
@@ -68,7 +73,9 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         AdminRequest::Rebalance(options) => Some(format!("rebalance {}", json!(options))),
         AdminRequest::Drain(options) => Some(format!("drain {}", json!(options))),
         AdminRequest::BeginBackup { group } => Some(format!("back up group {group}")),
-        AdminRequest::WorkerStatus { .. }
+        AdminRequest::FinishRestore => Some("open the restored cluster to applications".to_owned()),
+        AdminRequest::Archive(_)
+        | AdminRequest::WorkerStatus { .. }
         | AdminRequest::MasterStatus { .. }
         | AdminRequest::Cluster
         | AdminRequest::Health

@@ -38,6 +38,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let mut what = format!("delete the keys of database {database} with the prefix {}", excerpt(name));
     let start = after.as_ref().map(|after| split_database(after).1).filter(|start| !start.is_empty());
     what.extend(start.map(|start| format!(" after {}", excerpt(start))));
+    let what = crate::server::auth::with_restore_point(call.node, call.caller, what).await;
     let deletion = PrefixDeletion { prefix, after, limit };
     let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);
     let mut deleted = call.audited(what, delete).await?;

@@ -61,6 +61,8 @@ pub enum AdminOperation {
     BeginBackup,
     ReadBackup,
     EndBackup,
+    Archive,
+    FinishRestore,
 }
 
 /// What an endpoint does. This determines its default role and the browser checks that apply.
@@ -299,6 +301,8 @@ pub static ENDPOINTS: &[Endpoint] = &[
     unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),
     unstable("POST", "/admin/backups/{id}", &[], Inspect, AdminOperation::ReadBackup),
     unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
+    unstable("POST", "/admin/archive", &[], Inspect, AdminOperation::Archive),
+    unstable("POST", "/admin/restored", &[], Control, AdminOperation::FinishRestore),
     on("POST", "/admin/load", &["purpose"], Write, "load", Op::Load),
 ];
 

@@ -10,7 +10,7 @@ use crate::access::{Caller, Role, printable};
 use crate::activity::Execution;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Cost;
-use crate::kv::dump::load::CommandParser;
+use crate::kv::dump::load::{CommandParser, STAGING_INFIX};
 use crate::latency::micros;
 use crate::limits::{GaugeGuard, pools};
 use crate::node::{Node, ReportKind, starting_error};
@@ -172,6 +172,12 @@ impl Handler {
         let (endpoint, rest) = endpoint::find(method.as_str(), uri.path())?;
         caller.check_role(endpoint.role)?;
         check_condition_lengths(request)?;
+        if let (Err(error), Access::Read | Access::Write) = (self.node.check_restored(), endpoint.access)
+            && endpoint.operation != Operation::Load
+            && !percent_encoding::percent_decode_str(rest).decode_utf8_lossy().contains(STAGING_INFIX)
+        {
+            return Err(error);
+        }
 
         let host = host(request);
         // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.

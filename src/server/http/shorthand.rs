@@ -84,8 +84,10 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("remove the headers; clearing a group is unconditional")?;
     call.node.check_open()?;
     check_group(call.node, group)?;
+    let what =
+        crate::server::auth::with_restore_point(call.node, call.caller, format!("clear group {group}")).await;
     let clear = call.node.router.clear(call.caller, group, id, call.options()?);
-    match call.audited(format!("clear group {group}"), clear).await? {
+    match call.audited(what, clear).await? {
         Reply::Integer(keys) => {
             Ok(respond::json(&serde_json::json!({ "group": group, "cleared": keys }), false))
         }

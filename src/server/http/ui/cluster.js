@@ -2,7 +2,7 @@
 
 import {NODE_TIMEOUT_MS, request, requestJson} from './api.js';
 import {byId, html, setChildren, svg} from './dom.js';
-import {formatSize, formatTime, plural} from './format.js';
+import {formatSeconds, formatSize, formatTime, plural} from './format.js';
 import {Panel, poll} from './poll.js';
 import {Table} from './table.js';
 
@@ -11,6 +11,7 @@ const POLL_INTERVAL_MS = 2000;
 const CLUSTER_TIMEOUT_MS = 4000;
 const EVENTS_INTERVAL_MS = 5000;
 const MAX_EVENTS = 10;
+const STALE_BACKUP_MS = 60000;
 
 /** Error codes of a node that is open but cannot serve yet. Mirrors `ErrorCode::is_unavailable`. */
 const UNAVAILABLE_CODES = ['no_quorum', 'deadline_exceeded', 'starting', 'not_ready', 'stalled', 'interrupted'];
@@ -106,6 +107,11 @@ function progressBar(percent) {
   return html('div', {className: 'progress'}, fill);
 }
 
+function backupLine({is_restorable: isRestorable, age_ms: age}) {
+  const text = isRestorable ? `Backup: restorable up to ${formatSeconds(Math.ceil(age / 1000))} ago` : 'Backup: not restorable yet';
+  return html('p', {className: isRestorable && age < STALE_BACKUP_MS ? 'muted' : 'warning'}, text);
+}
+
 function groupCard(status, group) {
   const workers = status.workers.filter(worker => group.members.includes(worker.index));
   const lastIndex = workers.find(worker => worker.index === group.leader)?.report?.last_index;
@@ -144,6 +150,7 @@ function groupCard(status, group) {
     html('ul', {className: 'nodes'}, ...members),
     html('p', {className: severity(group)}, group.fault_tolerance),
     ...(group.advice ?? []).map(line => html('p', {}, line)),
+    group.archive ? backupLine(group.archive) : null,
     html('p', {className: 'muted'}, slots, progressBar(share)),
     ...migrations);
 }

@@ -9,7 +9,7 @@ use crate::kv::{CommandError, KeyScan, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::{blocking, pools};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options};
-use crate::server::auth::audited;
+use crate::server::auth::{audited, with_restore_point};
 use crate::server::resp::errors::{SYNTAX, from_error};
 use crate::server::resp::session::Session;
 use crate::system::random_u64;
@@ -62,6 +62,7 @@ async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> Comm
         return Err(SYNTAX);
     }
     let what = database.map_or("FLUSHALL".to_owned(), |database| format!("FLUSHDB of database {database}"));
+    let what = with_restore_point(&session.node, caller, what).await;
     let flush = session.node.router.flush(caller, database, Options::new(DEFAULT_TIMEOUT));
     let flushed = audited(&session.node, &session.connection, what, flush).await;
     flushed.map(|()| Reply::Ok).map_err(|error| from_error(&error))

@@ -613,6 +613,11 @@ impl Client {
             }
             caller.check_role(spec.role).map_err(|error| from_error(&error))?;
         }
+        if let (Err(error), Handler::Data(_) | Handler::Keyspace(_)) =
+            (self.session.node.check_restored(), spec.handler)
+        {
+            return Err(from_error(&error));
+        }
         Ok(spec)
     }
 
