@@ -331,14 +331,14 @@ fn is_transient(error: &Error) -> bool {
 
 /// Checks that the fragments of a value add up to it.
 #[derive(Default)]
-struct ValueCheck {
+pub(super) struct ValueCheck {
     /// The number of bytes or elements so far.
     length: u64,
     crc: crc32fast::Hasher,
 }
 
 impl ValueCheck {
-    fn add(&mut self, fragment: &ExportedFragment) -> Result<()> {
+    pub fn add(&mut self, fragment: &ExportedFragment) -> Result<()> {
         match &fragment.fragment {
             Fragment::Bytes(bytes) => {
                 self.length += bytes.len() as u64;

@@ -15,7 +15,7 @@ use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::clock::wall_clock_ms;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::load::LoadStep;
+use crate::kv::dump::load::{LoadStep, STAGING_INFIX};
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::types::items::Element;
 use crate::kv::{Expiry, glob};
@@ -474,7 +474,7 @@ fn staging_key(key: &[u8]) -> Vec<u8> {
     let mut number = getrandom::u64().unwrap_or_else(|_| wall_clock_ms());
     loop {
         // Unless the stem has a hash tag, one in 16384 candidates hashes to the target slot.
-        let candidate = [stem, format!(".catstore-staging-{number:016x}").as_bytes()].concat();
+        let candidate = [stem, format!("{STAGING_INFIX}{number:016x}").as_bytes()].concat();
         if slot(&candidate) == target {
             return candidate;
         }

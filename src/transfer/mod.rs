@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | `backup` | the snapshots of the groups | an [`archive`] |
 //! | `restore` | an [`archive`] | the [`loader`] |
+//! | `restore` | the replayed groups of a [`repository`] | the [`loader`] |
 //! | `export` | the snapshots of the groups | an [`rdb`] file |
 //! | `import` | a [`redis`] server or its files | the [`loader`] |
 
@@ -17,4 +18,5 @@ pub mod loader;
 pub mod lock;
 pub mod rdb;
 pub mod redis;
+pub mod repository;
 pub mod restore;

@@ -30,14 +30,19 @@ impl RestoreOptions<'_> {
         !self.prefix.is_empty() || self.database.is_some()
     }
 
-    fn selects(&self, entry: &ArchiveEntry) -> bool {
-        let (database, name) = split_database(&entry.key);
+    pub(super) fn selects(&self, key: &[u8]) -> bool {
+        let (database, name) = split_database(key);
         self.database.is_none_or(|only| only == database) && name.starts_with(self.prefix)
     }
 
+    /// Gives a key the name under which it is restored.
+    pub(super) fn rename(&self, info: KeyInfo) -> KeyInfo {
+        let (database, name) = split_database(&info.key);
+        KeyInfo { key: stored_key(database, &[self.into, name].concat()), ..info }
+    }
+
     /// Describes the restore for the audit log. The prefixes come last, because a long text is cut off.
-    fn purpose(&self, origin: Option<&Origin>) -> String {
-        let source = origin.map_or_else(|| "backup of an unknown cluster".to_owned(), Origin::to_string);
+    pub(super) fn purpose(&self, source: &str) -> String {
         let mut purpose = format!("restore from a {source}");
         purpose.extend(self.if_absent.then_some(" --if-absent"));
         purpose.extend(self.database.map(|database| format!(" --db {database}")));
@@ -51,7 +56,7 @@ impl RestoreOptions<'_> {
 }
 
 /// The result of a restore that read the whole archive.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Restored {
     pub index: ArchiveIndex,
     /// The number of selected keys. The other counts are parts of it.
@@ -73,9 +78,9 @@ pub struct Restored {
 pub fn verify(archive: ArchiveReader<'_>, options: &RestoreOptions<'_>) -> Result<Restored> {
     let mut restored = Restored::default();
     let index = archive::read_entries(archive, |entry, value| {
-        if entry.completes_key() && options.selects(entry) {
+        if entry.completes_key() && options.selects(&entry.key) {
             restored.selected += 1;
-            restored.expired += u64::from(is_expired(entry));
+            restored.expired += u64::from(has_expired(entry.expires_at_ms));
         }
         read_fragments(entry, value, |_, _| Ok(()))
     })?;
@@ -93,7 +98,9 @@ pub fn restore(
     options: &RestoreOptions<'_>,
     report: impl Fn(&Rejection),
 ) -> Result<Restored> {
-    let mut loader = Loader::new(client, &options.purpose(archive.origin.as_ref()))?;
+    let source =
+        archive.origin.as_ref().map_or_else(|| "backup of an unknown cluster".to_owned(), Origin::to_string);
+    let mut loader = Loader::new(client, &options.purpose(&source))?;
     loader.if_absent = options.if_absent;
     let (mut incoming, mut restored) = (None, Restored::default());
     let (mut sent, mut last) = (0, Vec::new());
@@ -101,11 +108,11 @@ pub fn restore(
         restored.rejected += loader.rejections.drain(..).inspect(&report).count() as u64;
     };
     let read = archive::read_entries(archive, |entry, value| {
-        if !options.selects(entry) {
+        if !options.selects(&entry.key) {
             return skip(entry, value);
         }
         restored.selected += u64::from(entry.completes_key());
-        if is_expired(entry) {
+        if has_expired(entry.expires_at_ms) {
             restored.expired += u64::from(entry.completes_key());
             incoming.take().into_iter().for_each(|value| loader.abandon(value));
             return skip(entry, value);
@@ -113,7 +120,7 @@ pub fn restore(
         read_fragments(entry, value, |key_type, fragment| {
             // If the clock steps back, the later parts of a key that had expired must not replace it.
             if incoming.is_none() && entry.part.is_none_or(|part| part.number == 1) {
-                incoming = Some(Incoming::new(key_info(entry, key_type, options.into)));
+                incoming = Some(Incoming::new(options.rename(key_info(entry, key_type))));
             }
             incoming.as_mut().map_or(Ok(()), |value| loader.write(value, fragment))
         })?;
@@ -145,8 +152,8 @@ pub fn restore(
     Ok(Restored { index, written: loader.written, existing: loader.existing, ..restored })
 }
 
-fn is_expired(entry: &ArchiveEntry) -> bool {
-    entry.expires_at_ms.is_some_and(|at| at <= wall_clock_ms())
+pub(super) fn has_expired(expires_at_ms: Option<u64>) -> bool {
+    expires_at_ms.is_some_and(|at| at <= wall_clock_ms())
 }
 
 /// Verifies an entry without parsing its value.
@@ -155,10 +162,9 @@ fn skip(entry: &ArchiveEntry, value: &mut EntryReader<'_>) -> Result<()> {
     value.verify(entry)
 }
 
-fn key_info(entry: &ArchiveEntry, key_type: KeyType, into: &[u8]) -> KeyInfo {
-    let (database, name) = split_database(&entry.key);
+fn key_info(entry: &ArchiveEntry, key_type: KeyType) -> KeyInfo {
     KeyInfo {
-        key: stored_key(database, &[into, name].concat()),
+        key: entry.key.clone(),
         key_type,
         content_type: entry.content_type.clone(),
         is_block_string: entry.is_block_string,

@@ -1,0 +1,205 @@
+//! The names and the contents of the objects in a repository.
+//!
+//! Segments and parts are compressed with LZ4. A hash is 64 bits of BLAKE3. It detects damage, not forgery.
+
+use super::objects::{MAX_OBJECT_BYTES, damaged};
+use crate::api::SlotSet;
+use crate::codec::{self, Blob};
+use crate::error::{Error, ErrorCode, Result};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+pub(super) const MARKER_PATH: &str = "repository.json";
+pub(super) const MANIFEST_NAME: &str = "manifest.json";
+/// The version of this layout. Rows and entries have versions of their own.
+pub(super) const FORMAT: u32 = 1;
+const HANDOVER_SUFFIX: &str = ".handover";
+
+/// Says whose repository this is.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Marker {
+    pub format: u32,
+    pub cluster: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TimelineId {
+    pub group: u32,
+    /// Counted from 1 within the group.
+    pub number: u32,
+}
+
+impl fmt::Display for TimelineId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "group-{}/{:06}", self.group, self.number)
+    }
+}
+
+impl TimelineId {
+    /// Splits a path into its timeline, its directory and its name.
+    pub fn parse(path: &str) -> Option<(TimelineId, &str, &str)> {
+        let [group, number, directory, name] =
+            path.strip_prefix("group-")?.split('/').collect::<Vec<_>>().try_into().ok()?;
+        Some((TimelineId { group: group.parse().ok()?, number: number.parse().ok()? }, directory, name))
+    }
+
+    pub fn base_path(self, index: u64, name: &str) -> String {
+        format!("{self}/base-{index:012}/{name}")
+    }
+
+    pub fn part_path(self, index: u64, number: usize) -> String {
+        self.base_path(index, &format!("{number:06}"))
+    }
+}
+
+/// The manifest of a base.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Base {
+    /// The last entry that it reflects, and the time of that entry in Unix milliseconds.
+    pub index: u64,
+    pub time: u64,
+    pub slots: SlotSet,
+    pub parts: Vec<Part>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub size: u64,
+    pub hash: u64,
+}
+
+impl Base {
+    pub fn size(&self) -> u64 {
+        self.parts.iter().map(|part| part.size).sum()
+    }
+}
+
+/// What the name of a segment says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Segment {
+    pub first: u64,
+    pub last: u64,
+    /// The latest time of its entries in Unix milliseconds, or 0 if none has a time.
+    pub until: u64,
+    pub previous: u64,
+    pub hash: u64,
+    /// Whether the group's slots change in it.
+    pub has_handover: bool,
+    pub size: u64,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct SegmentContents {
+    pub incarnation: u64,
+    /// The payloads of the entries.
+    pub entries: Vec<Blob>,
+}
+
+impl Segment {
+    pub fn parse(name: &str, size: u64) -> Option<Segment> {
+        let stem = name.strip_suffix(HANDOVER_SUFFIX);
+        let [first, last, until, previous, hash] =
+            stem.unwrap_or(name).split('-').collect::<Vec<_>>().try_into().ok()?;
+        let [first, last, until] =
+            [first, last, until].map(|digits| digits.parse::<i64>().ok().map(i64::unsigned_abs));
+        let [previous, hash] = [previous, hash].map(|digits| u64::from_str_radix(digits, 16).ok());
+        let has_handover = stem.is_some();
+        let segment = Segment {
+            first: first?,
+            last: last?,
+            until: until?,
+            previous: previous?,
+            hash: hash?,
+            has_handover,
+            size,
+        };
+        Some(segment).filter(|segment| (1..=segment.last).contains(&segment.first))
+    }
+
+    pub fn path(&self, timeline: TimelineId) -> String {
+        let Segment { first, last, until, previous, hash, .. } = self;
+        let suffix = if self.has_handover { HANDOVER_SUFFIX } else { "" };
+        format!("{timeline}/log/{first:012}-{last:012}-{until}-{previous:016x}-{hash:016x}{suffix}")
+    }
+
+    /// Returns the object for `contents`, and sets the hash and the size.
+    pub fn encode(&mut self, timeline: TimelineId, contents: &SegmentContents) -> Bytes {
+        let object = compress(&codec::encode(contents).expect("postcard can represent entries"));
+        self.hash = hash(&Segment { hash: 0, ..*self }.path(timeline), &object);
+        self.size = object.len() as u64;
+        object
+    }
+
+    pub fn verify(&self, timeline: TimelineId, object: &[u8]) -> Result<()> {
+        match hash(&Segment { hash: 0, ..*self }.path(timeline), object) == self.hash {
+            true => Ok(()),
+            false => Err(altered(&self.path(timeline))),
+        }
+    }
+
+    pub fn decode(&self, timeline: TimelineId, object: &[u8]) -> Result<SegmentContents> {
+        self.verify(timeline, object)?;
+        let contents =
+            decompress(object).and_then(|bytes| codec::decode::<SegmentContents>(&bytes.into()).ok());
+        let is_whole =
+            |contents: &SegmentContents| contents.entries.len() as u64 == self.last - self.first + 1;
+        contents.filter(is_whole).ok_or_else(|| altered(&self.path(timeline)))
+    }
+}
+
+impl Part {
+    pub fn encode(path: &str, chunk: &[u8]) -> (Part, Bytes) {
+        let object = compress(chunk);
+        (Part { size: object.len() as u64, hash: hash(path, &object) }, object)
+    }
+
+    pub fn verify(&self, path: &str, object: &[u8]) -> Result<()> {
+        if hash(path, object) == self.hash { Ok(()) } else { Err(altered(path)) }
+    }
+
+    pub fn decode(&self, path: &str, object: &[u8]) -> Result<Vec<u8>> {
+        self.verify(path, object)?;
+        decompress(object).ok_or_else(|| altered(path))
+    }
+}
+
+/// Encodes `value` as a line of JSON, followed by a line with its hash.
+pub(super) fn seal(path: &str, value: &impl Serialize) -> Bytes {
+    let json = serde_json::to_string(value).expect("JSON can represent a manifest");
+    format!("{json}\n{:016x}\n", hash(path, json.as_bytes())).into()
+}
+
+pub(super) fn unseal<T: DeserializeOwned>(path: &str, object: &[u8]) -> Result<T> {
+    let lines = std::str::from_utf8(object).ok().and_then(|text| text.split_once('\n'));
+    let (json, _) = lines
+        .filter(|(json, rest)| *rest == format!("{:016x}\n", hash(path, json.as_bytes())))
+        .ok_or_else(|| altered(path))?;
+    serde_json::from_str(json).map_err(|_| newer_format())
+}
+
+pub(super) fn newer_format() -> Error {
+    Error::new(ErrorCode::IncompatibleDataDir, "the repository was written by a newer catstore")
+        .hint("use that version")
+}
+
+/// Covers the path too, so that an object is valid only in its place.
+pub(super) fn hash(path: &str, bytes: &[u8]) -> u64 {
+    let mut hash = [0; 8];
+    blake3::Hasher::new().update(path.as_bytes()).update(&[0]).update(bytes).finalize_xof().fill(&mut hash);
+    u64::from_le_bytes(hash)
+}
+
+fn compress(bytes: &[u8]) -> Bytes {
+    lz4_flex::block::compress_prepend_size(bytes).into()
+}
+
+fn decompress(object: &[u8]) -> Option<Vec<u8>> {
+    let size = u32::from_le_bytes(*object.first_chunk()?);
+    (u64::from(size) <= MAX_OBJECT_BYTES).then(|| lz4_flex::block::decompress_size_prepended(object).ok())?
+}
+
+fn altered(path: &str) -> Error {
+    damaged(path, "is truncated or altered")
+}

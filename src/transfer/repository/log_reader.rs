@@ -1,0 +1,97 @@
+//! Reads the log of a group from whichever member has it, and notices when it no longer continues what was read before.
+
+use super::format::hash;
+use crate::api::GroupView;
+use crate::client::Client;
+use crate::codec::{self, Blob};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::replay::{ArchiveRequest, LogPage};
+use std::time::{Duration, Instant};
+
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// After this long without a reply, the group could have been restarted from older disks.
+const MAX_UNCHECKED: Duration = Duration::from_secs(1);
+
+pub(super) enum Read {
+    Entries(Vec<Blob>),
+    /// The log cannot be continued, for this reason.
+    Broken(&'static str),
+    Unavailable(Error),
+}
+
+pub(super) const ROLLED_BACK: &str = "the group has been rolled back";
+
+pub(super) struct LogReader {
+    pub incarnation: u64,
+    /// The index of the last entry that was read, and the hash of its payload. The payload of nearly every entry includes a
+    /// time, and so identifies the history.
+    pub last: u64,
+    fingerprint: Option<u64>,
+    heard_at: Option<Instant>,
+}
+
+impl LogReader {
+    pub fn after(incarnation: u64, last: u64, payload: Option<&Blob>) -> LogReader {
+        LogReader { incarnation, last, fingerprint: payload.map(|payload| hash("", payload)), heard_at: None }
+    }
+
+    pub fn read(&mut self, client: &Client, group: &GroupView) -> Read {
+        let expected =
+            self.fingerprint.filter(|_| self.heard_at.is_none_or(|at| at.elapsed() > MAX_UNCHECKED));
+        let request =
+            ArchiveRequest::ReadLog { group: group.group, from: self.last + u64::from(expected.is_none()) };
+        let mut members =
+            Vec::from_iter(if group.members.is_empty() { &group.drained } else { &group.members });
+        members.sort_by_key(|member| (Some(member.index) != group.leader, member.alive == Some(false)));
+        let mut outcome = Read::Unavailable(Error::new(ErrorCode::NoQuorum, "the group has no leader"));
+        for member in members {
+            let page = client
+                .archive_node(&member.address, &encode(&request), READ_TIMEOUT)
+                .and_then(decode::<LogPage>);
+            match page {
+                Ok(page) if page.incarnation > self.incarnation => {
+                    return Read::Broken("the group has been promoted");
+                }
+                Ok(LogPage { entries: Some(entries), is_leader, incarnation })
+                    if incarnation == self.incarnation =>
+                {
+                    if is_leader || entries.len() > usize::from(expected.is_some()) {
+                        return self.accept(entries, expected);
+                    }
+                }
+                Ok(LogPage { entries: None, is_leader: true, .. }) => {
+                    outcome = Read::Broken("its replicas have discarded entries that were not archived")
+                }
+                Err(error) if matches!(outcome, Read::Unavailable(_)) => outcome = Read::Unavailable(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        outcome
+    }
+
+    fn accept(&mut self, mut entries: Vec<Blob>, expected: Option<u64>) -> Read {
+        if let Some(expected) = expected {
+            match entries.first() {
+                None => return Read::Entries(entries),
+                Some(payload) if hash("", payload) != expected => return Read::Broken(ROLLED_BACK),
+                Some(_) => drop(entries.remove(0)),
+            }
+        }
+        self.heard_at = Some(Instant::now());
+        self.last += entries.len() as u64;
+        self.fingerprint = entries.last().map(|payload| hash("", payload)).or(self.fingerprint);
+        Read::Entries(entries)
+    }
+}
+
+pub(super) fn encode(request: &ArchiveRequest) -> Vec<u8> {
+    codec::encode(request).expect("postcard can represent a request")
+}
+
+pub(super) fn decode<T: serde::de::DeserializeOwned>(reply: Vec<u8>) -> Result<T> {
+    codec::decode(&reply.into()).map_err(|error| {
+        Error::new(ErrorCode::BadRequest, "the node sent a malformed reply")
+            .cause(error)
+            .hint("use the same version of catstore as the cluster")
+    })
+}
