@@ -120,9 +120,9 @@ pub enum CliCommand {
     Drain(rebalance::DrainArgs),
     /// Check stored data and repair it from other replicas
     Verify(verify::Args),
-    /// Write an online backup as a tar archive
+    /// Write an online backup as a tar archive, or archive every write
     Backup(backup::Args),
-    /// Restore keys from a backup
+    /// Restore keys from a backup, or as they were at any moment
     Restore(restore::Args),
     /// Copy the keys of Redis or Valkey, from a running server or from its files
     ///

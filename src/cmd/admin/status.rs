@@ -284,6 +284,10 @@ pub fn render(status: &MasterStatus) -> String {
         status.groups.iter().map(|group| group_row(status, group)),
     );
     out.extend(status.groups.iter().flat_map(|group| &group.advice).map(|line| format!("{line}\n")));
+    out.extend(backup_note(&status.groups));
+    if status.awaits_restore {
+        out += "the cluster keeps applications out until `catstore restore` has completed\n";
+    }
     if status.forming {
         out += "the cluster is new, and serves requests once all of its servers have joined it\n";
     }
@@ -307,6 +311,26 @@ pub fn render(status: &MasterStatus) -> String {
     }
     out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
     out
+}
+
+/// Describes the continuous backup, if there is one.
+fn backup_note(groups: &[GroupStatus]) -> Option<String> {
+    const STALE_MS: u64 = 60_000;
+    let archives =
+        || groups.iter().filter(|group| group.slots > 0 && group.keys.is_some()).map(|group| group.archive);
+    let age_ms = archives().flatten().map(|archive| archive.age_ms).max()?;
+    let age = text::format_seconds(age_ms / 1000);
+    let mut line = match archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
+        true => format!("continuous backup: restorable up to {age} ago"),
+        false => format!("continuous backup: not restorable yet after {age}"),
+    };
+    let gaps = archives().flatten().map(|archive| archive.gaps).max().filter(|gaps| *gaps > 0);
+    line.extend(gaps.map(|gaps| format!("; it has had {}", text::pluralize(gaps, "gap"))));
+    line.extend(
+        (age_ms > STALE_MS)
+            .then_some("; check `catstore backup --follow`, or end it with `catstore backup --end`"),
+    );
+    Some(line + "\n")
 }
 
 /// Mentions the masters of servers only if something is wrong that the rows of `servers` do not show.
@@ -577,6 +601,7 @@ mod tests {
 
     fn status() -> MasterStatus {
         let group = GroupStatus {
+            archive: None,
             group: 0,
             members: vec![0, 1, 2],
             slots: 16384,

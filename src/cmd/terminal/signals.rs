@@ -21,14 +21,14 @@ pub fn shutdown_flag() -> Result<Arc<AtomicBool>> {
     Ok(raised)
 }
 
-/// Removes the file at `path` when a termination signal arrives. The signal is then re-raised, so that a
+/// Removes the file or the directory at `path` when a termination signal arrives. The signal is then re-raised, so that a
 /// calling shell sees it and stops its loop or script.
 pub fn remove_on_signal(path: &Path) -> Result<()> {
     let (path, mut signals) = (path.to_owned(), Signals::new(termination_signals()).map_err(handler_error)?);
     let watcher = move || {
         if let Some(signal) = signals.forever().next() {
             // The file may already have been renamed.
-            let _ = std::fs::remove_file(&path);
+            let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
             // Default signal actions do not apply to PID 1, such as the first process in a container.
             if std::process::id() != 1 {
                 let _ = emulate_default_handler(signal);

@@ -1,7 +1,7 @@
-//! `catstore backup` writes all keys to an archive, and `catstore export` to an RDB file.
+//! `catstore backup` writes all keys to an archive or follows them into a repository, and `catstore export` to an RDB file.
 
 use crate::cmd::keys::get;
-use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
 use crate::cmd::terminal::{output, progress, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::Dialect;
@@ -9,11 +9,17 @@ use crate::system::lower_thread_priority;
 use crate::text;
 use crate::transfer::backup::{Archive, Backup, Format};
 use crate::transfer::rdb::RdbFile;
+use crate::transfer::repository::archiver;
+use crate::transfer::repository::objects::Objects;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const DEFAULT_KEEP: Duration = Duration::from_secs(7 * 24 * 3600);
+const MIN_KEEP: Duration = Duration::from_secs(5);
 
 /// Arguments of `catstore backup`.
 #[derive(Debug, clap::Args)]
@@ -25,6 +31,16 @@ pub struct Args {
     /// Back up only keys with this prefix, in every database
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
+    /// Keep archiving every write to this directory or s3://BUCKET/PREFIX, so that any moment can be restored. S3 takes the usual
+    /// AWS_* variables
+    #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["file", "prefix"])]
+    follow: Option<PathBuf>,
+    /// With --follow, how far back moments stay restorable [default: 7d]
+    #[arg(long, value_name = "TIME", requires = "follow", value_parser = parse_duration)]
+    keep: Option<Duration>,
+    /// Tell the cluster that the continuous backup has ended for good, so that it no longer waits for it
+    #[arg(long, conflicts_with_all = ["file", "prefix", "follow"])]
+    end: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -46,12 +62,40 @@ pub struct ExportArgs {
 }
 
 impl Args {
-    /// Writes the archive.
+    /// Writes the archive, or runs the archiver.
     pub fn run(self) -> Result<()> {
+        if let Some(repository) = &self.follow {
+            return self.follow(repository);
+        }
+        if self.end {
+            archiver::end(&self.client.connect()?)?;
+            return output::write(b"the continuous backup has ended; its repository is unchanged\n");
+        }
         let extension = self.file.as_deref().and_then(Path::extension).unwrap_or_default();
         let compresses = ["gz", "tgz"].iter().any(|known| extension.eq_ignore_ascii_case(known));
         let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), database: None, compresses };
         keys.save(Archive::default(), self.file.as_deref())
+    }
+
+    fn follow(&self, repository: &Path) -> Result<()> {
+        let keep = self.keep.unwrap_or(DEFAULT_KEEP);
+        if keep < MIN_KEEP {
+            return Err(Error::new(ErrorCode::Usage, format!("--keep must be at least {MIN_KEEP:?}")));
+        }
+        let client = self.client.connect_patiently()?;
+        // The repository holds every key.
+        rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+        archiver::archive(archiver::Settings {
+            client: &client,
+            objects: &Objects::open(repository)?,
+            keep,
+            stop: &*signals::shutdown_flag()?,
+            progress: progress::bytes_bar,
+            report: |line| {
+                output::set_status_line(None);
+                output::eprint_line(line);
+            },
+        })
     }
 }
 

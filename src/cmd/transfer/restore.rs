@@ -1,24 +1,40 @@
-//! `catstore restore`: loads an archive into any cluster.
+//! `catstore restore`: loads an archive, or a moment of a continuous backup, into any cluster.
 
-use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
-use crate::cmd::terminal::{output, progress};
+use crate::api::SlotSet;
+use crate::client::Client;
+use crate::clock::wall_clock_ms;
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
+use crate::cmd::terminal::{output, progress, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::text;
 use crate::transfer::archive::ArchiveReader;
 use crate::transfer::loader::Rejection;
+use crate::transfer::repository::catalog::Catalog;
+use crate::transfer::repository::objects::Objects;
+use crate::transfer::repository::restore::Restore;
 use crate::transfer::restore::{RestoreOptions, Restored, restore, verify};
+use indicatif::ProgressBar;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::AsFd as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// Arguments of `catstore restore`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Archive to read, which may be compressed with gzip; omit it or use `-` for standard input
-    #[arg(value_name = "FILE")]
+    /// Archive to read, which may be compressed with gzip, or the repository of a continuous backup; omit it or use `-` for
+    /// standard input
+    #[arg(value_name = "FILE|REPOSITORY")]
     file: Option<PathBuf>,
+    /// The moment to restore from a repository, such as 2027-01-31T12:00:00Z or '5m ago' [default: the latest]
+    #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+    at: Option<u64>,
+    /// Show the periods that a repository can restore
+    #[arg(long, conflicts_with_all = ["at", "prefix", "db", "if_absent", "into", "dry_run"])]
+    list: bool,
     /// Restore only keys with this prefix, in every database unless --db is given
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
@@ -31,7 +47,7 @@ pub struct Args {
     /// Prepend this prefix to every restored key, within its database
     #[arg(long, value_name = "PREFIX", default_value = "")]
     into: OsString,
-    /// Verify the archive and count the selected keys without contacting a cluster
+    /// Verify the backup and count the selected keys without contacting a cluster
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -39,44 +55,84 @@ pub struct Args {
 }
 
 impl Args {
-    /// Restores or verifies the archive.
+    /// Restores or verifies the backup.
     pub fn run(self) -> Result<()> {
         let options = self.options()?;
         let path = self.file.as_deref().filter(|path| *path != "-");
         let name = path.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
-        let opened =
-            path.map_or_else(|| io::stdin().as_fd().try_clone_to_owned().map(File::from), File::open);
-        let opened = opened.and_then(|file| file.metadata().map(|metadata| (file, metadata)));
-        let (file, metadata) = opened
-            .map_err(|error| Error::new(ErrorCode::Usage, format!("cannot read {name}")).cause(error))?;
-        let bar = progress::bytes_bar(&name, metadata.len());
-        let length = metadata.is_file().then_some(metadata.len());
-        let archive = ArchiveReader::open(BufReader::with_capacity(1 << 20, bar.wrap_read(file)), length)?;
-        if let Some(origin) = &archive.origin {
-            bar.suspend(|| output::eprint_line(format!("{name}: {origin}")));
+        let repository = path.filter(|path| Objects::is_repository(path));
+        if repository.is_none() && (self.list || self.at.is_some()) {
+            return Err(Error::new(ErrorCode::Usage, format!("{name} is not a repository"))
+                .hint("--at and --list need the directory or the s3:// URL of `catstore backup --follow`"));
         }
-        let report = |Rejection { key, reason }: &Rejection| {
-            bar.suspend(|| {
-                output::eprint_line(format!("cannot restore \"{}\": {reason}", text::excerpt(key)))
-            });
+        let connect = || (!self.dry_run).then(|| self.client.connect_patiently()).transpose();
+        let (client, restored) = match repository {
+            Some(location) if self.list => return list(&Objects::open(location)?),
+            Some(location) => {
+                let client = connect()?;
+                let restored = self.restore_moment(&Objects::open(location)?, &options, client.as_ref())?;
+                (client, restored)
+            }
+            None => {
+                let (archive, bar) = open_archive(path, &name)?;
+                let client = connect()?;
+                let restored = match &client {
+                    None => verify(archive, &options)?,
+                    Some(client) => {
+                        restore(client, archive, &options, |key| bar.suspend(|| report_rejection(key)))?
+                    }
+                };
+                bar.finish_and_clear();
+                (client, restored)
+            }
         };
-        let restored = match self.dry_run {
-            true => verify(archive, &options)?,
-            false => restore(&self.client.connect_patiently()?, archive, &options, report)?,
-        };
-        bar.finish_and_clear();
         if options.is_selective() && restored.selected == 0 {
-            let keys = text::pluralize(restored.index.keys, "key");
-            let detail = format!("the selection matches nothing in {name}, which holds {keys}");
+            let mut detail = format!("the selection matches nothing in {name}");
+            detail.extend(
+                repository
+                    .is_none()
+                    .then(|| format!(", which holds {}", text::pluralize(restored.index.keys, "key"))),
+            );
             return Err(Error::new(ErrorCode::NotFound, detail).hint("check --prefix and --db"));
         }
-        let summary = if self.dry_run { dry_run_summary(&restored, &options) } else { summary(&restored) };
+        let mut summary =
+            if self.dry_run { dry_run_summary(&restored, &options) } else { summary(&restored) };
+        if let Some(client) = client.filter(|client| client.cached_view().awaits_restore) {
+            client.finish_restore().map_err(|error| {
+                error.context("the keys are restored, but applications are still kept out")
+            })?;
+            summary += "; the cluster is now open to applications";
+        }
         let printed = output::write(format!("{}: {summary}\n", text::sanitize(&name)).as_bytes());
         if restored.rejected > 0 {
             let detail = format!("the cluster rejected {}", text::pluralize(restored.rejected, "key"));
             return Err(Error::new(ErrorCode::Conflict, detail).hint("the rest of the restore is complete"));
         }
         printed
+    }
+
+    fn restore_moment(
+        &self,
+        objects: &Objects,
+        options: &RestoreOptions<'_>,
+        client: Option<&Client>,
+    ) -> Result<Restored> {
+        let scratch = tempfile::Builder::new().prefix("catstore-restore-").tempdir().map_err(|error| {
+            Error::new(ErrorCode::Io, "cannot create a temporary directory")
+                .cause(error)
+                .hint("set TMPDIR to a directory with room for one group")
+        })?;
+        signals::remove_on_signal(scratch.path())?;
+        let restore = Restore {
+            objects,
+            catalog: &read_catalog(objects)?,
+            options,
+            scratch: scratch.path(),
+            progress: progress::bytes_bar,
+            report: |line| output::eprint_line(line),
+            reject: report_rejection,
+        };
+        restore.run(self.at, client)
     }
 
     fn options(&self) -> Result<RestoreOptions<'_>> {
@@ -93,6 +149,61 @@ impl Args {
             if_absent: self.if_absent,
         })
     }
+}
+
+/// Parses a time as in RFC 3339, or one such as `5m ago`, into Unix milliseconds.
+fn parse_moment(text: &str) -> Result<u64, String> {
+    if let Some(duration) = text.strip_suffix("ago") {
+        return Ok(wall_clock_ms().saturating_sub(parse_duration(duration.trim())?.as_millis() as u64));
+    }
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok();
+    let millis = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
+    millis.ok_or_else(|| {
+        "expected a time with its zone, such as 2027-01-31T12:00:00Z, or one such as '5m ago'".to_owned()
+    })
+}
+
+fn open_archive(path: Option<&Path>, name: &str) -> Result<(ArchiveReader<'static>, ProgressBar)> {
+    let opened = path.map_or_else(|| io::stdin().as_fd().try_clone_to_owned().map(File::from), File::open);
+    let opened = opened.and_then(|file| file.metadata().map(|metadata| (file, metadata)));
+    let (file, metadata) =
+        opened.map_err(|error| Error::new(ErrorCode::Usage, format!("cannot read {name}")).cause(error))?;
+    let bar = progress::bytes_bar(name, metadata.len());
+    let length = metadata.is_file().then_some(metadata.len());
+    let archive = ArchiveReader::open(BufReader::with_capacity(1 << 20, bar.wrap_read(file)), length)?;
+    if let Some(origin) = &archive.origin {
+        bar.suspend(|| output::eprint_line(format!("{name}: {origin}")));
+    }
+    Ok((archive, bar))
+}
+
+fn read_catalog(objects: &Objects) -> Result<Catalog> {
+    Some(Catalog::read(objects)?).filter(|catalog| catalog.cluster.is_some()).ok_or_else(|| {
+        Error::new(ErrorCode::Usage, format!("{} holds no repository", objects.name))
+            .hint("give the location that `catstore backup --follow` writes to")
+    })
+}
+
+fn list(objects: &Objects) -> Result<()> {
+    let catalog = read_catalog(objects)?;
+    let periods = catalog.periods(&SlotSet::all());
+    let rows = periods.iter().map(|period| {
+        format!("{}\t{}", text::format_time(*period.start()), text::format_time(*period.end()))
+    });
+    let table = if periods.is_empty() {
+        "no moment can be restored yet\n".to_owned()
+    } else {
+        text::format_table("FROM\tTO", &[], rows)
+    };
+    let cluster = text::or_dash(catalog.cluster.as_ref());
+    output::write(format!("cluster {cluster}, {}\n{table}", text::format_bytes(catalog.size)).as_bytes())?;
+    let Some((last, others)) = catalog.problems.split_last() else { return Ok(()) };
+    others.iter().for_each(output::eprint_line);
+    Err(last.clone())
+}
+
+fn report_rejection(Rejection { key, reason }: &Rejection) {
+    output::eprint_line(format!("cannot restore \"{}\": {reason}", text::excerpt(key)));
 }
 
 fn summary(restored: &Restored) -> String {
