@@ -25,7 +25,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 .PHONY: help setup demo test check deny fix build build-checked install uninstall deb \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
     test-deb test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
-    test-monitoring test-import test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
+    test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
 	@echo 'Development:'
@@ -63,6 +63,7 @@ help:
 	@echo '  make test-helm          Check the Helm chart, and run its pods in network namespaces (needs root)'
 	@echo '  make test-sentinel      Measure the outage of Sentinel clients, next to Redis (needs root)'
 	@echo '  make test-import        Move in from Redis 7, Redis 8 and Valkey under load (needs micromamba)'
+	@echo '  make test-backup        Restore 50 moments and 5 GiB from a directory and from S3 (needs root and micromamba)'
 	@echo '  make test-monitoring    Test the alert rules and the dashboard with Prometheus, and test redis_exporter'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
@@ -200,6 +201,12 @@ test-import: setup
 	CATSTORE_TEST_SERVERS='redis-server $(CURDIR)/target/redis-8/bin/redis-server $(CURDIR)/target/valkey/bin/valkey-server' \
 	    CATSTORE_TEST_KEYS=1000000 CATSTORE_TEST_JOBS='$(CURDIR)/target/clients/node/import_jobs.js' \
 	    $(CHECKED_TEST) --test processes -- rdb_files:: redis_import:: live_import:: --nocapture --test-threads 1
+
+test-backup: setup
+	@scripts/setup backup
+	CATSTORE_TEST_MOMENTS=50 $(CHECKED_TEST) --test processes continuous_backup:: -- --nocapture --test-threads 1
+	CATSTORE_TEST_MOMENTS=50 CATSTORE_TEST_S3='$(CURDIR)/target/seaweedfs/bin/weed' \
+	    $(CHECKED_TEST) --test processes continuous_backup:: -- --include-ignored --nocapture --test-threads 1
 
 test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \

@@ -67,6 +67,8 @@ pub fn create_samples(redis: &mut Redis) -> Vec<&'static str> {
 pub enum Likeness {
     /// Times may differ by a minute.
     Copy,
+    /// Times may differ by this many milliseconds.
+    Within(u64),
     /// Also ignores the statistics of consumer groups, which Redis does not send to its replicas.
     Replica,
 }
@@ -79,12 +81,13 @@ pub fn assert_same_keys(expected: &mut Redis, actual: &mut Redis, keys: &[&str])
 
 #[track_caller]
 pub fn assert_alike(expected: &mut Redis, actual: &mut Redis, keys: &[&str], likeness: Likeness) {
+    let tolerance_ms = if let Likeness::Within(ms) = likeness { ms } else { 60_000 };
     for key in keys {
         let (expected, expected_times) = describe(expected, key, likeness);
         let (actual, actual_times) = describe(actual, key, likeness);
         let difference = expected.iter().zip(&actual).find(|(a, b)| a != b);
         assert!(expected == actual, "{key} differs: {:.600}", format!("{difference:?}"));
-        let is_close = |(a, b): (&i64, &i64)| a == b || *a.min(b) >= 0 && a.abs_diff(*b) < 60_000;
+        let is_close = |(a, b): (&i64, &i64)| a == b || *a.min(b) >= 0 && a.abs_diff(*b) < tolerance_ms;
         let is_same = expected_times.len() == actual_times.len()
             && expected_times.iter().zip(&actual_times).all(is_close);
         assert!(

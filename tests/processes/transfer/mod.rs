@@ -1,6 +1,7 @@
 //! Moving data in and out.
 
 mod backup_restore;
+mod continuous_backup;
 mod extreme_shapes;
 mod live_import;
 mod malicious_archives;
