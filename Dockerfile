@@ -22,7 +22,7 @@ LABEL org.opencontainers.image.title="catstore" \
 # The health check uses curl. A new named volume inherits the owner of the directory it is mounted on, so
 # both the data directory and the directory for tokens and certificates belong to the catstore user.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends curl libstdc++6 \
+    && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 catstore \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/catstore \

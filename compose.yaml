@@ -71,7 +71,30 @@ services:
       - token:/etc/catstore:ro
       - gamma:/var/lib/catstore
 
+  # `docker compose --profile backup up --detach` starts it. The repository is a volume, unless REPOSITORY is an s3:// URL.
+  backup:
+    <<: *container
+    profiles: [backup]
+    command: backup --follow ${REPOSITORY:-/var/lib/catstore/repository} --master alpha:3000,beta:3000,gamma:3000
+    environment:
+      - CATSTORE_TOKEN_FILE=/etc/catstore/token
+      - AWS_ACCESS_KEY_ID
+      - AWS_SECRET_ACCESS_KEY
+      - AWS_REGION
+      - AWS_ENDPOINT_URL
+    depends_on:
+      alpha:
+        condition: service_healthy
+    healthcheck:
+      disable: true
+    restart: unless-stopped
+    tmpfs: [/tmp]
+    volumes:
+      - token:/etc/catstore:ro
+      - backup:/var/lib/catstore
+
 volumes:
+  backup:
   token:
   alpha:
   beta:

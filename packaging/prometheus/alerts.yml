@@ -138,6 +138,20 @@ groups:
           summary: Node {{ $labels.instance }} has repaired corrupt values in the last hour.
           runbook_url: docs/operations/alerts.md#corrupt-values
 
+      - alert: CatstoreBackupStale
+        expr: max by (cluster, namespace, job) (catstore_backup_age_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: The latest moment that the backup of {{ $labels.job }} can restore is {{ $value | humanizeDuration }} old.
+          runbook_url: docs/operations/alerts.md#continuous-backup
+
+      - alert: CatstoreBackupGap
+        expr: max by (cluster, namespace, job) (increase(catstore_backup_gaps_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The backup of {{ $labels.job }} has had a gap in the last hour.
+          runbook_url: docs/operations/alerts.md#continuous-backup
+
       # A rolling restart causes up to one election per voter.
       - alert: CatstoreFrequentElections
         expr: max by (cluster, namespace, job) (changes(catstore_term[15m])) > 5

@@ -185,6 +185,19 @@ tests:
           - {labels: '{alertname="CatstoreValuesUnrecoverable", instance="a"}', value: 1}
           - {labels: '{alertname="CatstoreValuesRepaired", instance="b"}', value: 1}
 
+  - name: continuous backup
+    interval: 1m
+    input_series:
+      - {series: 'catstore_backup_age_seconds{job="stopped"}', values: 2 400}
+      - {series: 'catstore_backup_age_seconds{job="running"}', values: 2 3}
+      - {series: 'catstore_backup_gaps_total{job="running"}', values: 0 1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="CatstoreBackupStale", job="stopped"}', value: 1}
+          - {labels: '{alertname="CatstoreBackupGap", job="running"}', value: 1}
+
   - name: elections
     interval: 1m
     input_series:

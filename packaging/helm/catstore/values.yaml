@@ -15,6 +15,8 @@ groups:
 clusterId: ""
 # The ID of the cluster whose volume snapshots this release starts from.
 fromCluster: ""
+# Whether a new cluster keeps applications out until `catstore restore` has completed.
+awaitRestore: false
 
 port: 3000
 # More options for `catstore server`, such as ["--dead-after", "2m"].
@@ -33,6 +35,17 @@ sentinel:
   enabled: false
   port: 26379
   names: [mymaster, catstore]
+
+backup:
+  # An s3://BUCKET/PREFIX. With it, every write is archived, and any moment can be restored.
+  repository: ""
+  keep: 7d
+  # A Secret with the AWS_* variables, or a service account that may write to the bucket.
+  existingSecret: ""
+  serviceAccountName: ""
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 512Mi}
 
 persistence:
   size: 20Gi

@@ -12,6 +12,11 @@ app.kubernetes.io/name: catstore
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
+{{- define "catstore.backupSelector" -}}
+app.kubernetes.io/name: catstore-backup
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end -}}
+
 {{- define "catstore.labels" -}}
 {{ include "catstore.selector" . }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}

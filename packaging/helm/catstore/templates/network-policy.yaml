@@ -17,6 +17,10 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "catstore.selector" . | nindent 14 }}
+        {{- if .Values.backup.repository }}
+        - podSelector:
+            matchLabels: {{- include "catstore.backupSelector" . | nindent 14 }}
+        {{- end }}
         {{- range .Values.networkPolicy.clients }}
         - {{ toJson . }}
         {{- end }}

@@ -79,6 +79,9 @@ spec:
             {{- with $.Values.fromCluster }}
             - --from-cluster={{ . }}
             {{- end }}
+            {{- if $.Values.awaitRestore }}
+            - --await-restore
+            {{- end }}
             {{- range $.Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
