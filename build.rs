@@ -1,4 +1,6 @@
 //! Compiles `src/store/leveldb/env.cc`, and makes the linker redirect three of LevelDB's functions.
+//!
+//! Apple's linker cannot do that. There, LevelDB is used as it is: its files are the same, but have no Bloom filters.
 
 use std::path::Path;
 
@@ -14,6 +16,11 @@ const WRAPPED_SYMBOLS: [&str; 3] = [
 
 fn main() {
     println!("cargo::rerun-if-changed={ENV_SOURCE}");
+    println!("cargo::rustc-check-cfg=cfg(linker_wraps)");
+    if std::env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system == "macos") {
+        return;
+    }
+    println!("cargo::rustc-cfg=linker_wraps");
     let leveldb =
         std::env::var_os("DEP_LEVELDB_ROOT").expect("leveldb-sys reports where it installed LevelDB");
     cc::Build::new()

@@ -2,14 +2,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Returns the monotonic time in milliseconds, used for leases. On Linux this is `CLOCK_BOOTTIME`, which keeps
-/// running while the machine is suspended.
+/// Returns the monotonic time in milliseconds, used for leases. It keeps running while the machine is suspended.
 pub fn now_ms() -> u64 {
-    #[cfg(target_os = "linux")]
-    let clock = rustix::time::ClockId::Boottime;
-    #[cfg(not(target_os = "linux"))]
-    let clock = rustix::time::ClockId::Monotonic;
-    let time = rustix::time::clock_gettime(clock);
+    let time = rustix::time::clock_gettime(crate::system::LEASE_CLOCK);
     u64::try_from(time.tv_sec).unwrap_or(0) * 1000 + u64::try_from(time.tv_nsec).unwrap_or(0) / 1_000_000
 }
 

@@ -10,7 +10,6 @@
 use super::config::NodeOptions;
 use super::config::address::host_of;
 use super::monitoring::health;
-use super::monitoring::metrics::resident_bytes;
 use super::server::Server;
 use super::worker::awaits_orders;
 use super::{Event, Node, spawn_thread};
@@ -153,7 +152,7 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             node.activity.tick(
                 sync_latencies(),
                 node.metrics.connections.load(Ordering::Relaxed),
-                resident_bytes,
+                system::resident_bytes,
             );
         }
         if let Some(tokens) = &node.tokens {

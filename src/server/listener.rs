@@ -394,7 +394,7 @@ fn configure(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(tcp, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(tcp, KEEPALIVE_INTERVAL)?;
     sockopt::set_socket_keepalive(tcp, true)?;
-    Ok(sockopt::set_tcp_user_timeout(tcp, USER_TIMEOUT_MS)?)
+    crate::system::set_user_timeout(tcp, USER_TIMEOUT_MS)
 }
 
 /// Completes the TLS handshake, if any, and detects the protocol without consuming its first bytes. A node either

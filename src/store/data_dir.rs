@@ -468,8 +468,5 @@ fn has_unrelated_files(dir: &Path) -> Result<bool> {
 /// Returns the value of [`BOOT_ID_VARIABLE`] or else the kernel's boot ID. An empty string means that the ID
 /// is unknown, which is treated as a reboot.
 fn current_boot_id() -> String {
-    match std::env::var(BOOT_ID_VARIABLE) {
-        Ok(boot_id) => boot_id,
-        Err(_) => fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned(),
-    }
+    std::env::var(BOOT_ID_VARIABLE).unwrap_or_else(|_| crate::system::boot_id())
 }

@@ -6,11 +6,9 @@
 use super::{fs_util, page_cache};
 use crate::latency::{Latencies, micros};
 use parking_lot::Mutex;
-use rustix::fs::{Advice, fadvise};
 use std::cell::Cell;
 use std::fs::{self, OpenOptions};
 use std::io;
-use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -159,8 +157,7 @@ impl DiskFile for fs::File {
     }
 
     fn prefetch(&self, offset: u64, length: usize) {
-        // This is only a hint, so a failure is harmless.
-        let _ = fadvise(self, offset, NonZeroU64::new(length as u64), Advice::WillNeed);
+        crate::system::prefetch(self, offset, length as u64);
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

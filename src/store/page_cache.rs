@@ -4,9 +4,8 @@
 //! is not in the page cache, such a read fails, and Linux 5.9 and later start loading it in the background. The mode
 //! is a property of the thread, because LevelDB cannot pass an option through to its reads.
 
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use rustix::io::Errno;
 use std::cell::Cell;
-use std::io::IoSliceMut;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -58,7 +57,7 @@ pub fn miss() -> Errno {
 /// `EAGAIN` if not all of the range could be read, for any reason. An ordinary read reports the actual error or
 /// the end of the file.
 pub fn read_cached(file: impl AsFd, bytes: &mut [u8], offset: u64) -> Result<(), Errno> {
-    let read = preadv2(file, &mut [IoSliceMut::new(bytes)], offset, ReadWriteFlags::NOWAIT);
+    let read = crate::system::read_without_waiting(file, bytes, offset);
     if matches!(read, Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM)) && IS_SUPPORTED.swap(false, Relaxed)
     {
         log::info!("prefetching is disabled, because this system does not support reads with RWF_NOWAIT");

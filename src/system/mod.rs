@@ -1,9 +1,24 @@
-//! Operating system resources: memory limits, and thread helpers that tolerate a failure to spawn.
+//! The operating system: memory limits, thread helpers that tolerate a failure to spawn, and all that differs between Linux
+//! and macOS. The second is supported for development only, and does without what merely makes a node faster.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(target_os = "macos")]
+mod macos;
+
+#[cfg(target_os = "linux")]
+use linux as platform;
+#[cfg(target_os = "macos")]
+use macos as platform;
+pub use platform::{
+    DESCRIPTOR_DIR, LEASE_CLOCK, boot_id, confine_helper, exit_with_parent, is_in_proc, lower_thread_priority, own_executable,
+    path_of, peak_resident_bytes, preallocate, prefetch, read_without_waiting, resident_bytes, set_user_timeout,
+};
 
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::Mutex;
-use std::fs;
-use std::path::Path;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io;
 use std::sync::{Arc, LazyLock};
 use std::thread::Builder;
 
@@ -26,12 +41,7 @@ type Task = Box<dyn FnOnce() + Send>;
 static PENDING_SPAWNS: Mutex<Vec<(String, Task)>> = Mutex::new(Vec::new());
 
 /// The memory available to this process, in bytes: the smaller of physical memory and any cgroup limit.
-static MEMORY_LIMIT: LazyLock<u64> = LazyLock::new(|| {
-    let read = |path: &Path| fs::read_to_string(path).ok();
-    let physical = read(Path::new("/proc/meminfo")).and_then(|text| parse_mem_total(&text));
-    let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    physical.into_iter().chain(cgroup_limits(&cgroups, read)).min().unwrap_or(FALLBACK_MEMORY_LIMIT)
-});
+static MEMORY_LIMIT: LazyLock<u64> = LazyLock::new(|| platform::memory_limit().unwrap_or(FALLBACK_MEMORY_LIMIT));
 
 /// Returns the default size of the row cache, in bytes: an eighth of the memory limit, up to 4 GiB.
 pub fn default_row_cache_size() -> usize {
@@ -98,17 +108,6 @@ pub fn release_free_memory() {
     }
 }
 
-/// Lowers the CPU priority of the calling thread and of any threads it spawns, so that background work yields
-/// to request handling. An unprivileged process cannot undo this.
-pub fn lower_thread_priority() {
-    /// Nice values range from -20 (highest priority) to 19 (lowest).
-    const NICE: i32 = 10;
-    // On Linux, the nice value is per thread. Failing to set it is harmless.
-    if let Err(error) = rustix::process::setpriority_process(None, NICE) {
-        log::debug!("cannot lower the priority of a background thread: {error}");
-    }
-}
-
 /// Runs `task` on a new thread. If the thread cannot be spawned, the task is queued for
 /// [`retry_pending_spawns`].
 pub fn spawn(name: &str, task: impl FnOnce() + Send + 'static) {
@@ -133,37 +132,32 @@ fn spawn_or_queue(name: String, task: Task) {
     }
 }
 
-/// Parses `MemTotal` from `/proc/meminfo` and returns it in bytes. See proc_meminfo(5).
-fn parse_mem_total(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+/// Lowers both limits of `resource` to at most `limit`.
+pub fn lower_limit(resource: Resource, limit: u64) -> io::Result<()> {
+    let limit = Some(getrlimit(resource).maximum.map_or(limit, |maximum| maximum.min(limit)));
+    Ok(setrlimit(resource, Rlimit { current: limit, maximum: limit })?)
 }
 
-/// Returns the memory limits, in bytes, of the cgroups listed in `/proc/self/cgroup` and of their ancestors.
-///
-/// cgroup v2 uses `memory.max` and `memory.high`, and v1 uses `memory.limit_in_bytes`. Inside a container,
-/// the process's own cgroup may be mounted as the root. See cgroups(7).
-fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
-    let mut limits = Vec::new();
-    for line in cgroups.lines() {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (root, files): (_, &[&str]) = match controllers {
-            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|controller| controller == "memory") => {
-                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-            }
-            _ => continue,
-        };
-        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
-            for file in files {
-                // An unlimited cgroup reports `max`, which fails to parse and is skipped.
-                let limit = read(&Path::new(root).join(cgroup).join(file));
-                limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
-            }
-        }
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Returns the CPU time of this process in user mode and in the kernel, in seconds.
+pub fn cpu_seconds() -> Option<[f64; 2]> {
+    // SAFETY: the structure consists of integers, and is valid for the call.
+    let usage = unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        (libc::getrusage(libc::RUSAGE_SELF, &mut usage) == 0).then_some(usage)?
+    };
+    Some([usage.ru_utime, usage.ru_stime].map(|time| time.tv_sec as f64 + time.tv_usec as f64 / 1e6))
+}
+
+pub fn is_signal_ignored(signal: i32) -> bool {
+    // SAFETY: zeros are a valid action, and without a new one the call changes nothing.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
-    limits
 }
 
 /// Returns a number from the operating system's random source.
@@ -179,7 +173,6 @@ pub fn random_u64() -> Result<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::HashMap;
 
     const GIB: u64 = 1 << 30;
 
@@ -193,43 +186,5 @@ mod tests {
     fn tasks_scale_with_the_scarcer_of_cpus_and_memory() {
         let machines = [(64, GIB), (1, 64 * GIB), (4, 2 * GIB), (64, 8 * GIB), (64, 256 * GIB)];
         assert_eq!(machines.map(|(cpus, memory)| scale_tasks(4, cpus, memory)), [2, 4, 4, 16, 64]);
-    }
-
-    #[test]
-    fn mem_total_is_parsed() {
-        let text = "MemTotal:       24683812 kB\nMemFree:        19926380 kB\n";
-        assert_eq!(parse_mem_total(text), Some(24_683_812 * 1024));
-        for text in ["", "MemTotal: x kB", "MemTotal: 5", "MemTotal: 99999999999999999999 kB"] {
-            assert_eq!(parse_mem_total(text), None, "{text}");
-        }
-        assert!(default_row_cache_size() > 0);
-    }
-
-    #[test]
-    fn cgroup_limits_include_ancestors() {
-        let limits_for = |cgroups: &str, files: &[(&str, &str)]| {
-            let files: HashMap<&Path, &str> =
-                files.iter().map(|(path, text)| (Path::new(*path), *text)).collect();
-            cgroup_limits(cgroups, |path| files.get(path).map(|text| (*text).to_owned()))
-        };
-        let v2 = [
-            ("/sys/fs/cgroup/a.slice/b/memory.max", "max\n"),
-            ("/sys/fs/cgroup/a.slice/b/memory.high", "900\n"),
-            ("/sys/fs/cgroup/a.slice/memory.max", "1000\n"),
-        ];
-        assert_eq!(limits_for("0::/a.slice/b\n", &v2), [900, 1000]);
-        assert_eq!(
-            limits_for("0::/\n", &[("/sys/fs/cgroup/memory.max", "2000\n")]),
-            [2000],
-            "cgroup mounted as the root"
-        );
-        let v1 = [
-            ("/sys/fs/cgroup/memory/c/memory.limit_in_bytes", "3000\n"),
-            ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
-        ];
-        assert_eq!(limits_for("5:cpu:/c\n4:memory:/c\n0::/c\n", &v1), [3000, 9_223_372_036_854_771_712]);
-        for cgroups in ["", "malformed", "0:", "0::", "4:memory"] {
-            assert_eq!(limits_for(cgroups, &v1), [] as [u64; 0], "{cgroups}");
-        }
     }
 }

@@ -213,8 +213,7 @@ impl Args {
             file.set_len(download.position()).map_err(io_error)?;
         }
         file.seek(SeekFrom::End(0)).map_err(io_error)?;
-        // Preallocation is only an optimization, so errors are ignored. Any real problem will make the writes fail.
-        let _ = rustix::fs::fallocate(&*file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, metadata.size);
+        crate::system::preallocate(file, metadata.size);
         let bar = progress::bytes_bar(&text::escape(arg_bytes(&self.key)), metadata.size);
         bar.set_position(download.position());
         download.copy_to(&mut bar.wrap_write(file))?;

@@ -9,7 +9,7 @@ use crate::cmd::terminal::{output, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shell_quote;
 use crate::transfer::redis::connection::Connection;
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
 use std::net::TcpListener;
@@ -57,7 +57,7 @@ pub struct Args {
 /// If this node was started by a demo, arranges for it to receive SIGTERM when the demo exits.
 pub fn exit_with_parent() {
     if std::env::var_os(EXIT_WITH_PARENT_ENV).is_some()
-        && let Err(error) = set_parent_process_death_signal(Some(Signal::TERM))
+        && let Err(error) = crate::system::exit_with_parent()
     {
         log::warn!("this node may outlive the demo that started it: {error}");
     }

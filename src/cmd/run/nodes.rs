@@ -373,7 +373,7 @@ fn finish(exit: Exit) -> Result<()> {
             stderr::flush();
             let mut arguments = std::env::args_os();
             let name = arguments.next().unwrap_or_default();
-            let error = Command::new("/proc/self/exe").arg0(name).args(arguments).exec();
+            let error = Command::new(crate::system::own_executable()).arg0(name).args(arguments).exec();
             Err(Error::new(ErrorCode::Io, "cannot start this node again").cause(error).hint("restart it"))
         }
     }

@@ -43,30 +43,9 @@ pub fn remove_on_signal(path: &Path) -> Result<()> {
 /// Returns the termination signals to handle. Signals that the parent set to be ignored (`nohup`, background
 /// jobs in scripts) stay ignored.
 fn termination_signals() -> impl Iterator<Item = i32> {
-    let mask = ignored_mask(&std::fs::read_to_string("/proc/self/status").unwrap_or_default());
-    [SIGINT, SIGTERM, SIGHUP].into_iter().filter(move |signal| mask >> (signal - 1) & 1 == 0)
+    [SIGINT, SIGTERM, SIGHUP].into_iter().filter(|signal| !crate::system::is_signal_ignored(*signal))
 }
 
 fn handler_error(error: io::Error) -> Error {
     Error::new(ErrorCode::Io, "cannot install signal handlers").cause(error)
-}
-
-/// Parses the mask of ignored signals from `/proc/PID/status`. Signal N is bit N - 1.
-fn ignored_mask(status: &str) -> u64 {
-    let digits = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_the_ignored_signal_mask() {
-        assert_eq!(
-            ignored_mask("SigBlk:\t0000000000000002\nSigIgn:\t0000000000001001\nSigCgt:\t0\n"),
-            0x1001
-        );
-        assert_eq!(ignored_mask("Name:\tcatstore\n"), 0);
-    }
 }

@@ -364,33 +364,6 @@ fn gauge(
     encoder.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value)
 }
 
-/// Returns the resident memory of this process in bytes, if the system reports it.
-pub fn resident_bytes() -> Option<u64> {
-    memory_status("VmRSS:")
-}
-
-/// Returns the peak resident memory of this process in bytes, if the system reports it.
-pub fn peak_resident_bytes() -> Option<u64> {
-    memory_status("VmHWM:")
-}
-
-/// Returns the CPU time of this process in user mode and in the kernel, if the system reports it.
-pub fn cpu_seconds() -> Option<[f64; 2]> {
-    /// `USER_HZ`, which is part of the ABI of Linux.
-    const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    let mut times =
-        stat.rsplit_once(") ")?.1.split(' ').skip(11).map_while(|ticks| ticks.parse::<f64>().ok());
-    Some([times.next()?, times.next()?].map(|ticks| ticks / TICKS_PER_SECOND))
-}
-
-fn memory_status(field: &str) -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
-    let kilobytes: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;
-    Some(kilobytes * 1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,8 +24,7 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Option<&str>) -> Result<String> {
     let (options, peers) = (&server.options.worker.node, &server.options.peers);
     let is_covered = |address: &str| node.check_certificate(address, 0).is_ok();
-    let host_name =
-        std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
+    let host_name = crate::system::host_name();
     let first_label = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
     let mut waiter = Waiter::new(node);
     while options.advertise.is_none() {

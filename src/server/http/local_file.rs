@@ -14,7 +14,6 @@ use futures_util::stream;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -58,8 +57,7 @@ pub fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]
     // Without O_NONBLOCK, opening a FIFO would wait for a writer.
     let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&requested);
     let file = file.map_err(|error| unreadable(path, error))?;
-    let resolved = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-    let resolved = resolved.map_err(|error| unreadable(path, error))?;
+    let resolved = crate::system::path_of(&file).map_err(|error| unreadable(path, error))?;
     check_resolved(root, data, &resolved, path)?;
     let metadata = file.metadata().map_err(|error| unreadable(path, error))?;
     if !metadata.is_file() {

@@ -33,7 +33,7 @@ pub fn reason_to_reject(
         fs::metadata(path).is_ok_and(|other| (other.dev(), other.ino()) == (metadata.dev(), metadata.ino()))
     };
     // A link in /proc can lead to a deleted file or into another mount namespace, where `path` is meaningless.
-    if rustix::fs::fstatfs(file)?.f_type == rustix::fs::PROC_SUPER_MAGIC || !is_same_file(path) {
+    if crate::system::is_in_proc(file)? || !is_same_file(path) {
         return Ok(Some("it is in /proc, or is no longer at its path"));
     }
     if metadata.nlink() > 1 {

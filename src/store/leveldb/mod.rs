@@ -6,8 +6,10 @@
 //!
 //! [`mod@env`] controls how tables are read, and [`overrides`] changes two things for which LevelDB has no option.
 
+#[cfg(linker_wraps)]
 mod env;
 mod long_rows;
+#[cfg(linker_wraps)]
 mod overrides;
 
 use self::long_rows::{RawKeys, is_short, root_key};

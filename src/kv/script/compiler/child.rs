@@ -8,7 +8,8 @@
 
 use super::{CPU_TIME, CompileError, Compiled, MAX_BYTECODE_BYTES, STACK_BYTES, Unfinished, compile_here};
 use parking_lot::Mutex;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use crate::system;
+use rustix::process::Resource;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
@@ -55,8 +56,7 @@ struct Process {
 impl Process {
     fn start() -> io::Result<Process> {
         let (socket, child_socket) = UnixStream::pair()?;
-        // This link leads to the running executable even if an upgrade has replaced or deleted its file.
-        let child = Command::new("/proc/self/exe")
+        let child = Command::new(system::own_executable())
             .arg0("catstore")
             .arg(COMPILER_SUBCOMMAND)
             // The node's environment may contain a token.
@@ -167,14 +167,10 @@ fn read_frame(socket: &mut impl Read) -> io::Result<Vec<u8>> {
 pub fn run_compiler() -> io::Result<()> {
     close_inherited_files()?;
     let socket = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
-    // If the machine runs out of memory, the kernel should kill this process rather than the node.
-    let _ = fs::write("/proc/self/oom_score_adj", "1000");
-    let _ = fs::write("/proc/self/comm", COMPILER_SUBCOMMAND);
+    system::confine_helper(COMPILER_SUBCOMMAND, MEMORY_BYTES)?;
     // Unlike 0, a core size of 1 also disables core dumps that are piped to a program.
-    for (resource, limit) in [(Resource::Data, MEMORY_BYTES), (Resource::Core, 1), (Resource::Nofile, 0)] {
-        let limit = Some(getrlimit(resource).maximum.map_or(limit, |maximum| maximum.min(limit)));
-        setrlimit(resource, Rlimit { current: limit, maximum: limit })?;
-    }
+    system::lower_limit(Resource::Core, 1)?;
+    system::lower_limit(Resource::Nofile, 0)?;
     thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         match panic::catch_unwind(|| serve(&socket)) {
             Ok(_) => process::exit(0),
@@ -214,7 +210,7 @@ fn limit_cpu_time(time: Duration) -> io::Result<()> {
 
 /// LevelDB creates its files without `O_CLOEXEC`. If a child kept them open, deleting them would free no space.
 fn close_inherited_files() -> io::Result<()> {
-    let names = fs::read_dir("/proc/self/fd")?.map(|entry| entry.map(|entry| entry.file_name()));
+    let names = fs::read_dir(system::DESCRIPTOR_DIR)?.map(|entry| entry.map(|entry| entry.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
     let descriptors = names.iter().filter_map(|name| name.to_str()?.parse::<RawFd>().ok());
     for descriptor in descriptors.filter(|descriptor| *descriptor > libc::STDERR_FILENO) {

@@ -8,7 +8,7 @@ use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
 use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
-use crate::node::metrics::{cpu_seconds, peak_resident_bytes, resident_bytes};
+use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::{Mode, Session};
