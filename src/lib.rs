@@ -33,6 +33,7 @@ mod store;
 mod system;
 mod text;
 mod transfer;
+mod version;
 
 pub use catstore_client::{self as client, error};
 pub use cmd::main;
@@ -51,5 +52,5 @@ pub mod internals {
         )*};
     }
 
-    expose!(access, cluster, codec, kv, limits, percent, replica, router, rpc, node, server, store);
+    expose!(access, cluster, codec, kv, limits, percent, replica, router, rpc, node, server, store, version);
 }

@@ -48,6 +48,10 @@ pub struct RegisterRequest {
     pub replace_name: Option<String>,
     /// Why the worker takes no part in its group. It registers only so that it can be told what to do.
     pub quarantine: Option<Quarantine>,
+    /// The newest [version](crate::version) that the node supports.
+    pub newest_version: u32,
+    /// The version that its data directory is marked with.
+    pub format: u32,
 }
 
 /// The master leader's reply to a [`RegisterRequest`].

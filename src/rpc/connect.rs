@@ -1,7 +1,9 @@
 //! Establishes an outgoing connection: name resolution, TCP, TLS and the handshake.
 
 use super::frame::{Frame, Kind, malformed, unreachable};
-use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, nonce};
+use super::handshake::{
+    Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, check_version, nonce,
+};
 use super::resolver::resolve;
 use super::wire::Wire;
 use crate::codec;
@@ -132,7 +134,7 @@ async fn perform_handshake(
         }
         Kind::Welcome => {
             wire.set_max_body_bytes(channel.max_reply_bytes());
-            Ok(Ok(wire))
+            Ok(check_version(frame.id).map(|()| wire).map_err(|error| distrust(error).context(address)))
         }
         Kind::Goodbye => Ok(Err(distrust(frame.error()?).context(&format!("error from {address}")))),
         _ => Err(malformed("expected the end of the handshake")),
@@ -172,7 +174,7 @@ async fn read_preamble(address: &str, stream: &mut Stream) -> io::Result<Result<
         )),
         _ => {
             Err(Error::new(ErrorCode::Unreachable, format!("the server at {address} is not a catstore node"))
-                .hint(format!("it must use node protocol {PROTOCOL_VERSION}")))
+                .hint("check its address"))
         }
     })
 }

@@ -10,12 +10,24 @@
 //! can be reported.
 
 use super::endpoint::Channel;
+use crate::error::{Error, ErrorCode, Result};
+use crate::version::{NEWEST_VERSION, OLDEST_VERSION};
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// The version of the node-to-node protocol. Increment it when nodes of two releases would interpret a message or a
-/// log entry differently.
-pub const PROTOCOL_VERSION: u64 = 12;
+/// The ID of a `Hello` or `Welcome` frame: the newest [version](crate::version) that its sender supports.
+pub const PROTOCOL_VERSION: u64 = NEWEST_VERSION as u64;
+
+/// Fails unless this node can talk to one that supports the versions up to `newest`.
+pub fn check_version(newest: u64) -> Result<()> {
+    if newest >= u64::from(OLDEST_VERSION) {
+        return Ok(());
+    }
+    // The peer may not be authenticated, so the error does not reveal the release.
+    let detail =
+        format!("one node supports cluster version {newest}, and the other needs at least {OLDEST_VERSION}");
+    Err(Error::new(ErrorCode::Conflict, detail).hint("upgrade all nodes to one release before the next"))
+}
 
 /// The bytes that each side sends first. No HTTP, RESP or TLS connection starts with the same byte. The trailing
 /// blank line makes a text-based server reply instead of waiting for more input.

@@ -2,7 +2,9 @@
 
 use super::endpoint::{Channel, Endpoint, Method};
 use super::frame::{Frame, Kind, malformed, unreachable};
-use super::handshake::{Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, nonce};
+use super::handshake::{
+    Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, check_version, nonce,
+};
 use super::wire::Wire;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -210,7 +212,7 @@ pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
             return Err(error);
         }
     };
-    wire.push(Frame::new(Kind::Welcome, 0, proof.unwrap_or_default()));
+    wire.push(Frame::new(Kind::Welcome, PROTOCOL_VERSION, proof.unwrap_or_default()));
     wire.set_max_body_bytes(peer.channel.max_request_bytes());
     Ok(Accepted { wire, peer, token })
 }
@@ -269,13 +271,7 @@ async fn read_hello<T: AsyncRead + AsyncWrite + Unpin>(mut stream: T) -> io::Res
 }
 
 fn decode_hello(frame: &Frame) -> Result<Peer> {
-    if frame.id != PROTOCOL_VERSION {
-        // The client is not authenticated, so the error does not reveal the release.
-        let detail = format!("this node uses node protocol {PROTOCOL_VERSION}, not {}", frame.id);
-        return Err(
-            Error::new(ErrorCode::Conflict, detail).hint("see the changelog for upgrade instructions")
-        );
-    }
+    check_version(frame.id)?;
     let Hello { channel, cluster, address, recipient, .. } = codec::decode(&frame.body)
         .map_err(|error| Error::new(ErrorCode::BadRequest, "malformed handshake").cause(error))?;
     Ok(Peer { channel, address, cluster, recipient })

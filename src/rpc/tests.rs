@@ -254,13 +254,10 @@ fn the_handshake_checks_the_token_the_cluster_and_the_version() {
         let intruder = Client::new(None, || None).unwrap();
         assert_eq!(not_sent(ping(&intruder, &server.address).await).code(), ErrorCode::Unauthorized);
         let (_, rejection) = raw_connect(&server.address, 2).await;
-        assert!(
-            rejection
-                .error()
-                .unwrap()
-                .detail()
-                .contains(&format!("uses node protocol {PROTOCOL_VERSION}, not 2"))
-        );
+        assert!(rejection.error().unwrap().detail().contains(&format!(
+            "supports cluster version 2, and the other needs at least {}",
+            crate::version::OLDEST_VERSION
+        )));
 
         client.set_cluster("ours");
         ping(client, &server.address).await.unwrap();

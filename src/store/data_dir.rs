@@ -16,6 +16,7 @@ use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use crate::api::Quarantine;
 use crate::clock::{now_ms, wall_clock_ms};
 use crate::error::{Error, ErrorCode, Result};
+use crate::version::NEWEST_VERSION;
 use raft::eraftpb::ConfState;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -67,6 +68,7 @@ impl DataDir {
     /// - [`ErrorCode::Corrupt`] if the identity is corrupt, or is missing although the stores exist.
     /// - [`ErrorCode::Io`] if the directory cannot be created or written.
     pub fn open(path: &Path, role: NodeKind) -> Result<DataDir> {
+        identity::check_format(path)?;
         let path = ensure_dir(path)?;
         // Startup creates files, so release the inode reserve if the file system is short of inodes.
         fs_util::free_space_with_reserve(&path, fs_util::MIN_FREE_INODES)?;
@@ -121,6 +123,16 @@ impl DataDir {
         identity::write(&self.path, &identity)?;
         self.identity = identity;
         Ok(())
+    }
+
+    /// Durably marks the directory with `format`, as far as this build supports it. Returns the format that it then has.
+    pub fn raise_format(&mut self, format: u32) -> Result<u32> {
+        let format = format.min(NEWEST_VERSION);
+        if format > self.identity.format {
+            self.save_identity(Identity { format, ..self.identity.clone() })?;
+            log::info!("{} now has format {format}, which older releases cannot open", self.path.display());
+        }
+        Ok(self.identity.format)
     }
 
     /// Durably increments the start count and returns the run ID to register with. Must be called before

@@ -4,14 +4,12 @@
 use super::fs_util;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::random_u64;
+use crate::version::{NEWEST_VERSION, OLDEST_VERSION};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// The name of the identity file within a data directory.
 pub const FILE_NAME: &str = "identity.json";
-
-/// The format version of the data directory. A directory with any other version is rejected.
-pub const FORMAT_VERSION: u32 = 9;
 
 /// The incarnation of a group in which no member has ever been promoted.
 pub const FIRST_INCARNATION: u64 = 1;
@@ -39,7 +37,7 @@ impl NodeKind {
 /// The contents of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The [`FORMAT_VERSION`] that the directory was written with.
+    /// The newest [version](crate::version) that the directory may hold data of.
     pub format: u32,
     /// The role of the node that owns the directory.
     pub role: NodeKind,
@@ -86,7 +84,7 @@ impl Identity {
     /// [`ErrorCode::Io`] if the operating system's random source fails.
     pub fn generate(role: NodeKind) -> Result<Identity> {
         Ok(Identity {
-            format: FORMAT_VERSION,
+            format: OLDEST_VERSION,
             role,
             uuid: random_id()?,
             log_secret: random_u64()?,
@@ -110,12 +108,17 @@ pub fn random_id() -> Result<String> {
     Ok(format!("{:016x}{:016x}", random_u64()?, random_u64()?))
 }
 
+/// Fails with [`ErrorCode::IncompatibleDataDir`] if `dir` has a format that this build does not support. Writes nothing.
+pub fn check_format(dir: &Path) -> Result<()> {
+    read(dir).err().filter(|error| error.code() == ErrorCode::IncompatibleDataDir).map_or(Ok(()), Err)
+}
+
 /// Reads and validates the identity file in `dir`. Returns `None` if it does not exist.
 ///
 /// # Errors
 ///
 /// - [`ErrorCode::Corrupt`] if the checksum does not match or the content is malformed.
-/// - [`ErrorCode::IncompatibleDataDir`] if the format version is not [`FORMAT_VERSION`].
+/// - [`ErrorCode::IncompatibleDataDir`] if this build does not support the format.
 /// - [`ErrorCode::Io`] if the file cannot be read.
 pub fn read(dir: &Path) -> Result<Option<Identity>> {
     let path = dir.join(FILE_NAME);
@@ -127,20 +130,22 @@ pub fn read(dir: &Path) -> Result<Option<Identity>> {
         serde_json::from_str(&content).map_err(|cause| fs_util::corruption_error(&path, cause))?;
     let format = document.get("format").and_then(serde_json::Value::as_u64);
     match format {
-        Some(format) if format > u64::from(FORMAT_VERSION) => {
+        Some(format) if format > u64::from(NEWEST_VERSION) => {
             let detail = format!(
-                "{} has format {format}, but this catstore supports only format {FORMAT_VERSION}",
+                "{} has format {format}, but this catstore supports only those up to {NEWEST_VERSION}; nothing was changed",
                 dir.display()
             );
-            Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint("use a newer catstore"))
+            Err(Error::new(ErrorCode::IncompatibleDataDir, detail)
+                .hint("use a newer catstore; once every node has been upgraded, none can be rolled back"))
         }
-        Some(format) if format < u64::from(FORMAT_VERSION) => {
+        Some(format) if format < u64::from(OLDEST_VERSION) => {
             let detail = format!(
-                "{} has format {format}, but this catstore requires format {FORMAT_VERSION}",
+                "{} has format {format}, but this catstore needs at least {OLDEST_VERSION}; nothing was changed",
                 dir.display()
             );
             Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
-                "run `catstore backup` with the older catstore, then `catstore restore` into a new cluster",
+                "upgrade one release at a time; or run `catstore backup` with the older catstore, and restore it into a new \
+                 cluster",
             ))
         }
         Some(_) => {

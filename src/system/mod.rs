@@ -11,8 +11,9 @@ use linux as platform;
 #[cfg(target_os = "macos")]
 use macos as platform;
 pub use platform::{
-    DESCRIPTOR_DIR, LEASE_CLOCK, boot_id, confine_helper, exit_with_parent, is_in_proc, lower_thread_priority, own_executable,
-    path_of, peak_resident_bytes, preallocate, prefetch, read_without_waiting, resident_bytes, set_user_timeout,
+    DESCRIPTOR_DIR, LEASE_CLOCK, boot_id, confine_helper, exit_with_parent, is_in_proc,
+    lower_thread_priority, own_executable, path_of, peak_resident_bytes, preallocate, prefetch,
+    read_without_waiting, resident_bytes, set_user_timeout,
 };
 
 use crate::error::{Error, ErrorCode, Result};
@@ -41,7 +42,8 @@ type Task = Box<dyn FnOnce() + Send>;
 static PENDING_SPAWNS: Mutex<Vec<(String, Task)>> = Mutex::new(Vec::new());
 
 /// The memory available to this process, in bytes: the smaller of physical memory and any cgroup limit.
-static MEMORY_LIMIT: LazyLock<u64> = LazyLock::new(|| platform::memory_limit().unwrap_or(FALLBACK_MEMORY_LIMIT));
+static MEMORY_LIMIT: LazyLock<u64> =
+    LazyLock::new(|| platform::memory_limit().unwrap_or(FALLBACK_MEMORY_LIMIT));
 
 /// Returns the default size of the row cache, in bytes: an eighth of the memory limit, up to 4 GiB.
 pub fn default_row_cache_size() -> usize {

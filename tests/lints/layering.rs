@@ -37,7 +37,7 @@ const SHARED_IN_LAYER: &[&str] = &["replica/machine"];
 /// Modules that every layer may use. They depend on no layer.
 const SHARED_MODULES: &[&str] = &[
     "access", "api", "audit", "clock", "cluster", "codec", "error", "latency", "limits", "parallel",
-    "percent", "reload", "stderr", "system", "text", "backoff", "tls",
+    "percent", "reload", "stderr", "system", "text", "version", "backoff", "tls",
 ];
 
 /// Modules whose submodules must not form a dependency cycle. The empty path is the crate root.

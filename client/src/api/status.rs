@@ -282,6 +282,9 @@ pub struct MasterStatus {
     /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
     #[serde(default)]
     pub forming: bool,
+    /// See [`ClusterView::cluster_version`](super::ClusterView::cluster_version).
+    #[serde(default)]
+    pub cluster_version: u32,
     /// See [`ClusterView::awaits_restore`](super::ClusterView::awaits_restore).
     #[serde(default)]
     pub awaits_restore: bool,
@@ -359,4 +362,8 @@ pub struct NodeEntry {
     pub displaced: bool,
     /// Why the worker takes no part in its group.
     pub quarantine: Option<Quarantine>,
+    /// The newest [cluster version](super::ClusterView::cluster_version) that the node supports.
+    pub newest_version: u32,
+    /// The version that its data directory is marked with.
+    pub format: u32,
 }

@@ -41,6 +41,12 @@ pub struct ClusterView {
     /// Whether the cluster was created with `--await-restore`, and keeps applications out until a restore has completed.
     #[serde(default)]
     pub awaits_restore: bool,
+    /// The version of the protocol and the formats that the nodes write. It rises once all of them have been upgraded.
+    #[serde(default)]
+    pub cluster_version: u32,
+    /// The newest version that every node supports.
+    #[serde(default)]
+    pub supported_version: u32,
 }
 
 /// A group and its members.

@@ -335,6 +335,8 @@ pub struct Topology {
     pub forming: Option<usize>,
     /// Set if the cluster was started from the data directories of another one.
     pub origin: Option<Origin>,
+    /// The [version](crate::version) that the nodes write. It is 0 until the first has registered, and never decreases.
+    pub cluster_version: u32,
 }
 
 impl Topology {
@@ -364,6 +366,11 @@ impl Topology {
                 Ok(TopologyReply::Done)
             }
         };
+        let marked = self.lowest(|node| node.format);
+        if reply.is_ok() && marked > self.cluster_version {
+            self.cluster_version = marked;
+            self.epoch += 1;
+        }
         // Not in a release build: the command would be sent again, and stop one master after another.
         if let Some(before) = before {
             assert_eq!(self.validate(), Ok(()));
@@ -371,6 +378,12 @@ impl Topology {
             self.assert_follows(&before);
         }
         reply.unwrap_or_else(|rejection| rejection)
+    }
+
+    /// Returns the lowest `version` of the nodes that have not been removed, whether they are running or not.
+    fn lowest(&self, version: impl Fn(&NodeEntry) -> u32) -> u32 {
+        let nodes = self.workers.values().chain(self.master_nodes.values());
+        nodes.filter(|node| node.removal_reason.is_none()).map(version).min().unwrap_or(0)
     }
 
     /// Asserts the invariants that relate a topology to the one before it.
@@ -594,6 +607,8 @@ impl Topology {
             notify_flags: self.settings.notify_flags,
             awaits_restore: self.settings.awaits_restore,
             forming: self.forming.is_some(),
+            cluster_version: self.cluster_version,
+            supported_version: self.lowest(|node| node.newest_version).max(self.cluster_version),
         }
     }
 

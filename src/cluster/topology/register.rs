@@ -56,6 +56,7 @@ impl RegisterRequest {
         let server = self.server_group.is_some();
         let movable = !server && self.clone.is_none() && self.replace.is_none();
         let entry = NodeEntry { uuid, group, address, data, start_count, run_id, ..NodeEntry::default() };
+        let entry = NodeEntry { newest_version: self.newest_version, format: self.format, ..entry };
         NodeEntry { location, server, sentinel_port, movable, quarantine: self.quarantine, ..entry }
     }
 
@@ -283,6 +284,12 @@ impl Topology {
                 "{data} belongs to cluster {node_cluster}, but this master belongs to cluster {}; connect \
                  to the masters of that cluster, or use a different --data",
                 self.cluster
+            ));
+        }
+        if request.newest_version < self.cluster_version {
+            return reject(format!(
+                "the cluster has version {}, but this catstore supports only those up to {}; use a newer catstore",
+                self.cluster_version, request.newest_version
             ));
         }
         let nodes = if role == MASTER { &self.master_nodes } else { &self.workers };

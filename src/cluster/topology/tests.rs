@@ -758,3 +758,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn cluster_version_rises_once_every_directory_is_marked() {
+    let mut topology = topology();
+    let mut start = |name: &str, port, start_count, newest_version, format| {
+        let request = RegisterRequest { newest_version, format, ..request(name, port, start_count) };
+        let registered = register(&mut topology, request, &[]).is_ok();
+        let view = topology.view();
+        registered.then_some((view.supported_version, view.cluster_version))
+    };
+    assert_eq!([start("a", 3001, 1, 1, 1), start("b", 3002, 1, 1, 1)], [Some((1, 1)); 2]);
+    assert_eq!([start("a", 3001, 2, 2, 1), start("b", 3002, 2, 2, 1)], [Some((1, 1)), Some((2, 1))]);
+    // One is rolled back just as the other marks its directory.
+    assert_eq!([start("a", 3001, 2, 2, 2), start("b", 3002, 3, 1, 1)], [Some((2, 1)), Some((1, 1))]);
+    assert_eq!([start("b", 3002, 4, 2, 1), start("b", 3002, 4, 2, 2)], [Some((2, 1)), Some((2, 2))]);
+    assert_eq!([start("c", 3003, 1, 1, 1), start("c", 3003, 1, 2, 1)], [None, Some((2, 2))]);
+}

@@ -269,6 +269,12 @@ pub fn render(status: &MasterStatus) -> String {
         );
         out.extend(workers.iter().map(|worker| worker_notes(worker)));
     }
+    if servers.iter().chain(&workers).any(|worker| worker.entry.newest_version > status.cluster_version) {
+        out += &format!(
+            "upgrading: the cluster keeps version {} until every node runs the new release\n",
+            status.cluster_version
+        );
+    }
     for worker in removed.iter().filter(|worker| !worker.entry.server) {
         out += &format!(
             "removed: worker {} ({})\n",

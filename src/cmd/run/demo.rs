@@ -9,7 +9,6 @@ use crate::cmd::terminal::{output, signals};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shell_quote;
 use crate::transfer::redis::connection::Connection;
-use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io;
 use std::net::TcpListener;

@@ -153,6 +153,8 @@ impl ControlLoop {
             self.request.start_count = replica.start_count();
             self.registered = false;
         }
+        let format = replica.raise_format(self.node.view().supported_version)?.unwrap_or(self.request.format);
+        self.registered &= std::mem::replace(&mut self.request.format, format) == format;
         if !self.registered {
             self.register(master, &replica)?;
         }

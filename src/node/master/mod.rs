@@ -421,6 +421,7 @@ impl Master {
         MasterStatus {
             critical_domains: critical_domains(locations.collect(), stats.voters.len()),
             forming: topology.forming.is_some(),
+            cluster_version: topology.cluster_version,
             awaits_restore: topology.settings.awaits_restore,
             cluster: topology.cluster.clone(),
             epoch: topology.epoch,

@@ -12,6 +12,7 @@ use crate::limits::{Pool, pools};
 use crate::node::{Node, NodeStats};
 use crate::store::disk::sync_latencies;
 use crate::store::identity::NodeKind;
+use crate::system::resident_bytes;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
     DescriptorEncoder, EncodeGaugeValue, MetricEncoder, NoLabelSet, prometheus_text,

@@ -76,6 +76,8 @@ pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> Regist
         cluster: identity.cluster.clone(),
         location: Location { zone: node.zone.clone(), host: address::host_of(node.address()).to_owned() },
         server_group: node.server_group.clone(),
+        newest_version: crate::version::NEWEST_VERSION,
+        format: identity.format,
         ..RegisterRequest::default()
     }
 }

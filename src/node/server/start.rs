@@ -42,6 +42,7 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     };
     let options = &server.options;
     check_layout(&options.data)?;
+    crate::store::identity::check_format(&options.master.node.data)?;
     let mut worker_dir = DataDir::open(&options.worker.node.data, NodeKind::Worker)?;
     let master_dir = DataDir::open(&options.master.node.data, NodeKind::Master);
     // The worker can do without a damaged master, but a damaged master does not count as empty.

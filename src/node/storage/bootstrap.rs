@@ -113,7 +113,8 @@ pub fn join_master(dir: &mut DataDir, reply: &RegisterReply, cache: usize) -> Re
 /// Persists the identity that the masters assigned.
 fn save_registration(dir: &mut DataDir, reply: &RegisterReply, identity: Identity) -> Result<()> {
     let (cluster, index) = (Some(reply.topology.cluster.clone()), Some(reply.index));
-    dir.save_identity(Identity { cluster, index, incarnation: reply.incarnation, ..identity })
+    dir.save_identity(Identity { cluster, index, incarnation: reply.incarnation, ..identity })?;
+    dir.raise_format(reply.topology.cluster_version).map(drop)
 }
 
 /// Makes the worker in `dir` a member of `cluster`, which is a copy of its own. It forgets every address.

@@ -8,8 +8,8 @@ use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::peers::known_addresses::{self, KnownAddresses};
 use crate::node::peers::registration::{excluded_master_error, is_rejection, register, union};
-use crate::node::storage::Lifecycle as _;
 use crate::node::storage::bootstrap::{read_topology, save_topology};
+use crate::node::storage::{Handle, Lifecycle as _};
 use crate::node::{Exit, Node, spawn_thread};
 use crate::parallel::parallel_map;
 use crate::rpc::Json;
@@ -150,6 +150,9 @@ impl Heartbeat {
         let must_register = send_heartbeats(node, worker, true)?
             || *self.registered.lock() != Some(start_count)
             || request.quarantine != worker.store.quarantined();
+        let raise = |replica: Handle<_>| replica.raise_format(node.view().supported_version);
+        let format = worker.store.replica().map_or(Ok(None), raise)?.unwrap_or(request.format);
+        let must_register = std::mem::replace(&mut request.format, format) != format || must_register;
         if node.server.is_some() && worker.store.replica().is_ok() && !is_empty(worker) {
             worker.check_not_fenced(node)?;
         }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 fn identity() -> Identity {
     Identity {
-        format: FORMAT_VERSION,
+        format: OLDEST_VERSION,
         role: NodeKind::Worker,
         uuid: "00112233445566778899aabbccddeeff".into(),
         log_secret: 9,
@@ -24,7 +24,7 @@ fn identity() -> Identity {
 }
 
 const GOLDEN: &str = r#"{
-  "format": 9,
+  "format": 13,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
   "log_secret": 9,

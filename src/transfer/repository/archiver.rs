@@ -72,8 +72,8 @@ struct Progress {
     archived: u64,
     /// The latest time of a segment.
     until: u64,
-    /// The time and the size of the last base, and the size of the segments after it.
-    base: Option<(u64, u64)>,
+    /// The time, the size and the cluster version of the last base, and the size of the segments after it.
+    base: Option<(u64, u64, u32)>,
     chain_bytes: u64,
     has_diverged: bool,
 }
@@ -250,6 +250,10 @@ impl Archiver<'_> {
         send(self.settings.client, group, HoldCommand { archiver: self.id, action })
     }
 
+    fn cluster_version(&self) -> u32 {
+        self.settings.client.cached_view().cluster_version
+    }
+
     fn group(&self, group: u32) -> GroupView {
         self.settings.client.cached_view().group(group).cloned().unwrap_or_default()
     }
@@ -261,7 +265,7 @@ impl Archiver<'_> {
             let action = progress.map_or(HoldAction::Renew, |progress| HoldAction::Advance {
                 seen: progress.seen,
                 released: progress.archived.saturating_sub(1),
-                restorable: progress.base.filter(|(time, _)| *time < progress.until).map(|_| progress.until),
+                restorable: progress.base.filter(|(time, ..)| *time < progress.until).map(|_| progress.until),
             });
             let reply = self.send(group, action);
             let mut current = stream.progress.lock();
@@ -318,8 +322,9 @@ impl Archiver<'_> {
                 .collect();
             let open = || streams.iter().filter_map(|stream| Some((stream, (*stream.progress.lock())?)));
             for (stream, progress) in open() {
-                let is_due = progress.base.is_none_or(|(time, size)| {
-                    Duration::from_millis(progress.until.saturating_sub(time)) > keep.min(MAX_BASE_AGE)
+                let is_due = progress.base.is_none_or(|(time, size, version)| {
+                    version < self.cluster_version()
+                        || Duration::from_millis(progress.until.saturating_sub(time)) > keep.min(MAX_BASE_AGE)
                         || progress.chain_bytes > MIN_CHAIN_BYTES.max(2 * size)
                 });
                 if is_due && let Err(error) = self.take_base(stream, progress) {
@@ -363,6 +368,7 @@ impl Archiver<'_> {
             time: snapshot.time,
             slots: snapshot.slots.clone(),
             parts: Vec::new(),
+            version: client.cluster()?.cluster_version,
         };
         let bytes_before = stream.progress.lock().map_or(0, |progress| progress.chain_bytes);
         let copied = self.copy_rows(timeline, &snapshot, &mut base.parts);
@@ -384,7 +390,7 @@ impl Archiver<'_> {
         }
         self.write_manifest(timeline, &base)?;
         for progress in stream.progress.lock().iter_mut().filter(|progress| progress.timeline == timeline) {
-            progress.base = Some((base.time, base.size()));
+            progress.base = Some((base.time, base.size(), base.version));
             progress.chain_bytes -= bytes_before;
         }
         stream.advanced.notify_all();
@@ -514,7 +520,7 @@ impl Follower<'_> {
         self.previous = last.hash;
         *self.stream.progress.lock() = Some(Progress {
             until: chain.map_or(0, |chain| chain.until),
-            base: chain.map(|chain| (chain.base.time, chain.base.size())),
+            base: chain.map(|chain| (chain.base.time, chain.base.size(), chain.base.version)),
             chain_bytes: chain.iter().flat_map(|chain| chain.segments).map(|segment| segment.size).sum(),
             ..self.start()
         });
@@ -548,9 +554,14 @@ impl Follower<'_> {
         self.previous = 0;
         let mut progress = self.start();
         if hold.is_from_empty {
-            let base = Base { index: hold.released, time: hold.since, ..Base::default() };
+            let base = Base {
+                index: hold.released,
+                time: hold.since,
+                version: self.archiver.cluster_version(),
+                ..Base::default()
+            };
             self.archiver.persist(&self.subject, || self.archiver.write_manifest(self.timeline, &base))?;
-            progress.base = Some((base.time, 0));
+            progress.base = Some((base.time, 0, base.version));
         }
         *self.stream.progress.lock() = Some(progress);
         Some(())

@@ -327,7 +327,7 @@ mod tests {
             index: *index,
             time: 10 * index,
             slots: slots.clone(),
-            parts: Vec::new(),
+            ..Base::default()
         };
         Timeline {
             segments: segments.into_iter().map(segment).collect(),

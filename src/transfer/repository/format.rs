@@ -62,6 +62,8 @@ pub(super) struct Base {
     pub time: u64,
     pub slots: SlotSet,
     pub parts: Vec<Part>,
+    /// The [cluster version](crate::version) just after its snapshot was taken.
+    pub version: u32,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

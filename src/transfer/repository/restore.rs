@@ -2,7 +2,7 @@
 //! snapshot of a backup. Nothing is written to the cluster before every object has been verified.
 
 use super::catalog::{Catalog, Cut, LATEST, plan};
-use super::format::{Part, Segment, TimelineId};
+use super::format::{Part, Segment, TimelineId, newer_format};
 use super::objects::Objects;
 use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot};
 use crate::api::{SlotSet, SlotSpan};
@@ -15,6 +15,7 @@ use crate::text::format_time;
 use crate::transfer::backup::ValueCheck;
 use crate::transfer::loader::{Incoming, Loader, Rejection};
 use crate::transfer::restore::{RestoreOptions, Restored, has_expired};
+use crate::version::NEWEST_VERSION;
 use indicatif::ProgressBar;
 use std::path::Path;
 
@@ -134,6 +135,9 @@ impl Restore<'_> {
     /// Finds the last entry with a time before the first that is too late.
     fn route<'a>(&self, cut: Cut<'a>, time: u64) -> Result<Route<'a>> {
         let chain = cut.chain;
+        if chain.base.version > NEWEST_VERSION {
+            return Err(newer_format());
+        }
         let end =
             chain.segments.iter().position(|segment| segment.until >= time && segment.last >= cut.min_index);
         let candidates = &chain.segments[..end.map_or(chain.segments.len(), |position| position + 1)];

@@ -1,12 +1,22 @@
-//! Nodes are upgraded one at a time while an HTTP client increments a counter. After each step, every data type is
-//! written and read with the Redis protocol through every node, so that old and new nodes forward to each other.
+//! Nodes are upgraded one at a time under load. After each step, every data type is written and read through every node, so
+//! that old and new nodes forward to each other.
 //!
-//! `make test-upgrade` sets `CATSTORE_PREVIOUS_BIN` to the previous release. Without it, this tests a rolling
-//! restart.
+//! `make test-upgrade` sets `CATSTORE_NEXT_BIN` to a build with the next cluster version, and `CATSTORE_PREVIOUS_BIN` to the
+//! previous release if there is one. Without them, this tests a rolling restart.
 
 use catstore_client::Client;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Node, NodeSpec, Rng, TestEnv, binary, free_port, wait_until};
+use catstore_harness::workload::{Workload, WorkloadConfig};
+use catstore_harness::{Group, Node, NodeSpec, Rng, TestEnv, binary, free_port, list_files, wait_until};
+
+/// Returns the old and the new program.
+fn programs() -> [String; 2] {
+    ["CATSTORE_PREVIOUS_BIN", "CATSTORE_NEXT_BIN"].map(|name| std::env::var(name).unwrap_or(binary().into()))
+}
+
+fn cluster_version(node: &Node) -> u64 {
+    node.get("/cluster").json()["cluster_version"].as_u64().expect("the cluster has a version")
+}
 
 /// Adds element number `count` to a key of each type through `node`, and checks that all earlier elements are still
 /// present.
@@ -41,8 +51,8 @@ fn extend_collections(node: &Node, count: i64) {
 #[test]
 fn cluster_keeps_serving_during_a_rolling_upgrade() {
     let (env, port) = (TestEnv::new(), free_port());
-    let (previous_bin, seed) =
-        (std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(binary().into()), port.to_string());
+    let [previous_bin, next_bin] = programs();
+    let seed = port.to_string();
     let start = |role, port, args: &[&str]| {
         NodeSpec { program: previous_bin.clone(), ..env.node_spec(role, port, args) }.spawn()
     };
@@ -59,7 +69,7 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
             for index in 0..nodes.len() {
                 let node = &mut nodes[index];
                 node.stop();
-                node.spec.program = binary().into();
+                node.spec.program.clone_from(&next_bin);
                 node.restart();
                 wait_until("the upgraded node is healthy", || {
                     (node.get("/health").status == 200).then_some(())
@@ -78,4 +88,71 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
     println!("{count} writes while {previous_bin} was replaced");
     nodes.iter().for_each(|node| node.assert_value("count", count.to_string()));
     env.run_at(&nodes[0], &["verify"]).assert_exit(0);
+}
+
+#[test]
+fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
+    let [old, new] = programs();
+    let env = TestEnv::new();
+    let ports = [(); 3].map(|()| free_port());
+    let peers = ports.map(|port| port.to_string()).join(",");
+    let launch = |port| {
+        NodeSpec { program: old.clone(), ..env.node_spec("server", port, &["--peers", &peers]) }.launch()
+    };
+    let mut servers = Vec::from(ports.map(launch));
+    servers.iter_mut().for_each(Node::wait_ready);
+    let mut group = Group::of(servers, env);
+    let version = cluster_version(&group.servers[0]);
+    // These clients never retry.
+    let workload =
+        Workload::start(&ports, WorkloadConfig { request_id_percent: 0, ..WorkloadConfig::default() });
+    let mut counts = 1..;
+    let mut increments = 0;
+    for (index, program) in [(0, &new), (1, &new), (0, &old), (0, &new), (2, &new)] {
+        assert!(group.servers.iter().all(|server| cluster_version(server) == version));
+        let others: Vec<u16> = ports.into_iter().filter(|port| *port != group.servers[index].port).collect();
+        workload.set_ports(&others);
+        workload.wait_for_progress(30);
+        let mut redis = Redis::connect(others[0]).unwrap();
+        std::thread::scope(|scope| {
+            let replacing = scope.spawn(|| {
+                group.servers[index].stop();
+                group.servers[index].spec.program.clone_from(program);
+                group.servers[index].restart();
+                wait_until("the cluster is healthy", || {
+                    (group.run(&["status", "--check"]).code == 0).then_some(())
+                });
+            });
+            while !replacing.is_finished() {
+                increments += 1;
+                assert_eq!(redis.query("INCR count").unwrap(), Value::Integer(increments));
+            }
+        });
+        group.servers.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
+    }
+    let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
+    wait_until("the cluster version has risen", || {
+        (!is_newer || group.servers.iter().all(|server| cluster_version(server) > version)).then_some(())
+    });
+    workload.wait_for_progress(100);
+    group.servers.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
+    assert_eq!(workload.failures(), 0, "{}", workload.last_failure());
+    workload.finish_and_check(&ports);
+    println!(
+        "{increments} increments; the cluster version went from {version} to {}",
+        cluster_version(&group.servers[0])
+    );
+
+    let server = &mut group.servers[1];
+    server.kill();
+    if is_newer {
+        let contents =
+            || list_files(&server.data).into_iter().map(|path| (std::fs::read(&path).unwrap(), path));
+        let before: Vec<_> = contents().collect();
+        let refusal = NodeSpec { program: old, ..server.spec.clone() }.expect_failure().assert_exit(5).stderr;
+        assert!(refusal.contains("use a newer catstore") && contents().eq(before), "{refusal}");
+    }
+    server.restart();
+    server.assert_value("count", increments.to_string());
+    group.run(&["verify"]).assert_exit(0);
 }

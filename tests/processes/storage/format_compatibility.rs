@@ -1,14 +1,14 @@
-//! Checks that the current build can restore every backup that an earlier build wrote, that it opens the data
-//! directories of the current format, and that it rejects older ones.
+//! Checks that the current build can restore every backup that an earlier build wrote, and that it opens the data
+//! directories of every version that it supports.
 //!
-//! Each `tests/golden/format-N.tar.gz` holds the directories of a master and a worker in format N, and a backup of the
+//! Each `tests/golden/format-N.tar.gz` holds a backup and, if N was released, the directories of a master and a worker with the
 //! same keys. The keys under `flushed:` are in LevelDB tables. Those under `logged:` are only in the Raft log, because
 //! the worker was killed.
 //!
 //! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist. If `CATSTORE_PREVIOUS_BIN` is
 //! set, that binary is used to write the data. Never replace the archive of a format that has been released.
 
-use catstore::internals::store::identity::FORMAT_VERSION;
+use catstore::internals::version::NEWEST_VERSION;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Node, NodeSpec, Reply, Rng, TestEnv, binary, free_port, list_files, run_command};
 use std::path::Path;
@@ -185,16 +185,13 @@ fn check_archive(archive: &str) {
     println!("checking {archive}; if it fails, see \"Changing a format\" in CONTRIBUTING.md");
     let env = TestEnv::new();
     run(&env, None, "tar", &["-xzf", archive]);
-    if archive.ends_with(&format!("format-{FORMAT_VERSION}.tar.gz")) {
+    if env.path("worker").exists() {
         let [master, worker] = start(&env, binary());
         for prefix in PREFIXES {
             check_keys(&worker, prefix);
             create_once(&worker, prefix);
         }
         run(&env, Some(&master), binary(), &["verify"]);
-    } else {
-        let output = env.node_spec("worker", free_port(), &[]).data(&env.path("worker")).expect_failure();
-        assert!(output.assert_exit(5).stderr.contains("backup"));
     }
 
     let empty = TestEnv::new();
@@ -204,9 +201,9 @@ fn check_archive(archive: &str) {
 }
 
 #[test]
-fn files_of_earlier_builds_are_read_or_rejected() {
+fn files_of_earlier_builds_are_read() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let current = dir.join(format!("format-{FORMAT_VERSION}.tar.gz"));
+    let current = dir.join(format!("format-{NEWEST_VERSION}.tar.gz"));
     if !current.exists() && std::env::var("UPDATE_GOLDEN").is_ok_and(|value| value == "1") {
         create_archive(current.to_str().unwrap());
     }

@@ -7,8 +7,8 @@
 //! request is source text. A response is bytecode or a syntax error, followed by a byte that says which.
 
 use super::{CPU_TIME, CompileError, Compiled, MAX_BYTECODE_BYTES, STACK_BYTES, Unfinished, compile_here};
-use parking_lot::Mutex;
 use crate::system;
+use parking_lot::Mutex;
 use rustix::process::Resource;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd, RawFd};

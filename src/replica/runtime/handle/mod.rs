@@ -590,6 +590,11 @@ impl<M: StateMachine> Replica<M> {
         self.data_dir.lock().as_mut().map_or(Ok(None), DataDir::bump_start_count)
     }
 
+    /// Calls [`DataDir::raise_format`] unless the replica is closed. May block on a disk sync.
+    pub fn raise_format(&self, format: u32) -> Result<Option<u32>> {
+        self.data_dir.lock().as_mut().map(|dir| dir.raise_format(format)).transpose()
+    }
+
     /// Calls [`DataDir::confirm_start`] unless the replica is closed. Blocks on a disk sync.
     pub fn confirm_start(&self) -> Result<()> {
         self.data_dir.lock().as_mut().map_or(Ok(()), DataDir::confirm_start)

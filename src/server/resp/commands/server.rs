@@ -8,12 +8,12 @@ use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
 use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
-use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::{Mode, Session};
 use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
+use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 

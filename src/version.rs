@@ -1,0 +1,14 @@
+//! The *cluster version* stands for a node-to-node protocol and a data format. As in etcd, a node reads every version that it
+//! supports, and writes only the one that the cluster has.
+//!
+//! 1. Each node registers the newest version that it supports.
+//! 2. Once all support the next one, each marks its data directory with it, which older binaries then refuse, and registers
+//!    again.
+//! 3. Once all directories are marked, the masters raise the cluster version.
+//!
+//! "Changing a format" in CONTRIBUTING.md says how to add one. Lower numbers were never released.
+
+/// The oldest version that this build supports. A new data directory has it.
+pub const OLDEST_VERSION: u32 = 13;
+/// The newest version that this build supports.
+pub const NEWEST_VERSION: u32 = 13;
