@@ -104,7 +104,6 @@ impl Shell {
     /// Runs one command of the README and checks its effect.
     fn check(&mut self, command: &str) {
         match command {
-            r#"export PATH="$PWD/target/demo:$PATH""# => assert!(MAKEFILE.contains("/demo/catstore\" demo")),
             "catstore server" => self.start(command, "server 0"),
             "catstore master 3000" => {
                 self.nodes.remove(&MASTER_PORT).unwrap().stop();
