@@ -12,7 +12,7 @@ RUN scripts/setup
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    make build && install -D -s target/release/catstore /out/catstore
+    make build && install -D -s target/release/catstore /out/catstore && install -D -m 644 -t /out/doc LICENSE
 
 FROM ${RUNTIME_IMAGE}
 LABEL org.opencontainers.image.title="catstore" \
@@ -29,6 +29,7 @@ RUN apt-get update \
         --shell /usr/sbin/nologin catstore \
     && install -d -o catstore -g catstore -m 700 /var/lib/catstore /etc/catstore
 COPY --from=builder /out/catstore /usr/local/bin/catstore
+COPY --from=builder /out/doc /usr/share/doc/catstore
 
 USER 10001:10001
 # To use another port, set CATSTORE_PORT so that the health check uses it too.

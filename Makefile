@@ -22,9 +22,9 @@ CHECKED_BIN = $(or $(CATSTORE_BIN),$(CARGO_TARGET)/checked/catstore)
 # Find a toolchain that scripts/setup has just installed.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help setup demo test check deny fix build build-checked install uninstall deb \
+.PHONY: help setup demo test check deny fix build build-checked install uninstall dist \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
-    test-deb test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
+    test-dist test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
@@ -38,7 +38,7 @@ help:
 	@echo '  make build              Build the release binary, target/release/catstore'
 	@echo '  make install            Install under PREFIX=$(PREFIX)'
 	@echo '  make uninstall          Remove the installed files and keep the data'
-	@echo '  make deb                Build a Debian package in target/'
+	@echo '  make dist               Build the archives, packages, images and chart of a release in target/dist'
 	@echo
 	@echo 'Long suites:'
 	@echo '  make qualify            Run all of them (hours), or those in SUITES; continues after an interruption'
@@ -52,7 +52,7 @@ help:
 	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for FUZZ_SECONDS=$(FUZZ_SECONDS)'
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
 	@echo '  make clients            Test with Redis client libraries and applications'
-	@echo '  make test-deb           Install, run and purge the Debian package (needs root)'
+	@echo '  make test-dist          Run the archives in a minimal Debian root, and install the package (needs root)'
 	@echo '  make test-job-loss      Count the jobs that catstore and Redis lose while leaders are killed'
 	@echo '  make test-huge-collections'
 	@echo '                          Run huge transactions, and commands on collections of MEMBERS=$(MEMBERS) members'
@@ -66,7 +66,7 @@ help:
 	@echo '  make test-backup        Restore 50 moments and 5 GiB from a directory and from S3 (needs root and micromamba)'
 	@echo '  make test-monitoring    Test the alert rules and the dashboard with Prometheus, and test redis_exporter'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
-	@echo '  make test-upgrade       Test a rolling upgrade from the previous release, or FROM_REV'
+	@echo '  make test-upgrade       Test rolling upgrades to the next version, and from the last release or FROM_REV'
 	@echo '  make test-web-ui        Test the web UI in Chromium; SCREENSHOT_DIR=docs saves a screenshot'
 	@echo '  make test-bench         Check that the benchmarks run'
 	@echo
@@ -121,6 +121,11 @@ fix: setup
 	$(CARGO) clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
+# The C and C++ parts parse scripts from clients, and files from the disk.
+HARDENING = -fstack-protector-strong -U_FORTIFY_SOURCE -D_FORTIFY_SOURCE=2
+build dist: export CFLAGS = -g0 $(HARDENING)
+build dist: export CXXFLAGS = $(HARDENING) -D_GLIBCXX_ASSERTIONS
+
 build: setup
 	$(CARGO) build --locked --release --features jemalloc
 
@@ -145,9 +150,8 @@ uninstall:
 	    echo "no data found in $(DATA_DIR)"; \
 	fi
 
-deb: build
-	@scripts/setup deb
-	@packaging/build-deb "$(RELEASE_BIN)"
+dist: setup
+	@scripts/dist
 
 qualify: setup
 	@scripts/qualify $(SUITES)
@@ -192,8 +196,9 @@ redis-tests: build-checked
 clients: build-checked
 	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients
 
-test-deb: deb
-	@packaging/test-deb "$$(ls -t target/catstore_*.deb | head -n 1)"
+test-dist: dist
+	@packaging/test-dist
+	@packaging/test-deb target/dist/catstore_*_amd64.deb
 
 test-import: setup
 	@scripts/setup import
