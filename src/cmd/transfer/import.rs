@@ -164,7 +164,11 @@ impl Args {
         let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
         let skew = client.as_ref().and_then(|client| compare_clocks(client, &mut session).err());
         drop(session);
-        survey.warnings.extend(skew.map(|error| error.to_string()));
+        match skew {
+            // A copy would lose the hash fields that expire early. While it follows, nothing expires.
+            Some(error) if !self.follow => return Err(error),
+            skew => survey.warnings.extend(skew.map(|error| error.to_string())),
+        }
         survey.warnings.iter().for_each(|warning| output::eprint_line(format!("warning: {warning}")));
         survey.notes.iter().for_each(|note| output::eprint_line(format!("note: {note}")));
         if let Some(client) = client.as_ref().filter(|_| self.follow) {
