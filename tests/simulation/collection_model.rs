@@ -335,6 +335,7 @@ impl Collections {
         let entry = |member: &Blob| (member.clone(), Blob::default());
         let expected = match (command, reply) {
             (SetCommand::Add { key, members }, _) => self.insert(key, members.iter().map(entry)),
+            (SetCommand::Remove { key, members }, _) => Reply::from_bool(self.delete(key, &members[0])),
             (SetCommand::Pop { key, .. }, Reply::Bytes(member)) => return ensure(self.delete(key, member)),
             (SetCommand::Pop { key, .. }, _) => self.get(key).members.is_empty().then_some(Reply::Nil)?,
             (SetCommand::Move { from, to, member }, _) => {

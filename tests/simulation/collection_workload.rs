@@ -102,6 +102,9 @@ impl Generator<'_> {
     /// expired, so that the checker does not have to backtrack.
     pub fn collection_write(&mut self) -> Transaction {
         let (kind, key, other) = self.collection_keys();
+        if matches!(kind, Kind::Hash | Kind::Set) && self.sys.one_in(8) {
+            return self.churn(kind, key);
+        }
         let command = match self.sys.between(0, 29) {
             0 => KeyCommand::Delete(vec![key]).into(),
             1 => KeyCommand::Expire { key, expiry: self.expiry(), flags: ExpireFlags::default() }.into(),
@@ -119,6 +122,18 @@ impl Generator<'_> {
         let probe = |key: &&Key| KeyCommand::Exists(vec![(*key).clone()]).into();
         let probes: Vec<Command> = command.keys().iter().map(probe).collect();
         Transaction::atomic(probes.into_iter().chain([command]))
+    }
+
+    /// Adds members and deletes some of them, which can begin a move to a new table.
+    fn churn(&mut self, kind: Kind, key: Key) -> Transaction {
+        let (add, delete, value) =
+            if kind == Kind::Hash { ("HSET", "HDEL", " 0") } else { ("SADD", "SREM", "") };
+        let members: String = (1..=7).map(|number| format!(" member{number}{value}")).collect();
+        let addition = parse(&format!("{add} {}{members}", text(&key)));
+        let deletions = (1..=self.sys.between(1, 3))
+            .map(|number| parse(&format!("{delete} {} member{number}", text(&key))));
+        let probe = KeyCommand::Exists(vec![key.clone()]).into();
+        Transaction::atomic([probe, addition].into_iter().chain(deletions))
     }
 
     /// Returns a `SORT` or a `RESTORE` that replaces the list `key`.
