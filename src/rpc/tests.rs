@@ -174,7 +174,7 @@ async fn welcome(listener: &TcpListener) -> Wire<TcpStream> {
     assert!(!String::from_utf8_lossy(&hello).contains("secret"));
     let proof = TokenKey::new("secret").prove(handshake::Prover::Server, &hello, &[]);
     wire.push_raw(PREAMBLE);
-    wire.push(Frame::new(Kind::Welcome, 0, proof.as_bytes().to_vec().into()));
+    wire.push(Frame::new(Kind::Welcome, PROTOCOL_VERSION, proof.as_bytes().to_vec().into()));
     wire.flush().await.unwrap();
     wire
 }

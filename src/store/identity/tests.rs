@@ -40,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot_id": "b1",
   "boot_time_ms": 5
 }
-crc32 c14c46f0
+crc32 b04e753e
 "#;
 
 #[test]
