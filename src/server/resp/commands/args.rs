@@ -115,7 +115,8 @@ impl<'a> Args<'a> {
 
     pub(super) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
         match Key::new(database, self.blob(index)) {
-            Err(_) => Err(CommandError::limit("key length must be at most 4096 bytes")),
+            Err(_) if database == 0 => Err(CommandError::limit("key length must be at most 4096 bytes")),
+            Err(_) => Err(CommandError::limit("key length must be at most 4093 bytes in this database")),
             Ok(key) if self.is_replicated && key.database() != database => Err(CommandError::new(
                 "ERR its key starts with a prefix that is reserved for other databases",
             )),
