@@ -72,7 +72,7 @@ help:
 	@echo
 	@echo 'Benchmarks:'
 	@echo '  make bench              Compare with Redis, Valkey, Kvrocks and etcd, and update docs/performance.md'
-	@echo '                          (about 25 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
+	@echo '                          (about 30 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
 	@echo '  make bench-scale        Add results for 30 million keys and 8 groups'
 	@echo '  make bench-report       Rewrite docs/performance.md from the results in target/bench'
 	@echo '  make bench-watch        Benchmark watches against etcd (about 5 minutes)'

@@ -4,7 +4,7 @@
 //! human-readable message. [`ErrorCode::retry_advice`] tells a caller whether it is safe and useful to try again.
 //!
 //! This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/http`, to
-//! Redis error prefixes in `server/resp`, and to process exit codes in `main.rs`.
+//! Redis error prefixes in `server/resp`, and to process exit codes in `cmd/exit.rs`.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 /// The length of a digest in hexadecimal.
 pub(in crate::router) const DIGEST_LEN: usize = 40;
-/// Per-token cache limits. When either is exceeded, the least recently used scripts are evicted.
+/// Per-tenant cache limits. When either is exceeded, the least recently used scripts are evicted.
 const MAX_CACHED_SCRIPTS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
 
