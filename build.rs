@@ -31,7 +31,8 @@ fn main() {
         .file(ENV_SOURCE)
         .compile("catstore_leveldb_env");
     for symbol in WRAPPED_SYMBOLS {
-        // Without `--undefined`, GNU ld would have passed the wrapper by the time that it meets the first call.
-        println!("cargo::rustc-link-arg=-Wl,--wrap={symbol},--undefined=__wrap_{symbol}");
+        // Without `-u`, GNU ld would have passed the wrapper by the time that it meets the first call.
+        // Zig, which links a release, knows only these spellings.
+        println!("cargo::rustc-link-arg=-Wl,-wrap,{symbol},-u,__wrap_{symbol}");
     }
 }
