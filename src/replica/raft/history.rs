@@ -38,6 +38,8 @@ pub struct History {
     limits: HistoryLimits,
     /// How many bytes the disk has room for.
     room: u64,
+    /// The same for an archiver. Its last seconds are needed even on a full disk, where a flush is most likely.
+    archiver_room: u64,
     /// Pairs of a time and the applied index at that time.
     samples: VecDeque<(u64, u64)>,
     /// The last index that is known to be too old.
@@ -46,7 +48,7 @@ pub struct History {
 
 impl History {
     pub fn new(limits: HistoryLimits) -> History {
-        History { limits, room: u64::MAX, samples: VecDeque::new(), aged: 0 }
+        History { limits, room: u64::MAX, archiver_room: u64::MAX, samples: VecDeque::new(), aged: 0 }
     }
 
     pub fn tick(&mut self, now: u64, applied: u64) {
@@ -65,23 +67,27 @@ impl History {
     pub fn set_free_space(&mut self, free: Option<u64>, reserve: u64) {
         let spare = free.map_or(u64::MAX, |free| free.saturating_sub(reserve).saturating_sub(FREE_MARGIN));
         self.room = spare / 2;
+        self.archiver_room = self.room.max(free.unwrap_or(0).min(FREE_MARGIN) / 8);
     }
 
     /// Returns the last index that may be discarded. `archived` is the last one that the archiver does not need, if there is
     /// an archiver.
     pub fn expired(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
         let bytes = if self.limits.millis == 0 { 0 } else { self.limits.bytes };
-        self.beyond(log, bytes).max(self.aged).min(self.expired_for_archiver(log, archived))
+        History::beyond(log, bytes.min(self.room))
+            .max(self.aged)
+            .min(self.expired_for_archiver(log, archived))
     }
 
     /// Like [`History::expired`], but disregards the watchers.
     pub fn expired_for_archiver(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
-        archived.map_or(u64::MAX, |index| index.max(self.beyond(log, MAX_UNARCHIVED_BYTES)))
+        archived.map_or(u64::MAX, |index| {
+            index.max(History::beyond(log, MAX_UNARCHIVED_BYTES.min(self.archiver_room)))
+        })
     }
 
-    /// Returns the last index that is not among the last `bytes` of the log, or for which the disk has no room.
-    fn beyond(&self, log: &dyn RaftLog, bytes: u64) -> u64 {
-        let allowance = bytes.min(self.room);
+    /// Returns the last index that is not among the last `allowance` bytes of the log.
+    fn beyond(log: &dyn RaftLog, allowance: u64) -> u64 {
         if allowance == 0 {
             return u64::MAX;
         }
@@ -122,6 +128,8 @@ mod tests {
         assert_eq!(history.expired(&log, None), 2);
         assert_eq!(history.expired(&log, Some(1)), 1);
         history.set_free_space(Some(1000 + FREE_MARGIN + 600), 1000);
+        assert_eq!([history.expired(&log, None), history.expired(&log, Some(1))], [6, 1]);
+        history.set_free_space(Some(2400), 1000);
         assert_eq!(history.expired(&log, Some(1)), 6);
         history.set_free_space(Some(1000 + FREE_MARGIN), 1000);
         assert_eq!(history.expired(&log, None), u64::MAX);
