@@ -119,8 +119,10 @@ impl Router {
         };
         let times: BTreeSet<u64> =
             futures_util::future::join_all(reads).await.into_iter().filter_map(time).collect();
-        let point = times.last()? + MARGIN_MS;
-        tokio::time::sleep(MAX_WAIT.min(Duration::from_millis(point + MARGIN_MS - times.first()?))).await;
+        // Every clock must have passed the point before the deletion begins, even if another is further ahead.
+        let slowest = *times.first()?;
+        let point = (slowest + MAX_WAIT.as_millis() as u64).min(*times.last()?) + MARGIN_MS;
+        tokio::time::sleep(Duration::from_millis(point + MARGIN_MS - slowest)).await;
         Some(point)
     }
 

@@ -37,8 +37,11 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let (database, name) = split_database(&prefix);
     let mut what = format!("delete the keys of database {database} with the prefix {}", excerpt(name));
     let start = after.as_ref().map(|after| split_database(after).1).filter(|start| !start.is_empty());
-    what.extend(start.map(|start| format!(" after {}", excerpt(start))));
-    let what = crate::server::auth::with_restore_point(call.node, call.caller, what).await;
+    match start {
+        // Only the time before the first page undoes the deletion.
+        Some(start) => what += &format!(" after {}", excerpt(start)),
+        None => what = crate::server::auth::with_restore_point(call.node, call.caller, what).await,
+    }
     let deletion = PrefixDeletion { prefix, after, limit };
     let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);
     let mut deleted = call.audited(what, delete).await?;
