@@ -36,8 +36,11 @@ pub struct Args {
     #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["file", "prefix"])]
     follow: Option<PathBuf>,
     /// With --follow, how far back moments stay restorable [default: 7d]
-    #[arg(long, value_name = "TIME", requires = "follow", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", requires = "follow", value_parser = parse_keep)]
     keep: Option<Duration>,
+    /// With --follow, begin by copying all keys again, for example because `restore` has found a damaged object
+    #[arg(long, requires = "follow")]
+    new_base: bool,
     /// Tell the cluster that the continuous backup has ended for good, so that it no longer waits for it
     #[arg(long, conflicts_with_all = ["file", "prefix", "follow"])]
     end: bool,
@@ -71,6 +74,10 @@ impl Args {
             archiver::end(&self.client.connect()?)?;
             return output::write(b"the continuous backup has ended; its repository is unchanged\n");
         }
+        if let Some(path) = self.file.as_deref().filter(|path| Objects::is_repository(path)) {
+            return Err(Error::new(ErrorCode::Usage, format!("{} is not a file", path.display()))
+                .hint("name the archive, or add --follow for a continuous backup"));
+        }
         let extension = self.file.as_deref().and_then(Path::extension).unwrap_or_default();
         let compresses = ["gz", "tgz"].iter().any(|known| extension.eq_ignore_ascii_case(known));
         let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), database: None, compresses };
@@ -78,17 +85,14 @@ impl Args {
     }
 
     fn follow(&self, repository: &Path) -> Result<()> {
-        let keep = self.keep.unwrap_or(DEFAULT_KEEP);
-        if keep < MIN_KEEP {
-            return Err(Error::new(ErrorCode::Usage, format!("--keep must be at least {MIN_KEEP:?}")));
-        }
         let client = self.client.connect_patiently()?;
         // The repository holds every key.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
         archiver::archive(archiver::Settings {
             client: &client,
             objects: &Objects::open(repository)?,
-            keep,
+            keep: self.keep.unwrap_or(DEFAULT_KEEP),
+            takes_new_bases: self.new_base,
             stop: &*signals::shutdown_flag()?,
             progress: progress::bytes_bar,
             report: |line| {
@@ -97,6 +101,13 @@ impl Args {
             },
         })
     }
+}
+
+/// Requires a unit, because `7` would delete all but seven seconds.
+fn parse_keep(text: &str) -> Result<Duration, String> {
+    let keep =
+        parse_duration(text).ok().filter(|keep| *keep >= MIN_KEEP && text.ends_with(char::is_alphabetic));
+    keep.ok_or_else(|| format!("expected a time with its unit, such as 7d or 12h, and at least {MIN_KEEP:?}"))
 }
 
 impl ExportArgs {

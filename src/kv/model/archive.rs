@@ -17,7 +17,7 @@ pub struct ArchiveHold {
     pub is_from_empty: bool,
     /// The latest moment that can be restored.
     pub restorable: Option<u64>,
-    /// How often entries were lost before they were archived.
+    /// How often some moments became impossible to restore.
     pub gaps: u64,
 }
 

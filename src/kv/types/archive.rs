@@ -17,7 +17,7 @@ pub struct HoldCommand {
     pub action: HoldAction,
 }
 
-/// The first three create the hold if necessary, and renew the lease. That logs an entry, which tells the archiver the time
+/// The first four create the hold if necessary, and renew the lease. That logs an entry, which tells the archiver the time
 /// even if the group is idle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldAction {
@@ -29,9 +29,8 @@ pub enum HoldAction {
         restorable: Option<u64>,
     },
     /// Releases all entries so far, because a new base is going to replace them.
-    Restart {
-        is_gap: bool,
-    },
+    Restart,
+    CountGap,
     /// Gives up the lease.
     Pause,
     /// Removes the hold.
@@ -67,15 +66,11 @@ impl HoldCommand {
             HoldAction::Advance { released, restorable, .. } => Some(ArchiveHold {
                 released: old.released.max(released),
                 is_from_empty: old.is_from_empty && released <= old.released,
-                restorable: old.restorable.max(restorable),
+                restorable: restorable.or(old.restorable),
                 ..renewed
             }),
-            HoldAction::Restart { is_gap } => Some(ArchiveHold {
-                released: index,
-                is_from_empty: false,
-                gaps: old.gaps + u64::from(is_gap),
-                ..renewed
-            }),
+            HoldAction::Restart => Some(ArchiveHold { released: index, is_from_empty: false, ..renewed }),
+            HoldAction::CountGap => Some(ArchiveHold { gaps: old.gaps + 1, ..renewed }),
             HoldAction::Pause => txn.migrations().archive.map(|old| ArchiveHold { archiver: 0, ..old }),
             HoldAction::End => None,
         };

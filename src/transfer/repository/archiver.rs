@@ -1,16 +1,16 @@
 //! Archives a cluster until it is stopped.
 //!
 //! Each group has two threads. One reads its log and writes segments. The other renews the [hold](crate::kv::ArchiveHold)
-//! with what has been written, so a slow repository does not cost the lease. One more thread takes bases and deletes expired
-//! chains. Nothing is spooled: what cannot be written waits in the replicas' logs.
+//! with what has been written, so a slow repository does not cost the lease. One more thread takes bases, inspects the
+//! repository and deletes expired chains. Nothing is spooled: what cannot be written waits in the replicas' logs.
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, MAX_CLOCK_STEP_MS, read_owner};
 use super::format::{
     self, Base, FORMAT, MANIFEST_NAME, MARKER_PATH, Marker, Part, Segment, SegmentContents, TimelineId,
 };
 use super::log_reader::{self, LogReader, ROLLED_BACK, Read};
 use super::objects::Objects;
-use crate::api::{BackupView, GroupView};
+use crate::api::{BackupView, GroupView, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -19,10 +19,10 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ArchiveHold;
 use crate::kv::dump::replay::{self, ArchiveRequest};
 use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply, LEASE_MS};
-use crate::text::{format_bytes, format_time};
+use crate::text::{format_bytes, format_seconds, format_time, pluralize};
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -40,10 +40,9 @@ const ROWS_TIMEOUT: Duration = Duration::from_secs(30);
 /// this large, or once that is this old.
 const MIN_CHAIN_BYTES: u64 = 1 << 30;
 const MAX_BASE_AGE: Duration = Duration::from_secs(24 * 3600);
-const MAX_EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
-/// How far a leader's clock is believed if it is ahead of this one, in milliseconds. A segment from the far future would
-/// otherwise end the replay of every later moment.
-const MAX_CLOCK_LEAD_MS: u64 = 60_000;
+/// Inspections take at most a hundredth of the time, within these intervals.
+const MIN_INSPECTION_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often a problem is reported while it lasts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -54,6 +53,8 @@ pub struct Settings<'a> {
     pub objects: &'a Objects,
     /// How far back moments stay restorable.
     pub keep: Duration,
+    /// Whether to take bases even of the groups whose chains can be continued.
+    pub takes_new_bases: bool,
     /// Stops the archiver when it is set.
     pub stop: &'a AtomicBool,
     /// Creates a progress bar from a label and a number of bytes.
@@ -70,12 +71,13 @@ struct Progress {
     /// The last entry that was read, and the last one that is in the repository.
     seen: u64,
     archived: u64,
-    /// The latest time of a segment.
+    /// The time of the last segment that has one.
     until: u64,
     /// The time, the size and the cluster version of the last base, and the size of the segments after it.
     base: Option<(u64, u64, u32)>,
     chain_bytes: u64,
-    has_diverged: bool,
+    /// Why the timeline must end.
+    fault: Option<&'static str>,
 }
 
 /// What the threads of one group share.
@@ -86,9 +88,24 @@ struct Stream {
     has_ended: AtomicBool,
 }
 
+impl Stream {
+    /// Makes the follower begin another timeline, unless it has left this one already.
+    fn break_off(&self, timeline: TimelineId, reason: &'static str) {
+        if let Some(progress) = self.progress.lock().as_mut().filter(|progress| progress.timeline == timeline)
+        {
+            progress.fault = Some(reason);
+        }
+    }
+}
+
 struct Archiver<'a> {
     settings: Settings<'a>,
     id: u64,
+    cluster: String,
+    /// The groups whose lease it has had. That of another may still belong to a predecessor.
+    leased: Mutex<BTreeSet<u32>>,
+    /// Whether a follower has counted a gap that no inspection has seen yet.
+    has_counted_gap: AtomicBool,
     streams: Mutex<BTreeMap<u32, Arc<Stream>>>,
     failure: Mutex<Option<Error>>,
     /// When the problems with each subject were last reported.
@@ -105,35 +122,32 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     let Settings { client, objects, .. } = settings;
     let id =
         getrandom::u64().map_err(|error| Error::new(ErrorCode::Io, format!("no random numbers: {error}")))?;
+    let view = client.cluster()?;
+    let first =
+        view.slots.owner(0).ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
     let archiver = Archiver {
         settings,
         id,
+        cluster: view.cluster.clone(),
+        leased: Mutex::new([first].into()),
+        has_counted_gap: AtomicBool::new(false),
         streams: Mutex::default(),
         failure: Mutex::default(),
         reported: Mutex::default(),
     };
-    let view = client.cluster()?;
-    let catalog = Catalog::read(objects)?;
-    if let Some(other) = catalog.cluster.as_ref().filter(|cluster| **cluster != view.cluster) {
-        let detail =
-            format!("{} is the repository of cluster {other}, not of {}", objects.name, view.cluster);
-        return Err(Error::new(ErrorCode::Conflict, detail)
-            .hint("give each cluster a directory or a prefix of its own"));
-    }
-    let first =
-        view.slots.owner(0).ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
-    // Nothing is released by a second archiver, or by one that cannot write.
-    take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause })?;
-    if catalog.cluster.is_none() {
-        objects.put(
-            MARKER_PATH,
-            format::seal(MARKER_PATH, &Marker { format: FORMAT, cluster: view.cluster.clone() }),
-        )?;
-    }
+    // Nothing is written by a second archiver, and nothing is held for one that cannot write.
+    archiver.claim(|| take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause }))?;
     take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Renew })?;
+    let catalog = Catalog::read(objects)?;
     catalog.problems.iter().for_each(|problem| (settings.report)(&format!("warning: {problem}")));
-    (settings.report)(&format!("archiving cluster {} to {}", view.cluster, objects.name));
-    archiver.run(&catalog, &view.cluster);
+    (settings.report)(&format!(
+        "archiving cluster {} to {}{}, and keeping {}",
+        view.cluster,
+        if catalog.timelines.is_empty() { "the new repository " } else { "" },
+        objects.name,
+        format_seconds(settings.keep.as_secs())
+    ));
+    archiver.run(&catalog);
     archiver.failure.into_inner().map_or(Ok(()), Err)
 }
 
@@ -167,12 +181,41 @@ fn send(client: &Client, group: u32, command: HoldCommand) -> Result<Option<Arch
 }
 
 impl Archiver<'_> {
-    fn run(&self, catalog: &Catalog, cluster: &str) {
+    /// Fails if the repository is another cluster's. Marks it if it is nobody's, after `before_writing` has succeeded.
+    fn claim(&self, before_writing: impl FnOnce() -> Result<()>) -> Result<()> {
+        let objects = self.settings.objects;
+        let foreign = |owner: &str| {
+            let detail = format!("{} is the repository of {owner}, not of {}", objects.name, self.cluster);
+            Err(Error::new(ErrorCode::Conflict, detail)
+                .hint("give each cluster a directory or a prefix of its own"))
+        };
+        match read_owner(objects) {
+            Ok(owner) if owner == self.cluster => return Ok(()),
+            Ok(owner) => return foreign(&format!("cluster {owner}")),
+            Err(error) if error.code() == ErrorCode::Corrupt => {}
+            Err(error) => return Err(error),
+        }
+        let own = format::cluster_tag(&self.cluster);
+        let mut is_foreign = false;
+        objects.list(|path, _| {
+            is_foreign |= TimelineId::parse(path).is_some_and(|(id, ..)| id.cluster != own)
+        })?;
+        if is_foreign {
+            return foreign("another cluster");
+        }
+        before_writing()?;
+        objects.put(
+            MARKER_PATH,
+            format::seal(MARKER_PATH, &Marker { format: FORMAT, cluster: self.cluster.clone() }),
+        )
+    }
+
+    fn run(&self, catalog: &Catalog) {
         std::thread::scope(|scope| {
-            scope.spawn(|| self.maintain());
+            scope.spawn(|| self.maintain(catalog));
             while !self.is_stopping() {
                 match self.settings.client.cluster() {
-                    Ok(view) if view.cluster != cluster => self.fail(Error::new(
+                    Ok(view) if view.cluster != self.cluster => self.fail(Error::new(
                         ErrorCode::Conflict,
                         "another cluster has taken the place of this one",
                     )),
@@ -247,7 +290,12 @@ impl Archiver<'_> {
     }
 
     fn send(&self, group: u32, action: HoldAction) -> Result<Option<ArchiveHold>> {
-        send(self.settings.client, group, HoldCommand { archiver: self.id, action })
+        match send(self.settings.client, group, HoldCommand { archiver: self.id, action }) {
+            Err(error) if error.code() == ErrorCode::Conflict && !self.leased.lock().contains(&group) => {
+                Err(Error::new(ErrorCode::Locked, "the lease of the previous archiver has not expired yet"))
+            }
+            reply => reply.inspect(|_| self.leased.lock().extend([group])),
+        }
     }
 
     fn cluster_version(&self) -> u32 {
@@ -267,19 +315,14 @@ impl Archiver<'_> {
                 released: progress.archived.saturating_sub(1),
                 restorable: progress.base.filter(|(time, ..)| *time < progress.until).map(|_| progress.until),
             });
-            let reply = self.send(group, action);
-            let mut current = stream.progress.lock();
-            match reply {
+            match self.send(group, action) {
                 Ok(Some(_)) => {}
                 Ok(None) => {
-                    let is_same = |current: &&mut Progress| {
-                        progress.is_some_and(|progress| progress.timeline == current.timeline)
-                    };
-                    current.iter_mut().filter(is_same).for_each(|current| current.has_diverged = true);
+                    progress.iter().for_each(|progress| stream.break_off(progress.timeline, ROLLED_BACK))
                 }
                 Err(error) => self.handle(&format!("group {group}"), error),
             }
-            stream.advanced.wait_for(&mut current, RENEWAL_INTERVAL);
+            stream.advanced.wait_for(&mut stream.progress.lock(), RENEWAL_INTERVAL);
         }
         if self.failure.lock().is_none() && !self.group(group).members.is_empty() {
             // The lease would also expire.
@@ -292,12 +335,11 @@ impl Archiver<'_> {
             archiver: self,
             stream,
             subject: format!("group {group}"),
-            timeline: catalog
-                .timelines
-                .keys()
-                .rfind(|id| id.group == group)
-                .copied()
-                .unwrap_or(TimelineId { group, number: 0 }),
+            timeline: catalog.timelines.keys().rfind(|id| id.group == group).copied().unwrap_or(TimelineId {
+                cluster: format::cluster_tag(&self.cluster),
+                group,
+                number: 0,
+            }),
             reader: LogReader::after(0, 0, None),
             previous: 0,
             entries: Vec::new(),
@@ -308,10 +350,11 @@ impl Archiver<'_> {
         stream.advanced.notify_all();
     }
 
-    /// Takes the bases that are due, and deletes what has expired.
-    fn maintain(&self) {
+    /// Takes the bases that are due, and inspects the repository from time to time.
+    fn maintain(&self, initial: &Catalog) {
         let keep = self.settings.keep;
-        let mut expired_at = None::<Instant>;
+        let mut inspect_at = Instant::now();
+        let mut last_period = initial.periods(&SlotSet::all()).last().map_or(0, |period| *period.start());
         while !self.is_stopping() {
             let streams: Vec<_> = self
                 .streams
@@ -323,7 +366,9 @@ impl Archiver<'_> {
             let open = || streams.iter().filter_map(|stream| Some((stream, (*stream.progress.lock())?)));
             for (stream, progress) in open() {
                 let is_due = progress.base.is_none_or(|(time, size, version)| {
-                    version < self.cluster_version()
+                    let is_set_back = (1..time.saturating_sub(MAX_CLOCK_STEP_MS)).contains(&progress.until);
+                    is_set_back
+                        || version < self.cluster_version()
                         || Duration::from_millis(progress.until.saturating_sub(time)) > keep.min(MAX_BASE_AGE)
                         || progress.chain_bytes > MIN_CHAIN_BYTES.max(2 * size)
                 });
@@ -331,33 +376,65 @@ impl Archiver<'_> {
                     self.handle(&format!("the base of group {}", progress.timeline.group), error);
                 }
             }
-            if open().count() == streams.len()
-                && !streams.is_empty()
-                && expired_at.is_none_or(|at| at.elapsed() > MAX_EXPIRY_INTERVAL.min(keep / 4))
-            {
-                expired_at = Some(Instant::now());
-                if let Err(error) = self.expire() {
-                    self.handle("expiry", error);
+            if open().count() == streams.len() && !streams.is_empty() && Instant::now() >= inspect_at {
+                let started = Instant::now();
+                if let Err(error) = self.inspect(open().collect(), &mut last_period) {
+                    self.handle("the repository", error);
                 }
+                let interval =
+                    (100 * started.elapsed()).clamp(MIN_INSPECTION_INTERVAL, MAX_INSPECTION_INTERVAL);
+                inspect_at = Instant::now() + interval.min(keep / 4);
             }
             self.pause(POLL_INTERVAL);
         }
     }
 
-    fn expire(&self) -> Result<()> {
+    /// Checks that the repository has what was written to it, reports a gap before a period that starts after `last_period`,
+    /// and deletes what has expired.
+    fn inspect(&self, written: Vec<(&Arc<Stream>, Progress)>, last_period: &mut u64) -> Result<()> {
+        self.claim(|| Ok(()))?;
         let catalog = Catalog::read(self.settings.objects)?;
+        let chains = catalog.chains();
+        for (stream, Progress { timeline, archived, until, base, .. }) in written {
+            let is_whole = chains.iter().any(|chain| chain.timeline == timeline && chain.last() >= archived);
+            if base.is_some() && until > 0 && !is_whole {
+                stream.break_off(timeline, "objects are missing from the repository");
+            }
+        }
+        if let [.., before, last] = &catalog.periods(&SlotSet::all())[..]
+            && std::mem::replace(last_period, *last.start()) < *last.start()
+        {
+            let [from, to] = [before.end(), last.start()].map(|time| format_time(*time));
+            (self.settings.report)(&format!("the moments between {from} and {to} cannot be restored"));
+            // No follower notices if, for example, a group was drained before its last entries were archived.
+            if !self.has_counted_gap.swap(false, Ordering::Relaxed)
+                && let Some(group) = self.settings.client.cached_view().slots.owner(0)
+            {
+                self.send(group, HoldAction::CountGap)?;
+            }
+        }
+        self.expire(&catalog)
+    }
+
+    fn expire(&self, catalog: &Catalog) -> Result<()> {
         let streams = self.streams.lock();
         let has_ended =
             |group| streams.get(&group).is_some_and(|stream| stream.has_ended.load(Ordering::Relaxed));
         let last: BTreeMap<u32, TimelineId> = catalog.timelines.keys().map(|id| (id.group, *id)).collect();
         let open: Vec<TimelineId> = last.into_values().filter(|id| !has_ended(id.group)).collect();
         drop(streams);
-        let cutoff = wall_clock_ms().saturating_sub(self.settings.keep.as_millis() as u64);
         // Every timeline ends when the archiver does.
         if self.is_stopping() {
             return Ok(());
         }
-        catalog.expired(cutoff, &open).into_iter().try_for_each(|paths| self.settings.objects.delete(paths))
+        let expired = catalog.expired(wall_clock_ms(), self.settings.keep.as_millis() as u64, &open);
+        if !expired[0].is_empty() {
+            (self.settings.report)(&format!(
+                "deleting {}",
+                pluralize(expired[0].len() as u64, "expired chain")
+            ));
+        }
+        expired.into_iter().try_for_each(|paths| self.settings.objects.delete(paths))
     }
 
     fn take_base(&self, stream: &Stream, Progress { timeline, incarnation, .. }: Progress) -> Result<()> {
@@ -376,7 +453,7 @@ impl Archiver<'_> {
         // Once a later entry has been archived, the base is known to be from the history of this timeline.
         let is_confirmed = || match *stream.progress.lock() {
             Some(progress) if progress.timeline == timeline && snapshot.incarnation == incarnation => {
-                let is_followed = progress.archived > base.index && progress.until > base.time;
+                let is_followed = progress.archived > base.index;
                 (is_followed || stream.has_ended.load(Ordering::Relaxed)).then_some(is_followed)
             }
             _ => Some(false),
@@ -457,12 +534,10 @@ impl Follower<'_> {
         loop {
             let is_stopping = self.archiver.is_stopping();
             let group = self.archiver.group(self.timeline.group);
-            let has_diverged = self.stream.progress.lock().is_some_and(|progress| progress.has_diverged);
-            let bytes = match if has_diverged {
-                Read::Broken(ROLLED_BACK)
-            } else {
-                self.reader.read(self.archiver.settings.client, &group)
-            } {
+            let fault = self.stream.progress.lock().and_then(|progress| progress.fault);
+            let read =
+                fault.map_or_else(|| self.reader.read(self.archiver.settings.client, &group), Read::Broken);
+            let bytes = match read {
                 Read::Entries(entries) => self.add(entries),
                 Read::Broken(reason) => {
                     self.write_segment()?;
@@ -515,7 +590,8 @@ impl Follower<'_> {
         let chain = catalog
             .chains()
             .into_iter()
-            .rfind(|chain| chain.timeline == timeline && chain.segments.last() == Some(last));
+            .rfind(|chain| chain.timeline == timeline && chain.segments.last() == Some(last))
+            .filter(|_| !self.archiver.settings.takes_new_bases);
         self.reader = LogReader::after(incarnation, last.last, entries.last());
         self.previous = last.hash;
         *self.stream.progress.lock() = Some(Progress {
@@ -536,16 +612,18 @@ impl Follower<'_> {
         if archiver.group(group).members.is_empty() {
             return None;
         }
+        let send = |action| archiver.persist(subject, || archiver.send(group, action))?;
         if let Some(reason) = gap {
             let after = until.map(|until| format!(" after {}", format_time(until))).unwrap_or_default();
             (archiver.settings.report)(&format!(
                 "{subject}: there is a gap{after}, because {reason}; taking a new base"
             ));
+            send(HoldAction::CountGap)?;
+            archiver.has_counted_gap.store(true, Ordering::Relaxed);
         }
-        let send = |action| archiver.persist(subject, || archiver.send(group, action))?;
         let hold = match send(HoldAction::Renew)? {
             hold if hold.is_from_empty && gap.is_none() => hold,
-            _ => send(HoldAction::Restart { is_gap: gap.is_some() })?,
+            _ => send(HoldAction::Restart)?,
         };
         let incarnation =
             archiver.persist(subject, || archiver.settings.client.cluster())?.group(group)?.incarnation;
@@ -576,7 +654,7 @@ impl Follower<'_> {
             until: 0,
             base: None,
             chain_bytes: 0,
-            has_diverged: false,
+            fault: None,
         }
     }
 
@@ -602,8 +680,7 @@ impl Follower<'_> {
             Segment { first, last, until: 0, previous: self.previous, hash: 0, has_handover: false, size: 0 };
         for payload in &contents.entries {
             let summary = replay::summarize(payload).map_err(|error| self.archiver.fail(error)).ok()?;
-            segment.until =
-                segment.until.max(summary.time.unwrap_or(0).min(wall_clock_ms() + MAX_CLOCK_LEAD_MS));
+            segment.until = summary.time.unwrap_or(segment.until);
             segment.has_handover |= summary.handover.is_some();
         }
         let object = segment.encode(self.timeline, &contents);
@@ -614,7 +691,7 @@ impl Follower<'_> {
         self.previous = segment.hash;
         for progress in self.stream.progress.lock().iter_mut() {
             progress.archived = last;
-            progress.until = progress.until.max(segment.until);
+            progress.until = if segment.until > 0 { segment.until } else { progress.until };
             progress.chain_bytes += segment.size;
         }
         self.stream.advanced.notify_all();

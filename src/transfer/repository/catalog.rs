@@ -1,10 +1,10 @@
 //! What a repository holds, and which of it a moment needs. Only [`Catalog::read`] performs I/O.
 //!
-//! The state of a group *at* a moment lacks the first entry with that time or a later one, and all entries after it. A chain
+//! The state of a group *at* a moment is the one before the entry with which its clock [reaches](crossing) that time. A chain
 //! therefore covers the moments after its base, up to and including the time of its last entry.
 
 use super::format::{self, Base, FORMAT, MANIFEST_NAME, MARKER_PATH, Marker, Segment, TimelineId};
-use super::objects::Objects;
+use super::objects::{Objects, damaged};
 use crate::api::SlotSet;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::summarize;
@@ -13,6 +13,8 @@ use std::ops::RangeInclusive;
 
 /// Stands for the end of each group's last chain.
 pub const LATEST: u64 = u64::MAX;
+/// While a clock runs normally, consecutive segments are closer than this, in milliseconds.
+pub(super) const MAX_CLOCK_STEP_MS: u64 = 5000;
 
 /// An entry in which a group acquires or releases slots.
 #[derive(Debug, Clone)]
@@ -32,8 +34,10 @@ pub(super) struct Timeline {
     /// Oldest first.
     bases: Vec<Base>,
     handovers: Vec<Handover>,
-    /// The paths of the objects in the directory of each base, by its index.
-    base_objects: BTreeMap<u64, Vec<String>>,
+    /// The last entry of any segment, even of a damaged one.
+    last: u64,
+    /// The paths and the sizes of the objects in the directory of each base, by its index.
+    base_objects: BTreeMap<u64, BTreeMap<String, u64>>,
     /// The stretches of segments that follow one another.
     runs: Vec<Vec<Segment>>,
 }
@@ -46,6 +50,41 @@ pub(super) struct Chain<'a> {
     pub segments: &'a [Segment],
     pub until: u64,
     handovers: &'a [Handover],
+}
+
+impl Chain<'_> {
+    /// Returns the index of its last entry.
+    pub fn last(&self) -> u64 {
+        self.segments.last().map_or(self.base.index, |segment| segment.last)
+    }
+
+    /// Calls [`crossing`] for its segments.
+    pub fn crossing(&self, time: u64) -> Option<Crossing> {
+        crossing(self.base.time, self.segments.iter().map(|segment| segment.until), time)
+    }
+}
+
+/// Where a clock reaches a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Crossing {
+    /// How far it advances there, or [`MAX_CLOCK_STEP_MS`] if that is more.
+    pub step: u64,
+    pub position: usize,
+    /// The reading before.
+    pub previous: u64,
+}
+
+/// Finds the reading of a clock that reaches `time`. Readings of 0 are skipped.
+///
+/// A clock that was wrong for a while passes a time twice: once as it runs, and once in a jump. Only the first kind is the
+/// real moment. Among equals, the earliest is the safest for undoing a mistake.
+pub(super) fn crossing(mut start: u64, readings: impl Iterator<Item = u64>, time: u64) -> Option<Crossing> {
+    let crossings = readings.enumerate().filter(|(_, at)| *at > 0).filter_map(|(position, at)| {
+        let previous = std::mem::replace(&mut start, at);
+        let reaches = previous < time && time <= at;
+        reaches.then(|| Crossing { step: MAX_CLOCK_STEP_MS.max(at - previous), position, previous })
+    });
+    crossings.min()
 }
 
 /// What to restore from one group.
@@ -84,11 +123,9 @@ impl Catalog {
             catalog.add(path, size);
         })?;
         if has_marker || !catalog.timelines.is_empty() {
-            let marker: Marker = format::unseal(MARKER_PATH, &objects.get(MARKER_PATH)?)?;
-            if marker.format > FORMAT {
-                return Err(format::newer_format());
-            }
-            catalog.cluster = Some(marker.cluster);
+            let cluster = read_owner(objects)?;
+            catalog.timelines.retain(|id, _| id.cluster == format::cluster_tag(&cluster));
+            catalog.cluster = Some(cluster);
         }
         for (id, timeline) in &mut catalog.timelines {
             timeline.read_details(*id, objects, &mut catalog.problems)?;
@@ -101,9 +138,12 @@ impl Catalog {
         let Some((id, directory, name)) = TimelineId::parse(path) else { return };
         let timeline = self.timelines.entry(id).or_default();
         match directory.strip_prefix("base-").and_then(|index| index.parse().ok()) {
-            Some(index) => timeline.base_objects.entry(index).or_default().push(path.to_owned()),
+            Some(index) => {
+                timeline.base_objects.entry(index).or_default().insert(path.to_owned(), size);
+            }
             None => timeline.segments.extend(Segment::parse(name, size)),
         }
+        timeline.last = timeline.last.max(timeline.segments.last().map_or(0, |segment| segment.last));
         self.size += size;
     }
 
@@ -146,12 +186,24 @@ impl Catalog {
                 };
                 let Some(run) = timeline.runs.iter().find(follows) else { continue };
                 let segments = &run[run.partition_point(|segment| segment.last <= base.index)..];
-                let until = segments.iter().map(|segment| segment.until).max().unwrap_or(0);
+                let until = segments
+                    .iter()
+                    .map(|segment| segment.until)
+                    .rfind(|until| *until > 0)
+                    .unwrap_or(base.time);
                 chains.push(Chain { timeline: *id, base, segments, until, handovers: &timeline.handovers });
             }
         }
-        chains.retain(|chain| chain.base.time < chain.until);
         chains
+    }
+
+    /// Returns whether the repository has nothing of the group that comes after `chain`.
+    pub(super) fn ends_with(&self, chain: &Chain<'_>) -> bool {
+        let last = self
+            .timelines
+            .iter()
+            .rfind(|(id, timeline)| id.group == chain.timeline.group && timeline.last > 0);
+        last.is_some_and(|(id, timeline)| *id == chain.timeline && timeline.last == chain.last())
     }
 
     /// Returns the periods in which all of `slots` can be restored, in Unix milliseconds.
@@ -175,11 +227,14 @@ impl Catalog {
         periods
     }
 
-    /// Returns the objects that no moment from `cutoff` on needs, apart from the ends of the `open` timelines. The manifests
-    /// come first, separately. No base may be under way.
-    pub(super) fn expired(&self, cutoff: u64, open: &[TimelineId]) -> [Vec<String>; 2] {
-        // The last restorable moment never expires.
-        let cutoff = self.periods(&SlotSet::all()).last().map_or(0, |period| cutoff.min(*period.end()));
+    /// Returns the objects that no moment of the last `keep` milliseconds needs, apart from the ends of the `open` timelines.
+    /// The manifests come first, separately. No base may be under way.
+    pub(super) fn expired(&self, now: u64, keep: u64, open: &[TimelineId]) -> [Vec<String>; 2] {
+        // A single wrong clock deletes nothing, and neither does the time that passes while nothing is archived.
+        let cutoff = self
+            .periods(&SlotSet::all())
+            .last()
+            .map_or(0, |period| now.min(*period.end()).saturating_sub(keep));
         let chains = self.chains();
         let mut paths = Vec::new();
         for (id, timeline) in &self.timelines {
@@ -189,12 +244,12 @@ impl Catalog {
             let oldest = chains.iter().rfind(|chain| chain.timeline == *id && chain.base.time < cutoff);
             let first_needed = if is_over { u64::MAX } else { oldest.map_or(0, |chain| chain.base.index) };
             let is_incomplete =
-                |objects: &[String]| !objects.iter().any(|path| path.ends_with(MANIFEST_NAME));
+                |objects: &BTreeMap<String, u64>| !objects.keys().any(|path| path.ends_with(MANIFEST_NAME));
             let bases = timeline
                 .base_objects
                 .iter()
                 .filter(|(index, objects)| **index < first_needed || is_incomplete(objects));
-            paths.extend(bases.flat_map(|(_, objects)| objects.clone()));
+            paths.extend(bases.flat_map(|(_, objects)| objects.keys().cloned()));
             paths.extend(
                 timeline
                     .segments
@@ -217,13 +272,11 @@ impl Timeline {
             }
             result => result.map(|()| true),
         };
-        for path in self.base_objects.values().flatten().filter(|path| path.ends_with(MANIFEST_NAME)) {
-            tolerate(
-                objects
-                    .get(path)
-                    .and_then(|object| format::unseal(path, &object))
-                    .map(|base| self.bases.push(base)),
-            )?;
+        for (index, listed) in &self.base_objects {
+            let path = id.base_path(*index, MANIFEST_NAME);
+            if listed.contains_key(&path) {
+                tolerate(read_base(id, &path, listed, objects).map(|base| self.bases.push(base)))?;
+            }
         }
         for segment in std::mem::take(&mut self.segments) {
             if !segment.has_handover || tolerate(self.read_handovers(id, &segment, objects))? {
@@ -264,7 +317,29 @@ impl Timeline {
     }
 }
 
-/// Returns what restores `wanted` at `time`, or `None` if some slot has no owner then.
+/// Returns the ID of the cluster that the repository belongs to.
+pub(super) fn read_owner(objects: &Objects) -> Result<String> {
+    let object = objects.get(MARKER_PATH).map_err(|error| error.context(&objects.name))?;
+    let marker: Marker = format::unseal(MARKER_PATH, &object)?;
+    if marker.format > FORMAT { Err(format::newer_format()) } else { Ok(marker.cluster) }
+}
+
+/// Reads the manifest at `path`, and checks that its parts are `listed` with their sizes.
+fn read_base(id: TimelineId, path: &str, listed: &BTreeMap<String, u64>, objects: &Objects) -> Result<Base> {
+    let base: Base = format::unseal(path, &objects.get(path)?)?;
+    for (number, part) in base.parts.iter().enumerate() {
+        let path = id.part_path(base.index, number);
+        match listed.get(&path) {
+            None => return Err(damaged(&path, "is missing")),
+            Some(size) if *size != part.size => return Err(damaged(&path, "has the wrong size")),
+            Some(_) => {}
+        }
+    }
+    Ok(base)
+}
+
+/// Returns what restores `wanted` at `time`, or `None` if some slot has no owner then. Of a group's chains that cover the time,
+/// the last is used.
 pub(super) fn plan<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> Option<Vec<Cut<'a>>> {
     let covering =
         chains.iter().filter(|chain| time == LATEST || chain.base.time < time && time <= chain.until);
@@ -273,7 +348,7 @@ pub(super) fn plan<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> Opt
     // Since when each of the cuts has had which slots.
     let mut claims = Vec::new();
     for chain in newest.into_values() {
-        let last = chain.segments.last()?.last;
+        let last = chain.last();
         let is_included = |handover: &&Handover| {
             handover.time < time && (chain.base.index + 1..=last).contains(&handover.index)
         };
@@ -309,8 +384,8 @@ mod tests {
     use super::*;
     use crate::api::SlotSpan;
 
-    const SOURCE: TimelineId = TimelineId { group: 0, number: 1 };
-    const TARGET: TimelineId = TimelineId { group: 1, number: 1 };
+    const SOURCE: TimelineId = TimelineId { cluster: 0, group: 0, number: 1 };
+    const TARGET: TimelineId = TimelineId { cluster: 0, group: 1, number: 1 };
 
     /// Entry `n` has the time `10 * n`, and a segment has ten entries.
     fn timeline(segments: impl IntoIterator<Item = u64>, bases: &[(u64, SlotSet)]) -> Timeline {
@@ -334,7 +409,7 @@ mod tests {
             bases: bases.iter().map(base).collect(),
             base_objects: bases
                 .iter()
-                .map(|(index, _)| (*index, vec![format!("{index}/{MANIFEST_NAME}")]))
+                .map(|(index, _)| (*index, [(format!("{index}/{MANIFEST_NAME}"), 1)].into()))
                 .collect(),
             ..Timeline::default()
         }
@@ -383,9 +458,28 @@ mod tests {
     }
 
     #[test]
+    fn clock_that_was_wrong_for_a_while_spoils_no_other_moment() {
+        let real = |position: usize| 1_000_000 + 2000 * position as u64;
+        for error in [-900_000, -20_000, 20_000, 900_000] {
+            let wrong = 40..43;
+            let reading = |position| {
+                real(position).saturating_add_signed(if wrong.contains(&position) { error } else { 0 })
+            };
+            // The moments that the wrong clock really showed are ambiguous.
+            let is_clear = |position: &usize| {
+                !(40..=43).contains(position) && !(reading(40)..=reading(42)).contains(&real(*position))
+            };
+            for position in (1..100).filter(is_clear) {
+                let found = crossing(real(0), (0..100).map(reading), real(position)).unwrap();
+                assert_eq!(found.position, position, "{error}");
+            }
+        }
+    }
+
+    #[test]
     fn only_whole_chains_expire_and_never_the_last() {
         let catalog = catalog([(SOURCE, timeline(0..6, &[(0, SlotSet::all()), (25, SlotSet::all())]))]);
-        let counts = |cutoff| catalog.expired(cutoff, &[]).map(|paths| paths.len());
+        let counts = |cutoff| catalog.expired(cutoff, 0, &[]).map(|paths| paths.len());
         assert_eq!([counts(250), counts(251), counts(u64::MAX)], [[0, 0], [1, 2], [1, 2]]);
     }
 }

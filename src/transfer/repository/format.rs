@@ -26,14 +26,21 @@ pub(super) struct Marker {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TimelineId {
+    /// See [`cluster_tag`]. It is part of every path, and so of every hash.
+    pub cluster: u32,
     pub group: u32,
     /// Counted from 1 within the group.
     pub number: u32,
 }
 
+/// Abbreviates the ID of a cluster.
+pub(super) fn cluster_tag(cluster: &str) -> u32 {
+    hash(cluster, &[]) as u32
+}
+
 impl fmt::Display for TimelineId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "group-{}/{:06}", self.group, self.number)
+        write!(formatter, "group-{}/{:06}-{:08x}", self.group, self.number, self.cluster)
     }
 }
 
@@ -42,7 +49,13 @@ impl TimelineId {
     pub fn parse(path: &str) -> Option<(TimelineId, &str, &str)> {
         let [group, number, directory, name] =
             path.strip_prefix("group-")?.split('/').collect::<Vec<_>>().try_into().ok()?;
-        Some((TimelineId { group: group.parse().ok()?, number: number.parse().ok()? }, directory, name))
+        let (number, cluster) = number.split_once('-')?;
+        let cluster = u32::from_str_radix(cluster, 16).ok()?;
+        Some((
+            TimelineId { cluster, group: group.parse().ok()?, number: number.parse().ok()? },
+            directory,
+            name,
+        ))
     }
 
     pub fn base_path(self, index: u64, name: &str) -> String {
@@ -83,7 +96,7 @@ impl Base {
 pub(super) struct Segment {
     pub first: u64,
     pub last: u64,
-    /// The latest time of its entries in Unix milliseconds, or 0 if none has a time.
+    /// The time of the last entry that has one, in Unix milliseconds, or else 0.
     pub until: u64,
     pub previous: u64,
     pub hash: u64,

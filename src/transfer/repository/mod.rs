@@ -7,9 +7,9 @@
 //!
 //! ```text
 //! repository.json
-//! group-0/000001/base-INDEX/000000
-//! group-0/000001/base-INDEX/manifest.json
-//! group-0/000001/log/FIRST-LAST-UNTIL-PREVIOUS-HASH[.handover]
+//! group-0/000001-CLUSTER/base-INDEX/000000
+//! group-0/000001-CLUSTER/base-INDEX/manifest.json
+//! group-0/000001-CLUSTER/log/FIRST-LAST-UNTIL-PREVIOUS-HASH[.handover]
 //! ```
 //!
 //! No object is ever changed. The names alone tell which segments a moment needs. See [`catalog`].

@@ -10,6 +10,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
 use std::path::Path;
 use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 use tokio::runtime::Runtime;
 
 /// The size of the largest object, also after decompression.
@@ -38,7 +39,10 @@ impl Objects {
             Error::new(ErrorCode::Usage, format!("cannot use {name}: {reason}"))
         };
         let store: Box<dyn ObjectStore> = match name.split_once("://") {
-            Some(("s3", path)) => open_bucket(path).map_err(|error| unusable(&error))?,
+            Some(("s3", path)) => {
+                check_settings(path).map_err(|error| unusable(&error))?;
+                open_bucket(path).map_err(|error| unusable(&error))?
+            }
             Some(_) => return Err(unusable(&"a repository is a directory or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::create_dir_all(location).map_err(|error| unusable(&error))?;
@@ -125,10 +129,49 @@ impl Objects {
         };
         Error::new(
             ErrorCode::Io,
-            format!("cannot {action} {}: {}", self.name, crate::text::sanitize(&cause.to_string())),
+            format!("cannot {action} {}: {}", self.name, crate::text::sanitize(&explain(&cause))),
         )
         .hint(hint)
     }
+}
+
+/// Returns the message of the S3 server, or else the root cause.
+fn explain(error: &object_store::Error) -> String {
+    const INSTANCE_METADATA_HOST: &str = "169.254.169.254";
+    let text = error.to_string();
+    let element = |name| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    if text.contains(INSTANCE_METADATA_HOST) {
+        return "found no credentials".to_owned();
+    }
+    if let Some((code, message)) = element("Code").zip(element("Message")) {
+        return format!("{code}: {}", message.trim_end_matches('.'));
+    }
+    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    causes.last().map_or(text.clone(), ToString::to_string)
+}
+
+/// `object_store` panics if it cannot put a setting into a URL or a header.
+fn check_settings(path: &str) -> Result<(), String> {
+    let is_name =
+        |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    if !path.split('/').next().is_some_and(|bucket| !bucket.is_empty() && is_name(bucket)) {
+        return Err("the name of the bucket is invalid".to_owned());
+    }
+    for (name, value) in std::env::vars_os() {
+        let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };
+        let value = value.to_string_lossy();
+        let is_url = || {
+            value.bytes().all(|byte| byte.is_ascii_graphic())
+                && reqwest::Url::parse(&value).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
+        };
+        if name.starts_with("AWS_ENDPOINT") && !is_url() {
+            return Err(format!("{name} must be a URL that starts with https:// or http://"));
+        }
+        if value.contains(char::is_control) || name.ends_with("REGION") && !is_name(&value) {
+            return Err(format!("{name} contains an invalid character"));
+        }
+    }
+    Ok(())
 }
 
 fn open_bucket(path: &str) -> object_store::Result<Box<dyn ObjectStore>> {
@@ -140,7 +183,11 @@ fn open_bucket(path: &str) -> object_store::Result<Box<dyn ObjectStore>> {
         // Only an endpoint that the user has given can be one without TLS.
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true")
         .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "60s")
-        .with_retry(RetryConfig { max_retries: 4, ..RetryConfig::default() });
+        .with_retry(RetryConfig {
+            max_retries: 4,
+            retry_timeout: Duration::from_secs(20),
+            ..RetryConfig::default()
+        });
     Ok(Box::new(PrefixStore::new(store.build()?, prefix)))
 }
 

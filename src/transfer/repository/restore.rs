@@ -1,8 +1,8 @@
 //! Restores a moment from a repository. One group at a time is replayed in a temporary directory, and then read like the
 //! snapshot of a backup. Nothing is written to the cluster before every object has been verified.
 
-use super::catalog::{Catalog, Cut, LATEST, plan};
-use super::format::{Part, Segment, TimelineId, newer_format};
+use super::catalog::{Catalog, Cut, LATEST, crossing, plan};
+use super::format::{Part, Segment, newer_format};
 use super::objects::Objects;
 use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot};
 use crate::api::{SlotSet, SlotSpan};
@@ -17,7 +17,10 @@ use crate::transfer::loader::{Incoming, Loader, Rejection};
 use crate::transfer::restore::{RestoreOptions, Restored, has_expired};
 use crate::version::NEWEST_VERSION;
 use indicatif::ProgressBar;
+use std::cmp::Reverse;
 use std::path::Path;
+
+const DAMAGE_HINT: &str = "try an earlier moment; to repair later ones, restart the archiver with --new-base";
 
 pub struct Restore<'a> {
     pub objects: &'a Objects,
@@ -49,11 +52,16 @@ impl Restore<'_> {
     ///
     /// [`ErrorCode::Conflict`] if no chain covers the time, and [`ErrorCode::Corrupt`] if an object is missing or damaged.
     pub fn run(&self, time: Option<u64>, client: Option<&Client>) -> Result<Restored> {
-        let unchanged = |error: Error| error.context("nothing was restored");
+        let unchanged = |error: Error| match (error.code(), error.hint_text()) {
+            (ErrorCode::Corrupt, None) => error.hint(DAMAGE_HINT).context("nothing was restored"),
+            _ => error.context("nothing was restored"),
+        };
         let only_slot = self.options.database.and_then(database_slot);
         let wanted = only_slot
             .map_or_else(SlotSet::all, |slot| SlotSet::from_spans([SlotSpan { first: slot, last: slot }]));
-        let (time, cuts) = self.choose(time, &wanted).map_err(unchanged)?;
+        let time = time.unwrap_or(LATEST);
+        self.catalog.problems.iter().for_each(|problem| (self.report)(&format!("warning: {problem}")));
+        let cuts = self.choose(time, &wanted).map_err(unchanged)?;
         let complete_until = cuts.iter().map(|cut| cut.chain.until).fold(time, u64::min);
         let source = format!(
             "backup of cluster {} at {}",
@@ -76,9 +84,14 @@ impl Restore<'_> {
         loader.iter_mut().for_each(|loader| loader.if_absent = self.options.if_absent);
         let mut restored = Restored::default();
         for route in &routes {
-            let result = Replay::new(self.scratch).and_then(|mut replay| {
+            let result = Replay::new(self.scratch).map_err(scratch_error).and_then(|mut replay| {
                 self.read(route, Some(&mut replay))?;
-                self.write(&route.cut, &replay.snapshot()?, loader.as_mut(), &mut restored)
+                self.write(
+                    &route.cut,
+                    &replay.snapshot().map_err(scratch_error)?,
+                    loader.as_mut(),
+                    &mut restored,
+                )
             });
             result.map_err(|error| match restored.selected {
                 1.. if client.is_some() => error.context("the restore is incomplete, and safe to repeat"),
@@ -93,74 +106,55 @@ impl Restore<'_> {
         }))
     }
 
-    fn choose(&self, time: Option<u64>, wanted: &SlotSet) -> Result<(u64, Vec<Cut<'_>>)> {
-        let chains = self.catalog.chains();
-        let periods = self.catalog.periods(wanted);
-        let hint = match periods.last() {
-            Some(last) => format!(
-                "the last period that --at can restore is from {} to {}; --list shows all",
-                format_time(*last.start()),
-                format_time(*last.end())
-            ),
-            None => "no moment can be restored".to_owned(),
-        };
-        let problem = self.catalog.problems.last().cloned();
-        // A missing object may be one of the latest.
-        let candidates = match time {
-            Some(time) => vec![time],
-            None if problem.is_some() => Vec::new(),
-            // The archives of two groups may end on either side of a handover.
-            None => periods.last().map(|period| vec![LATEST, *period.end()]).unwrap_or_default(),
-        };
-        let chosen = candidates.into_iter().find_map(|time| Some((time, plan(&chains, time, wanted)?)));
-        let lacks_base = |id: &TimelineId| {
-            !chains.iter().any(|chain| chain.timeline.group == id.group && chain.timeline >= *id)
-        };
-        if time.is_none() && chosen.is_some() && self.catalog.timelines.keys().any(lacks_base) {
-            (self.report)("warning: the repository has later changes, but no complete base for them yet");
-        }
-        chosen.ok_or_else(|| {
-            let subject = time.map_or_else(|| "all groups".to_owned(), format_time);
-            problem
-                .unwrap_or_else(|| {
-                    Error::new(
-                        ErrorCode::Conflict,
-                        format!("no chain in {} covers {subject}", self.objects.name),
+    fn choose(&self, time: u64, wanted: &SlotSet) -> Result<Vec<Cut<'_>>> {
+        let mut chains = self.catalog.chains();
+        chains.sort_by_cached_key(|chain| Reverse(chain.crossing(time).map(|found| found.step)));
+        // An earlier state must not pass for the latest.
+        let is_whole =
+            |cuts: &Vec<Cut<'_>>| time != LATEST || cuts.iter().all(|cut| self.catalog.ends_with(&cut.chain));
+        plan(&chains, time, wanted).filter(is_whole).ok_or_else(|| {
+            let code =
+                if self.catalog.problems.is_empty() { ErrorCode::Conflict } else { ErrorCode::Corrupt };
+            let subject =
+                if time == LATEST { "the latest state of every group".to_owned() } else { format_time(time) };
+            let hint =
+                self.catalog.periods(wanted).last().map_or("no moment can be restored".to_owned(), |last| {
+                    format!(
+                        "the last period that --at can restore is from {} to {}; --list shows all",
+                        format_time(*last.start()),
+                        format_time(*last.end())
                     )
-                })
-                .hint(hint)
+                });
+            Error::new(code, format!("no chain in {} covers {subject}", self.objects.name)).hint(hint)
         })
     }
 
-    /// Finds the last entry with a time before the first that is too late.
+    /// Finds the last entry with a time before the one that reaches `time`.
     fn route<'a>(&self, cut: Cut<'a>, time: u64) -> Result<Route<'a>> {
         let chain = cut.chain;
         if chain.base.version > NEWEST_VERSION {
             return Err(newer_format());
         }
-        let end =
-            chain.segments.iter().position(|segment| segment.until >= time && segment.last >= cut.min_index);
-        let candidates = &chain.segments[..end.map_or(chain.segments.len(), |position| position + 1)];
-        let mut last = None;
+        let mut end = chain.crossing(time);
+        let candidates = &chain.segments[..end.map_or(chain.segments.len(), |end| end.position + 1)];
+        let mut last = cut.min_index;
         for segment in candidates.iter().rev().filter(|segment| segment.until > 0) {
             let entries =
                 segment.decode(chain.timeline, &self.objects.get(&segment.path(chain.timeline))?)?.entries;
-            for (index, payload) in (segment.first..).zip(entries) {
-                match summarize(&payload)?.time {
-                    Some(at) if at >= time && index > cut.min_index && Some(segment) == candidates.last() => {
-                        break;
-                    }
-                    Some(_) => last = Some(index),
-                    None => {}
-                }
+            let times = entries.iter().map(|payload| Ok(summarize(payload)?.time.unwrap_or(0)));
+            let mut times = times.collect::<Result<Vec<u64>>>()?;
+            if let Some(found) =
+                end.take().and_then(|end| crossing(end.previous, times.iter().copied(), time))
+            {
+                times.truncate(found.position);
             }
-            if last.is_some() {
+            if let Some(position) = times.iter().rposition(|at| *at > 0) {
+                last = last.max(segment.first + position as u64);
                 break;
             }
         }
-        let last = last.unwrap_or(0).max(chain.base.index);
         let paths = (0..).map(|number| chain.timeline.part_path(chain.base.index, number));
-        let segments = &candidates[..candidates.partition_point(|segment| segment.first <= last)];
+        let segments = &chain.segments[..chain.segments.partition_point(|segment| segment.first <= last)];
         Ok(Route { parts: paths.zip(chain.base.parts.iter().copied()).collect(), segments, last, cut })
     }
 
@@ -176,7 +170,7 @@ impl Restore<'_> {
             |(path, part), object| {
                 bar.inc(part.size);
                 match &mut replay {
-                    Some(replay) => replay.load(&part.decode(path, &object)?),
+                    Some(replay) => replay.load(&part.decode(path, &object)?).map_err(scratch_error),
                     None => part.verify(path, &object),
                 }
             },
@@ -191,7 +185,7 @@ impl Restore<'_> {
                     (segment.first..=route.last).zip(segment.decode(chain.timeline, &object)?.entries);
                 entries
                     .filter(|(index, _)| *index > chain.base.index)
-                    .try_for_each(|(_, payload)| replay.apply(&payload))
+                    .try_for_each(|(_, payload)| replay.apply(&payload).map_err(scratch_error))
             },
         )
     }
@@ -204,7 +198,8 @@ impl Restore<'_> {
         restored: &mut Restored,
     ) -> Result<()> {
         let counters = snapshot.published.counters;
-        let bar = (self.progress)(&format!("restoring group {}", cut.chain.timeline.group), counters.bytes);
+        let verb = if loader.is_some() { "restoring" } else { "reading" };
+        let bar = (self.progress)(&format!("{verb} group {}", cut.chain.timeline.group), counters.bytes);
         let databases = match self.options.database {
             Some(database) => database..database + 1,
             // Without a prefix, a single pass covers all databases.
@@ -256,5 +251,14 @@ impl Restore<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Replaces the advice of the store, which is meant for a node.
+fn scratch_error(error: Error) -> Error {
+    match error.code() {
+        ErrorCode::Corrupt | ErrorCode::IncompatibleDataDir => error,
+        _ => Error::new(ErrorCode::Io, error.detail())
+            .hint("set TMPDIR to a directory with room for twice the largest group"),
     }
 }
