@@ -78,6 +78,8 @@ services:
     command: backup --follow ${REPOSITORY:-/var/lib/catstore/repository} --master alpha:3000,beta:3000,gamma:3000
     environment:
       - CATSTORE_TOKEN_FILE=/etc/catstore/token
+      # A restore replays a whole group there.
+      - TMPDIR=/var/lib/catstore
       - AWS_ACCESS_KEY_ID
       - AWS_SECRET_ACCESS_KEY
       - AWS_REGION
@@ -88,7 +90,6 @@ services:
     healthcheck:
       disable: true
     restart: unless-stopped
-    tmpfs: [/tmp]
     volumes:
       - token:/etc/catstore:ro
       - backup:/var/lib/catstore

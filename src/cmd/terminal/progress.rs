@@ -21,8 +21,9 @@ pub fn bytes_bar(name: &str, length: u64) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let bar = styled_bar("{prefix}: [{bar:30}] {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
+    let bar = bar.with_prefix(output::truncate_line(name));
     bar.set_length(length);
-    bar.with_prefix(output::truncate_line(name))
+    bar
 }
 
 fn styled_bar(template: &str) -> ProgressBar {

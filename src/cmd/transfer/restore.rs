@@ -19,8 +19,12 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
+
+/// How long after a moment it is worth waiting for it to be archived, in milliseconds.
+const ARCHIVING_DELAY_MS: u64 = 10_000;
 
 /// Arguments of `catstore restore`.
 #[derive(Debug, clap::Args)]
@@ -50,6 +54,9 @@ pub struct Args {
     /// Verify the backup and count the selected keys without contacting a cluster
     #[arg(long)]
     dry_run: bool,
+    /// Let applications into a cluster that awaits a restore, even if this one leaves out some keys
+    #[arg(long, conflicts_with_all = ["dry_run", "list"])]
+    open: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -98,10 +105,14 @@ impl Args {
         let mut summary =
             if self.dry_run { dry_run_summary(&restored, &options) } else { summary(&restored) };
         if let Some(client) = client.filter(|client| client.cached_view().awaits_restore) {
-            client.finish_restore().map_err(|error| {
-                error.context("the keys are restored, but applications are still kept out")
-            })?;
-            summary += "; the cluster is now open to applications";
+            if self.open || !options.is_selective() && options.into.is_empty() && restored.rejected == 0 {
+                client.finish_restore().map_err(|error| {
+                    error.context("the keys are restored, but applications are still kept out")
+                })?;
+                summary += "; the cluster is now open to applications";
+            } else {
+                summary += "; applications are kept out until a complete restore, or one with --open";
+            }
         }
         let printed = output::write(format!("{}: {summary}\n", text::sanitize(&name)).as_bytes());
         if restored.rejected > 0 {
@@ -123,9 +134,19 @@ impl Args {
                 .hint("set TMPDIR to a directory with room for one group")
         })?;
         signals::remove_on_signal(scratch.path())?;
+        let mut catalog = read_catalog(objects)?;
+        let is_on_its_way = |catalog: &Catalog, at: u64| {
+            let periods = catalog.periods(&SlotSet::all());
+            wall_clock_ms().abs_diff(at) < ARCHIVING_DELAY_MS
+                && periods.last().is_some_and(|period| *period.end() < at)
+        };
+        while self.at.is_some_and(|at| is_on_its_way(&catalog, at)) {
+            std::thread::sleep(Duration::from_millis(ARCHIVING_DELAY_MS / 10));
+            catalog = read_catalog(objects)?;
+        }
         let restore = Restore {
             objects,
-            catalog: &read_catalog(objects)?,
+            catalog: &catalog,
             options,
             scratch: scratch.path(),
             progress: progress::bytes_bar,
@@ -153,11 +174,15 @@ impl Args {
 
 /// Parses a time as in RFC 3339, or one such as `5m ago`, into Unix milliseconds.
 fn parse_moment(text: &str) -> Result<u64, String> {
-    if let Some(duration) = text.strip_suffix("ago") {
-        return Ok(wall_clock_ms().saturating_sub(parse_duration(duration.trim())?.as_millis() as u64));
-    }
-    let time = OffsetDateTime::parse(text, &Rfc3339).ok();
-    let millis = time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok());
+    let millis = match text.strip_suffix("ago") {
+        Some(age) => {
+            parse_duration(age.trim()).ok().map(|age| wall_clock_ms().saturating_sub(age.as_millis() as u64))
+        }
+        None => {
+            let time = OffsetDateTime::parse(text, &Rfc3339).ok();
+            time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok())
+        }
+    };
     millis.ok_or_else(|| {
         "expected a time with its zone, such as 2027-01-31T12:00:00Z, or one such as '5m ago'".to_owned()
     })

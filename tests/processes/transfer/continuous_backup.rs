@@ -330,7 +330,10 @@ fn repository_alone_restores_a_larger_cluster_that_keeps_applications_out() {
     let mut target = Redis::connect(second.port).unwrap();
     target.pipeline(&["SET a 1", "GET a", "DBSIZE"]).iter().for_each(|reply| reply.assert_error("LOADING"));
     assert_eq!(first.get("/kv/a").status, 503);
+    let look = repository.restore(&["--db", "2", "--master", &first.address()]).assert_exit(0).text();
+    assert!(look.contains("kept out") && first.get("/kv/a").status == 503, "{look}");
     repository.restore(&["--master", &first.address()]).assert_exit(0);
+    wait_until("the cluster is open", || (second.get("/kv/a").status == 404).then_some(()));
     assert_same_keys(&mut source, &mut target, &keys);
 
     target.pipeline(&["SELECT 2", "SET session/1 newer", "DEL session/2 other"]);
@@ -398,6 +401,30 @@ fn mistakes_and_damage_get_a_clear_error_and_change_nothing() {
     }
     assert_eq!(Redis::connect(other.port).unwrap().query("DBSIZE").unwrap(), Value::Integer(0));
     assert!(restore(&[]).assert_exit(0).text().contains("restored 20 keys"));
+}
+
+#[test]
+fn archiver_replaces_whatever_goes_missing() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    cluster.server.put("key", "value");
+    let _archiver = repository.follow(&cluster.server.address(), &["--keep", "20s"]);
+    for (gaps, lost) in (1..).zip(["/000000", "/log/", "/repository/"]) {
+        repository.catch_up();
+        for path in list_files(Path::new(&repository.location)) {
+            let name = path.to_str().unwrap();
+            if name.ends_with(lost) || lost.ends_with('/') && name.contains(lost) {
+                // It may have expired.
+                let _ = fs::remove_file(path);
+            }
+        }
+        catstore_harness::wait_up_to(PATIENCE, "the gap is counted", || {
+            let count = counter(&cluster.server.get("/metrics").text(), "catstore_backup_gaps_total");
+            (count >= f64::from(gaps)).then_some(())
+        });
+        repository.catch_up();
+        assert!(repository.restore(&["--dry-run"]).assert_exit(0).text().contains("verified 1 key"));
+    }
 }
 
 #[test]
