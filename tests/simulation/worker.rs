@@ -60,7 +60,8 @@ pub fn random_config(sys: &mut System) -> kv::Config {
     let scripts = kv::ScriptConfig { handler: Some(handler), real_time: false, isolates_compiler: false };
     let defaults = kv::Config { scripts, ..kv::Config::default() };
     if sys.one_in(4) {
-        return defaults;
+        // Only these seeds have the budget for large collections, and for moving their members.
+        return kv::Config { max_ignored_tombstones: 1, max_tombstones_per_row: 0, ..defaults };
     }
     // Any single value fits within the final budget.
     let mut limits = |rows: (u64, u64), min_bytes: u64| Limits {
@@ -85,7 +86,6 @@ pub fn random_config(sys: &mut System) -> kv::Config {
         },
         max_ignored_tombstones: sys.between(0, 3),
         max_tombstones_per_row: sys.between(0, 1),
-        min_moved_rows: 1,
         batch_bytes: sys.between(100, 2000) as usize,
         batch_work_bytes: sys.between(100, 2000),
         step_rows: sys.between(3, 30) as usize,

@@ -88,8 +88,6 @@ pub struct Config {
     /// member that remains.
     pub max_ignored_tombstones: u64,
     pub max_tombstones_per_row: u64,
-    /// A command that deletes members meanwhile moves at least this many.
-    pub min_moved_rows: u64,
     pub tree: Sizes,
     /// Maximum encoded size of a reply that is remembered for a request ID.
     pub max_remembered_bytes: usize,
@@ -157,7 +155,6 @@ impl Default for Config {
             max_inline_delete_rows: 128,
             max_ignored_tombstones: 512,
             max_tombstones_per_row: 4,
-            min_moved_rows: 8,
             tree: Sizes::default(),
             max_remembered_bytes: 256,
             scripts: ScriptConfig::default(),

@@ -20,8 +20,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// A command moves this many rows for each one that it has deleted, and at least the configured minimum.
+/// A command moves this many rows for each one that it has deleted, and at least [`MIN_MOVES`].
 const MOVES_PER_DELETION: u64 = 2;
+const MIN_MOVES: u64 = 8;
 /// Rows are moved in steps of at most this many. A row counts once more for each [`BYTES_PER_MOVE`].
 const MOVES_PER_STEP: u64 = 256;
 const BYTES_PER_MOVE: usize = 1024;
@@ -301,7 +302,7 @@ impl Members {
         if previous.is_none() && current.deletions > tolerated {
             *previous = Some((std::mem::take(current), Blob::default()));
         }
-        let mut moves = txn.config().min_moved_rows.max(MOVES_PER_DELETION * self.deletions);
+        let mut moves = MIN_MOVES.max(MOVES_PER_DELETION * self.deletions);
         // This must not be the reason why a command fails.
         while moves > 0
             && (txn.budget.is_reduced() || !txn.is_half_spent())
