@@ -1,5 +1,6 @@
 """Starts catstore nodes, and talks to them without the browser."""
 import contextlib
+import concurrent.futures
 import json
 import socket
 import subprocess
@@ -74,6 +75,13 @@ class Cluster:
         for clone, zone in [(None, "a"), (None, "a"), (0, "b"), (0, "c"), (1, "a"), (1, "b")]:
             clone_args = [] if clone is None else ["--clone", str(clone)]
             self.start("worker", "--master", str(self.port), "--zone", zone, *clone_args)
+
+    def start_three_servers(self):
+        ports = [free_port() for _ in range(3)]
+        peers = ",".join(map(str, ports))
+        # None is ready before the others have started.
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            list(pool.map(lambda port, zone: self.start("server", "--peers", peers, "--zone", zone, port=port), ports, "abc"))
 
     def request(self, method, path, body=None, content_type="text/plain"):
         headers = {"Content-Type": content_type}

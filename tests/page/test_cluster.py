@@ -134,13 +134,13 @@ def test_outage(cluster, console):
 
 def take_screenshot(path, cluster, console):
     """Saves a picture of the overview, after enough varying load to fill the charts."""
-    cluster.start_two_groups()
-    ports = list(cluster.nodes)[1:]
+    cluster.start_three_servers()
+    ports = list(cluster.nodes)
     for count in [3, 5, 6, 9, 11, 8, 7, 9, 10]:
         clients = [cluster.redis(port=ports[number % len(ports)]) for number in range(count)]
         with repeating(0.03, *(functools.partial(write_and_read, client) for client in clients)):
             time.sleep(15)
     page = console.open()
-    console.see("All workers are up")
+    console.see("All servers are up")
     page.locator("#traffic:not(.stale) canvas").first.wait_for()
-    page.screenshot(path=path, full_page=True)
+    page.screenshot(path=path)
