@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// A monotonic clock that keeps running while the machine is suspended.
 pub const LEASE_CLOCK: ClockId = ClockId::Boottime;
+/// A monotonic clock that is cheap to read, and may advance only every few milliseconds.
+pub const COARSE_CLOCK: ClockId = ClockId::MonotonicCoarse;
 /// Lists the open file descriptors of this process.
 pub const DESCRIPTOR_DIR: &str = "/proc/self/fd";
 

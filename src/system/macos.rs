@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 /// Unlike on Linux, this one counts the time asleep.
 pub const LEASE_CLOCK: ClockId = ClockId::Monotonic;
+pub const COARSE_CLOCK: ClockId = ClockId::Monotonic;
 pub const DESCRIPTOR_DIR: &str = "/dev/fd";
 
 pub(super) fn memory_limit() -> Option<u64> {

@@ -11,7 +11,7 @@ use linux as platform;
 #[cfg(target_os = "macos")]
 use macos as platform;
 pub use platform::{
-    DESCRIPTOR_DIR, LEASE_CLOCK, boot_id, confine_helper, exit_with_parent, is_in_proc,
+    COARSE_CLOCK, DESCRIPTOR_DIR, LEASE_CLOCK, boot_id, confine_helper, exit_with_parent, is_in_proc,
     lower_thread_priority, own_executable, path_of, peak_resident_bytes, preallocate, prefetch,
     read_without_waiting, resident_bytes, set_user_timeout,
 };

@@ -1,7 +1,8 @@
 //! Enforces the time limit of a running script and records why it was stopped.
 
 use super::compiler::Unfinished;
-use rustix::time::{ClockId, clock_gettime};
+use crate::system::COARSE_CLOCK;
+use rustix::time::clock_gettime;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,7 +55,7 @@ impl Meter {
         let is_late = match self.deadline.get() {
             Some(deadline) => {
                 // Reading the exact time would take most of the time of a tight loop.
-                let tick = clock_gettime(ClockId::MonotonicCoarse).tv_nsec;
+                let tick = clock_gettime(COARSE_CLOCK).tv_nsec;
                 if self.tick.replace(tick) == tick && self.stopped.get().is_none() {
                     return Ok(());
                 }
