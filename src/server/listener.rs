@@ -18,7 +18,7 @@ use actix_web::dev::{AppConfig, Server, ServerHandle, Service, ServiceFactory, f
 use actix_web::rt::System;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use rustix::net::sockopt;
+use rustix::net::{RecvFlags, sockopt};
 use rustix::process::{Resource, getrlimit};
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -217,7 +217,7 @@ impl node::Listener for Listener {
     }
 
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
-    /// request was executed. They are therefore accepted and sent an error stating that the request was not executed.
+    /// request was executed. They are therefore accepted, and HTTP clients are told that it was not.
     fn stop_accepting(&mut self) {
         let mut paused = pin!(join_all(self.handles.iter().map(ServerHandle::pause)));
         wait_until(Instant::now() + COMMAND_TIMEOUT, || paused.as_mut().now_or_never().is_some());
@@ -231,7 +231,18 @@ impl node::Listener for Listener {
         }
         let error = Error::new(ErrorCode::Closed, "this node is stopping; the request was not executed");
         let response = http::raw_response(&error.hint("use another node"));
+        if !self.rejected.is_empty() {
+            // The first bytes tell the protocol.
+            thread::sleep(ACCEPTOR_DELAY);
+        }
         for stream in &mut self.rejected {
+            let mut first = [0; 16];
+            let peeked = rustix::net::recv(&*stream, &mut first, RecvFlags::PEEK | RecvFlags::DONTWAIT);
+            // Redis also just closes its connections.
+            let response = match detect(&first[..peeked.map_or(0, |(length, _)| length)]) {
+                Protocol::Http => response.as_str(),
+                Protocol::Resp | Protocol::Rpc => "",
+            };
             // The send buffer is empty, so this does not block. It fails only if the client is gone.
             let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.shutdown(Shutdown::Write));
         }
