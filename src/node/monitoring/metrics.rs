@@ -231,6 +231,9 @@ impl Collector for Scrape {
         self.encode_commands(encoder)?;
         self.encode_health(encoder)?;
         encode_pools(encoder)?;
+        let help = "The release that this node runs, given by the version label. Always 1.";
+        let mut release = encoder.encode_descriptor("catstore_release", help, None, MetricType::Gauge)?;
+        release.encode_family(&[("version", crate::node::SOFTWARE_VERSION)])?.encode_gauge(&1_u64)?;
         let counters = [
             ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
             ("catstore_disk_waits", "Requests whose keys were prefetched from the disk.", self.disk_waits),
