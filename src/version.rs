@@ -6,6 +6,8 @@
 //!    again.
 //! 3. Once all directories are marked, the masters raise the cluster version.
 //!
+//! The masters take steps 2 and 3 only while every group is healthy. A drained node may still vote until then.
+//!
 //! "Changing a format" in CONTRIBUTING.md says how to add one. Lower numbers were never released.
 
 /// The oldest version that this build supports. A new data directory has it.

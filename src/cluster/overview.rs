@@ -16,6 +16,16 @@ pub fn count_groups(status: &MasterStatus) -> [(&'static str, u64); 4] {
         .map(|(name, state)| (name, count(state)))
 }
 
+/// Returns whether every node is up, every group is healthy, and no removed node still votes.
+pub fn is_settled(status: &MasterStatus) -> bool {
+    let mut workers = status.workers.iter().filter(|worker| worker.entry.removal_reason.is_none());
+    let is_current = |voter: &u32| status.masters.iter().any(|master| master.index == *voter);
+    workers.all(|worker| worker.alive == Some(true))
+        && status.groups.iter().all(|group| group.state == GroupState::Healthy)
+        && status.masters.iter().all(|master| master.alive == Some(true))
+        && status.voters.iter().all(is_current)
+}
+
 /// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index. `settled_epoch` is the
 /// epoch of the topology, unless the group takes part in a migration.
 pub fn group_status(
@@ -193,6 +203,14 @@ impl Assessment<'_> {
         )
     }
 
+    /// Returns whether `voter` has been removed, but still leads or follows. It sends no reports of its own.
+    fn is_leaving(&self, voter: u32) -> bool {
+        let mut reports = self.members.iter().filter_map(|member| member.live_report());
+        self.members.iter().all(|member| member.index != voter)
+            && (self.leader.is_some_and(|leader| leader.keeping_up.contains(&voter))
+                || reports.any(|report| report.leader == Some(voter)))
+    }
+
     /// Returns whether the live replicas that satisfy `counts` form a quorum.
     fn has_quorum(&self, counts: impl Fn(&WorkerReport) -> bool) -> bool {
         let live = self.members.iter().filter_map(|member| member.live_report());
@@ -200,7 +218,8 @@ impl Assessment<'_> {
             let counted = live
                 .clone()
                 .filter(|report| voters.contains(&report.index) && report.has_replica() && counts(report));
-            2 * counted.count() > voters.len()
+            let leaving = voters.iter().filter(|voter| self.is_leaving(**voter));
+            2 * (counted.count() + leaving.count()) > voters.len()
         };
         has_majority(self.voters)
             && (self.outgoing_voters.is_empty() || has_majority(self.outgoing_voters))
@@ -240,6 +259,9 @@ impl Assessment<'_> {
             _ if self.members.iter().any(|member| member.alive.is_none()) => (Unknown, "unknown".to_owned()),
             (_, []) if self.candidate().is_some() => (Unknown, "unknown: voters not reported yet".to_owned()),
             _ if !self.has_quorum(|_| true) => (Unavailable, "unavailable: no quorum".to_owned()),
+            _ if self.leader.is_none() && self.voters.iter().any(|voter| self.is_leaving(*voter)) => {
+                (Degraded, "degraded: a drained member leads until another can take its place".to_owned())
+            }
             _ if self.leader.is_none_or(|leader| leader.awaiting_slots) => {
                 (Unavailable, "unavailable: no leader".to_owned())
             }
@@ -385,6 +407,25 @@ mod tests {
             report: Some(report),
             restart_command: (condition == "down").then(|| format!("restart {index}")),
         }
+    }
+
+    #[test]
+    fn drained_leader_keeps_its_group_available() {
+        let members = [1, 2].map(|index| MemberView { index, ..MemberView::default() }).into();
+        let group = GroupView { members, ..GroupView::default() };
+        let state = |leader| {
+            let mut workers = [member(1, "up", 5), member(2, "down", 5)];
+            for report in workers.iter_mut().filter_map(|worker| worker.report.as_mut()) {
+                report.voters = vec![0, 1, 2];
+                report.leader = leader;
+            }
+            let status = group_status(&group, 1, None, &workers);
+            (status.state, status.advice.is_empty())
+        };
+        assert_eq!(
+            [state(Some(0)), state(None)],
+            [(GroupState::Degraded, true), (GroupState::Unavailable, false)]
+        );
     }
 
     #[test]

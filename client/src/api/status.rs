@@ -302,6 +302,9 @@ pub struct MasterStatusEntry {
     pub index: u32,
     /// The master's address (`host:port`).
     pub address: String,
+    /// See [`NodeEntry::newest_version`].
+    #[serde(default)]
+    pub newest_version: u32,
     /// The path of the master's data directory.
     pub data: String,
     /// The master's zone and host.

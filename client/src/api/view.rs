@@ -44,7 +44,7 @@ pub struct ClusterView {
     /// The version of the protocol and the formats that the nodes write. It rises once all of them have been upgraded.
     #[serde(default)]
     pub cluster_version: u32,
-    /// The newest version that every node supports.
+    /// The version that every node has been found to support. No node can be rolled back to an older one.
     #[serde(default)]
     pub supported_version: u32,
 }

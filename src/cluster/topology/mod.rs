@@ -217,6 +217,8 @@ pub enum TopologyCommand {
     Rebalance(Option<RebalanceOptions>),
     /// Lets a new cluster serve requests.
     FinishForming,
+    /// Takes the next step toward a new [version](crate::version), if the nodes allow one.
+    AdvanceVersion,
 }
 
 /// The result of applying a [`TopologyCommand`].
@@ -337,6 +339,8 @@ pub struct Topology {
     pub origin: Option<Origin>,
     /// The [version](crate::version) that the nodes write. It is 0 until the first has registered, and never decreases.
     pub cluster_version: u32,
+    /// The version that the nodes mark their data directories with, because all have supported it. It never decreases.
+    pub supported_version: u32,
 }
 
 impl Topology {
@@ -365,10 +369,14 @@ impl Topology {
                 self.epoch += u64::from(self.forming.take().is_some());
                 Ok(TopologyReply::Done)
             }
+            TopologyCommand::AdvanceVersion => {
+                self.advance_version();
+                Ok(TopologyReply::Done)
+            }
         };
-        let marked = self.lowest(|node| node.format);
-        if reply.is_ok() && marked > self.cluster_version {
-            self.cluster_version = marked;
+        if reply.is_ok() && self.cluster_version == 0 && self.lowest(|node| node.format) > 0 {
+            self.cluster_version = self.lowest(|node| node.format);
+            self.supported_version = self.cluster_version;
             self.epoch += 1;
         }
         // Not in a release build: the command would be sent again, and stop one master after another.
@@ -378,6 +386,21 @@ impl Topology {
             self.assert_follows(&before);
         }
         reply.unwrap_or_else(|rejection| rejection)
+    }
+
+    /// Returns whether [`TopologyCommand::AdvanceVersion`] would change anything.
+    pub fn can_advance_version(&self) -> bool {
+        self.forming.is_none()
+            && (self.lowest(|node| node.newest_version) > self.supported_version
+                || self.lowest(|node| node.format) > self.cluster_version)
+    }
+
+    fn advance_version(&mut self) {
+        if self.can_advance_version() {
+            self.supported_version = self.supported_version.max(self.lowest(|node| node.newest_version));
+            self.cluster_version = self.cluster_version.max(self.lowest(|node| node.format));
+            self.epoch += 1;
+        }
     }
 
     /// Returns the lowest `version` of the nodes that have not been removed, whether they are running or not.
@@ -608,7 +631,7 @@ impl Topology {
             awaits_restore: self.settings.awaits_restore,
             forming: self.forming.is_some(),
             cluster_version: self.cluster_version,
-            supported_version: self.lowest(|node| node.newest_version).max(self.cluster_version),
+            supported_version: self.supported_version,
         }
     }
 

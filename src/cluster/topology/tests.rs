@@ -586,7 +586,7 @@ fn topology_serialization_is_stable() {
         r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
         r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"split_transactions":false,"notify_flags":0,"awaits_restore":false},"#,
         r#""migrations":{"1":{"id":1,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":true,"switched":false}},"next_migration_id":2,"#,
-        r#""requested_rebalance":{"accept_fewer_copies":true},"forming":null,"origin":null,"cluster_version":0}"#
+        r#""requested_rebalance":{"accept_fewer_copies":true},"forming":null,"origin":null,"cluster_version":0,"supported_version":0}"#
     );
     assert_eq!(serde_json::to_string(&topology).unwrap(), stored);
     assert_eq!(serde_json::from_str::<Topology>(stored).unwrap(), topology);
@@ -765,13 +765,14 @@ fn cluster_version_rises_once_every_directory_is_marked() {
     let mut start = |name: &str, port, start_count, newest_version, format| {
         let request = RegisterRequest { newest_version, format, ..request(name, port, start_count) };
         let registered = register(&mut topology, request, &[]).is_ok();
+        topology.apply(&TopologyCommand::AdvanceVersion);
         let view = topology.view();
         registered.then_some((view.supported_version, view.cluster_version))
     };
     assert_eq!([start("a", 3001, 1, 1, 1), start("b", 3002, 1, 1, 1)], [Some((1, 1)); 2]);
     assert_eq!([start("a", 3001, 2, 2, 1), start("b", 3002, 2, 2, 1)], [Some((1, 1)), Some((2, 1))]);
     // One is rolled back just as the other marks its directory.
-    assert_eq!([start("a", 3001, 2, 2, 2), start("b", 3002, 3, 1, 1)], [Some((2, 1)), Some((1, 1))]);
+    assert_eq!([start("a", 3001, 2, 2, 2), start("b", 3002, 3, 1, 1)], [Some((2, 1)); 2]);
     assert_eq!([start("b", 3002, 4, 2, 1), start("b", 3002, 4, 2, 2)], [Some((2, 1)), Some((2, 2))]);
     assert_eq!([start("c", 3003, 1, 1, 1), start("c", 3003, 1, 2, 1)], [None, Some((2, 2))]);
 }

@@ -269,12 +269,7 @@ pub fn render(status: &MasterStatus) -> String {
         );
         out.extend(workers.iter().map(|worker| worker_notes(worker)));
     }
-    if servers.iter().chain(&workers).any(|worker| worker.entry.newest_version > status.cluster_version) {
-        out += &format!(
-            "upgrading: the cluster keeps version {} until every node runs the new release\n",
-            status.cluster_version
-        );
-    }
+    out.extend(upgrade_note(status));
     for worker in removed.iter().filter(|worker| !worker.entry.server) {
         out += &format!(
             "removed: worker {} ({})\n",
@@ -317,6 +312,24 @@ pub fn render(status: &MasterStatus) -> String {
     }
     out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
     out
+}
+
+/// Describes an upgrade to a new cluster version, if one is under way.
+fn upgrade_note(status: &MasterStatus) -> Option<String> {
+    let workers = status.workers.iter().filter(|worker| worker.entry.removal_reason.is_none());
+    let masters = status.masters.iter().filter(|master| !master.server);
+    let (upgraded, old): (Vec<_>, Vec<_>) = workers
+        .map(|worker| (worker.label(), worker.entry.newest_version))
+        .chain(masters.map(|master| (master_label(status, master), master.newest_version)))
+        .partition(|(_, version)| *version > status.cluster_version);
+    let names: Vec<String> = old.into_iter().map(|(name, _)| name).collect();
+    let condition = match names.is_empty() {
+        true => "every node is up and every group is healthy".to_owned(),
+        false => format!("the new release also runs on {}", names.join(", ")),
+    };
+    (!upgraded.is_empty()).then(|| {
+        format!("upgrading: the cluster keeps version {} until {condition}\n", status.cluster_version)
+    })
 }
 
 /// Describes the continuous backup, if there is one.

@@ -9,6 +9,7 @@ use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
 use crate::api::NodeEntry;
 use crate::audit;
 use crate::cluster::messages::RegisterRequest;
+use crate::cluster::overview::is_settled;
 use crate::cluster::planning;
 use crate::cluster::topology::{Settings, Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
@@ -167,6 +168,21 @@ impl ControlLoop {
         self.update_liveness(master, &replica)?;
         self.finish_forming(master, &replica)?;
         self.migrate_slots(master, &replica);
+        self.advance_version(master, &replica)
+    }
+
+    fn advance_version(&self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
+        let before = master.topology();
+        if before.can_advance_version()
+            && replica.stats().outgoing.is_empty()
+            && is_settled(&master.status(&self.node))
+        {
+            self.submit(master, replica, TopologyCommand::AdvanceVersion)?;
+            let version = master.topology().cluster_version;
+            if version > before.cluster_version {
+                audit::record(audit::CLUSTER, format_args!("the cluster version has risen to {version}"));
+            }
+        }
         Ok(())
     }
 

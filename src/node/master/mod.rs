@@ -386,6 +386,7 @@ impl Master {
         MasterStatusEntry {
             index,
             address: entry.address.clone(),
+            newest_version: entry.newest_version,
             data: entry.data.clone(),
             location: entry.location.clone(),
             leader,

@@ -69,6 +69,13 @@ pub fn recover_master(dir: &mut DataDir, topology: &Topology, index: u32, cache:
             format!("{} belongs to cluster {cluster}, not to {}", dir.path().display(), topology.cluster);
         return Err(Error::new(ErrorCode::Conflict, detail).hint("use an empty directory for --data"));
     }
+    if dir.raise_format(topology.cluster_version)? < topology.cluster_version {
+        let detail = format!(
+            "the cluster has version {}, which this catstore does not support",
+            topology.cluster_version
+        );
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("use a newer catstore"));
+    }
     let (cluster, incarnation) = (Some(topology.cluster.clone()), topology.incarnation);
     dir.save_identity(Identity { cluster, index: Some(index), incarnation, ..dir.identity().clone() })?;
     dir.bootstrap(single_voter(index), &topology::initial_rows(topology)?, cache)

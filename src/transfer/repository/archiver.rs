@@ -679,7 +679,10 @@ impl Follower<'_> {
         let mut segment =
             Segment { first, last, until: 0, previous: self.previous, hash: 0, has_handover: false, size: 0 };
         for payload in &contents.entries {
-            let summary = replay::summarize(payload).map_err(|error| self.archiver.fail(error)).ok()?;
+            let fail = |error: Error| {
+                self.archiver.fail(error.hint("run the archiver with the same release as the nodes"))
+            };
+            let summary = replay::summarize(payload).map_err(fail).ok()?;
             segment.until = summary.time.unwrap_or(segment.until);
             segment.has_handover |= summary.handover.is_some();
         }

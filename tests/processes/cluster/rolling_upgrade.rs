@@ -8,6 +8,7 @@ use catstore_client::Client;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{Group, Node, NodeSpec, Rng, TestEnv, binary, free_port, list_files, wait_until};
+use rustix::process::Signal;
 
 /// Returns the old and the new program.
 fn programs() -> [String; 2] {
@@ -88,6 +89,35 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
     println!("{count} writes while {previous_bin} was replaced");
     nodes.iter().for_each(|node| node.assert_value("count", count.to_string()));
     env.run_at(&nodes[0], &["verify"]).assert_exit(0);
+}
+
+/// The old worker votes until its successor has taken over, and could not read the new formats.
+#[test]
+fn sole_worker_can_be_upgraded_by_replacing_it() {
+    let [old, new] = programs();
+    let env = TestEnv::new();
+    let start = |program: &str, role, args: &[&str]| {
+        NodeSpec { program: program.to_owned(), ..env.node_spec(role, free_port(), args) }.spawn()
+    };
+    let master = start(&new, "master", &[]);
+    let options = ["--master", &master.address(), "--clone", "0"];
+    let first = start(&old, "worker", &options);
+    let second = start(&new, "worker", &options);
+    second.put("key", "value");
+    wait_until("the successor has caught up", || (second.get("/worker").json()["keys"] == 1).then_some(()));
+    first.signal(Signal::STOP);
+    env.run_at(&master, &["drain", "0", "--accept-fewer-copies", "--no-wait"]).assert_exit(0);
+    let version = cluster_version(&master);
+    // Nothing must happen.
+    catstore_harness::sleep_ms(2500);
+    assert_eq!(cluster_version(&master), version);
+    first.signal(Signal::CONT);
+    let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
+    wait_until("the successor has taken over", || {
+        let has_risen = !is_newer || cluster_version(&master) > version;
+        (has_risen && env.run_at(&master, &["status", "--check"]).code == 0).then_some(())
+    });
+    second.assert_value("key", "value");
 }
 
 #[test]
