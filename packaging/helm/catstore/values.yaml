@@ -4,6 +4,8 @@ image:
   tag: "" # Defaults to the chart's appVersion.
   pullPolicy: IfNotPresent
 imagePullSecrets: []
+# This many pods of each group are not updated. While one runs the old release, an upgrade can be rolled back.
+updatePartition: 0
 
 # One StatefulSet per replica group. The first three pods of the first group create the cluster, so keep it first.
 # Run `catstore drain` before you remove a group or lower its number of replicas.

@@ -17,6 +17,8 @@ spec:
   replicas: {{ .replicas }}
   # No pod of a new cluster is ready until all of its peers run.
   podManagementPolicy: Parallel
+  updateStrategy:
+    rollingUpdate: {partition: {{ $.Values.updatePartition }}}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:
