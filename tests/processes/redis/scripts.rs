@@ -115,9 +115,15 @@ fn a_script_that_breaks_the_compiler_fails_alone() {
     for node in [cluster.gateway(), &cluster.server] {
         let mut redis = connect(node);
         for source in [RECURSIVE_TYPE, &expanding_script()] {
-            redis.call(&["SCRIPT", "LOAD", source]).assert_error("too complex");
+            // On a busy machine, the compiler may not get enough CPU time to reach its limit.
+            let refusal = |redis: &mut Redis, command: &[&str]| {
+                let is_final =
+                    |reply: &Value| !matches!(reply, Value::Error(text) if text.starts_with("TRYAGAIN"));
+                wait_until("the compiler gives up", || Some(redis.call(command)).filter(is_final))
+            };
+            refusal(&mut redis, &["SCRIPT", "LOAD", source]).assert_error("too complex");
             for command in ["EVAL", "EVAL_RO"] {
-                redis.call(&[command, source, "0"]).assert_error("too complex");
+                refusal(&mut redis, &[command, source, "0"]).assert_error("too complex");
                 redis
                     .call(&[command, "pcall(loadstring, ARGV[1])", "0", source])
                     .assert_error("nothing was written");
