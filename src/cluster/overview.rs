@@ -412,7 +412,7 @@ mod tests {
     #[test]
     fn drained_leader_keeps_its_group_available() {
         let members = [1, 2].map(|index| MemberView { index, ..MemberView::default() }).into();
-        let group = GroupView { members, ..GroupView::default() };
+        let group = GroupView { members, incarnation: 1, ..GroupView::default() };
         let state = |leader| {
             let mut workers = [member(1, "up", 5), member(2, "down", 5)];
             for report in workers.iter_mut().filter_map(|worker| worker.report.as_mut()) {

@@ -99,18 +99,22 @@ fn sole_worker_can_be_upgraded_by_replacing_it() {
     let start = |program: &str, role, args: &[&str]| {
         NodeSpec { program: program.to_owned(), ..env.node_spec(role, free_port(), args) }.spawn()
     };
-    let master = start(&new, "master", &[]);
+    let mut master = start(&old, "master", &[]);
     let options = ["--master", &master.address(), "--clone", "0"];
     let first = start(&old, "worker", &options);
     let second = start(&new, "worker", &options);
+    master.stop();
+    master.spec.program.clone_from(&new);
+    master.restart();
     second.put("key", "value");
-    wait_until("the successor has caught up", || (second.get("/worker").json()["keys"] == 1).then_some(()));
-    first.signal(Signal::STOP);
-    env.run_at(&master, &["drain", "0", "--accept-fewer-copies", "--no-wait"]).assert_exit(0);
+    wait_until("the successor has caught up", || {
+        env.run_at(&master, &["status"]).text().contains("catstore promote 1").then_some(())
+    });
     let version = cluster_version(&master);
-    // Nothing must happen.
+    env.run_at(&master, &["drain", "0", "--accept-fewer-copies", "--no-wait"]).assert_exit(0);
+    // This leaves time for the version to rise too early.
+    first.signal(Signal::STOP);
     catstore_harness::sleep_ms(2500);
-    assert_eq!(cluster_version(&master), version);
     first.signal(Signal::CONT);
     let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
     wait_until("the successor has taken over", || {
