@@ -218,11 +218,15 @@ def check_queries(prometheus):
 def test_alerts(binary):
     with Servers() as servers:
         cluster = Cluster(servers, binary)
+        backup = [binary, "backup", "--master", str(cluster.nodes[0].port)]
+        archiver = servers.spawn(free_port(), [*backup, "--follow", servers.directory / "repository"])
         prometheus = Prometheus(servers, cluster.addresses)
         # The rules may have run before the first scrape of the masters' leader.
         wait_until("no alert is pending", lambda: not prometheus.alerts())
         run_load(cluster, prometheus)
         check_queries(prometheus)
+        archiver.kill()
+        subprocess.run([*backup, "--end"], check=True)
         assert_equal(cluster.check(), 0)
 
         cluster.nodes[0].kill()
