@@ -881,7 +881,8 @@ mod tests {
         drop(state);
         let state = LevelDbState::open(&path, false, &leveldb_context()).unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !state.filter.is_definitely_absent(b"none") {
+        // Any one row may be a false positive.
+        while !(rows.end..rows.end + 100).any(|number| state.filter.is_definitely_absent(&row(number))) {
             assert!(Instant::now() < deadline, "timed out waiting for the filter to load");
             std::thread::yield_now();
         }
