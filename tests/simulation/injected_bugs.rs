@@ -176,9 +176,9 @@ fn every_injected_bug_is_detected() {
         }
         // For the rarest bugs, start at a seed that detected them before.
         let first = match bug {
-            Bug::VoteAfterRestart => 5154,
+            Bug::VoteAfterRestart => 7365,
             Bug::SendBeforeTerm => 54,
-            Bug::HalfJoint => 380,
+            Bug::HalfJoint => 520,
             _ => 0,
         };
         let seeds = (first..)
