@@ -43,7 +43,10 @@ class InCloud:
     """A mixin for a `Server`."""
 
     # Unlike a preloaded library, strace also sees the system calls of a Go program.
-    wrapper = ["strace", "-f", "--seccomp-bpf", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync"]
+    wrapper = ["strace", "-f", "--seccomp-bpf", "-qq", "-o", "/dev/null"]
+    # strace stops a thread at every system call until it has made a traced one, so threads that never sync would be
+    # slow. The threads of glibc begin with set_robust_list, and those of Go with gettid.
+    wrapper += ["-e", "trace=fsync,fdatasync,set_robust_list,gettid"]
     wrapper += ["-e", f"inject=fsync,fdatasync:delay_enter={SYNC_US}"]
 
     def peer_port(self, port):
