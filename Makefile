@@ -181,7 +181,7 @@ soak: setup
 
 test-many-groups: setup
 	GROUP_COUNT='$(GROUP_COUNT)' \
-	    $(CHECKED_TEST) --test torture many_groups:: -- --ignored --nocapture
+	    $(CHECKED_TEST) --test torture many_groups:: -- --nocapture
 
 test-overwrite: setup
 	OVERWRITE_GIB='$(OVERWRITE_GIB)' \

@@ -1,5 +1,5 @@
-//! Measures a real master that manages `GROUP_COUNT` (default 1,000) groups of three simulated workers. Run it
-//! with `make test-many-groups`.
+//! Measures a real master that manages `GROUP_COUNT` groups of three simulated workers: 1,000 in
+//! `make test-many-groups`, and 2 in `make test`, so that the workers keep up with the protocol.
 //!
 //! Each worker has its own connection, registers, and sends a heartbeat every second. Migrations complete as soon
 //! as the source learns of them. The number of groups doubles whenever the slots are balanced, because a group
@@ -10,7 +10,9 @@ use bytes::{Bytes, BytesMut};
 use catstore::internals::cluster::messages::{HeartbeatRequest, RegisterReply, RegisterRequest};
 use catstore::internals::codec::{self, Blob};
 use catstore::internals::rpc::frame::{Frame, FrameDecoder, Kind};
+use catstore::internals::rpc::handshake::Hello;
 use catstore::internals::rpc::{Channel, Json, Method, PROTOCOL_VERSION};
+use catstore::internals::version::NEWEST_VERSION;
 use catstore_client::api::slots::SLOT_COUNT;
 use catstore_client::api::{ClusterView, WorkerReport};
 use catstore_client::error::Error;
@@ -44,7 +46,9 @@ impl Connection {
         let mut stream = connect_with_timeout(port, WAIT_TIMEOUT).expect("connect to the master");
         stream.write_all(PREAMBLE).expect("send the preamble");
         let mut connection = Connection { stream, input: BytesMut::new(), last_id: 0 };
-        let hello = (Channel::Control, None::<&str>, None::<&str>, None::<&str>);
+        let recipient = format!("127.0.0.1:{port}");
+        let hello =
+            Hello { channel: Channel::Control, cluster: None, address: None, recipient, nonce: [0; 16] };
         connection.send(Kind::Hello, 0, PROTOCOL_VERSION, &hello);
         connection.stream.read_exact(&mut [0; PREAMBLE.len()]).expect("read the preamble");
         assert_eq!(connection.receive().kind, Kind::Welcome, "is the limit on open files too low?");
@@ -105,6 +109,8 @@ fn registration(number: u32) -> RegisterRequest {
         start_count: 1,
         address: format!("127.1.{}.{}:3001", number / 250, number % 250 + 1),
         data: "/var/lib/catstore/worker-3001".into(),
+        newest_version: NEWEST_VERSION,
+        format: NEWEST_VERSION,
         ..RegisterRequest::default()
     }
 }
@@ -142,6 +148,7 @@ impl Simulation {
         self.registered.fetch_add(1, SeqCst);
         while !self.stop.load(SeqCst) {
             self.update_report(&mut request.report);
+            request.report.epoch = request.topology_version.1;
             let start = Instant::now();
             let reply = connection.call(Method::Heartbeat, &request).expect("a heartbeat succeeds");
             self.latencies.lock().push(start.elapsed());
@@ -160,8 +167,10 @@ impl Simulation {
         report.role = if report.index == report.group { "leader" } else { "follower" }.into();
         report.voters = group.members.iter().map(|member| member.index).collect();
         report.leader = Some(report.group);
+        report.in_contact.clone_from(&report.voters);
         report.applied += 1;
         if report.index == report.group {
+            report.keeping_up.clone_from(&report.voters);
             report.slots = view.slots.slots_of(report.group);
             if let Some(task) = view.migrations.iter().find(|task| task.from == report.group) {
                 (report.slots, report.last_outgoing_migration) =
@@ -202,9 +211,8 @@ impl Simulation {
 }
 
 #[test]
-#[ignore = "runs thousands of threads for minutes; use `make test-many-groups`"]
 fn master_manages_many_groups() {
-    let total = setting("GROUP_COUNT", 1000.0) as u32;
+    let total = setting("GROUP_COUNT", 2.0) as u32;
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the limit on open files");
     let env = TestEnv::new();
