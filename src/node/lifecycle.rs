@@ -66,8 +66,6 @@ pub trait Listener {
     fn tokens_changed(&self);
     /// Called every second while the node [is cut off](Node::is_cut_off), so that long-lived clients go elsewhere.
     fn dismiss_clients(&self);
-    /// Called when a worker has gone down, so that the clients that have not noticed look for another.
-    fn dismiss_spares(&self);
     /// Stops accepting connections. Those that are already open are still served.
     fn stop_accepting(&mut self);
     /// Closes all connections and stops the network threads.
@@ -88,6 +86,7 @@ pub(super) fn run(
     handle_signals(node)?;
     let listener = listen(options, node)?;
     health::start_probes(node)?;
+    super::affinity::start_checks(node)?;
     let (starting, port) = (Arc::clone(node), listener.port());
     spawn_thread("start", move || match start(&starting, port) {
         Ok(line) => {
@@ -113,7 +112,6 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
     let mut next_router_tick = Instant::now();
     let mut next_contact = Instant::now();
     let mut was_stalled = false;
-    let mut were_down = Vec::new();
     let mut observer = health::Observer::default();
     loop {
         match node.next_event(POLL_INTERVAL) {
@@ -142,13 +140,6 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             if node.is_cut_off() {
                 listener.dismiss_clients();
             }
-            let members = node.current_view().groups.into_iter().flat_map(|group| group.members);
-            let are_down: Vec<u32> =
-                members.filter(|member| member.alive == Some(false)).map(|member| member.index).collect();
-            if are_down.iter().any(|index| !were_down.contains(index)) {
-                listener.dismiss_spares();
-            }
-            were_down = are_down;
             node.activity.tick(
                 sync_latencies(),
                 node.metrics.connections.load(Ordering::Relaxed),

@@ -13,10 +13,12 @@
 //! | `founding` | Finds the cluster of an empty data directory |
 //! | `worker`, `master` | The two roles and their background threads |
 //! | `monitoring` | Health, metrics and reports |
+//! | `affinity` | One master for each Redis client that connects to several nodes |
 //! | `server` | Both roles in one process |
 //! | `service` | Serves the requests of other nodes and of operators |
 //! | `lifecycle` | Startup, supervision and graceful shutdown |
 
+mod affinity;
 mod config;
 mod founding;
 mod lifecycle;
@@ -28,6 +30,7 @@ mod service;
 mod storage;
 mod worker;
 
+pub use affinity::Affinity;
 pub use config::tls::NodeTls;
 pub use config::tokens::{TokenFile, Tokens};
 pub use config::{MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, shell_quote};
@@ -298,6 +301,7 @@ pub struct Node {
     upstream_seen: Mutex<Option<Instant>>,
     /// See [`Node::is_cut_off`].
     is_cut_off: AtomicBool,
+    affinities: Arc<Mutex<affinity::Table>>,
     founding: Founding,
     zone: Option<String>,
     /// See [`NodeOptions::server_group`].
@@ -413,6 +417,7 @@ impl Node {
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
             is_cut_off: AtomicBool::new(false),
+            affinities: Arc::default(),
             founding: Founding::new(&options.host, listed),
             zone: options.zone.clone(),
             server_group: options.server_group.clone(),

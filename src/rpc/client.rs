@@ -329,7 +329,7 @@ fn encode<E: Endpoint>(request: &E::Request) -> Result<Bytes> {
 }
 
 /// Runs a future that needs no runtime. Unlike Tokio's `block_on`, this works on any thread.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(Thread);
 
     impl Wake for Unpark {

@@ -128,6 +128,8 @@ pub enum Method {
     Announce,
     /// Reports on the activity of a node's clients.
     Report,
+    /// Asks which Redis clients take a node for their master.
+    Claims,
 }
 
 impl Method {
@@ -155,6 +157,7 @@ impl Method {
         Method::ReadPiece,
         Method::Announce,
         Method::Report,
+        Method::Claims,
     ];
 }
 

@@ -37,7 +37,7 @@ pub mod resolver;
 mod serve;
 mod wire;
 
-pub use client::Client;
+pub use client::{Client, block_on};
 pub use connection::Observer;
 pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
 pub use handshake::{PROTOCOL_VERSION, TokenKey, is_rpc};

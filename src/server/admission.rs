@@ -101,8 +101,6 @@ pub struct OpenConnection {
     used: AtomicBool,
     /// Whether the client keeps the connection for as long as it stays open, as Redis clients and watchers do.
     is_long_lived: AtomicBool,
-    /// See [`OpenConnection::set_spare`].
-    is_spare: AtomicBool,
     /// The number of calls to [`Admission::dismiss_clients`] that the connection has seen.
     dismissals: AtomicU32,
     input_closed: AtomicBool,
@@ -154,7 +152,6 @@ impl Admission {
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
             is_long_lived: AtomicBool::new(false),
-            is_spare: AtomicBool::new(false),
             dismissals: AtomicU32::new(0),
             input_closed: AtomicBool::new(false),
             aborted: AtomicBool::new(false),
@@ -211,15 +208,6 @@ impl Admission {
                 4.. => connection.abort(),
             }
         }
-    }
-
-    /// Closes the connections that clients keep only in case another node fails.
-    pub fn dismiss_spares(&self) {
-        let table = self.table.lock();
-        let connections = table.entries.values().map(|(connection, _)| connection);
-        connections
-            .filter(|connection| connection.is_spare.load(Relaxed))
-            .for_each(|spare| spare.close_input());
     }
 
     fn expire(&self, now: Instant) {
@@ -463,11 +451,6 @@ impl OpenConnection {
     /// Subjects the connection to [`Admission::dismiss_clients`].
     pub fn set_long_lived(&self) {
         self.is_long_lived.store(true, Relaxed);
-    }
-
-    /// Sets whether [`Admission::dismiss_spares`] closes the connection.
-    pub fn set_spare(&self, is_spare: bool) {
-        self.is_spare.store(is_spare, Relaxed);
     }
 
     /// Returns `true` if reads must report the end of the stream instead of waiting.

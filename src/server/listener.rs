@@ -212,10 +212,6 @@ impl node::Listener for Listener {
         self.sentinel_admission.dismiss_clients();
     }
 
-    fn dismiss_spares(&self) {
-        self.admission.dismiss_spares();
-    }
-
     /// Closing a listening socket resets the connections in its backlog, and their clients could not tell whether a
     /// request was executed. They are therefore accepted, and HTTP clients are told that it was not.
     fn stop_accepting(&mut self) {

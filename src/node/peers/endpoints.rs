@@ -10,6 +10,7 @@ use crate::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
 use crate::node::NodeInfo;
+use crate::node::affinity::{ClaimState, ClientId};
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
 use crate::store::identity::NodeKind;
@@ -61,6 +62,8 @@ endpoints! {
     Ready on Control: () => ();
     /// Fetches a node's part of a report, as far as the caller may see it, in JSON.
     Report on Control: (Caller, ReportKind) => Blob;
+    /// Returns a node's claim to each of some Redis clients that are connected to the caller.
+    Claims on Control: Vec<ClientId> => Vec<Option<ClaimState>>;
 }
 
 /// A report on the activity of the whole cluster.

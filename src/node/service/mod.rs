@@ -7,7 +7,7 @@ use super::master::requests;
 use super::monitoring::health;
 use super::monitoring::reports::own_part;
 use super::peers::endpoints::{
-    Admin, Announce, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
+    Admin, Announce, Claims, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
     RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
     SnapshotChunkRequest,
 };
@@ -215,6 +215,10 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
     let (deadline, master) = (request.deadline, node.half(NodeKind::Master));
     Ok(match request.method {
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
+        Method::Claims => {
+            let (clients, mut table) = (request.decode::<Claims>()?, node.affinities.lock());
+            RpcReply::new::<Claims>(&clients.iter().map(|client| table.contest(client)).collect())
+        }
         Method::SnapshotChunk => {
             let SnapshotChunkRequest { kind, snapshot_id, member, after } =
                 request.decode::<SnapshotChunk>()?;

@@ -37,9 +37,9 @@ impl ListedClient {
 }
 
 impl Deref for ListedClient {
-    type Target = Connected;
+    type Target = Arc<Connected>;
 
-    fn deref(&self) -> &Connected {
+    fn deref(&self) -> &Arc<Connected> {
         &self.client
     }
 }

@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::router::Options;
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::sync::Arc;
 
@@ -40,6 +40,17 @@ impl Mode {
             Mode::Cluster => "cluster",
         }
     }
+}
+
+/// Which node a client sees as the master. See `commands/topology.rs`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Replication {
+    ByLeader,
+    /// The client writes only to a master, and has not yet asked whether this node is one.
+    NeedsMaster,
+    Master,
+    /// With the address of its master.
+    ReplicaOf(String),
 }
 
 /// The settings of `CLIENT TRACKING`.
@@ -83,8 +94,7 @@ pub(super) struct Session {
     pub caller: Option<Caller>,
     pub resp3: bool,
     pub mode: Cell<Mode>,
-    /// Whether the client writes only to a node that calls itself a master.
-    pub needs_master: Cell<bool>,
+    pub replication: RefCell<Replication>,
     pub reply_mode: ReplyMode,
     pub tracking: Option<Arc<Tracking>>,
     /// Whether `CLIENT CACHING` applies to the next command or transaction.
@@ -108,7 +118,7 @@ impl Session {
             token: Vec::new(),
             resp3: false,
             mode: Cell::new(Mode::Undecided),
-            needs_master: Cell::new(false),
+            replication: RefCell::new(Replication::ByLeader),
             reply_mode: ReplyMode::On,
             tracking: None,
             overrides_caching: false,

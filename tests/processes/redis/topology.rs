@@ -2,11 +2,12 @@
 //! Lettuce 6.5, with their default options.
 
 use catstore_harness::group::Group;
-use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::{Node, wait_until};
 
+/// It is followed by an `ECHO` of the client's ID.
 const DOTNET: &str = "CLIENT SETNAME host;CLIENT SETINFO lib-name SE.Redis;CLIENT ID;CONFIG GET slave-read-only;\
-    CONFIG GET databases;SENTINEL MASTERS;INFO replication;INFO server;CLUSTER NODES;ECHO tracer";
+    CONFIG GET databases;SENTINEL MASTERS;INFO replication;INFO server;CLUSTER NODES";
 const JEDIS: &str = "CLIENT SETINFO LIB-NAME jedis;CLIENT SETINFO LIB-VER 5.2.0";
 /// With `MasterReplica`, which finds the other servers. The real client asks for RESP3.
 const LETTUCE: &str = "HELLO 2;CLIENT SETINFO lib-name Lettuce;INFO replication;ROLE";
@@ -24,7 +25,7 @@ fn each_handshake_shows_a_topology_that_redis_could_have() {
     let leader_port = group.servers[leader].port;
     for (index, node) in group.servers.iter().enumerate() {
         // This client writes only to a master, and to all that `CLUSTER NODES` lists in turn.
-        let (_, replies) = greet(node, DOTNET);
+        let (_, replies) = greet(node, &format!("{DOTNET};ECHO {index:016}"));
         let [.., databases, sentinel, replication, server, nodes, _] = &replies[..] else { unreachable!() };
         assert_eq!(databases.text(), "databases 16");
         sentinel.assert_error("unknown command");
@@ -53,16 +54,64 @@ fn each_handshake_shows_a_topology_that_redis_could_have() {
     }
 }
 
-#[test]
-fn a_client_that_needs_a_master_learns_of_a_lost_server_and_keeps_its_own() {
-    let mut group = Group::start(3, &[]);
-    let leader = group.wait_stable();
-    let [mut spare, mut used] = [(); 2].map(|()| greet(&group.servers[(leader + 1) % 3], DOTNET).0);
-    assert_eq!(used.query("SET key value").unwrap(), Value::ok());
-    group.servers[leader].kill();
-    wait_until("the spare connection is closed", || {
-        assert!(used.query("INFO replication").unwrap().text().contains("role:master"));
-        spare.query("ECHO heartbeat").err()
+/// Sends the handshake of a .NET client, each command on its own. Returns the connection, and whether it leads to a master.
+fn connect_dotnet(port: u16, id: usize) -> Option<(Redis, bool)> {
+    let (mut redis, handshake) = (Redis::connect(port).ok()?, format!("{DOTNET};ECHO {id:016}"));
+    for command in handshake.split(';') {
+        redis.send(&encode_command(&command.split(' ').collect::<Vec<_>>())).ok()?;
+    }
+    let replies: Vec<Value> = handshake.split(';').map(|_| redis.read().ok()).collect::<Option<_>>()?;
+    Some((redis, replies[6].text().contains("role:master")))
+}
+
+/// Replaces the closed connections of a client, all at once. Returns the server that it writes to.
+fn reconnect(group: &Group, id: usize, connections: &mut [Option<(Redis, bool)>; 3]) -> Option<usize> {
+    std::thread::scope(|scope| {
+        for (connection, port) in connections.iter_mut().zip(group.servers.iter().map(|server| server.port)) {
+            if connection.as_mut().is_none_or(|(redis, _)| redis.query("ECHO heartbeat").is_err()) {
+                scope.spawn(move || *connection = connect_dotnet(port, id));
+            }
+        }
     });
-    assert_eq!(used.query("GET key").unwrap().text(), "value");
+    let masters: Vec<usize> = (0..3).filter(|at| matches!(connections[*at], Some((_, true)))).collect();
+    assert!(masters.len() <= 1, "client {id} spreads its commands over the servers {masters:?}");
+    masters.first().copied()
+}
+
+#[test]
+fn a_client_with_several_addresses_has_one_master_while_servers_fail_and_return() {
+    let mut group = Group::start(3, &[]);
+    let mut clients: [[Option<(Redis, bool)>; 3]; 10] = Default::default();
+    let mut masters = |group: &Group, running: usize| -> Vec<usize> {
+        let settle = |(id, connections): (usize, &mut [_; 3])| {
+            wait_until("the client has a master, and its spares", || {
+                reconnect(group, id, connections).filter(|_| connections.iter().flatten().count() == running)
+            })
+        };
+        clients.iter_mut().enumerate().map(settle).collect()
+    };
+    for _ in 0..3 {
+        group.wait_stable();
+        let before = masters(&group, 3);
+        group.servers[before[0]].kill();
+        let after = masters(&group, 2);
+        assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == before[0]));
+        group.servers[before[0]].restart();
+        assert_eq!(masters(&group, 3), after);
+    }
+}
+
+#[test]
+fn an_abandoned_connection_does_not_keep_a_client_from_writing() {
+    let group = Group::start(3, &[]);
+    group.wait_stable();
+    let (mut abandoned, _) = connect_dotnet(group.servers[0].port, 1).unwrap();
+    let mut observer = Redis::connect(group.servers[0].port).unwrap();
+    wait_until("the connection has been idle for 3 s", || {
+        let list = observer.query("CLIENT LIST").unwrap().text();
+        let line = list.lines().find(|line| line.contains("name=host"))?;
+        (0..3).all(|seconds| !line.contains(&format!(" idle={seconds} "))).then_some(())
+    });
+    assert!(connect_dotnet(group.servers[1].port, 1).unwrap().1);
+    wait_until("the first connection is closed", || abandoned.query("PING").err());
 }

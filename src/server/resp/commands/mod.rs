@@ -33,7 +33,6 @@ pub(super) use connection::VERSION;
 pub use replicated::{has_command, parse_replicated};
 pub use script::{execute_script_call, parse_script_call};
 pub(super) use script::{fetch_script, lacks_script};
-pub(super) use topology::is_greeting;
 
 use super::session::Session;
 use crate::access::Role;

@@ -10,7 +10,7 @@ use crate::error::ErrorCode;
 use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
-use crate::server::resp::session::{Mode, Session};
+use crate::server::resp::session::{Mode, Replication, Session};
 use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
 use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
@@ -177,8 +177,8 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let asks_about_writes = |name: &Vec<u8>| matches!(&name[..], b"replica-read-only" | b"slave-read-only");
-    if patterns.iter().any(asks_about_writes) && !session.needs_master.replace(true) {
-        session.connection.set_spare(true);
+    if patterns.iter().any(asks_about_writes) && *session.replication.borrow() == Replication::ByLeader {
+        session.replication.replace(Replication::NeedsMaster);
     }
     let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
     let notifications = NotifyFlags(session.node.view().notify_flags).to_string();

@@ -7,16 +7,13 @@
 //! |---|---|
 //! | `CLUSTER` | A Redis Cluster with one shard |
 //! | `INFO server` or `INFO cluster`, before `CLUSTER` | The default, in which `CLUSTER` then fails |
-//! | `CONFIG GET replica-read-only` | A master without replicas. Such a client does not write to a replica, whatever the answer. |
-//!
-//! The last kind of client also connects to the replicas that Sentinel lists, and looks for a new master only when a
-//! connection fails. So a connection that it has not used yet is a *spare*, which is closed when a worker goes down.
+//! | `CONFIG GET replica-read-only` | One of the nodes that the client connects to is its master (`node/affinity.rs`). Such a client does not write to a replica, whatever the answer. |
 
 use super::{Args, CommandResult, Spec, bulk, session};
 use crate::api::{ClusterView, MemberView};
 use crate::kv::{CommandError, Reply};
 use crate::server::resp::errors::from_error;
-use crate::server::resp::session::{Mode, Session};
+use crate::server::resp::session::{Mode, Replication, Session};
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("role", 1, "noscript loading stale fast", role),
@@ -26,11 +23,6 @@ pub(super) const COMMANDS: &[Spec] = &[
     }),
     session("waitaof", 4, "noscript", wait_for_disks),
 ];
-
-/// Returns whether clients send this command also on connections that they do not use.
-pub(in crate::server::resp) fn is_greeting(spec: &Spec) -> bool {
-    matches!(spec.name, "client" | "cluster" | "config" | "echo" | "info" | "ping" | "role")
-}
 
 /// The place of a node in the topology.
 pub(super) enum Standing {
@@ -42,6 +34,22 @@ pub(super) enum Standing {
 
 impl Standing {
     pub(super) fn of(session: &Session) -> Standing {
+        match &*session.replication.borrow() {
+            Replication::ByLeader => Standing::by_leader(session),
+            _ if session.mode.get() == Mode::Cluster => Standing::by_leader(session),
+            _ if session.node.is_cut_off() => {
+                // The client would remember this role for a minute, even if the node recovered at once.
+                session.connection.close_input();
+                Standing::Replica { master: None, is_connected: false }
+            }
+            Replication::NeedsMaster | Replication::Master => Standing::Master(Vec::new()),
+            Replication::ReplicaOf(master) => {
+                Standing::Replica { master: Some(master.clone()), is_connected: true }
+            }
+        }
+    }
+
+    fn by_leader(session: &Session) -> Standing {
         let node = &session.node;
         let view = node.current_view();
         let group = node.group().and_then(|group| view.group(group));
@@ -60,14 +68,7 @@ impl Standing {
         replicas.retain(|replica| replica.alive != Some(false));
         let other =
             master.filter(|master| Some(master.index) != node.index()).map(|master| master.address.clone());
-        let needs_master = session.needs_master.get() && session.mode.get() != Mode::Cluster;
         match other {
-            _ if needs_master && !node.is_cut_off() => Standing::Master(Vec::new()),
-            master if needs_master => {
-                // The client would remember this role for a minute, even if the node recovered at once.
-                session.connection.close_input();
-                Standing::Replica { master, is_connected: false }
-            }
             master if node.check_health().is_err() => Standing::Replica { master, is_connected: false },
             Some(master) => Standing::Replica { master: Some(master), is_connected: true },
             None => Standing::Master(replicas.iter().map(|replica| replica.address.clone()).collect()),
@@ -103,7 +104,12 @@ pub(super) fn offset(session: &Session) -> i64 {
 
 fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
     let offset = offset(session);
-    Ok(Reply::Array(match Standing::of(session) {
+    // A client uses `ROLE` only to confirm what Sentinel has said, and would start again if a follower had answered first.
+    let standing = match *session.replication.borrow() {
+        Replication::ReplicaOf(_) => Standing::by_leader(session),
+        _ => Standing::of(session),
+    };
+    Ok(Reply::Array(match standing {
         Standing::Master(replicas) => {
             let describe = |address: &String| {
                 let (host, port) = host_and_port(address);

@@ -1,6 +1,7 @@
 //! Executes the requests of one client.
 
 mod blocking;
+mod handshake;
 mod pipeline;
 mod pubsub;
 mod tracking;
@@ -14,7 +15,7 @@ use super::errors::{NO_AUTH, SYNTAX, error_of, from_error, wrong_arity};
 use super::journal::{self, Call, Journal};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::pause;
-use super::session::{ReplyMode, Session};
+use super::session::{Replication, ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
 use crate::activity::clients::{Progress, Settings};
@@ -23,7 +24,7 @@ use crate::clock::wall_clock_ms;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
-use crate::node::Node;
+use crate::node::{Affinity, Node};
 use crate::router::{Put, Subscriber, metered};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
@@ -71,6 +72,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
         last_command: None,
         subscriber: None,
         tracking: None,
+        affinity: None,
     };
     let error = loop {
         let mut exit = client.run().await;
@@ -116,6 +118,8 @@ struct Client {
     subscriber: Option<Box<Subscriber>>,
     /// Set while the client caches values.
     tracking: Option<Box<ActiveTracking>>,
+    /// Held for as long as the connection is open.
+    affinity: Option<Box<Affinity>>,
 }
 
 /// A request that cannot join the current pipeline.
@@ -385,9 +389,6 @@ impl Client {
         size: usize,
         may_fetch: bool,
     ) -> Option<Request> {
-        if self.session.needs_master.get() && !commands::is_greeting(spec) {
-            self.session.connection.set_spare(false);
-        }
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &Args::new(arguments, session));
         let (transaction, pending) = match spec.handler {
@@ -623,6 +624,9 @@ impl Client {
 
     /// Executes a request that is not part of a pipeline.
     async fn execute(&mut self, spec: &'static Spec, arguments: &Arguments) -> Result<Reply, CommandError> {
+        if spec.name == "info" && *self.session.replication.get_mut() == Replication::NeedsMaster {
+            Box::pin(self.choose_role()).await;
+        }
         if spec.name == "reset" {
             (self.transaction, self.subscriber) = (TransactionState::default(), None);
         }
