@@ -25,8 +25,8 @@ use tokio::time::sleep;
 
 /// How long a follower lets the leader go first, which saves the client a hop.
 const HEAD_START: Duration = Duration::from_millis(50);
-/// How long a node that has just started may take to find its group. Clients wait 5 s for a handshake.
-const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an unhealthy node waits to recover, and lets the others go first. Clients wait 5 s for a handshake.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -107,15 +107,15 @@ impl Drop for Affinity {
 impl Node {
     /// Decides whether `connection` is the one on which `client` sees a master. Returns `None` if this node is still starting.
     pub async fn choose_master(&self, client: ClientId, connection: &Arc<Connected>) -> Option<Affinity> {
-        let deadline = Instant::now() + START_TIMEOUT;
-        while self.check_routes().is_err() || self.is_worker() && self.group().is_none() {
-            if Instant::now() >= deadline {
-                return None;
-            }
+        let deadline = Instant::now() + HEALTH_TIMEOUT;
+        while self.check_health().is_err() && Instant::now() < deadline {
             sleep(RETRY_INTERVAL).await;
         }
+        if self.check_routes().is_err() || self.is_worker() && self.group().is_none() {
+            return None;
+        }
         if self.is_worker() && self.stats().raft.role != "leader" {
-            sleep(HEAD_START * if self.check_health().is_ok() { 1 } else { 2 }).await;
+            sleep(HEAD_START).await;
         }
         let mut affinity =
             Affinity { table: Arc::clone(&self.affinities), client, connection: connection.id, master: None };

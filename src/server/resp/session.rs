@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::router::Options;
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
@@ -46,8 +46,6 @@ impl Mode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Replication {
     ByLeader,
-    /// The client writes only to a master, and has not yet asked whether this node is one.
-    NeedsMaster,
     Master,
     /// With the address of its master.
     ReplicaOf(String),
@@ -94,7 +92,7 @@ pub(super) struct Session {
     pub caller: Option<Caller>,
     pub resp3: bool,
     pub mode: Cell<Mode>,
-    pub replication: RefCell<Replication>,
+    pub replication: Replication,
     pub reply_mode: ReplyMode,
     pub tracking: Option<Arc<Tracking>>,
     /// Whether `CLIENT CACHING` applies to the next command or transaction.
@@ -118,7 +116,7 @@ impl Session {
             token: Vec::new(),
             resp3: false,
             mode: Cell::new(Mode::Undecided),
-            replication: RefCell::new(Replication::ByLeader),
+            replication: Replication::ByLeader,
             reply_mode: ReplyMode::On,
             tracking: None,
             overrides_caching: false,

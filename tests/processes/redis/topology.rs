@@ -61,7 +61,10 @@ fn connect_dotnet(port: u16, id: usize) -> Option<(Redis, bool)> {
         redis.send(&encode_command(&command.split(' ').collect::<Vec<_>>())).ok()?;
     }
     let replies: Vec<Value> = handshake.split(';').map(|_| redis.read().ok()).collect::<Option<_>>()?;
-    Some((redis, replies[6].text().contains("role:master")))
+    let is_master = replies[6].text().contains("role:master");
+    // Otherwise the client would send the writes that it had queued for this server.
+    assert!(is_master || replies[3].text() == "slave-read-only yes", "{replies:?}");
+    Some((redis, is_master))
 }
 
 /// Replaces the closed connections of a client, all at once. Returns the server that it writes to.

@@ -2,7 +2,7 @@
 
 use super::connection::VERSION;
 use super::statistics::{self, SlowLogSetting};
-use super::topology::{host_and_port, replication_info};
+use super::topology::{host_and_port, is_read_only, replication_info};
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::clock::wall_clock_ms;
@@ -10,7 +10,7 @@ use crate::error::ErrorCode;
 use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
-use crate::server::resp::session::{Mode, Replication, Session};
+use crate::server::resp::session::{Mode, Session};
 use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
 use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
@@ -176,10 +176,6 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
         )));
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let asks_about_writes = |name: &Vec<u8>| matches!(&name[..], b"replica-read-only" | b"slave-read-only");
-    if patterns.iter().any(asks_about_writes) && *session.replication.borrow() == Replication::ByLeader {
-        session.replication.replace(Replication::NeedsMaster);
-    }
     let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
     let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
     let mut variable = vec![
@@ -189,6 +185,7 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     variable.extend(SlowLogSetting::all(&session.node.activity.slow_log));
     let fixed: Vec<(&str, &str)> = settings(SETTINGS).chain(settings(ENCODING_SETTINGS)).collect();
     for (name, value) in fixed.into_iter().chain(variable.iter().map(|(name, value)| (*name, &**value))) {
+        let value = if name.ends_with("-read-only") && is_read_only(session) { "yes" } else { value };
         for pattern in &patterns {
             if matcher.matches(pattern, name.as_bytes()).map_err(|error| from_error(&error))? {
                 found.push((bulk(name), bulk(value)));

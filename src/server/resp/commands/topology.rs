@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `CLUSTER` | A Redis Cluster with one shard |
 //! | `INFO server` or `INFO cluster`, before `CLUSTER` | The default, in which `CLUSTER` then fails |
-//! | `CONFIG GET replica-read-only` | One of the nodes that the client connects to is its master (`node/affinity.rs`). Such a client does not write to a replica, whatever the answer. |
+//! | `CONFIG GET replica-read-only` | One of the nodes that the client connects to is its master (`node/affinity.rs`). The others are read-only replicas. |
 
 use super::{Args, CommandResult, Spec, bulk, session};
 use crate::api::{ClusterView, MemberView};
@@ -24,6 +24,12 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("waitaof", 4, "noscript", wait_for_disks),
 ];
 
+/// Returns whether the client must not write to this node. It would send the writes that it had queued while the node was
+/// down, after later ones have gone to its new master.
+pub(super) fn is_read_only(session: &Session) -> bool {
+    matches!(session.replication, Replication::ReplicaOf(_))
+}
+
 /// The place of a node in the topology.
 pub(super) enum Standing {
     /// With the addresses of its replicas.
@@ -34,7 +40,7 @@ pub(super) enum Standing {
 
 impl Standing {
     pub(super) fn of(session: &Session) -> Standing {
-        match &*session.replication.borrow() {
+        match &session.replication {
             Replication::ByLeader => Standing::by_leader(session),
             _ if session.mode.get() == Mode::Cluster => Standing::by_leader(session),
             _ if session.node.is_cut_off() => {
@@ -42,7 +48,7 @@ impl Standing {
                 session.connection.close_input();
                 Standing::Replica { master: None, is_connected: false }
             }
-            Replication::NeedsMaster | Replication::Master => Standing::Master(Vec::new()),
+            Replication::Master => Standing::Master(Vec::new()),
             Replication::ReplicaOf(master) => {
                 Standing::Replica { master: Some(master.clone()), is_connected: true }
             }
@@ -105,7 +111,7 @@ pub(super) fn offset(session: &Session) -> i64 {
 fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
     let offset = offset(session);
     // A client uses `ROLE` only to confirm what Sentinel has said, and would start again if a follower had answered first.
-    let standing = match *session.replication.borrow() {
+    let standing = match session.replication {
         Replication::ReplicaOf(_) => Standing::by_leader(session),
         _ => Standing::of(session),
     };
@@ -145,8 +151,9 @@ pub(super) fn replication_info(session: &Session) -> String {
             let (host, port) = host_and_port(master.as_deref().unwrap_or("?:0"));
             format!(
                 "role:slave master_host:{host} master_port:{port} master_link_status:{} master_sync_in_progress:0 \
-                 slave_repl_offset:{offset} slave_priority:100 slave_read_only:0 connected_slaves:0",
-                if is_connected { "up" } else { "down" }
+                 slave_repl_offset:{offset} slave_priority:100 slave_read_only:{} connected_slaves:0",
+                if is_connected { "up" } else { "down" },
+                u8::from(is_read_only(session))
             )
         }
     };

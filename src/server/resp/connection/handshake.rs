@@ -2,6 +2,7 @@
 
 use super::Client;
 use crate::server::resp::session::Replication;
+use bytes::Bytes;
 use std::time::Duration;
 
 /// The last request of the handshake, up to the client's ID. The client sends it without waiting for any reply.
@@ -10,9 +11,14 @@ const MAX_LOOKAHEAD_BYTES: usize = 1024;
 const LOOKAHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Runs before the first `INFO`, which reports the role. A client without an ID sees a master.
-    pub(super) async fn choose_role(&mut self) {
-        self.session.replication.replace(Replication::Master);
+    /// Runs before `CONFIG`, and acts on the first question whether replicas are read-only. A client without an ID sees a master.
+    pub(super) async fn choose_role(&mut self, arguments: &[Bytes]) {
+        let is_question =
+            matches!(arguments, [_, _, name] if name == "replica-read-only" || name == "slave-read-only");
+        if !is_question || self.session.replication != Replication::ByLeader {
+            return;
+        }
+        self.session.replication = Replication::Master;
         let Ok(Some(id)) = tokio::time::timeout(LOOKAHEAD_TIMEOUT, self.peek_id()).await else { return };
         let Some(affinity) =
             self.session.node.choose_master((self.session.tenant(), id), &self.listing).await
@@ -21,7 +27,7 @@ impl Client {
             return;
         };
         if let Some(master) = affinity.master.clone() {
-            self.session.replication.replace(Replication::ReplicaOf(master));
+            self.session.replication = Replication::ReplicaOf(master);
         }
         self.affinity = Some(Box::new(affinity));
     }

@@ -15,7 +15,7 @@ use super::errors::{NO_AUTH, SYNTAX, error_of, from_error, wrong_arity};
 use super::journal::{self, Call, Journal};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::pause;
-use super::session::{Replication, ReplyMode, Session};
+use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
 use crate::activity::clients::{Progress, Settings};
@@ -624,8 +624,8 @@ impl Client {
 
     /// Executes a request that is not part of a pipeline.
     async fn execute(&mut self, spec: &'static Spec, arguments: &Arguments) -> Result<Reply, CommandError> {
-        if spec.name == "info" && *self.session.replication.get_mut() == Replication::NeedsMaster {
-            Box::pin(self.choose_role()).await;
+        if spec.name == "config" {
+            Box::pin(self.choose_role(arguments)).await;
         }
         if spec.name == "reset" {
             (self.transaction, self.subscriber) = (TransactionState::default(), None);
