@@ -35,8 +35,10 @@ const CLIENTS_PER_REQUEST: usize = 1 << 16;
 /// A claim yields to a second connection after this many idle seconds. Behind a load balancer, the client may have abandoned
 /// its first connection without the node's noticing.
 const MAX_IDLE_SECONDS: u64 = 3;
-/// The same once the client has had two connections at a time. It then sends a command at least once a minute.
+/// The same for a client with several addresses. It sends a command at least once a minute.
 const MAX_IDLE_SECONDS_WITH_SPARES: u64 = 180;
+/// A client has several addresses if it has a second connection this soon after it has opened the first.
+const SPARES_WITHIN: Duration = Duration::from_secs(3);
 
 /// The ID that a client has chosen, within the tenant of its token.
 pub type ClientId = (Tenant, [u8; 16]);
@@ -51,6 +53,7 @@ pub enum ClaimState {
 struct Claim {
     connection: Arc<Connected>,
     state: ClaimState,
+    since: Instant,
     has_spares: bool,
 }
 
@@ -72,7 +75,7 @@ impl Table {
             self.claims.remove(client);
             return None;
         }
-        claim.has_spares = true;
+        claim.has_spares |= claim.since.elapsed() < SPARES_WITHIN;
         Some(claim.state)
     }
 
@@ -105,13 +108,14 @@ impl Drop for Affinity {
 }
 
 impl Node {
-    /// Decides whether `connection` is the one on which `client` sees a master. Returns `None` if this node is still starting.
+    /// Decides whether `connection` is the one on which `client` sees a master. Returns `None` if this node is still starting,
+    /// or is cut off.
     pub async fn choose_master(&self, client: ClientId, connection: &Arc<Connected>) -> Option<Affinity> {
         let deadline = Instant::now() + HEALTH_TIMEOUT;
         while self.check_health().is_err() && Instant::now() < deadline {
             sleep(RETRY_INTERVAL).await;
         }
-        if self.check_routes().is_err() || self.is_worker() && self.group().is_none() {
+        if self.is_cut_off() || self.check_routes().is_err() || self.is_worker() && self.group().is_none() {
             return None;
         }
         if self.is_worker() && self.stats().raft.role != "leader" {
@@ -138,8 +142,12 @@ async fn claim(node: &Node, client: ClientId, connection: &Arc<Connected>) -> Op
         if table.contest(&client).is_some() {
             return Some(node.address().to_owned());
         }
-        let claim =
-            Claim { connection: Arc::clone(connection), state: ClaimState::Candidate, has_spares: false };
+        let claim = Claim {
+            connection: Arc::clone(connection),
+            state: ClaimState::Candidate,
+            since: Instant::now(),
+            has_spares: false,
+        };
         table.claims.insert(client, claim);
     }
     loop {

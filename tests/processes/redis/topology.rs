@@ -109,12 +109,13 @@ fn an_abandoned_connection_does_not_keep_a_client_from_writing() {
     let group = Group::start(3, &[]);
     group.wait_stable();
     let (mut abandoned, _) = connect_dotnet(group.servers[0].port, 1).unwrap();
-    let mut observer = Redis::connect(group.servers[0].port).unwrap();
-    wait_until("the connection has been idle for 3 s", || {
-        let list = observer.query("CLIENT LIST").unwrap().text();
-        let line = list.lines().find(|line| line.contains("name=host"))?;
-        (0..3).all(|seconds| !line.contains(&format!(" idle={seconds} "))).then_some(())
+    wait_until("the connection has been busy for 6 s", || {
+        let line = abandoned.query("CLIENT INFO").unwrap().text();
+        (0..6).all(|seconds| !line.contains(&format!(" age={seconds} "))).then_some(())
     });
-    assert!(connect_dotnet(group.servers[1].port, 1).unwrap().1);
+    // A load balancer takes the client to another server.
+    wait_until("the client sees a master", || {
+        connect_dotnet(group.servers[1].port, 1).filter(|(_, is_master)| *is_master)
+    });
     wait_until("the first connection is closed", || abandoned.query("PING").err());
 }
