@@ -8,16 +8,14 @@
 //! which see a replica. A claim outlasts changes of leader. The client looks for a master only when it connects, so its
 //! connections are closed whenever it does not have exactly one.
 
-use super::peers::endpoints::Claims;
+use super::peers::endpoints::{ClaimState, Claims, ClientId};
 use super::{Node, spawn_thread};
-use crate::access::Tenant;
 use crate::activity::clients::Connected;
 use crate::api::MemberView;
 use crate::error::Result;
 use crate::rpc::block_on;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,16 +37,6 @@ const MAX_IDLE_SECONDS: u64 = 3;
 const MAX_IDLE_SECONDS_WITH_SPARES: u64 = 180;
 /// A client has several addresses if it has a second connection this soon after it has opened the first.
 const SPARES_WITHIN: Duration = Duration::from_secs(3);
-
-/// The ID that a client has chosen, within the tenant of its token.
-pub type ClientId = (Tenant, [u8; 16]);
-
-/// How far a claim has got.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClaimState {
-    Candidate,
-    Master,
-}
 
 struct Claim {
     connection: Arc<Connected>,

@@ -1,6 +1,6 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
-use crate::access::Caller;
+use crate::access::{Caller, Tenant};
 use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest, RecoverRequest};
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -10,7 +10,6 @@ use crate::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
 use crate::node::NodeInfo;
-use crate::node::affinity::{ClaimState, ClientId};
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
 use crate::store::identity::NodeKind;
@@ -64,6 +63,16 @@ endpoints! {
     Report on Control: (Caller, ReportKind) => Blob;
     /// Returns a node's claim to each of some Redis clients that are connected to the caller.
     Claims on Control: Vec<ClientId> => Vec<Option<ClaimState>>;
+}
+
+/// The ID that a Redis client has chosen, within the tenant of its token.
+pub type ClientId = (Tenant, [u8; 16]);
+
+/// How far a claim to be the master of a client has got. See `node/affinity.rs`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClaimState {
+    Candidate,
+    Master,
 }
 
 /// A report on the activity of the whole cluster.
