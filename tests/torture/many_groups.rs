@@ -7,6 +7,7 @@
 
 use crate::measure::{MIB, cpu_seconds, describe_latencies, setting};
 use bytes::{Bytes, BytesMut};
+use catstore::internals::cluster::founding::Announcement;
 use catstore::internals::cluster::messages::{HeartbeatRequest, RegisterReply, RegisterRequest};
 use catstore::internals::codec::{self, Blob};
 use catstore::internals::rpc::frame::{Frame, FrameDecoder, Kind};
@@ -117,6 +118,8 @@ fn registration(number: u32) -> RegisterRequest {
 
 #[derive(Default)]
 struct Simulation {
+    /// The master's own ID. With another, it would call back a worker that repeats its registration, and none listens.
+    instance_id: u64,
     /// The routes from which all workers derive their reports.
     view: RwLock<ClusterView>,
     registered: AtomicU64,
@@ -127,7 +130,8 @@ struct Simulation {
 
 impl Simulation {
     fn run_worker(&self, port: u16, number: u32) {
-        let (mut connection, identity) = (Connection::open(port), registration(number));
+        let mut connection = Connection::open(port);
+        let identity = RegisterRequest { instance_id: self.instance_id, ..registration(number) };
         let reply = wait_until("a worker registers", || connection.call(Method::Register, &identity).ok());
         let field = |name| leading_field(&reply, name).expect("a field of the registration");
         let RegisterRequest { uuid, run_id, address, data, .. } = identity;
@@ -217,7 +221,11 @@ fn master_manages_many_groups() {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the limit on open files");
     let env = TestEnv::new();
     let master = env.start("master", &["--replicas", &REPLICAS.to_string()]);
-    let (simulation, port) = (&Simulation::default(), master.port);
+    let mut connection = Connection::open(master.port);
+    connection.send(Kind::Call, Method::Announce as u8, 1, &());
+    let Announcement { instance_id, .. } =
+        codec::decode(&connection.receive().body).expect("an announcement");
+    let (simulation, port) = (&Simulation { instance_id, ..Simulation::default() }, master.port);
     simulation.is_balanced(&master, 1);
 
     std::thread::scope(|scope| {
