@@ -6,6 +6,7 @@
 
 use super::Topology;
 use crate::api::{Location, NodeEntry, WorkerReport};
+use std::collections::BTreeMap;
 
 /// The place of a new worker in an existing group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,9 +21,15 @@ impl Topology {
         let replicas = self.settings.replicas as usize;
         let unnamed = self.active_groups().filter(|group| self.group(*group).name.is_none());
         let (mut undersized, mut improvable) = (Vec::new(), Vec::new());
+        // In one pass, because `members` scans all workers.
+        let mut staying: BTreeMap<u32, Vec<(u32, &NodeEntry)>> = BTreeMap::new();
+        for (index, entry) in &self.workers {
+            if entry.removal_reason.is_none() && !entry.displaced {
+                staying.entry(entry.group).or_default().push((*index, entry));
+            }
+        }
         for group in unnamed.filter(|_| replicas > 1) {
-            let members = self.members(group).map(|index| (index, &self.workers[&index]));
-            let members: Vec<(u32, &NodeEntry)> = members.filter(|(_, entry)| !entry.displaced).collect();
+            let members = staying.remove(&group).unwrap_or_default();
             let crowding = |location: &Location, without: Option<u32>| {
                 let others = members.iter().filter(|(index, _)| Some(*index) != without);
                 location.crowding(others.map(|(_, entry)| &entry.location))
