@@ -19,12 +19,15 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
 /// How long a follower lets the leader go first, which saves the client a hop.
 const HEAD_START: Duration = Duration::from_millis(50);
 /// How long an unhealthy node waits to recover, and lets the others go first. Clients wait 5 s for a handshake.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this long, the client has given up.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,6 +40,9 @@ const MAX_IDLE_SECONDS: u64 = 3;
 const MAX_IDLE_SECONDS_WITH_SPARES: u64 = 180;
 /// A client has several addresses if it has a second connection this soon after it has opened the first.
 const SPARES_WITHIN: Duration = Duration::from_secs(3);
+
+/// Limits concurrent claims, whose calls share a channel with the heartbeats.
+static CANDIDATES: Semaphore = Semaphore::const_new(1024);
 
 struct Claim {
     connection: Arc<Connected>,
@@ -97,7 +103,7 @@ impl Drop for Affinity {
 
 impl Node {
     /// Decides whether `connection` is the one on which `client` sees a master. Returns `None` if this node is still starting,
-    /// or is cut off.
+    /// is cut off, or cannot decide in time.
     pub async fn choose_master(&self, client: ClientId, connection: &Arc<Connected>) -> Option<Affinity> {
         let deadline = Instant::now() + HEALTH_TIMEOUT;
         while self.check_health().is_err() && Instant::now() < deadline {
@@ -111,7 +117,7 @@ impl Node {
         }
         let mut affinity =
             Affinity { table: Arc::clone(&self.affinities), client, connection: connection.id, master: None };
-        affinity.master = claim(self, client, connection).await;
+        affinity.master = timeout(CLAIM_TIMEOUT, claim(self, client, connection)).await.ok()?;
         let mut table = self.affinities.lock();
         match affinity.master {
             Some(_) => table.withdraw(&client, connection.id),
@@ -125,6 +131,7 @@ impl Node {
 /// Makes `connection` a candidate, and returns the address of the node that it loses to. A member that does not answer is
 /// assumed to have no claim, because the client may know no other node.
 async fn claim(node: &Node, client: ClientId, connection: &Arc<Connected>) -> Option<String> {
+    let _permit = CANDIDATES.acquire().await;
     {
         let mut table = node.affinities.lock();
         if table.contest(&client).is_some() {
