@@ -130,6 +130,7 @@ struct Simulation {
 
 impl Simulation {
     fn run_worker(&self, port: u16, number: u32) {
+        let _stop = StopOnDrop(&self.stop);
         let mut connection = Connection::open(port);
         let identity = RegisterRequest { instance_id: self.instance_id, ..registration(number) };
         let reply = wait_until("a worker registers", || connection.call(Method::Register, &identity).ok());
@@ -243,6 +244,7 @@ fn master_manages_many_groups() {
                 }
                 let expected = u64::from(groups * REPLICAS);
                 wait_up_to(10 * WAIT_TIMEOUT, "all workers have registered", || {
+                    assert!(!simulation.stop.load(SeqCst), "a worker has failed");
                     (simulation.registered.load(SeqCst) == expected).then_some(())
                 });
                 registration_time += start.elapsed();
