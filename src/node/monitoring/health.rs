@@ -69,10 +69,10 @@ fn is_of_use(node: &Node) -> bool {
         Ok(()) => true,
         // Its own group may be down for everyone, while it still forwards to the others.
         Err(error) if error.code() == ErrorCode::NoQuorum => {
+            let Some(own) = node.group() else { return false };
             let view = node.current_view();
             let leaders = view.leaders();
-            leaders.keys().any(|group| view.slots.count(*group) > 0)
-                && node.group().is_some_and(|own| !leaders.contains_key(&own))
+            leaders.keys().any(|group| view.slots.count(*group) > 0) && !leaders.contains_key(&own)
         }
         Err(_) => false,
     }
