@@ -1,4 +1,16 @@
 //! System clocks. The simulator supplies its own time instead.
+//!
+//! | Clock | For | While the process is paused |
+//! |---|---|---|
+//! | [`Instant`] | Deadlines, and judging whether a peer is silent | It stands still |
+//! | [`now_ms`] | Leases and promises | It runs |
+//! | [`wall_clock_ms`] | TTLs and timestamps | It runs |
+
+mod instant;
+mod pauses;
+
+pub use instant::{Instant, timeout, timeout_at};
+pub use pauses::{CpuHealth, cpu_health, watch_pauses};
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -12,15 +12,16 @@ use super::peers::endpoints::{ClaimState, Claims, ClientId};
 use super::{Node, spawn_thread};
 use crate::activity::clients::Connected;
 use crate::api::MemberView;
+use crate::clock::{Instant, timeout};
 use crate::error::Result;
 use crate::rpc::block_on;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// How long a follower lets the leader go first, which saves the client a hop.
 const HEAD_START: Duration = Duration::from_millis(50);

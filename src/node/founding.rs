@@ -7,6 +7,7 @@
 use super::Node;
 use super::config::address::{host_of, is_loopback};
 use super::peers::registration::{Waiter, instance_id, union};
+use crate::clock::Instant;
 use crate::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
@@ -14,7 +15,7 @@ use crate::rpc::Peer;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// After listening for this long, a node has heard from every worker that wants to reach it. It covers an attempt to

@@ -15,6 +15,7 @@ use super::worker::awaits_orders;
 use super::{Event, Node, spawn_thread};
 use crate::api::Quarantine;
 use crate::backoff::Backoff;
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
 use crate::store::data_dir::quarantine;
@@ -27,7 +28,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The time limit for the entire shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4800);
@@ -84,6 +85,7 @@ pub(super) fn run(
     stderr::init_non_blocking()
         .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;
     handle_signals(node)?;
+    spawn_thread("pauses", clock::watch_pauses)?;
     let listener = listen(options, node)?;
     health::start_probes(node)?;
     super::affinity::start_checks(node)?;
@@ -229,7 +231,7 @@ pub(super) fn transfer_leadership(node: &Node, timeout: Duration) {
 
 /// Blocks until `done` returns `true` or `deadline` passes. Returns whether it became true.
 pub fn wait_until(deadline: Instant, done: impl FnMut() -> bool) -> bool {
-    Backoff::up_to(Duration::from_millis(5)).until(deadline).wait_for(done)
+    Backoff::up_to(Duration::from_millis(5)).within(deadline.remaining()).wait_for(done)
 }
 
 /// The first SIGINT or SIGTERM starts a graceful shutdown, and the second exits immediately. SIGHUP is

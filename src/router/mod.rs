@@ -57,6 +57,7 @@ pub use watch::{WatchOptions, Watcher};
 
 use crate::access::Caller;
 use crate::api::ClusterView;
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
 use crate::kv::{Keyspace, RequestLimits, ScanCursors, TransactionLimits};
@@ -67,7 +68,7 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);

@@ -5,12 +5,13 @@
 //! may have missed a change, and keeps doing so for as long as it may be missing some.
 
 use super::{Router, Watcher};
+use crate::clock::{self, Instant};
 use crate::error::Result;
 use crate::kv::NotifyFlags;
 use crate::kv::changes::{Event, EventKind};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 /// How often an idle notifier checks whether it is needed, and whether it is in contact with the groups.
@@ -97,7 +98,7 @@ impl Router {
             state.barriers.push(sender);
         }
         self.notifier.wake.notify_one();
-        let _ = tokio::time::timeout(CLIENT_TIMEOUT, passed).await;
+        let _ = clock::timeout(CLIENT_TIMEOUT, passed).await;
     }
 
     fn notify_flags(&self) -> NotifyFlags {
@@ -114,7 +115,7 @@ impl Router {
             let barriers = self.notifier.take_barriers();
             if !self.needs_feed() {
                 drop(barriers);
-                let _ = tokio::time::timeout(TICK, self.notifier.wake.notified()).await;
+                let _ = clock::timeout(TICK, self.notifier.wake.notified()).await;
                 continue;
             }
             let started = self.watch_everything(CUT_TIMEOUT).await;
@@ -151,7 +152,7 @@ impl Router {
                 tokio::select! {
                     biased;
                     next = watcher.next() => events = next?,
-                    _ = tokio::time::timeout(TICK, self.notifier.wake.notified()) => {}
+                    _ = clock::timeout(TICK, self.notifier.wake.notified()) => {}
                 }
             }
             self.deliver_events(&events);

@@ -9,12 +9,12 @@ use super::errors::moved;
 use super::local::charge_response;
 use super::{Router, leadership};
 use crate::access::Role;
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Command, Request, RequestLimits, TransactionLimits};
 use crate::limits::{UNCHARGED_BYTES, pools};
 use crate::replica::Leader;
 use crate::rpc::{self, Method};
-use std::time::Instant;
 
 impl Router {
     /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `PubSub`
@@ -25,7 +25,7 @@ impl Router {
     /// Returns `BadRequest` for a malformed request or any other method. Errors from handling the request are
     /// returned so that they can be sent to the requesting node.
     pub async fn serve(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
-        let deadline = request.deadline.checked_sub(REPLY_MARGIN).unwrap_or(request.deadline);
+        let deadline = request.deadline - REPLY_MARGIN;
         match request.method {
             Method::Execute => self.serve_execute(request, deadline).await,
             Method::ReadChunk => Box::pin(self.reader.serve_chunk(request.decode::<ReadChunk>()?)).await,

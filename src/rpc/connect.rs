@@ -6,6 +6,7 @@ use super::handshake::{
 };
 use super::resolver::resolve;
 use super::wire::Wire;
+use crate::clock::timeout;
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::handshake_error;
@@ -16,7 +17,6 @@ use std::io::ErrorKind::{HostUnreachable, NotFound, TimedOut};
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;

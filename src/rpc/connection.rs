@@ -4,6 +4,7 @@ use super::connect::{Stream, has_unread_input};
 use super::endpoint::{CallError, Channel, Method};
 use super::frame::{Frame, Kind, malformed, unreachable};
 use super::wire::Wire;
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use bytes::Bytes;
@@ -17,9 +18,9 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 /// Maximum size of the queue on a machine with plenty of memory. Callers account for their own requests, so the
 /// limit for calls is only a backstop.
@@ -301,15 +302,18 @@ impl Connection {
 
     /// Fails calls at their deadlines. All calls share a single timer.
     async fn enforce_deadlines(&self) -> Infallible {
-        let mut timer = pin!(sleep_until(Instant::now().into()));
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut timer_set_for = None;
         poll_fn(|cx| {
             self.task.register(cx.waker());
             let mut state = self.state.lock();
             while let Some(deadline) = state.next_deadline {
-                if timer.deadline() != deadline.into() {
-                    timer.as_mut().reset(deadline.into());
+                if timer_set_for.replace(deadline) != Some(deadline) {
+                    timer.set(sleep(deadline.remaining()));
                 }
                 ready!(timer.as_mut().poll(cx));
+                // After a pause of this process, the deadline is still ahead.
+                timer_set_for = None;
                 self.expire(&mut state, Instant::now());
             }
             Poll::Pending
@@ -491,7 +495,7 @@ impl<'a> Driver<'a> {
         let now = Instant::now();
         // A write to a connection that the peer has already closed would have an unknown outcome. If there is
         // unread input, read it first; the runtime will wake this task because the socket is readable.
-        let is_quiet = !self.awaits_input && now.duration_since(self.last_received) > PROBE_AFTER;
+        let is_quiet = !self.awaits_input && now - self.last_received > PROBE_AFTER;
         if is_quiet && has_unread_input(self.wire.stream()) {
             return false;
         }

@@ -3,14 +3,14 @@
 //! Every new connection asks again, because a name may have moved. Each name has at most one lookup in progress, so a
 //! name server that hangs occupies a bounded number of threads. The state belongs to the process, as the resolver does.
 
+use crate::clock::{Instant, timeout_at};
 use crate::system::spawn;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout_at;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a lookup may take before the previous answer is used. An election must not notice the delay.
@@ -38,7 +38,7 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
         let (began, ended) = name.lookup.get_or_insert_with(|| (Instant::now(), look_up(address.to_owned())));
         (*began + if name.addresses.is_empty() { LOOKUP_TIMEOUT } else { PATIENCE }, ended.clone())
     });
-    let _ = timeout_at(deadline.into(), ended.changed()).await;
+    let _ = timeout_at(deadline, ended.changed()).await;
     with_name(address, |name| match name.addresses.is_empty() {
         true => Err(io::Error::other(name.error.as_deref().unwrap_or("name resolution timed out"))),
         false => Ok(name.addresses.clone()),

@@ -6,6 +6,7 @@ use super::handshake::{
     Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, check_version, nonce,
 };
 use super::wire::Wire;
+use crate::clock::{Instant, timeout, timeout_at};
 use crate::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
@@ -18,9 +19,9 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::{MissedTickBehavior, interval, timeout, timeout_at};
+use tokio::time::{MissedTickBehavior, interval};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to close the connection after the server's last frame.
@@ -187,7 +188,7 @@ pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
     service: &impl Service,
     admit: impl FnOnce(&Peer) -> Result<()>,
 ) -> Result<Accepted<T>> {
-    let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).into();
+    let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let opening = timeout_at(deadline, read_hello(stream)).await;
     let (mut wire, hello) = opening.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(failed)?;
     wire.push_raw(PREAMBLE);
@@ -548,8 +549,7 @@ where
             if self.wire.backlog() == 0 {
                 let min_deadline = self.service.min_deadline().filter(|_| self.peer.channel.is_forwarding());
                 // The next keepalive must arrive in time too.
-                let timeout = min_deadline
-                    .map(|deadline| deadline.saturating_duration_since(Instant::now()) + 3 * TICK);
+                let timeout = min_deadline.map(|deadline| deadline.remaining() + 3 * TICK);
                 let timeout_ms = timeout.map_or(0, |timeout| timeout.as_millis() as u32);
                 self.wire.push(Frame { timeout_ms, ..Frame::new(Kind::KeepAlive, 0, Bytes::new()) });
             }

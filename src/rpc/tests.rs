@@ -6,6 +6,7 @@ use super::wire::Wire;
 use super::{
     CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, RpcReply, RpcRequest, Service, accept,
 };
+use crate::clock::Instant;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::GaugeGuard;
@@ -16,7 +17,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;

@@ -5,7 +5,7 @@
 
 use super::state::View;
 use super::{keys, page_cache, record};
-use std::time::Instant;
+use crate::clock::Instant;
 
 /// The maximum number of keys to prefetch for one request. It bounds the work done on a network thread.
 const MAX_KEYS: usize = 256;

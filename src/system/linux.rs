@@ -24,6 +24,12 @@ pub(super) fn memory_limit() -> Option<u64> {
     physical.into_iter().chain(cgroup_limits(&cgroups, read)).min()
 }
 
+pub(super) fn cpu_quota_percent() -> Option<u32> {
+    let read = |path: &Path| fs::read_to_string(path).ok();
+    let cgroups = read(Path::new("/proc/self/cgroup"))?;
+    cgroup_dirs(&cgroups, "cpu").iter().filter_map(|dir| cgroup_cpu_quota(dir, read)).min()
+}
+
 /// Returns the resident memory of this process in bytes, if the system reports it.
 pub fn resident_bytes() -> Option<u64> {
     memory_status("VmRSS:")
@@ -109,31 +115,45 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// Returns the memory limits, in bytes, of the cgroups listed in `/proc/self/cgroup` and of their ancestors.
-///
-/// cgroup v2 uses `memory.max` and `memory.high`, and v1 uses `memory.limit_in_bytes`. Inside a container,
-/// the process's own cgroup may be mounted as the root. See cgroups(7).
-fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
-    let mut limits = Vec::new();
+/// Returns the directories that may hold the settings of `controller`: those of the cgroups listed in `/proc/self/cgroup`, and
+/// of their ancestors. Inside a container, the process's own cgroup may be mounted as the root. See cgroups(7).
+fn cgroup_dirs(cgroups: &str, controller: &str) -> Vec<PathBuf> {
+    let mut dirs = Vec::new();
     for line in cgroups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
-        let (root, files): (_, &[&str]) = match controllers {
-            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-            _ if controllers.split(',').any(|controller| controller == "memory") => {
-                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-            }
-            _ => continue,
-        };
-        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
-            for file in files {
-                // An unlimited cgroup reports `max`, which fails to parse and is skipped.
-                let limit = read(&Path::new(root).join(cgroup).join(file));
-                limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
-            }
+        let mut root = PathBuf::from("/sys/fs/cgroup");
+        // cgroup v1 has a hierarchy for each controller. v2 has a single one, which lists none.
+        if controllers.split(',').any(|listed| listed == controller) {
+            root.push(controller);
+        } else if !controllers.is_empty() {
+            continue;
+        }
+        dirs.extend(Path::new(path.trim_start_matches('/')).ancestors().map(|cgroup| root.join(cgroup)));
+    }
+    dirs
+}
+
+/// Returns the memory limits of the `cgroups` and their ancestors, in bytes.
+fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u64> {
+    let mut limits = Vec::new();
+    for dir in cgroup_dirs(cgroups, "memory") {
+        for file in ["memory.max", "memory.high", "memory.limit_in_bytes"] {
+            // An unlimited cgroup reports `max`, which fails to parse and is skipped.
+            limits.extend(read(&dir.join(file)).and_then(|limit| limit.trim().parse::<u64>().ok()));
         }
     }
     limits
+}
+
+/// Returns the CPU quota of the cgroup in `dir`, in percent of one CPU. Without one, v2 reports `max` and v1 reports -1.
+fn cgroup_cpu_quota(dir: &Path, read: impl Fn(&Path) -> Option<String>) -> Option<u32> {
+    let read_v1 = || Some(read(&dir.join("cpu.cfs_quota_us"))? + &read(&dir.join("cpu.cfs_period_us"))?);
+    let text = read(&dir.join("cpu.max")).or_else(read_v1)?;
+    let mut numbers = text.split_whitespace().map(|number| number.parse::<u64>().ok());
+    let quota_us = numbers.next()??;
+    let period_us = numbers.next()??;
+    quota_us.saturating_mul(100).checked_div(period_us)?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -149,6 +169,18 @@ mod tests {
             assert_eq!(parse_mem_total(text), None, "{text}");
         }
         assert!(memory_limit() > Some(0));
+    }
+
+    #[test]
+    fn cpu_quotas_are_parsed() {
+        let quota = |files: &[(&str, &str)]| {
+            let read = |path: &Path| Some(files.iter().find(|(name, _)| path.ends_with(name))?.1.to_owned());
+            cgroup_cpu_quota(Path::new("/"), read)
+        };
+        assert_eq!(quota(&[("cpu.max", "150000 100000\n")]), Some(150));
+        assert_eq!(quota(&[("cpu.max", "max 100000\n")]), None);
+        assert_eq!(quota(&[("cpu.cfs_quota_us", "5000\n"), ("cpu.cfs_period_us", "100000\n")]), Some(5));
+        assert_eq!(quota(&[("cpu.cfs_quota_us", "-1\n"), ("cpu.cfs_period_us", "100000\n")]), None);
     }
 
     #[test]

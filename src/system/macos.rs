@@ -20,6 +20,10 @@ pub(super) fn memory_limit() -> Option<u64> {
     u64::try_from(sizes[0]).ok()?.checked_mul(sizes[1].try_into().ok()?)
 }
 
+pub(super) fn cpu_quota_percent() -> Option<u32> {
+    None
+}
+
 pub fn resident_bytes() -> Option<u64> {
     None
 }

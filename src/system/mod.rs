@@ -6,7 +6,6 @@ mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
 
-#[cfg(target_os = "linux")]
 use linux as platform;
 #[cfg(target_os = "macos")]
 use macos as platform;
@@ -15,6 +14,9 @@ pub use platform::{
     lower_thread_priority, own_executable, path_of, peak_resident_bytes, preallocate, prefetch,
     read_without_waiting, resident_bytes, set_user_timeout,
 };
+#[cfg(target_os = "linux")]
+use rustix::time::{ClockId, clock_gettime};
+use std::time::Duration;
 
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::Mutex;
@@ -77,6 +79,17 @@ pub fn cpu_count() -> usize {
     static CPUS: LazyLock<usize> =
         LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
     *CPUS
+}
+
+/// Returns the CPU time that this process may use at present, in percent of one CPU.
+pub fn cpu_limit_percent() -> u32 {
+    let of_cpus = 100 * std::thread::available_parallelism().map_or(1, usize::from) as u32;
+    platform::cpu_quota_percent().map_or(of_cpus, |quota| quota.min(of_cpus))
+}
+
+/// Returns the CPU time that all threads of this process have used.
+pub fn process_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
 fn scale_budget(full: usize, memory: u64) -> usize {

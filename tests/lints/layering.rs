@@ -92,6 +92,12 @@ const NONDETERMINISTIC_PATHS: &[&str] = &[
     "crate::clock",
 ];
 
+/// Modules that wait for peers or enforce deadlines, and the paths that would make them count their own pauses. They use
+/// `crate::clock` instead.
+const WAITING_MODULES: &[&str] = &["kv", "node", "replica", "router", "rpc"];
+const PAUSE_COUNTING_PATHS: &[&str] =
+    &["std::time::Instant", "tokio::time::Instant", "tokio::time::timeout", "tokio::time::timeout_at"];
+
 fn sources() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
     let mut files = Vec::new();
@@ -135,6 +141,7 @@ fn checker_detects_violations() {
         ("cluster/planning.rs", "use std::{net::IpAddr, fmt};", "std::net"),
         ("replica/raft/core.rs", "use std::time::Instant;\nfn f() { Instant::now(); }", "Instant::now"),
         ("replica/raft/core.rs", "use std::thread as t;\nfn f() { t::sleep(x) }", "std::thread"),
+        ("router/mod.rs", "use tokio::time::{sleep, timeout};", "tokio::time::timeout"),
         ("server/resp/mod.rs", "use actix_web::HttpRequest;", "actix_web"),
         ("server/http/mod.rs", "use super::resp::parser;", "server/resp"),
         ("access.rs", "use crate::kv::Key;", "kv"),
@@ -153,7 +160,7 @@ fn checker_detects_violations() {
             "server/mod.rs",
             "#[cfg(test)]\nmod tests { use crate::store; }\nuse crate::cluster::{planning, reports};",
         ),
-        ("replica/raft/core.rs", "use std::time::Instant;\nfn f<'a>(now: Instant) -> &'a str { \"x\" }"),
+        ("replica/raft/core.rs", "use std::time::Duration;\nfn f<'a>(now: Duration) -> &'a str { \"x\" }"),
     ] {
         assert_eq!(check(name, source), Vec::<String>::new(), "{name}: {source}");
     }
@@ -295,6 +302,11 @@ fn check(name: &str, source: &str) -> Vec<String> {
         let is_used = |forbidden: &&&str| format!("::{text}::").contains(&format!("::{forbidden}::"));
         if let Some(forbidden) = NONDETERMINISTIC_PATHS.iter().find(is_used).filter(|_| is_deterministic) {
             violations.push(format!("src/{name}: deterministic code must not use `{forbidden}` ({text})"));
+        }
+        if within(WAITING_MODULES)
+            && let Some(forbidden) = PAUSE_COUNTING_PATHS.iter().find(is_used)
+        {
+            violations.push(format!("src/{name}: `{forbidden}` counts pauses; use crate::clock"));
         }
     }
     violations

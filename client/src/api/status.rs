@@ -5,6 +5,9 @@ use super::slots::SlotTable;
 use super::{Location, Quarantine};
 use serde::{Deserialize, Serialize};
 
+/// A process that waits for a CPU for this share of the time, in percent, counts as starved.
+pub const MIN_STARVED_PERCENT: u32 = 25;
+
 /// A worker's status, as returned by `GET /worker` and sent in heartbeats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerReport {

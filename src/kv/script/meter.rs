@@ -1,12 +1,13 @@
 //! Enforces the time limit of a running script and records why it was stopped.
 
 use super::compiler::Unfinished;
+use crate::clock::Instant;
 use crate::system::COARSE_CLOCK;
 use rustix::time::clock_gettime;
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The number of steps that count as one microsecond when the real-time clock is not used.
 const STEPS_PER_US: u64 = 10;
@@ -42,8 +43,8 @@ impl Meter {
     /// Starts the meter with a time limit of `time_us` microseconds, which ends early if `cancelled` is set.
     pub(super) fn start(&self, time_us: u64, real_time: bool, cancelled: Option<&Arc<AtomicBool>>) {
         self.cancelled.replace(cancelled.cloned());
-        let deadline = real_time.then(|| Instant::now().checked_add(Duration::from_micros(time_us)));
-        self.deadline.set(deadline.flatten());
+        let deadline = real_time.then(|| Instant::now() + Duration::from_micros(time_us));
+        self.deadline.set(deadline);
         self.steps_left.set(time_us.saturating_mul(STEPS_PER_US));
         self.limit_us.set(self.remaining_us());
         self.stopped.set(None);
@@ -95,6 +96,6 @@ impl Meter {
 
     /// Returns the time until the deadline, or `None` if steps are counted instead.
     pub(super) fn remaining(&self) -> Option<Duration> {
-        self.deadline.get().map(|deadline| deadline.saturating_duration_since(Instant::now()))
+        self.deadline.get().map(Instant::remaining)
     }
 }

@@ -8,6 +8,7 @@ use super::recovery::check_with_workers;
 use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
 use crate::api::NodeEntry;
 use crate::audit;
+use crate::clock::Instant;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::is_settled;
 use crate::cluster::planning;
@@ -24,7 +25,7 @@ use crate::store::identity::NodeKind;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How often the applied topology is loaded.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);

@@ -19,6 +19,7 @@ use crate::api::{
     ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Quarantine, WorkerReport,
     WorkerStatus,
 };
+use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::{critical_domains, describe_promotion_loss, group_status};
@@ -35,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A worker counts as alive for this long after its last heartbeat.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);

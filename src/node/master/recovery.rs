@@ -5,7 +5,7 @@
 //! [`check_with_workers`] finds workers with a newer topology.
 
 use super::Master;
-use crate::clock::wall_clock_ms;
+use crate::clock::{Instant, wall_clock_ms};
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::topology::{RecoveredTopology, Topology, recover};
 use crate::error::{Error, ErrorCode, Result};
@@ -19,7 +19,7 @@ use crate::parallel::parallel_map;
 use crate::store::identity::NodeKind;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Timeout of a request during recovery.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

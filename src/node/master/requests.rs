@@ -9,6 +9,7 @@ use crate::api::{
     DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, WorkerReport,
 };
 use crate::audit;
+use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
 use crate::cluster::planning;
 use crate::cluster::topology::{
@@ -25,7 +26,7 @@ use crate::replica::Leader;
 use crate::store::identity::NodeKind;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long to wait for a reply from a node's previous address.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);

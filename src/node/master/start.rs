@@ -3,6 +3,7 @@
 use super::control::ControlLoop;
 use super::recovery::{check_empty, check_with_workers};
 use super::{Master, applied_topology};
+use crate::clock::Instant;
 use crate::cluster::founding::{Answer, DirectoryState, members};
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
@@ -22,7 +23,7 @@ use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a joining master waits for the topology.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

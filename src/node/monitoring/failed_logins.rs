@@ -1,8 +1,9 @@
 //! Rate-limited logging of failed logins. The rejected credentials are never passed to this module.
 
+use crate::clock::Instant;
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The period to which the limits apply.
 const WINDOW: Duration = Duration::from_secs(10);

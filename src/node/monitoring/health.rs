@@ -12,6 +12,7 @@
 
 use crate::api::short_name;
 use crate::audit;
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
 use crate::node::{Node, spawn_thread};
@@ -20,7 +21,7 @@ use crate::router::NO_QUORUM_HINT;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const UPSTREAM_PROBE_INTERVAL: Duration = Duration::from_millis(500);

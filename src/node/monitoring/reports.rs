@@ -5,6 +5,7 @@ use crate::activity::clients::ClientReport;
 use crate::activity::{slow_log, top};
 use crate::api::{SlowLog, SlowRequest};
 use crate::audit;
+use crate::clock::{self, Instant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{blocking, pools};
@@ -17,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A node that takes longer is reported as unreachable.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,8 +39,7 @@ impl Node {
     pub async fn report(self: &Arc<Self>, viewer: &Caller, kind: ReportKind) -> Result<Vec<u8>> {
         self.check_routes()?;
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
-        let permit =
-            tokio::time::timeout(DEFAULT_TIMEOUT / 2, pools::REPORTS.acquire(viewer.tenant(), 1)).await;
+        let permit = clock::timeout(DEFAULT_TIMEOUT / 2, pools::REPORTS.acquire(viewer.tenant(), 1)).await;
         let permit =
             permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many reports are in progress"))?;
         let (view, request) = (self.view(), &(viewer.clone(), kind));

@@ -5,6 +5,7 @@ pub(super) mod known_addresses;
 pub(super) mod registration;
 
 use super::config::NodeOptions;
+use crate::clock::Instant;
 use crate::cluster::founding::Announcement;
 use crate::cluster::membership::index_of;
 use crate::cluster::messages::{
@@ -23,7 +24,7 @@ use endpoints::{
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Timeout for fetching a snapshot chunk or a row.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);

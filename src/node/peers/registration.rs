@@ -2,6 +2,7 @@
 
 use super::endpoints::Identification;
 use crate::api::{Location, Quarantine};
+use crate::clock::Instant;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address;
@@ -11,7 +12,7 @@ use crate::stderr;
 use crate::store::identity::{Identity, NodeKind};
 use crate::system::random_u64;
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a new node waits for a master.
 const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);

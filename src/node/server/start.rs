@@ -4,6 +4,7 @@ use super::Server;
 use super::discovery::{check_peers_agree, find_cluster, find_own_address, join};
 use super::master_half::{self, Opened};
 use super::name::Record;
+use crate::clock::Instant;
 use crate::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership, raft_id};
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
@@ -23,7 +24,7 @@ use crate::system::random_u64;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a new learner waits to be promoted together with another one, which may be down.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,6 +3,7 @@
 use crate::access::{Caller, Role};
 use crate::api::{BackupView, ClusterView, WorkerReport};
 use crate::backoff::Backoff;
+use crate::clock::Instant;
 use crate::cluster::messages::RecoveryReport;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::NotifyFlags;
@@ -27,7 +28,7 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a node that is being closed may take to transfer leadership.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -367,7 +368,7 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
         matches!(error.code(), ErrorCode::Overloaded | ErrorCode::Migrating)
             || error.code().retry_advice() == RetryAdvice::Never
     };
-    for delay in Backoff::up_to(BACKUP_RETRY_DELAY).until(deadline) {
+    for delay in Backoff::up_to(BACKUP_RETRY_DELAY).within(deadline.remaining()) {
         match begin_backup(node, group, deadline).await {
             Err(error) if !is_final(&error) => {}
             result => return result,

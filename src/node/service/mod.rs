@@ -14,6 +14,7 @@ use super::peers::endpoints::{
 use super::storage::has_current_state;
 use super::worker::{migration, verify};
 use super::{Node, founding};
+use crate::clock::Instant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
@@ -23,7 +24,6 @@ use crate::store::identity::NodeKind;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 

@@ -7,6 +7,7 @@ pub mod bootstrap;
 pub mod topology;
 
 use crate::api::Quarantine;
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Probation, Replica, ReplicaOptions, ReplicaStats, StateMachine};
 use crate::store::data_dir::{DataDir, quarantine};
@@ -14,7 +15,7 @@ use crate::store::identity::Identity;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a replica may take to replay its log and become ready.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);

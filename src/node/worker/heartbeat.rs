@@ -3,6 +3,7 @@
 
 use super::{Wakeup, Worker, awaits_orders};
 use crate::api::{ClusterView, Quarantine};
+use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The heartbeat interval. There is no backoff, so a restarted master hears from every worker within seconds.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -5,6 +5,7 @@
 
 use super::{Assignment, Wakeup, Worker};
 use crate::api::{ClusterView, MigrationPhase, MigrationProgress};
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration::{CHUNK_BYTES, Inputs, Migrator, MigratorAction, Step, read_chunk};
 use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};
@@ -14,7 +15,7 @@ use crate::replica::{Leader, Replica, Snapshot};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How often an idle thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

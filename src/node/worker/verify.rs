@@ -6,6 +6,7 @@
 
 use super::Worker;
 use crate::api::{Comparison, Verification, VerificationState, VerificationStats};
+use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
 use crate::cluster::reports::outvoted_by;
 use crate::error::{Error, ErrorCode, Result};
@@ -19,7 +20,7 @@ use indicatif::HumanBytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -237,7 +238,7 @@ pub async fn serve_digest(
 /// Delays the exit of a corrupt worker, so that the client of a verification can still fetch the result.
 pub fn linger(worker: &Worker) {
     let last = worker.verification.lock().clone();
-    let age = last.map(|run| run.finished_at.get().map_or(Duration::ZERO, Instant::elapsed));
+    let age = last.map(|run| run.finished_at.get().map_or(Duration::ZERO, |at| at.elapsed()));
     std::thread::sleep(FAILURE_GRACE_PERIOD.saturating_sub(age.unwrap_or(Duration::MAX)));
 }
 

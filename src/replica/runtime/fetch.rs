@@ -4,6 +4,7 @@
 use super::transport::PeerTransport;
 use crate::api::SnapshotProgress;
 use crate::backoff::Backoff;
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::raft::snapshot::{self, Chunk, Fetch, SnapshotName};
 use crate::store::state::GenerationBuilder;
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{Builder, sleep};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a failing request for a chunk is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,6 +4,7 @@
 
 use super::shared::Shared;
 use crate::access::Tenant;
+use crate::clock::Instant;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::is_within_share;
@@ -18,7 +19,7 @@ use raft::eraftpb::Message;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The maximum number of reads that wait for a quorum.

@@ -3,7 +3,7 @@
 //! A blocked thread cannot report its own state, so it records timestamps that other threads check. A replica
 //! without writes never touches its disk, so a separate probe covers that case.
 
-use crate::clock::now_ms;
+use crate::clock::Instant;
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW, fsync, futimens, open};
 use rustix::io::Errno;
 use std::path::Path;
@@ -18,8 +18,9 @@ const DISK_TIMEOUT_MS: u64 = 5000;
 /// The value of `probing_since` when no probe is outstanding.
 const NEVER: u64 = u64::MAX;
 
-/// Timestamps of a replica's progress, in milliseconds as returned by [`now_ms`].
+/// Timestamps of a replica's progress, in milliseconds since it has started. A pause of the whole process is no stall.
 pub struct Watchdog {
+    started: Instant,
     last_step: AtomicU64,
     /// The start time of the oldest outstanding probe. Cleared by a successful probe or a log sync.
     probing_since: AtomicU64,
@@ -31,28 +32,33 @@ pub struct Watchdog {
 impl Watchdog {
     pub fn new() -> Watchdog {
         Watchdog {
-            last_step: AtomicU64::new(now_ms()),
+            started: Instant::now(),
+            last_step: AtomicU64::new(0),
             probing_since: AtomicU64::new(NEVER),
             syncs: AtomicU64::new(0),
             syncs_at_probe: AtomicU64::new(0),
         }
     }
 
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
     /// Records that the replica thread has completed a step, and has synced its log `syncs` times so far.
     pub fn step_completed(&self, syncs: u64) {
-        self.last_step.store(now_ms(), Relaxed);
+        self.last_step.store(self.now_ms(), Relaxed);
         if self.syncs.swap(syncs, Relaxed) != syncs {
             self.probing_since.store(NEVER, Relaxed);
         }
     }
 
     pub fn is_thread_stuck(&self) -> bool {
-        now_ms().saturating_sub(self.last_step.load(Relaxed)) > THREAD_TIMEOUT_MS
+        self.now_ms().saturating_sub(self.last_step.load(Relaxed)) > THREAD_TIMEOUT_MS
     }
 
     pub fn is_stalled(&self) -> bool {
         let probing_since = self.probing_since.load(Relaxed);
-        self.is_thread_stuck() || now_ms().saturating_sub(probing_since) > DISK_TIMEOUT_MS
+        self.is_thread_stuck() || self.now_ms().saturating_sub(probing_since) > DISK_TIMEOUT_MS
     }
 
     /// See [`super::handle::Replica::probe_disk`].
@@ -61,7 +67,7 @@ impl Watchdog {
         if self.syncs_at_probe.swap(syncs, Relaxed) != syncs {
             return;
         }
-        self.probing_since.fetch_min(now_ms(), Relaxed);
+        self.probing_since.fetch_min(self.now_ms(), Relaxed);
         // Other errors, such as a lack of file descriptors, say nothing about the disk.
         if !matches!(touch(directory), Err(Errno::IO | Errno::ROFS)) {
             self.probing_since.store(NEVER, Relaxed);

@@ -5,6 +5,7 @@
 
 use super::RETRY_BACKOFF;
 use crate::access::Caller;
+use crate::clock::Instant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::pools;
@@ -12,7 +13,7 @@ use crate::router::Router;
 use crate::router::endpoints::{CursorRequest, LookUpCursor};
 use crate::rpc::CallError;
 use crate::system::random_u64;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const RANDOM_BITS: u32 = 37;
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1900);

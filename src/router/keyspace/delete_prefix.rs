@@ -5,12 +5,13 @@
 
 use crate::access::Caller;
 use crate::api::{DeletedKeys, JsonBytes};
+use crate::clock::Instant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};
 use crate::limits::pools;
 use crate::router::{Options, Router};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The number of keys that are listed per request, unless the caller sets a limit.
 const PAGE_KEYS: usize = 10_000;

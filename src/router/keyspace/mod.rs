@@ -12,6 +12,7 @@ use super::{Options, Router};
 use crate::access::Caller;
 use crate::api::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
 use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome, Page,
@@ -22,7 +23,7 @@ use futures_util::{StreamExt as _, stream};
 use merge::{Coverage, merge_pages};
 use std::collections::BTreeSet;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Maximum number of groups from which a page is read concurrently.
 const CONCURRENT_PAGES: usize = 3;
@@ -57,7 +58,7 @@ impl Router {
     ///
     /// Returns `Overloaded` if no permit becomes available within `timeout`.
     pub async fn list_permit(&self, caller: &Caller, timeout: Duration) -> Result<Reservation> {
-        tokio::time::timeout(timeout, pools::LISTINGS.acquire(caller.tenant(), 1)).await.map_err(|_| {
+        clock::timeout(timeout, pools::LISTINGS.acquire(caller.tenant(), 1)).await.map_err(|_| {
             Error::new(ErrorCode::Overloaded, "too many list requests are in progress on this node")
                 .hint("retry in a moment")
         })
@@ -186,8 +187,7 @@ impl Router {
         loop {
             let groups = &self.groups_with_slots()? | &new_owners;
             let reads = stream::iter(groups).map(|group| {
-                let options =
-                    Options { timeout: deadline.saturating_duration_since(Instant::now()), ..options };
+                let options = Options { timeout: deadline.remaining(), ..options };
                 self.execute_on(caller, group, Transaction::single(command.clone()), options)
             });
             let (mut folded, mut coverage, mut max_lag_ms) = (T::default(), Coverage::default(), Some(0));

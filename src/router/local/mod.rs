@@ -11,6 +11,7 @@ use super::scripts::compile::{compile_scripts, needs_compiler};
 use super::streaming::pin_snapshot;
 use super::{Router, metering};
 use crate::access::{Caller, Role, Tenant};
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     self, Command, InternalCommand, Keyspace, KeyspaceCommand, Outcome, ReadBudget, ReadProgress, Reply,
@@ -21,7 +22,7 @@ use crate::replica::{BUSY_GRACE_MS, Replica};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A pipeline of read-only scripts releases its thread after running for this long.
 const SCRIPT_TURN: Duration = Duration::from_millis(10);
@@ -74,7 +75,7 @@ impl Router {
         }
         // Blocking commands must be queued in the order in which they arrive.
         if self.should_prefetch() && request.as_blocking().is_none() {
-            let timeout = deadline.saturating_duration_since(Instant::now());
+            let timeout = deadline.remaining();
             Box::pin(self.prefetch(replica, &request, timeout)).await;
         }
         let mut response = Response::default();
@@ -211,7 +212,7 @@ impl Router {
         let _slow = GaugeGuard::new(&self.slow_operations);
         // A reply may be larger than any share.
         let room = pools::REPLIES.acquire(caller.tenant(), bytes.min(pools::REPLIES.limit() / 3 * 2));
-        *memory = Some(Box::pin(tokio::time::timeout(self.limits.time, room)).await.map_err(|_| error)?);
+        *memory = Some(Box::pin(clock::timeout(self.limits.time, room)).await.map_err(|_| error)?);
         Ok(false)
     }
 
@@ -264,7 +265,7 @@ impl Router {
             || Error::new(ErrorCode::Overloaded, "too many large reads or scripts are in progress");
         let mut permit = pin!(pool.acquire(request.caller.tenant(), 1));
         loop {
-            if let Ok(permit) = tokio::time::timeout_at((*deadline).into(), &mut permit).await {
+            if let Ok(permit) = clock::timeout_at(*deadline, &mut permit).await {
                 return Ok(permit);
             }
             *deadline =

@@ -4,6 +4,7 @@
 //! uncached key per disk round trip, and would delay all other requests meanwhile. Instead, a request starts the
 //! reads for all of its keys and yields, so that the reads of all connections are in flight together.
 
+use crate::clock::{self, Instant};
 use crate::kv::{Command, Keyspace, MAX_KEY_LEN, Request, StringCommand};
 use crate::limits::{blocking, pools};
 use crate::replica::Replica;
@@ -11,7 +12,7 @@ use crate::router::Router;
 use crate::store::prefetch::Prefetch;
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Prefetching repeats lookups that are served from memory. While nothing misses the caches, a thread therefore does it
 /// for only one request in this many.
@@ -70,7 +71,7 @@ impl Router {
             };
             blocking(work).await
         };
-        let _ = tokio::time::timeout_at(deadline.into(), wait).await;
+        let _ = clock::timeout_at(deadline, wait).await;
     }
 }
 

@@ -17,12 +17,13 @@ use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
 use super::{Options, Router, metering};
 use crate::access::{Caller, Role};
 use crate::api::ClusterView;
+use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{Outcome, Request, Response, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use futures_util::future::join_all;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Transactions that are being executed in order. Created by [`Router::pipeline`].
 ///
@@ -260,7 +261,7 @@ impl Pipeline<'_> {
         });
         let mut dispatcher = Dispatcher::new(caller, transactions, self.options);
         let group = router.host.identity().map_or(0, |identity| identity.group);
-        let time = (router.now(), deadline.saturating_duration_since(Instant::now()));
+        let time = (router.now(), deadline.remaining());
         router.with_routes(&router.host.view(), |routes, _| {
             dispatcher.resume_after(group, into_attempt_result(result), time, routes);
         });

@@ -1,5 +1,6 @@
 //! Sends a request to another node without retrying.
 
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode};
 use crate::kv::Transaction;
 use crate::limits::MAX_INLINE_ARGUMENTS;
@@ -10,7 +11,7 @@ use crate::router::endpoints::{Execute, ExecuteBlocking, ExecuteLarge, ExecuteRe
 use crate::rpc::CallError;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A larger request is not sent on the connection that other requests share.
 const MAX_SHARED_BYTES: usize = 4 << 20;
@@ -31,7 +32,7 @@ impl Router {
             return call.await;
         }
         loop {
-            match tokio::time::timeout(LEADER_CHECK_INTERVAL, &mut call).await {
+            match clock::timeout(LEADER_CHECK_INTERVAL, &mut call).await {
                 Ok(result) => return result,
                 Err(_) if self.is_replaced(request.group, index) => {
                     return AttemptResult::NoReply(Error::new(

@@ -22,6 +22,7 @@ use super::Router;
 use super::scripts::cache as script_cache;
 use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
+use crate::clock::{self, Instant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
@@ -36,7 +37,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// How long a publisher waits for a node.
@@ -327,7 +328,7 @@ impl Router {
             self.host.request_route_refresh();
             tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
         }
-        let _ = tokio::time::timeout_at(deadline.into(), self.await_notifier()).await;
+        let _ = clock::timeout_at(deadline, self.await_notifier()).await;
     }
 
     /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.
@@ -414,7 +415,7 @@ impl Router {
             .await
         };
         let busy = |_| Error::new(ErrorCode::Overloaded, "too many listings are in progress");
-        tokio::time::timeout_at(deadline.into(), list).await.map_err(busy)?
+        clock::timeout_at(deadline, list).await.map_err(busy)?
     }
 
     async fn send_messages(&self, messages: Vec<Message>) -> Vec<u64> {

@@ -2,12 +2,13 @@
 //! waits for the compiler.
 
 use crate::access::Caller;
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{CommandError, Keyspace, Request, Script, Transaction};
 use crate::limits::{blocking, pools};
 use crate::replica::Replica;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the transactions at the start of a request wait for the scripts of later ones.
 const PIPELINE_WAIT: Duration = Duration::from_millis(100);
@@ -46,7 +47,7 @@ async fn try_compile(
         })
         .await
     };
-    tokio::time::timeout_at(deadline.into(), compile).await.ok()
+    clock::timeout_at(deadline, compile).await.ok()
 }
 
 /// Compiles the scripts of at least the first transaction, and returns the number of transactions that are ready.

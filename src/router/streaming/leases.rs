@@ -4,13 +4,14 @@
 //! of a response under a *lease*. The forwarding node releases the lease when it drops the last of those pins. If
 //! it never does, the lease expires. Chunks can still be read afterwards, unless their value has been replaced.
 
+use crate::clock::Instant;
 use crate::kv::{Pin, PinLease, Response};
 use crate::router::endpoints::ReleasePins;
 use crate::rpc;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a lease lasts without a read.
 const LEASE_TTL: Duration = Duration::from_secs(120);

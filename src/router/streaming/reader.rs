@@ -3,6 +3,7 @@
 use super::leases::Leases;
 use crate::access::Tenant;
 use crate::backoff::Backoff;
+use crate::clock::{self, Instant};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Keyspace, Pin, PinLease, Reply, Response, Selection, Snapshot, StreamedReply};
@@ -15,7 +16,7 @@ use crate::rpc::{self, CallError, Endpoint, RpcReply};
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How much of a chunk is read at a time while memory is short.
 pub(super) const SLICE_BYTES: usize = 32 << 10;
@@ -128,7 +129,7 @@ impl Reader {
             return Ok(piece);
         }
         // Like any large read, it starts only if there is room. Clients that are stalled soon make some.
-        drop(tokio::time::timeout(ROOM_TIMEOUT, pools::REPLIES.acquire(tenant, 1)).await);
+        drop(clock::timeout(ROOM_TIMEOUT, pools::REPLIES.acquire(tenant, 1)).await);
         self.read_piece(tenant, reply, u64::MAX).await
     }
 

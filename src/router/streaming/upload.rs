@@ -7,6 +7,7 @@
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
 use crate::backoff::Backoff;
+use crate::clock;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl, UploadCommand, UploadId,
@@ -225,6 +226,6 @@ impl Router {
 /// Waits for the memory of one chunk.
 async fn reserve_chunk(tenant: Tenant) -> Result<Reservation> {
     const TIMEOUT: Duration = Duration::from_secs(10);
-    let reserved = tokio::time::timeout(TIMEOUT, pools::UPLOADS.acquire(tenant, CHUNK_SIZE)).await;
+    let reserved = clock::timeout(TIMEOUT, pools::UPLOADS.acquire(tenant, CHUNK_SIZE)).await;
     reserved.map_err(|_| pools::UPLOADS.exhausted(CHUNK_SIZE))
 }

@@ -3,6 +3,7 @@
 use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use super::ring::{MAX_SHARED_VALUE, Ring};
 use crate::access::{Caller, Tenant};
+use crate::clock::Instant;
 use crate::kv::changes::{FeedPosition, Filter, Query};
 use crate::limits::{Capacity, Pool};
 use crate::router::Router;
@@ -12,7 +13,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 /// Maximum total weight of the records that are kept per group, on a node with plenty of memory.
 const RING_BYTES: usize = 4 << 20;

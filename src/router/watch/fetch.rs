@@ -1,6 +1,7 @@
 //! Reads a group's records from whichever member has them.
 
 use crate::access::{Caller, Tenant};
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::{self, MAX_VALUE_BYTES, Query, ReadOutcome, RecordPage, ResetReason};
 use crate::kv::{Head, KeyspaceCommand, Reply, Transaction};
@@ -11,7 +12,7 @@ use crate::router::{Options, Peer, Router, leadership};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method};
 use crate::system::scale_to_memory;
 use serde::{Deserialize, Serialize};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a leader waits for a new log entry before it replies with an empty batch.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -181,7 +182,7 @@ impl Router {
             })
             .await
         };
-        let outcome = tokio::time::timeout(MEMBER_TIMEOUT, read).await;
+        let outcome = clock::timeout(MEMBER_TIMEOUT, read).await;
         let late = |_| Error::new(ErrorCode::Overloaded, "timed out reading the log");
         let (outcome, log_bytes) = outcome.map_err(late)??;
         Ok(ChangesResponse { outcome, log_bytes, is_leader })

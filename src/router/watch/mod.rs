@@ -21,6 +21,7 @@ use self::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use super::Router;
 use super::dispatcher::REPLY_MARGIN;
 use crate::access::Caller;
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
 use crate::kv::changes::{
@@ -32,7 +33,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the groups may take to check a cursor. Clients wait three seconds for the response on their first
 /// attempt.
@@ -105,7 +106,7 @@ impl Router {
                 let checks =
                     needs.map(|(group, need)| self.check_resumable(caller, &merge, &filter, group, need));
                 // If a group does not respond in time, the watcher will detect any problem with it later.
-                if let Ok(result) = tokio::time::timeout(RESUME_CHECK_TIMEOUT, try_join_all(checks)).await {
+                if let Ok(result) = clock::timeout(RESUME_CHECK_TIMEOUT, try_join_all(checks)).await {
                     result?;
                 }
                 (merge, None)
@@ -144,10 +145,7 @@ impl Router {
         let deadline = Instant::now() + timeout;
         let (mut new_owners, mut earlier) = (BTreeSet::new(), None);
         loop {
-            let (groups, timeout) = (
-                &self.groups_with_slots()? | &new_owners,
-                deadline.saturating_duration_since(Instant::now()),
-            );
+            let (groups, timeout) = (&self.groups_with_slots()? | &new_owners, deadline.remaining());
             let heads =
                 try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;
             let targets: Vec<u32> = heads.iter().filter_map(|head| head.migrated_to).collect();

@@ -5,6 +5,7 @@ use super::feed::Subscription;
 use super::fetch::{ChangesRequest, Fetched};
 use super::ring::Read;
 use crate::access::Caller;
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::changes::{
     CursorKey, Event, EventKind, FeedPosition, FeedRecord, Filter, InitialListing, MAX_VALUE_BYTES, Merge,
@@ -16,7 +17,6 @@ use crate::router::{DEFAULT_TIMEOUT, Options, Router};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 /// The interval of progress events on an idle watch.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -181,7 +181,7 @@ impl Watcher {
                 Next::BackOff => self.progress_due.min(Instant::now() + RETRY_BACKOFF),
                 Next::Wait => self.progress_due,
             };
-            let _ = tokio::time::timeout_at(until, self.wake.notified()).await;
+            let _ = clock::timeout_at(until, self.wake.notified()).await;
         }
     }
 

@@ -7,6 +7,7 @@ use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
 use super::{body, observed, respond};
 use crate::access::printable;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
+use crate::clock::timeout;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load;
 use crate::kv::{
@@ -16,7 +17,6 @@ use crate::kv::{
 use crate::limits::{blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
-use tokio::time::timeout;
 
 const MAX_BODY_BYTES: usize = 8 << 20;
 /// Approximate memory usage of a parsed operation, excluding its key and value.

@@ -5,6 +5,7 @@
 
 use super::call::{Call, content_length};
 use super::params::bad_request;
+use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{Reservation, pools};
 use crate::node::Node;
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::time::sleep;
 
 /// How long a body may make no progress.
@@ -140,7 +141,7 @@ pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, BodyMem
     let mut bytes = Vec::new();
     // A body that may be larger than any share waits for its turn, like such a request of the Redis protocol.
     if length > pools::REQUESTS.limit() as u64 / 4 {
-        let turn = tokio::time::timeout(call.timeout()?, pools::OVERDRAFTS.acquire(tenant, 1)).await;
+        let turn = clock::timeout(call.timeout()?, pools::OVERDRAFTS.acquire(tenant, 1)).await;
         memory.overdraft = Some(turn.map_err(|_| pools::OVERDRAFTS.exhausted(1))?);
         bytes.reserve_exact(length as usize);
     }

@@ -15,6 +15,7 @@ use super::errors::wrong_arity;
 use super::parser::{Arguments, Parser};
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::api::{ClusterView, MemberView};
+use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{CommandError, Reply, glob};
 use crate::node::{Node, SentinelOptions, address, spawn_thread};
@@ -26,7 +27,7 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::broadcast;
 

@@ -3,6 +3,7 @@
 use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
 use crate::access::{Caller, Role, Tenant};
+use crate::clock;
 use crate::codec::Blob;
 use crate::kv::CommandError;
 use crate::node::Node;
@@ -168,7 +169,7 @@ impl Session {
         const MAX_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
         if !self.interrupted.is_empty() {
             let waits = std::mem::take(&mut self.interrupted).into_iter().map(Wait::ended);
-            let _ = tokio::time::timeout(MAX_WAIT, futures_util::future::join_all(waits)).await;
+            let _ = clock::timeout(MAX_WAIT, futures_util::future::join_all(waits)).await;
         }
     }
 }

@@ -8,6 +8,7 @@
 use super::encoder::{Encoder, Step, write_line, write_number, write_simple};
 use super::parser::Parser;
 use crate::access::{Caller, Role, Tenant};
+use crate::clock::{Instant, timeout, timeout_at};
 use crate::kv::{ChunkedValue, Reply, StreamedReply};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
@@ -23,7 +24,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::sleep;
 
 /// Execution pauses while this much output is unsent.
 const OUTPUT_HIGH_WATER: usize = 64 << 10;

@@ -7,6 +7,7 @@
 //! request is source text. A response is bytecode or a syntax error, followed by a byte that says which.
 
 use super::{CPU_TIME, CompileError, Compiled, MAX_BYTECODE_BYTES, STACK_BYTES, Unfinished, compile_here};
+use crate::clock::Instant;
 use crate::system;
 use parking_lot::Mutex;
 use rustix::process::Resource;
@@ -15,7 +16,7 @@ use std::os::fd::{AsFd as _, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{self, Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{env, fs, panic, thread};
 
 /// The argument with which a node starts its own executable. The program must respond by calling [`run_compiler`].
@@ -120,7 +121,7 @@ struct TimedSocket<'a> {
 impl TimedSocket<'_> {
     /// A timeout cannot be zero. The minimum also lets a thread that was descheduled read a finished response.
     fn timeout(&self) -> Option<Duration> {
-        Some(self.deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(1)))
+        Some(self.deadline.remaining().max(Duration::from_micros(1)))
     }
 }
 

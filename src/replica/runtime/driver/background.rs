@@ -2,6 +2,7 @@
 //! digests.
 
 use super::Driver;
+use crate::clock::Instant;
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::StateMachine;
@@ -20,7 +21,7 @@ use crate::system::{lower_thread_priority, release_free_memory, spawn};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Unless the work is urgent, a background pass is followed by a pause this many times as long as the pass.
 const PAUSE_RATIO: u32 = 9;

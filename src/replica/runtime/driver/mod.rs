@@ -11,7 +11,7 @@ use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
 use crate::api::Quarantine;
-use crate::clock::{now_ms, read_both};
+use crate::clock::{Instant, now_ms, read_both};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
@@ -35,7 +35,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// If no sync is faster than this, they run on the log thread. Otherwise, waking two threads costs more than it saves.
@@ -298,7 +298,7 @@ where
         let max_wait = if self.member.is_throttled() { THROTTLE_POLL } else { Duration::MAX };
         let timeout = match self.poll_submissions() || self.member.has_work() {
             true => Duration::ZERO,
-            false => deadline.saturating_duration_since(Instant::now()).min(max_wait),
+            false => deadline.remaining().min(max_wait),
         };
         let core = self.member.core();
         let next_index = self.member.machine().position().index + 1;
@@ -344,7 +344,7 @@ where
         for Submitted { request, class, deadline, responder } in self.submitted.drain(..) {
             self.last_ticket += 1;
             self.callers.insert(self.last_ticket, responder);
-            let timeout = deadline.saturating_duration_since(instant).as_millis() as u64;
+            let timeout = (deadline - instant).as_millis() as u64;
             self.member.submit(now, self.last_ticket, request, class, now.saturating_add(timeout));
         }
     }

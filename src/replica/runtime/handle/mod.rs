@@ -7,7 +7,7 @@ use super::shared::{HeldSnapshot, ReplicaStats, Shared};
 use super::transport::PeerTransport;
 use crate::api::{NodeEntry, SnapshotProgress};
 use crate::backoff::Backoff;
-use crate::clock::now_ms;
+use crate::clock::{self, Instant, now_ms};
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::oneshot::error::RecvError;
 
 /// How long closing waits for the replica thread to finish its work.
@@ -143,7 +143,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns the error that stopped the replica, or `NoQuorum` if the deadline passes.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
-        let mut backoff = Backoff::up_to(READY_POLL_INTERVAL).until(deadline);
+        let mut backoff = Backoff::up_to(READY_POLL_INTERVAL).within(deadline.remaining());
         loop {
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
             let is_sole_voter = || {
@@ -182,7 +182,7 @@ impl<M: StateMachine> Replica<M> {
             tokio::task::yield_now().await;
         }
         loop {
-            let received = tokio::time::timeout_at(deadline.into(), &mut receiver).await.ok();
+            let received = clock::timeout_at(deadline, &mut receiver).await.ok();
             match received.is_none().then(|| self.min_deadline()).flatten() {
                 Some(extended) => deadline = extended,
                 None => return write_result(received),
@@ -251,7 +251,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns `NotLeader` or `Overloaded` if the read is rejected, or `NoQuorum` if the deadline passes.
     pub async fn confirmed_snapshot(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
         let receiver = self.inbox.confirm_read()?;
-        self.read_result(tokio::time::timeout_at(deadline.into(), receiver).await.ok())
+        self.read_result(clock::timeout_at(deadline, receiver).await.ok())
     }
 
     /// Like [`Replica::confirmed_snapshot`], for threads without an async runtime.
@@ -639,7 +639,10 @@ fn block_until<F: Future>(future: F, deadline: Instant) -> Option<F::Output> {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
-        std::thread::park_timeout(deadline.checked_duration_since(Instant::now())?);
+        if Instant::now() >= deadline {
+            return None;
+        }
+        std::thread::park_timeout(deadline.remaining());
     }
 }
 

@@ -4,6 +4,7 @@ use super::topology::Standing;
 use super::{
     Args, CommandResult, Handler, NO_KEYS, Spec, bulk, client_list, excerpt, fields, row, session, tracking,
 };
+use crate::clock::Instant;
 use crate::error::ErrorCode;
 use crate::kv::{CommandError, Reply};
 use crate::server::auth;
@@ -12,7 +13,7 @@ use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const ANONYMOUS: &str = "noscript loading stale fast no_auth";
 

@@ -3,6 +3,7 @@
 use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
 use crate::access::Caller;
 use crate::api::slots::{database_prefix, split_database, stored_key};
+use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{CommandError, KeyScan, ListQuery, MAX_KEY_LEN, Reply};
@@ -13,7 +14,7 @@ use crate::server::auth::{audited, with_restore_point};
 use crate::server::resp::errors::{SYNTAX, from_error};
 use crate::server::resp::session::Session;
 use crate::system::random_u64;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub(super) const COMMANDS: &[Spec] = &[
     row("dbsize", 1, "readonly fast", NO_KEYS, Handler::Keyspace(|session, _| Box::pin(size(session)))),

@@ -6,6 +6,7 @@
 use super::{
     Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
 };
+use crate::clock::Instant;
 use crate::kv::{
     Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptScope,
     Txn,
@@ -14,7 +15,6 @@ use crate::router::{compile_script, script_cache};
 use crate::server::resp::errors::{from_error, wrong_arity};
 use crate::server::resp::session::Session;
 use bytes::Bytes;
-use std::time::Instant;
 
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
 const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";

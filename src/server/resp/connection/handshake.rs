@@ -1,6 +1,7 @@
 //! Finds the role that a node has for a client that writes only to a master. See `node/affinity.rs`.
 
 use super::Client;
+use crate::clock;
 use crate::server::resp::session::Replication;
 use bytes::Bytes;
 use std::time::Duration;
@@ -19,7 +20,7 @@ impl Client {
             return;
         }
         self.session.replication = Replication::Master;
-        let Ok(Some(id)) = tokio::time::timeout(LOOKAHEAD_TIMEOUT, self.peek_id()).await else { return };
+        let Ok(Some(id)) = clock::timeout(LOOKAHEAD_TIMEOUT, self.peek_id()).await else { return };
         let Some(affinity) =
             self.session.node.choose_master((self.session.tenant(), id), &self.listing).await
         else {
