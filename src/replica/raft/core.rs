@@ -348,6 +348,11 @@ impl<L: RaftLog> Core<L> {
         Some(number)
     }
 
+    /// Returns the number of the last round that has started. The numbers increase across terms.
+    pub fn last_round(&self) -> u64 {
+        self.lease.last_round()
+    }
+
     /// Whether entries may be synced in the background.
     fn may_defer(&self) -> bool {
         let raft = &self.node.raft;

@@ -30,6 +30,11 @@ impl Lease {
         self.next
     }
 
+    /// Returns the number of the last round that has started, or 0.
+    pub fn last_round(&self) -> u64 {
+        self.next
+    }
+
     /// Records that a quorum has confirmed round `number`, and discards all earlier rounds.
     pub fn confirm(&mut self, term: u64, number: u64) {
         while let Some((sent_in, round, sent)) = self.rounds.front().copied() {

@@ -1,34 +1,36 @@
 //! Linearizable reads without a lease (Ongaro's dissertation, section 6.4). All waiting reads share one round
 //! of heartbeats. No I/O.
+//!
+//! Any round that starts after a read has arrived confirms it, however late the answers are. No round is repeated: if one is
+//! lost, the next one that renews the lease takes its place.
 
 use super::core::Core;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::Ticket;
 use crate::store::log::RaftLog;
 
-/// A round that has not been confirmed within this time is retried.
-const ROUND_TIMEOUT_MS: u64 = 300;
-
 /// Reads that are waiting for a quorum to confirm this member's leadership.
 #[derive(Debug, Default)]
 pub struct PendingReads {
+    /// In the order of their arrival.
     reads: Vec<PendingRead>,
-    /// The number, term and start time of the round in flight.
-    round: Option<(u64, u64, u64)>,
+    /// The number and the term of the round that was started for them, until it is confirmed.
+    round: Option<(u64, u64)>,
 }
 
 #[derive(Debug)]
 struct PendingRead {
     ticket: Ticket,
-    /// A round that started after the read arrived.
-    round: Option<u64>,
-    /// The index that must be applied before the read, known once the round is confirmed.
+    /// The last round that had started when the read arrived.
+    after_round: u64,
+    /// The index that must be applied before the read, known once a later round is confirmed.
     index: Option<u64>,
 }
 
 impl PendingReads {
-    pub fn add(&mut self, ticket: Ticket) {
-        self.reads.push(PendingRead { ticket, round: None, index: None });
+    /// Adds a read that has arrived after round `last_round` was started.
+    pub fn add(&mut self, ticket: Ticket, last_round: u64) {
+        self.reads.push(PendingRead { ticket, after_round: last_round, index: None });
     }
 
     pub fn retain(&mut self, keep: impl Fn(Ticket) -> bool) {
@@ -37,27 +39,21 @@ impl PendingReads {
 
     /// Starts a round if reads need one and none is in flight.
     pub fn start_round<L: RaftLog>(&mut self, now: u64, core: &mut Core<L>) {
-        let is_lost = |(_, term, sent): &mut (u64, u64, u64)| {
-            *term != core.term() || now.saturating_sub(*sent) > ROUND_TIMEOUT_MS
-        };
-        if self.round.take_if(is_lost).is_some() {
-            self.reads.iter_mut().for_each(|read| read.round = None);
+        if self.reads.last().is_none_or(|read| read.index.is_some()) {
+            return;
         }
-        let needs_round = |read: &PendingRead| read.round.is_none() && read.index.is_none();
-        if self.round.is_none()
-            && self.reads.iter().any(needs_round)
-            && let Some(number) = core.start_round(now)
-        {
-            self.round = Some((number, core.term(), now));
-            self.reads.iter_mut().filter(|read| needs_round(read)).for_each(|read| read.round = Some(number));
+        // A member that has become the sole voter starts no rounds for its lease, and its own are confirmed at once.
+        let is_in_flight = self.round.is_some_and(|(_, term)| term == core.term()) && !core.is_sole_voter();
+        if !is_in_flight {
+            self.round = core.start_round(now).map(|number| (number, core.term()));
         }
     }
 
     /// Records that a quorum has confirmed round `number`, and with it all earlier ones, at commit index
     /// `index`.
     pub fn confirm(&mut self, number: u64, index: u64) {
-        self.round.take_if(|(round, ..)| *round <= number);
-        for read in self.reads.iter_mut().filter(|read| read.round.is_some_and(|round| round <= number)) {
+        self.round.take_if(|(round, _)| *round <= number);
+        for read in self.reads.iter_mut().filter(|read| read.after_round < number) {
             read.index.get_or_insert(index);
         }
     }

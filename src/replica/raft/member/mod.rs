@@ -483,7 +483,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Starts a linearizable read. [`Outputs::reads`] reports when it may proceed.
     pub fn read_index(&mut self, ticket: Ticket) {
-        self.reads.add(ticket);
+        self.reads.add(ticket, self.core.last_round());
     }
 
     /// Forgets the pending reads for which `keep` returns false.

@@ -16,9 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
 
+/// The recipient, the header and the messages.
+type Envelope = (u64, Header, Vec<Message>);
+
 /// All messages, and the same in their envelopes.
 #[derive(Default)]
-struct Outbox(Vec<Message>, Vec<(u64, Header, Vec<Message>)>);
+struct Outbox(Vec<Message>, Vec<Envelope>);
 
 impl MemberHost for Outbox {
     fn publish(&mut self, _status: &Status) {}
@@ -38,6 +41,9 @@ struct Group {
     isolated: BTreeSet<u64>,
     /// Returns whether a message should be dropped.
     lose: fn(&BTreeMap<u64, TestMember>, &Message) -> bool,
+    /// How long messages take, in milliseconds, and those on their way: when they arrive, their sender and their envelope.
+    latency: u64,
+    delayed: Vec<(u64, (u64, Envelope))>,
     /// The delivered messages, except heartbeats.
     script: Vec<String>,
     offers: BTreeMap<u64, Offer>,
@@ -55,6 +61,8 @@ impl Group {
             quarantined: BTreeMap::new(),
             isolated: BTreeSet::new(),
             lose: |_, _| false,
+            latency: 0,
+            delayed: Vec::new(),
             script: Vec::new(),
             offers: BTreeMap::new(),
             replies: Vec::new(),
@@ -102,7 +110,6 @@ impl Group {
     /// Runs all members until no messages or requests remain.
     fn settle(&mut self) {
         loop {
-            let mut in_transit = Vec::new();
             let mut has_fetched = false;
             for (id, member) in &mut self.members {
                 let mut outbox = Outbox::default();
@@ -111,7 +118,7 @@ impl Group {
                 let isolated = &self.isolated;
                 let delivered =
                     outbox.1.into_iter().filter(|(to, ..)| !isolated.contains(to) && !isolated.contains(id));
-                in_transit.extend(delivered.map(|envelope| (*id, envelope)));
+                self.delayed.extend(delivered.map(|envelope| (self.now + self.latency, (*id, envelope))));
                 self.replies.extend(outputs.responses);
                 self.reads.extend(outputs.reads);
                 self.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
@@ -125,6 +132,8 @@ impl Group {
                     has_fetched = true;
                 }
             }
+            let arrived = self.delayed.extract_if(.., |(at, _)| *at <= self.now);
+            let in_transit: Vec<_> = arrived.map(|(_, sent)| sent).collect();
             if in_transit.is_empty() && !has_fetched && !self.members.values().any(Member::has_work) {
                 return;
             }
@@ -364,6 +373,18 @@ fn a_leader_without_a_majority_has_no_lease_and_confirms_no_read() {
     assert!(!group.is_leader(1), "a leader without a quorum should step down");
     assert_eq!(group.reads[0].1.as_ref().unwrap_err().code(), ErrorCode::NotLeader);
     assert_eq!(group.reads.len(), 1);
+}
+
+#[test]
+fn late_answers_confirm_a_read() {
+    let mut group = Group::converged(3);
+    group.latency = 3 * TICK_MS;
+    let started = group.now;
+    group.members.get_mut(&1).unwrap().read_index(1);
+    group.settle();
+    group.ticks_until(|group| !group.reads.is_empty());
+    assert!(group.reads[0].1.is_ok());
+    assert_eq!(group.now, started + 2 * group.latency);
 }
 
 #[test]
