@@ -10,7 +10,7 @@ mod instant;
 mod pauses;
 
 pub use instant::{Instant, timeout, timeout_at};
-pub use pauses::{CpuHealth, cpu_health, watch_pauses};
+pub use pauses::{cpu_health, watch_pauses};
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

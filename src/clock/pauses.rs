@@ -4,7 +4,7 @@
 //! if the whole process is. The JVM's jHiccup measures pauses in the same way.
 
 use super::instant::nanos;
-use crate::system;
+use crate::system::{self, CpuHealth};
 use parking_lot::Mutex;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,24 +24,6 @@ static PAUSED_NS: AtomicU64 = AtomicU64::new(0);
 /// The highest reading of [`running_ns`] before the next beat. It makes the clock right for a thread that resumes first.
 static CEILING_NS: AtomicU64 = AtomicU64::new(u64::MAX);
 static CPU_HEALTH: Mutex<CpuHealth> = Mutex::new(CpuHealth { waiting: 0, used: 0, limit: 0 });
-
-/// How well a process has been served by its CPUs in the last few seconds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct CpuHealth {
-    /// The share of the time for which it has waited for a CPU, in percent.
-    pub waiting: u32,
-    /// The CPU time that it has used, in percent of one CPU.
-    pub used: u32,
-    /// The most that it may use, in the same unit.
-    pub limit: u32,
-}
-
-impl CpuHealth {
-    /// Returns whether it waits for so long that every round trip suffers.
-    pub fn is_starved(&self) -> bool {
-        self.waiting >= crate::api::MIN_STARVED_PERCENT
-    }
-}
 
 /// Returns the condition of this process. It is all zeros unless [`watch_pauses`] runs.
 pub fn cpu_health() -> CpuHealth {

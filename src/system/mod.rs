@@ -47,6 +47,24 @@ static PENDING_SPAWNS: Mutex<Vec<(String, Task)>> = Mutex::new(Vec::new());
 static MEMORY_LIMIT: LazyLock<u64> =
     LazyLock::new(|| platform::memory_limit().unwrap_or(FALLBACK_MEMORY_LIMIT));
 
+/// How well a process has been served by its CPUs in the last few seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct CpuHealth {
+    /// The share of the time for which it has waited for a CPU, in percent.
+    pub waiting: u32,
+    /// The CPU time that it has used, in percent of one CPU.
+    pub used: u32,
+    /// The most that it may use, in the same unit.
+    pub limit: u32,
+}
+
+impl CpuHealth {
+    /// Returns whether it waits for so long that every round trip suffers.
+    pub fn is_starved(&self) -> bool {
+        self.waiting >= crate::api::MIN_STARVED_PERCENT
+    }
+}
+
 /// Returns the default size of the row cache, in bytes: an eighth of the memory limit, up to 4 GiB.
 pub fn default_row_cache_size() -> usize {
     usize::try_from((*MEMORY_LIMIT / ROW_CACHE_DIVISOR).min(MAX_DEFAULT_ROW_CACHE_SIZE)).unwrap_or(usize::MAX)

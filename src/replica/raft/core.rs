@@ -145,6 +145,8 @@ pub struct Core<L: RaftLog> {
     promise: u64,
     lease: Lease,
     last_contact: BTreeMap<u64, u64>,
+    /// See [`Core::excuse_silence`].
+    excused_until: BTreeMap<u64, u64>,
     ticks: u64,
 }
 
@@ -191,6 +193,7 @@ impl<L: RaftLog> Core<L> {
             promise: now + PROMISE_MS,
             lease: Lease::default(),
             last_contact: BTreeMap::new(),
+            excused_until: BTreeMap::new(),
             ticks: 0,
         };
         core.reset_election_timeout();
@@ -231,10 +234,19 @@ impl<L: RaftLog> Core<L> {
     /// Advances the logical clock. Missed ticks must be dropped, not replayed in a burst.
     pub fn tick(&mut self, now: u64, may_campaign: bool) {
         let raft = &mut self.node.raft;
+        let mut is_patient = now < self.promise;
+        for (peer, _) in self.excused_until.iter().filter(|(_, until)| now < **until) {
+            is_patient |= *peer == raft.leader_id;
+            if raft.state == StateRole::Leader
+                && let Some(progress) = raft.mut_prs().get_mut(*peer)
+            {
+                progress.recent_active = true;
+            }
+        }
         let campaigns = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        if raft.state == StateRole::Leader || !campaigns || may_campaign && now >= self.promise {
+        if raft.state == StateRole::Leader || !campaigns || may_campaign && !is_patient {
             self.drive(RawNode::tick);
-        } else if now >= self.promise {
+        } else if !is_patient {
             // The election timer stops one tick before it would fire, but the leader is gone all the same.
             raft.leader_id = INVALID_ID;
         }
@@ -242,6 +254,12 @@ impl<L: RaftLog> Core<L> {
         if self.ticks.is_multiple_of(HEARTBEAT_TICKS as u64) {
             self.renew_lease(now);
         }
+    }
+
+    /// Keeps the silence of `peer` from causing an election before `until`, because it may be waiting for a slow disk. A
+    /// follower does not campaign against it, and a leader counts it toward its quorum. Leases are not affected.
+    pub fn excuse_silence(&mut self, peer: u64, until: u64) {
+        self.excused_until.insert(peer, until);
     }
 
     /// Handles a message from another member.

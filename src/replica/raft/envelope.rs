@@ -4,7 +4,7 @@
 //! Layout: a version byte; the sender, the recipient's Raft id, the [`Header`] and the
 //! protobuf-encoded messages, in postcard; and the big-endian CRC-32 of everything before it.
 
-use super::handover::DiskHealth;
+use super::handover::Health;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::Position;
 use protobuf::Message as _;
@@ -12,7 +12,7 @@ use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// The group id of the masters. The id of a worker group is the index of its first member.
 pub const MASTERS: u32 = u32::MAX;
 
@@ -54,7 +54,7 @@ pub struct Header {
     pub leads_quorum: bool,
     /// Whether the configuration of the sender has several voters.
     pub is_replicated: bool,
-    pub disk: DiskHealth,
+    pub health: Health,
     /// The session of the recipient that this envelope answers, or 0.
     pub your_session: u64,
     /// The highest watermark that the recipient has sent.

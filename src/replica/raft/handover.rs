@@ -1,47 +1,126 @@
-//! Decides when a leader with a full or slow disk transfers leadership. No I/O.
+//! Decides when a leader with a full disk, a slow disk or too little CPU transfers leadership. No I/O.
 
 use super::space::Space;
+use crate::system::CpuHealth;
 use serde::{Deserialize, Serialize};
 
 /// The typical duration of a sync is the median of this many.
 const SYNC_SAMPLES: usize = 9;
-/// A disk is slow if its syncs take this many times as long as those of a quorum without it.
-const SLOW_FACTOR: u64 = 4;
-/// Smaller differences are not worth an election.
+/// The latency of a disk is that of the fastest sync in the last one or two periods of this length.
+const LATENCY_PERIOD_MS: u64 = 1000;
+/// The most syncs that one step of a member waits for. It needs them to begin a segment of its log.
+const MAX_SYNCS_PER_STEP: u64 = 4;
+/// A longer silence counts as a failure, however slow the disk is.
+const MAX_SILENCE_MS: u64 = 3000;
+/// A leader is slow if it waits this many times as long as a quorum without it.
+const SLOW_FACTOR: u32 = 4;
+/// Smaller differences between syncs are not worth an election.
 const MIN_SLOW_US: u64 = 20_000;
 /// How long a leader must have been slow, so that a compaction does not depose it.
 const SLOW_PERIOD_MS: u64 = 5000;
-/// The time between two attempts. A transfer that fails has paused the writes for an election timeout.
+/// The time between two attempts. A transfer that fails has paused the writes for an election timeout, so for a slow leader
+/// it doubles with each attempt in a term.
 const RETRY_MS: u64 = 10_000;
+/// After a handover that did not help, the new leader makes none until it has not been slow for this long.
+const FUTILE_PERIOD_MS: u64 = 60_000;
 
-/// The condition of a member's disk.
+/// The condition of a member's disk and CPU.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskHealth {
+pub struct Health {
     pub space: Space,
     /// The typical duration of a sync of the log, in microseconds.
     pub sync_us: u64,
+    pub cpu: CpuHealth,
+    /// Set on a leader that has been much slower than its followers for some time.
+    pub bottleneck: Option<Bottleneck>,
 }
 
-/// A member's own disk, and its attempts to hand over.
+/// What a slow leader waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Bottleneck {
+    Disk,
+    Cpu,
+}
+
+impl Health {
+    /// Returns for how many milliseconds the disk alone may keep the member from sending anything.
+    pub fn max_silence_ms(&self) -> u64 {
+        (MAX_SYNCS_PER_STEP * self.sync_us / 1000).min(MAX_SILENCE_MS)
+    }
+
+    /// Returns whether this member waits for `resource` much longer than `other` would in its place.
+    fn is_slower_than(&self, other: &Health, resource: Bottleneck) -> bool {
+        match resource {
+            // Followers sync the same entries, so load slows them as much.
+            Bottleneck::Disk => self.sync_us >= (u64::from(SLOW_FACTOR) * other.sync_us).max(MIN_SLOW_US),
+            // A leader does more work than its followers. If it uses much of what they may use, the cause is the load.
+            Bottleneck::Cpu => {
+                self.cpu.is_starved()
+                    && self.cpu.waiting >= SLOW_FACTOR * other.cpu.waiting
+                    && 2 * self.cpu.used < other.cpu.limit
+            }
+        }
+    }
+}
+
+/// The recent syncs of a member's log.
+#[derive(Debug, Default)]
+struct Syncs {
+    /// Their durations in microseconds, newest first.
+    latest_us: [u64; SYNC_SAMPLES],
+    /// The fastest of the period that began at `period_start`, and of the period before.
+    fastest_us: [Option<u64>; 2],
+    period_start: u64,
+}
+
+/// What a leader has observed in its term.
+#[derive(Debug, Default)]
+struct Term {
+    number: u64,
+    started: u64,
+    /// What the previous leader had been waiting for when it handed over.
+    inherited: Option<Bottleneck>,
+    slow_since: Option<u64>,
+    /// Until this time, a handover is known not to help.
+    futile_until: u64,
+    attempts: u32,
+}
+
+/// A member's own health, and its attempts to hand over.
 #[derive(Debug, Default)]
 pub struct Handover {
-    pub disk: DiskHealth,
-    /// The duration of the fastest sync so far, in microseconds. This is the disk's latency, without the time that it takes
-    /// to transfer a large frame.
-    pub fastest_sync_us: Option<u64>,
-    syncs_us: [u64; SYNC_SAMPLES],
-    /// The term in which this leader was first found slow, and when.
-    slow_since: Option<(u64, u64)>,
-    next_attempt: u64,
+    pub health: Health,
+    syncs: Syncs,
+    /// The bottleneck that the last other leader has reported.
+    leader_bottleneck: Option<Bottleneck>,
+    term: Term,
+    last_attempt: Option<u64>,
 }
 
 impl Handover {
-    pub fn record_sync(&mut self, duration_us: u64) {
-        self.fastest_sync_us = Some(self.fastest_sync_us.unwrap_or(u64::MAX).min(duration_us));
-        self.syncs_us.rotate_right(1);
-        self.syncs_us[0] = duration_us;
-        let mut sorted = self.syncs_us;
-        self.disk.sync_us = *sorted.select_nth_unstable(SYNC_SAMPLES / 2).1;
+    pub fn record_sync(&mut self, now: u64, duration_us: u64) {
+        let syncs = &mut self.syncs;
+        if now >= syncs.period_start + LATENCY_PERIOD_MS {
+            syncs.period_start = now;
+            syncs.fastest_us = [None, syncs.fastest_us[0]];
+        }
+        syncs.fastest_us[0] = Some(syncs.fastest_us[0].unwrap_or(u64::MAX).min(duration_us));
+        syncs.latest_us.rotate_right(1);
+        syncs.latest_us[0] = duration_us;
+        let mut sorted = syncs.latest_us;
+        self.health.sync_us = *sorted.select_nth_unstable(SYNC_SAMPLES / 2).1;
+    }
+
+    /// Returns the duration of the fastest recent sync in microseconds, or 0 if there has been none. This is the disk's
+    /// latency, without the time that it takes to transfer a large frame.
+    pub fn sync_latency_us(&self) -> u64 {
+        self.syncs.fastest_us.into_iter().flatten().min().unwrap_or(0)
+    }
+
+    /// Records the health of the leader that this member follows.
+    pub fn follow(&mut self, leader: &Health) {
+        self.leader_bottleneck = leader.bottleneck;
+        self.health.bottleneck = None;
     }
 
     /// Returns the member that should lead instead, and why. `others` are the other voters that keep up, and `quorum`
@@ -50,34 +129,58 @@ impl Handover {
         &mut self,
         now: u64,
         term: u64,
-        mut others: Vec<(u64, DiskHealth)>,
+        mut others: Vec<(u64, Health)>,
         quorum: usize,
     ) -> Option<(u64, &'static str)> {
-        let own = self.disk;
-        others.sort_by_key(|(_, disk)| disk.sync_us);
-        let is_slow = others
-            .get(quorum - 1)
-            .is_some_and(|(_, disk)| own.sync_us >= (SLOW_FACTOR * disk.sync_us).max(MIN_SLOW_US));
-        let since =
-            self.slow_since.filter(|(slow_term, _)| *slow_term == term).map_or(now, |(_, since)| since);
-        self.slow_since = is_slow.then_some((term, since));
-        let (needed, reason) = match own.space {
-            _ if now < self.next_attempt => return None,
-            Space::Exhausted => (Space::Full, "full"),
-            Space::Full => (Space::Ample, "full"),
-            Space::Low | Space::Ample if is_slow && now >= since + SLOW_PERIOD_MS => {
-                others.truncate(quorum);
-                (Space::Ample, "slow")
+        if self.term.number != term {
+            let inherited = self.leader_bottleneck.take();
+            self.term = Term { number: term, started: now, inherited, ..Term::default() };
+        }
+        self.assess(now, &others, quorum);
+
+        let own = self.health;
+        let (needed_space, retry_ms, reason) = match (own.space, own.bottleneck) {
+            (Space::Exhausted, _) => (Space::Full, RETRY_MS, "its disk is full"),
+            (Space::Full, _) => (Space::Ample, RETRY_MS, "its disk is full"),
+            (Space::Low | Space::Ample, Some(resource)) if now >= self.term.futile_until => {
+                others.retain(|(_, other)| own.is_slower_than(other, resource));
+                let reason = match resource {
+                    Bottleneck::Disk => "its disk is slow",
+                    Bottleneck::Cpu => "it gets too little CPU time",
+                };
+                (Space::Ample, RETRY_MS << self.term.attempts.saturating_sub(1).min(u32::BITS), reason)
             }
-            Space::Low | Space::Ample => return None,
+            (Space::Low | Space::Ample, _) => return None,
         };
-        let (successor, _) = others
-            .iter()
-            .rev()
-            .filter(|(_, disk)| disk.space >= needed)
-            .max_by_key(|(_, disk)| disk.space)?;
-        self.next_attempt = now + RETRY_MS;
+        if self.last_attempt.is_some_and(|at| now < at + retry_ms) {
+            return None;
+        }
+        others.retain(|(_, other)| other.space >= needed_space);
+        let rank = |other: &Health| (std::cmp::Reverse(other.space), other.cpu.is_starved(), other.sync_us);
+        let (successor, _) = others.iter().min_by_key(|(_, other)| rank(other))?;
+        self.last_attempt = Some(now);
+        self.term.attempts += 1;
         Some((*successor, reason))
+    }
+
+    /// Updates [`Health::bottleneck`] of this leader.
+    fn assess(&mut self, now: u64, others: &[(u64, Health)], quorum: usize) {
+        let holds_group_back = |resource: &Bottleneck| {
+            others.iter().filter(|(_, other)| self.health.is_slower_than(other, *resource)).count() >= quorum
+        };
+        let Some(resource) = [Bottleneck::Disk, Bottleneck::Cpu].into_iter().find(holds_group_back) else {
+            self.term.slow_since = None;
+            self.health.bottleneck = None;
+            return;
+        };
+        let term = &mut self.term;
+        let slow_since = *term.slow_since.get_or_insert(now);
+        // If the slowness has moved here together with the leadership, it would move on with it.
+        let has_followed = term.inherited == Some(resource) && now < term.started + SLOW_PERIOD_MS;
+        if has_followed || now < term.futile_until {
+            term.futile_until = now + FUTILE_PERIOD_MS;
+        }
+        self.health.bottleneck = (now >= slow_since + SLOW_PERIOD_MS).then_some(resource);
     }
 }
 
@@ -86,24 +189,74 @@ mod tests {
     use super::*;
     use Space::{Ample, Exhausted, Full, Low};
 
+    fn disk(space: Space, sync_ms: u64) -> Health {
+        Health { space, sync_us: 1000 * sync_ms, ..Health::default() }
+    }
+
+    fn cpu(waiting: u32, used: u32, limit: u32) -> Health {
+        Health { cpu: CpuHealth { waiting, used, limit }, ..Health::default() }
+    }
+
+    /// Returns the time and the successor of each attempt. The first of `members` is the leader.
+    fn attempts(
+        handover: &mut Handover,
+        members: [Health; 3],
+        times: std::ops::Range<u64>,
+    ) -> Vec<(u64, u64)> {
+        handover.health = members[0];
+        let attempt = |now| {
+            let (successor, _) = handover.successor(now, 1, vec![(1, members[1]), (2, members[2])], 2)?;
+            Some((now, successor))
+        };
+        times.step_by(100).filter_map(attempt).collect()
+    }
+
     #[test]
-    fn leader_hands_over_only_to_a_clearly_better_disk() {
-        // The first disk is the leader's. Durations are in milliseconds.
-        for (disks, expected) in [
-            ([(Ample, 300), (Ample, 5), (Ample, 3)], Some((SLOW_PERIOD_MS, 2))),
-            ([(Ample, 300), (Ample, 3), (Ample, 200)], None),
-            ([(Ample, 9), (Ample, 1), (Ample, 1)], None),
-            ([(Ample, 300), (Full, 3), (Low, 3)], None),
-            ([(Full, 3), (Low, 3), (Ample, 300)], Some((0, 2))),
-            ([(Full, 3), (Low, 3), (Full, 3)], None),
-            ([(Exhausted, 3), (Full, 3), (Exhausted, 3)], Some((0, 1))),
+    fn leader_hands_over_only_to_a_clearly_better_member() {
+        for (members, expected) in [
+            ([disk(Ample, 300), disk(Ample, 5), disk(Ample, 3)], Some((SLOW_PERIOD_MS, 2))),
+            ([disk(Ample, 300), disk(Ample, 3), disk(Ample, 200)], None),
+            ([disk(Ample, 9), disk(Ample, 1), disk(Ample, 1)], None),
+            ([disk(Ample, 300), disk(Full, 3), disk(Low, 3)], None),
+            ([disk(Full, 3), disk(Low, 3), disk(Ample, 300)], Some((0, 2))),
+            ([disk(Full, 3), disk(Low, 3), disk(Full, 3)], None),
+            ([disk(Exhausted, 3), disk(Full, 3), disk(Exhausted, 3)], Some((0, 1))),
+            // A low quota, and a noisy neighbor.
+            ([cpu(80, 3, 3), cpu(1, 2, 200), cpu(1, 2, 200)], Some((SLOW_PERIOD_MS, 1))),
+            ([cpu(60, 10, 200), cpu(1, 5, 200), cpu(1, 5, 200)], Some((SLOW_PERIOD_MS, 1))),
+            // Load under equal quotas, and on a shared machine.
+            ([cpu(60, 20, 20), cpu(0, 8, 20), cpu(0, 8, 20)], None),
+            ([cpu(40, 30, 200), cpu(30, 10, 200), cpu(30, 10, 200)], None),
         ] {
-            let [disk, first, second] = disks.map(|(space, ms)| DiskHealth { space, sync_us: 1000 * ms });
-            let mut handover = Handover { disk, ..Handover::default() };
-            let attempts = (0..RETRY_MS).step_by(100).filter_map(|now| {
-                Some((now, handover.successor(now, 1, vec![(1, first), (2, second)], 2)?.0))
-            });
-            assert_eq!(attempts.collect::<Vec<_>>(), Vec::from_iter(expected), "{disks:?}");
+            let attempts = attempts(&mut Handover::default(), members, 0..RETRY_MS);
+            assert_eq!(attempts, Vec::from_iter(expected), "{members:?}");
         }
+    }
+
+    #[test]
+    fn handover_that_did_not_help_is_not_repeated() {
+        let slow = [disk(Ample, 300), disk(Ample, 3), disk(Ample, 3)];
+        let well = [disk(Ample, 3); 3];
+        let failed = attempts(&mut Handover::default(), slow, 0..100_000);
+        assert_eq!(failed, [(5000, 1), (15_000, 1), (35_000, 1), (75_000, 1)]);
+
+        let mut successor = Handover::default();
+        successor.follow(&Health { bottleneck: Some(Bottleneck::Disk), ..slow[0] });
+        assert_eq!(attempts(&mut successor, slow, 0..500_000), []);
+        assert_eq!(successor.health.bottleneck, Some(Bottleneck::Disk), "the status must tell");
+        assert_eq!(attempts(&mut successor, well, 500_000..600_000), []);
+        assert_eq!(attempts(&mut successor, slow, 600_000..610_000), [(605_000, 1)]);
+    }
+
+    #[test]
+    fn latency_follows_a_disk_that_becomes_slow() {
+        let mut handover = Handover::default();
+        handover.record_sync(10_000, 50);
+        handover.record_sync(10_600, 600_000);
+        assert_eq!(handover.sync_latency_us(), 50);
+        for now in [11_200, 11_800, 12_400] {
+            handover.record_sync(now, 600_000);
+        }
+        assert_eq!(handover.sync_latency_us(), 600_000);
     }
 }

@@ -9,6 +9,7 @@ use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
 use crate::replica::raft::core::{RaftRole, Status};
+use crate::replica::raft::handover::Health;
 use crate::replica::raft::queue::QueueLimits;
 use crate::replica::raft::snapshot::Offer;
 use crate::store::state::State;
@@ -43,6 +44,7 @@ pub struct ReplicaStats {
     /// Whether this member has just started, and waits to hear from the others.
     pub is_on_probation: bool,
     pub is_disk_full: bool,
+    pub health: Health,
     pub free_bytes: Option<u64>,
     /// The incarnation of the group.
     pub incarnation: u64,

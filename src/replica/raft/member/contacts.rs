@@ -92,6 +92,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if self.is_on_probation() {
             return;
         }
+        // The greetings of a leader that has stepped down must not hold off the election.
+        let is_relied_on = header.leads_quorum || self.core.is_leader();
+        self.core.excuse_silence(from, if is_relied_on { now + header.health.max_silence_ms() } else { 0 });
         for message in messages {
             let is_candidacy = matches!(
                 message.get_msg_type(),
@@ -104,6 +107,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         if header.leads_quorum {
             self.observe_commit(now, from, header.commit.index);
+            self.handover.follow(&header.health);
         }
     }
 
@@ -305,7 +309,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             applied: self.machine.position().index,
             leads_quorum: self.core.leads_quorum(now),
             is_replicated: self.is_replicated(),
-            disk: self.handover.disk,
+            health: self.handover.health,
             your_session: theirs.map_or(0, |header| header.session),
             your_watermark: self.contacts.heard.get(&to).map(|contact| contact.watermark).unwrap_or_default(),
             your_run: self.contacts.registered.get(&to).copied(),
@@ -317,21 +321,21 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub(super) fn space_of_quorum(&self, now: u64) -> Space {
         let voters = &self.core.membership().voters;
         let followers = self.reachable(now).filter(|(id, _)| voters.contains(id));
-        let mut spaces: Vec<Space> = followers.map(|(_, contact)| contact.header.disk.space).collect();
+        let mut spaces: Vec<Space> = followers.map(|(_, contact)| contact.header.health.space).collect();
         spaces.sort_unstable();
         spaces.into_iter().rev().take(voters.len() / 2).min().unwrap_or_default()
     }
 
-    /// Returns a transfer of leadership if this leader's disk holds its group back.
+    /// Returns a transfer of leadership if this leader holds its group back.
     pub(super) fn hand_over(&mut self, now: u64, current: &CurrentMembership) -> Option<MembershipChange> {
         let is_ready = |id: &u64| {
             current.voters.contains(id) && current.peers.get(id).is_some_and(|peer| peer.caught_up)
         };
         let others = self.keeping_up(now).into_iter().filter(is_ready);
-        let disks = others.map(|id| (id, self.contacts.heard[&id].header.disk)).collect();
+        let others = others.map(|id| (id, self.contacts.heard[&id].header.health)).collect();
         let (successor, reason) =
-            self.handover.successor(now, self.core.term(), disks, current.voters.len() / 2 + 1)?;
-        log::warn!("handing over the leadership, because this node's disk is {reason}");
+            self.handover.successor(now, self.core.term(), others, current.voters.len() / 2 + 1)?;
+        log::warn!("this node hands over the leadership, because {reason}");
         Some(MembershipChange::TransferLeader(successor))
     }
 }

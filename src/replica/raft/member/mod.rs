@@ -17,7 +17,7 @@ mod long;
 use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
-use super::handover::Handover;
+use super::handover::{Handover, Health};
 use super::history::History;
 use super::lineage::Lineage;
 pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Outputs};
@@ -34,6 +34,7 @@ use crate::replica::machine::{Position, Snapshot, StateMachine, Ticket};
 use crate::store::gc::{Relocation, relocation_batch};
 use crate::store::log::{RaftLog, check_matches_state};
 use crate::store::state::{Generations, MAX_WRITE_BACKLOG, State};
+use crate::system::CpuHealth;
 pub use apply::Part;
 use apply::{Applying, Progress};
 use contacts::Contacts;
@@ -309,6 +310,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Reports that a message to `peer` may have been lost.
     pub fn peer_unreachable(&mut self, peer: u64) {
         self.core.node.report_unreachable(peer);
+        self.core.excuse_silence(peer, 0);
     }
 
     /// Records that `peer` is still reading the Raft snapshot `id`.
@@ -496,12 +498,22 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let of_quorum = self.space.of_quorum;
         self.space = space;
         self.space.of_quorum = of_quorum;
-        self.handover.disk.space = space.space();
+        self.handover.health.space = space.space();
+    }
+
+    /// Tells the member how well its process is served by its CPUs.
+    pub fn set_cpu_health(&mut self, cpu: CpuHealth) {
+        self.handover.health.cpu = cpu;
+    }
+
+    /// Returns the condition that this member reports to the others.
+    pub fn health(&self) -> Health {
+        self.handover.health
     }
 
     /// Whether this member's disk has no room for new data.
     pub fn is_disk_full(&self) -> bool {
-        self.handover.disk.space <= Space::Full
+        self.handover.health.space <= Space::Full
     }
 
     /// The current role, term, leader and lease.
@@ -568,16 +580,16 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     fn sync_log(&mut self, now: u64, host: &mut dyn MemberHost) -> Result<()> {
         loop {
             if let Some(duration_us) = self.core.finish_sync(now.saturating_sub(super::core::TICK_MS))? {
-                self.handover.record_sync(duration_us);
+                self.handover.record_sync(now, duration_us);
             }
             let Some(sync) = self.core.start_sync(now)? else { return Ok(()) };
             host.sync(sync);
         }
     }
 
-    /// Returns the duration of the fastest sync of the log so far, in microseconds.
-    pub fn fastest_sync_us(&self) -> Option<u64> {
-        self.handover.fastest_sync_us
+    /// Returns the duration of the fastest recent sync of the log, in microseconds.
+    pub fn sync_latency_us(&self) -> u64 {
+        self.handover.sync_latency_us()
     }
 
     /// Waits until the entries that this member has proposed are on its disk.
@@ -599,7 +611,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let start_us = host.now_us();
         let written = self.core.write(ready)?;
         if self.core.log().sync_count() > syncs {
-            self.handover.record_sync(host.now_us() - start_us);
+            self.handover.record_sync(now, host.now_us() - start_us);
         }
         if let Some(at) = installed {
             self.core.applied(now, at.index, at.term);

@@ -388,6 +388,25 @@ fn late_answers_confirm_a_read() {
 }
 
 #[test]
+fn slow_disk_excuses_silence_until_the_connection_fails() {
+    let mut group = Group::converged(3);
+    for member in group.members.values_mut() {
+        member.handover.health.sync_us = 600_000;
+    }
+    (0..5).for_each(|_| group.tick());
+    group.isolated.insert(1);
+    (0..20).for_each(|_| group.tick());
+    assert!(group.members.values().all(|member| member.status().leader == 1));
+    assert!(group.lease(1) < group.now);
+
+    for follower in [2, 3] {
+        group.members.get_mut(&follower).unwrap().peer_unreachable(1);
+    }
+    group.tick();
+    assert!(group.is_leader(2) || group.is_leader(3));
+}
+
+#[test]
 fn one_round_confirms_all_pending_reads() {
     let mut group = Group::converged(3);
     for ticket in 1..=3 {

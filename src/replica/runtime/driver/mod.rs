@@ -11,7 +11,7 @@ use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
 use crate::api::Quarantine;
-use crate::clock::{Instant, now_ms, read_both};
+use crate::clock::{Instant, cpu_health, now_ms, read_both};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::latency::micros;
@@ -38,7 +38,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// If no sync is faster than this, they run on the log thread. Otherwise, waking two threads costs more than it saves.
+/// If no recent sync is faster than this, they run on the log thread. Otherwise, waking two threads costs more than it saves.
 const MIN_BACKGROUND_SYNC_US: u64 = 400;
 /// How long a batch may be delayed to let more requests arrive, and how often the inbox is polled meanwhile.
 const LINGER: Duration = Duration::from_millis(1);
@@ -267,7 +267,7 @@ where
 
     /// Whether the log thread does the syncs. Requests then collect during a sync, so there is no need to [`Driver::linger`].
     fn has_slow_disk(&self) -> bool {
-        self.member.fastest_sync_us() >= Some(MIN_BACKGROUND_SYNC_US)
+        self.member.sync_latency_us() >= MIN_BACKGROUND_SYNC_US
     }
 
     /// Waits briefly until as many requests are queued as there were concurrent writers when the last batch
@@ -491,6 +491,7 @@ where
             // A task may hang on the disk. Hanging with it lets another member take over.
             self.member.wait_for_tasks();
         }
+        self.member.set_cpu_health(cpu_health());
         self.member.tick(now);
         let free = (self.environment.free_space)();
         let mut space = DiskAdmission::new(free, self.environment.reserve);
@@ -568,6 +569,7 @@ where
         stats.keeping_up = indices(&self.member.keeping_up(now));
         stats.is_disk_full = self.member.is_disk_full();
         stats.free_bytes = free_bytes;
+        stats.health = self.member.health();
     }
 
     /// Delivers the responses of a round and starts its background tasks.
