@@ -1,5 +1,6 @@
 //! Serves the requests of other nodes' routers.
 
+use super::dispatcher::lane::FAILOVER_TIMEOUT;
 use super::dispatcher::routes::address_of;
 use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
 use super::endpoints::{
@@ -11,10 +12,11 @@ use super::{Router, leadership};
 use crate::access::Role;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Command, Request, RequestLimits, TransactionLimits};
+use crate::kv::{Command, Keyspace, Request, RequestLimits, TransactionLimits};
 use crate::limits::{UNCHARGED_BYTES, pools};
-use crate::replica::Leader;
+use crate::replica::{Leader, Replica};
 use crate::rpc::{self, Method};
+use std::time::Duration;
 
 impl Router {
     /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `PubSub`
@@ -68,10 +70,16 @@ impl Router {
             }
             Leader::Remote(leader) if !request.stale => AttemptResult::NotLeader { leader: Some(leader) },
             Leader::Unknown if !request.stale => AttemptResult::NotLeader { leader: None },
-            _ => AttemptResult::Executed {
-                response: self.execute_locally(&replica, request.into(), deadline).await?,
-                leader: None,
-            },
+            _ => {
+                // Any member may serve a stale read, and a waiter is released when its leader is deposed.
+                let needs_leadership = !request.stale && request.as_blocking().is_none();
+                let response = tokio::select! {
+                    biased;
+                    response = self.execute_locally(&replica, request.into(), deadline) => response?,
+                    error = leadership_lost(&replica), if needs_leadership => return Err(error),
+                };
+                AttemptResult::Executed { response, leader: None }
+            }
         };
         let (mut response, leader) = match result {
             AttemptResult::Executed { response, leader } => (response, leader),
@@ -104,10 +112,9 @@ impl Router {
             Some(Err(error)) => return AttemptResult::Failed(error),
             share => share,
         };
-        match self
-            .execute_remotely((leader, address), &ExecuteRequest { group, relay: false, request }, deadline)
-            .await
-        {
+        let max_silence = if request.as_blocking().is_some() { Duration::MAX } else { FAILOVER_TIMEOUT };
+        let request = ExecuteRequest { group, relay: false, request };
+        match self.execute_remotely((leader, address), &request, deadline, max_silence).await {
             AttemptResult::Executed { response, .. } => {
                 AttemptResult::Executed { response, leader: Some(leader) }
             }
@@ -122,6 +129,17 @@ impl Router {
             result => result,
         }
     }
+}
+
+/// Completes if a request has waited for some time, and `replica` may no longer be the leader. The sender waits for a node
+/// that shows life, so it must be told to turn to another member.
+async fn leadership_lost(replica: &Replica<Keyspace>) -> Error {
+    const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+    tokio::time::sleep(FAILOVER_TIMEOUT).await;
+    while leadership(replica).0 != Leader::Unknown && !replica.has_fallen_silent() {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    Error::unknown_outcome("the leader has lost contact with its group; the write may have been applied")
 }
 
 /// Enforces the limits that the sender should have applied. They must hold before the request is queued.

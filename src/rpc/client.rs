@@ -181,9 +181,25 @@ impl Client {
         request: &E::Request,
         deadline: Instant,
     ) -> Result<E::Response, CallError> {
+        self.call_while_alive::<E>(address, request, deadline, Duration::MAX).await
+    }
+
+    /// Like [`Client::call`], but also fails once the node has sent nothing for `max_silence`. A node that is merely slow
+    /// sends keepalives, and is waited for until `deadline`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Client::call`].
+    pub async fn call_while_alive<E: Endpoint>(
+        &self,
+        address: &str,
+        request: &E::Request,
+        deadline: Instant,
+        max_silence: Duration,
+    ) -> Result<E::Response, CallError> {
         let placement =
             if E::CHANNEL.is_forwarding() { Placement::CallingThread } else { Placement::Background };
-        self.call_on::<E>(placement, address, request, deadline).await
+        self.call_on::<E>(placement, address, request, deadline, max_silence).await
     }
 
     /// Like [`Client::call`], but blocks the calling thread. Does not require a Tokio runtime.
@@ -197,7 +213,7 @@ impl Client {
         request: &E::Request,
         deadline: Instant,
     ) -> Result<E::Response, CallError> {
-        block_on(self.call_on::<E>(Placement::Background, address, request, deadline))
+        block_on(self.call_on::<E>(Placement::Background, address, request, deadline, Duration::MAX))
     }
 
     /// Sends `request` as a notification, without waiting for a reply. Notifications on one connection arrive in
@@ -222,6 +238,7 @@ impl Client {
         address: &str,
         request: &E::Request,
         deadline: Instant,
+        max_silence: Duration,
     ) -> Result<E::Response, CallError> {
         if deadline <= Instant::now() {
             let detail = "the deadline passed before the request could be sent";
@@ -230,11 +247,11 @@ impl Client {
         let mut reconnected = false;
         let reply = loop {
             let body = encode::<E>(request).map_err(CallError::NotSent)?;
-            let completion =
-                match self.connection(placement, address, E::CHANNEL).call(E::METHOD, body, deadline) {
-                    Ok(pending) => pending.await,
-                    Err(completion) => completion,
-                };
+            let connection = self.connection(placement, address, E::CHANNEL);
+            let completion = match connection.call(E::METHOD, body, deadline, max_silence) {
+                Ok(pending) => pending.await,
+                Err(completion) => completion,
+            };
             match completion {
                 Completion::Done(result) => break result?,
                 Completion::Reconnect(error) if reconnected => return Err(CallError::NotSent(error)),

@@ -67,8 +67,10 @@ struct ConnectionState {
     queued_bytes: usize,
     calls: foldhash::HashMap<u64, Call>,
     last_id: u64,
-    /// A lower bound on the deadlines in `calls`.
+    /// A lower bound on the times at which the `calls` expire.
     next_deadline: Option<Instant>,
+    /// When the peer last sent anything, as of the last tick.
+    heard_at: Option<Instant>,
     observer: Option<Observer>,
     established: bool,
     /// The reason why the connection no longer accepts requests, if it is retired.
@@ -77,6 +79,8 @@ struct ConnectionState {
 
 struct Call {
     deadline: Instant,
+    started: Instant,
+    max_silence: Duration,
     /// The offset in the output at which the request ends; `None` while it is in the queue.
     end: Option<u64>,
     completion: oneshot::Sender<Completion>,
@@ -149,6 +153,12 @@ impl ConnectionState {
 }
 
 impl Call {
+    /// Returns when the call fails, unless the peer sends more than it had at `heard_at`.
+    fn expires_at(&self, heard_at: Option<Instant>) -> Instant {
+        let silent_since = heard_at.map_or(self.started, |at| at.max(self.started));
+        self.deadline.min(silent_since + self.max_silence)
+    }
+
     fn complete(self, completion: Completion) {
         // The caller may have just given up.
         let _ = self.completion.send(completion);
@@ -180,6 +190,7 @@ impl Connection {
         method: Method,
         body: Bytes,
         deadline: Instant,
+        max_silence: Duration,
     ) -> Result<PendingCall, Completion> {
         let rejected = |error: Error| Completion::Done(Err(CallError::NotSent(error.context(&self.address))));
         let (sender, receiver) = oneshot::channel();
@@ -194,8 +205,10 @@ impl Connection {
         let id = state.last_id;
         let frame = Frame { method: method as u8, ..Frame::new(Kind::Call, id, body) };
         state.enqueue(frame, MAX_QUEUED_CALL_BYTES).map_err(rejected)?;
-        state.calls.insert(id, Call { deadline, end: None, completion: sender });
-        state.next_deadline = Some(state.next_deadline.map_or(deadline, |next| next.min(deadline)));
+        let call = Call { deadline, started: Instant::now(), max_silence, end: None, completion: sender };
+        let expires_at = call.expires_at(None);
+        state.calls.insert(id, call);
+        state.next_deadline = Some(state.next_deadline.map_or(expires_at, |next| next.min(expires_at)));
         drop(state);
         self.task.wake();
         Ok(PendingCall { connection: self, id: Some(id), completion: receiver })
@@ -300,7 +313,7 @@ impl Connection {
         }
     }
 
-    /// Fails calls at their deadlines. All calls share a single timer.
+    /// Fails calls when they expire. All calls share a single timer.
     async fn enforce_deadlines(&self) -> Infallible {
         let mut timer = pin!(sleep(Duration::ZERO));
         let mut timer_set_for = None;
@@ -322,7 +335,8 @@ impl Connection {
     }
 
     fn expire(&self, state: &mut ConnectionState, now: Instant) {
-        let is_overdue = |(id, call): (&u64, &Call)| (call.deadline <= now).then_some(*id);
+        let heard_at = state.heard_at;
+        let is_overdue = |(id, call): (&u64, &Call)| (call.expires_at(heard_at) <= now).then_some(*id);
         for id in state.calls.iter().filter_map(is_overdue).collect::<Vec<_>>() {
             let Some(call) = state.cancel(id) else { continue };
             let error = match call.end {
@@ -331,7 +345,7 @@ impl Connection {
             };
             call.complete(Completion::Done(Err(error)));
         }
-        state.next_deadline = state.calls.values().map(|call| call.deadline).min();
+        state.next_deadline = state.calls.values().map(|call| call.expires_at(heard_at)).min();
     }
 }
 
@@ -456,7 +470,10 @@ impl<'a> Driver<'a> {
         if is_sending || is_receiving {
             self.connection.state.lock().calls.values_mut().for_each(|call| call.deadline += now - before.0);
         }
-        let has_calls = !self.connection.state.lock().calls.is_empty();
+        let mut state = self.connection.state.lock();
+        state.heard_at = Some(self.last_received);
+        let has_calls = !state.calls.is_empty();
+        drop(state);
         if self.awaits_input || has_calls || self.wire.backlog() > 0 {
             self.silent_ticks = self.silent_ticks.saturating_add(1);
             if self.silent_ticks == SILENCE_TICKS {

@@ -22,7 +22,8 @@
 //! A server that is receiving or executing requests sends a keepalive five times a second. A client that
 //! expects one and receives nothing for a second *retires* the connection: calls in flight keep waiting for their
 //! replies, because the peer may only be slow, but new calls use a new connection. After a partition, traffic
-//! therefore resumes without waiting for TCP's retransmission backoff.
+//! therefore resumes without waiting for TCP's retransmission backoff. A caller that has somewhere else to turn
+//! [limits the silence](Client::call_while_alive), not the duration of its call.
 //!
 //! The deadlines of forwarded requests are extended while the server reports that it is busy, and while a large frame
 //! is being transferred on their connection.

@@ -435,7 +435,7 @@ impl Client {
     fn send(&mut self, sys: &mut System, attempt: Attempt) {
         let in_burst = self.is_in_burst(sys);
         let Some(running) = &mut self.running else { return };
-        let Attempt { id, group, destination, mut request, relay, timeout } = attempt;
+        let Attempt { id, group, destination, mut request, relay, timeout, max_silence } = attempt;
         self.last_attempt += 1;
         let (client, attempt, pipeline) = (self.number, self.last_attempt, &mut running.pipeline);
         running.attempts.insert(attempt, id);
@@ -456,7 +456,8 @@ impl Client {
         let give_up_after = match () {
             () if in_burst => sys.between(20, 120) * MS,
             () if sys.one_in(6) => sys.between(50, 500) * MS,
-            () => timeout,
+            () if sys.one_in(2) => timeout,
+            () => max_silence.as_micros().try_into().unwrap_or(u64::MAX),
         };
         sys.after(timeout.min(give_up_after), move |world| world.on_attempt_response(client, attempt, None));
 

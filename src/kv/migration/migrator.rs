@@ -14,8 +14,10 @@ use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, Source, Targe
 
 /// The slots are frozen only if at most this many changes are left to send.
 const MAX_BACKLOG_TO_FREEZE: u64 = 1000;
-/// The slots are frozen only if the target's last reply took at most this long.
+/// The slots are frozen only if the target's last reply took at most this long. For a target that stays slow, the limit
+/// grows by a tenth of the time that has been waited for a faster reply, up to what fits into a freeze several times.
 const MAX_LATENCY_TO_FREEZE_MS: u64 = 100;
+const MAX_EXTRA_LATENCY_MS: u64 = FREEZE_TIMEOUT_MS / 4;
 /// The source requests an abort after the slots have been frozen for this long.
 pub(super) const FREEZE_TIMEOUT_MS: u64 = 5000;
 /// Backoff after failures. The maximum is lower while requests are waiting.
@@ -94,6 +96,8 @@ pub struct Migrator {
     proposed_on: Option<Migrations>,
     /// Whether the last chunk reached the end of the outbox.
     reached_end: bool,
+    /// What has been added to [`MAX_LATENCY_TO_FREEZE_MS`].
+    extra_latency: u64,
     frozen_since: Option<u64>,
     /// The size of the chunk in flight if it is part of the copy, and 0 otherwise.
     copy_bytes: u64,
@@ -308,11 +312,15 @@ impl Migrator {
         let backlog = inputs.migrations.outbox_end.saturating_sub(received);
         if backlog == 0 || self.reached_end && backlog <= MAX_BACKLOG_TO_FREEZE {
             self.catch_up = CatchUp::Unknown;
-            if self.latency <= MAX_LATENCY_TO_FREEZE_MS {
+            if self.latency <= MAX_LATENCY_TO_FREEZE_MS + self.extra_latency {
                 // The expired keys of an abandoned import are never cleaned up, and could prevent the freeze.
                 return MigratorAction::Propose(
                     abandoned_import(inputs).map_or(Step::Freeze(out.id), Step::Abort),
                 );
+            }
+            // A failure has an infinite latency, and says nothing about the speed of the target.
+            if self.latency < FREEZE_TIMEOUT_MS {
+                self.extra_latency = MAX_EXTRA_LATENCY_MS.min(self.extra_latency + self.latency / 10);
             }
         } else if let Some(limit) = self.next_throttle(inputs, received, backlog) {
             return self.throttle(out, limit);

@@ -28,6 +28,8 @@ use std::time::Duration;
 
 /// Timeout for fetching a snapshot chunk or a row.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A registration is committed, which takes several syncs of the masters' disks.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Receives the Raft ID of a member to which messages may have been lost.
 type LossHandler = Arc<dyn Fn(u64) + Send + Sync>;
@@ -123,20 +125,29 @@ impl Peers {
         Ok(call::<Recovery>(&self.discovery_client, address, &(), timeout)?.0)
     }
 
-    /// Registers this node with the master at `address`. Blocks.
+    /// Registers this node with the master at `address`, unless that is silent for `max_silence`. Blocks.
     pub fn register(
         &self,
         role: NodeKind,
         address: &str,
         request: &RegisterRequest,
-        timeout: Duration,
+        max_silence: Duration,
     ) -> Result<RegisterReply> {
-        let (client, request) = (&self.discovery_client, &Json(request.clone()));
+        let client = &self.discovery_client;
+        let request = &Json(request.clone());
+        let deadline = Instant::now() + REGISTRATION_TIMEOUT;
         let reply = match role {
-            NodeKind::Worker => call::<Register>(client, address, request, timeout)?,
-            NodeKind::Master => call::<RegisterMaster>(client, address, request, timeout)?,
+            NodeKind::Worker => {
+                rpc::block_on(client.call_while_alive::<Register>(address, request, deadline, max_silence))
+            }
+            NodeKind::Master => rpc::block_on(client.call_while_alive::<RegisterMaster>(
+                address,
+                request,
+                deadline,
+                max_silence,
+            )),
         };
-        Ok(reply.0)
+        Ok(reply.map_err(|error| describe_failure(error, address))?.0)
     }
 
     /// Sends a heartbeat to the master at `address`. Blocks.
@@ -228,10 +239,16 @@ fn call<E: Endpoint>(
     request: &E::Request,
     timeout: Duration,
 ) -> Result<E::Response> {
-    client.call_blocking::<E>(address, request, Instant::now() + timeout).map_err(|error| match error {
+    client
+        .call_blocking::<E>(address, request, Instant::now() + timeout)
+        .map_err(|error| describe_failure(error, address))
+}
+
+fn describe_failure(error: rpc::CallError, address: &str) -> Error {
+    match error {
         rpc::CallError::Remote(error) => error.context(&format!("error from {address}")),
         error => error.into_error(),
-    })
+    }
 }
 
 impl PeerTransport for Peers {

@@ -52,8 +52,13 @@ impl Watchdog {
         }
     }
 
+    /// Returns the milliseconds since the replica thread last completed a step.
+    pub fn silence_ms(&self) -> u64 {
+        self.now_ms().saturating_sub(self.last_step.load(Relaxed))
+    }
+
     pub fn is_thread_stuck(&self) -> bool {
-        self.now_ms().saturating_sub(self.last_step.load(Relaxed)) > THREAD_TIMEOUT_MS
+        self.silence_ms() > THREAD_TIMEOUT_MS
     }
 
     pub fn is_stalled(&self) -> bool {

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 const BACKOFF_STEP: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
-/// How long an attempt waits for a reply before another member is tried.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member may show no sign of life before another one is tried.
+pub(in crate::router) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// If no member of a group replies, the request fails after this many cycles (about a second). That leaves time
 /// to refresh the routes, in case the members have changed their addresses.
 const MAX_UNREACHABLE_CYCLES: u32 = 25;
@@ -136,12 +136,10 @@ impl Lane {
         Some((index, Destination::Remote(index), candidate.relay && !stale))
     }
 
-    /// Returns the timeout of an attempt on a group that has other members.
-    pub(super) fn failover_timeout(&self, remaining: Duration) -> Duration {
-        // After a failure, the group may be slow rather than down, so allow it half of the remaining time.
-        let timeout =
-            if self.last_error.is_some() { FAILOVER_TIMEOUT.max(remaining / 2) } else { FAILOVER_TIMEOUT };
-        timeout.min(remaining)
+    /// Returns the [`Attempt::max_silence`](super::Attempt::max_silence) for a group that has other members.
+    pub(super) fn max_silence(&self, remaining: Duration) -> Duration {
+        // After a failure, there may be no better member, so allow this one half of the remaining time.
+        if self.last_error.is_some() { FAILOVER_TIMEOUT.max(remaining / 2) } else { FAILOVER_TIMEOUT }
     }
 
     fn end_cycle(&mut self, now: Duration, deadline: Duration) {

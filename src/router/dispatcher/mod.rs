@@ -22,7 +22,7 @@
 //! has arrived. If it never does, the outcome of the writes is unknown.
 
 mod gather;
-mod lane;
+pub(super) mod lane;
 pub(super) mod routes;
 pub(super) mod sessions;
 mod wait;
@@ -136,6 +136,8 @@ pub struct Attempt {
     pub relay: bool,
     /// How long to wait before reporting [`AttemptResult::NoReply`].
     pub timeout: Duration,
+    /// The same while the member shows no sign of life.
+    pub max_silence: Duration,
 }
 
 /// How an [`Attempt`] ended.
@@ -631,16 +633,16 @@ impl Dispatcher {
             ..Request::new(self.caller.clone(), transactions)
         };
         let has_alternative = || routes.view.group(group).is_some_and(|group| group.members.len() > 1);
-        let timeout = if let Some((_, wait)) = request.as_blocking() {
-            remaining.min(Duration::from_millis(wait.timeout_ms.into()) + self.options.timeout)
+        let mut timeout = remaining.min(self.options.timeout);
+        let mut max_silence = Duration::MAX;
+        if let Some((_, wait)) = request.as_blocking() {
+            timeout = remaining.min(Duration::from_millis(wait.timeout_ms.into()) + self.options.timeout);
         } else if destination != Destination::Local && has_alternative() {
-            let remaining = remaining.min(self.options.timeout);
-            self.lane(group).failover_timeout(remaining)
-        } else {
-            remaining.min(self.options.timeout)
-        };
+            max_silence = self.lane(group).max_silence(timeout);
+        }
         self.round.push(attempt);
-        Attempt { id: AttemptId(self.round.len() - 1), group, destination, request, relay, timeout }
+        let id = AttemptId(self.round.len() - 1);
+        Attempt { id, group, destination, request, relay, timeout, max_silence }
     }
 
     /// Fails the rest of `portion` and all later parts for the same group, so that none of them overtakes a

@@ -163,7 +163,7 @@ impl TestNode {
                         self.asked.push(member);
                         let result = reply(&attempt, member);
                         if matches!(result, AttemptResult::NoReply(_)) {
-                            elapsed = elapsed.max(attempt.timeout);
+                            elapsed = elapsed.max(attempt.timeout.min(attempt.max_silence));
                         }
                         dispatcher.complete(attempt.id, result);
                     }

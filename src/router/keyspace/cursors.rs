@@ -16,7 +16,8 @@ use crate::system::random_u64;
 use std::time::Duration;
 
 const RANDOM_BITS: u32 = 37;
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1900);
+/// How long a node waits for routes that include the issuer of a cursor.
+const ROUTES_TIMEOUT: Duration = Duration::from_millis(1900);
 
 /// The bits of a cursor that identify the node at `address`.
 fn node_tag(address: &str) -> u64 {
@@ -54,8 +55,8 @@ impl Router {
     /// # Errors
     ///
     /// `NotFound` if the cursor is unknown or belongs to another tenant, or if the node that issued it does not
-    /// reply. `Overloaded` if this node or the issuing node is overloaded.
-    pub async fn resume_cursor(&self, caller: &Caller, cursor: u64) -> Result<Vec<u8>> {
+    /// reply within `timeout`. `Overloaded` if this node or the issuing node is overloaded.
+    pub async fn resume_cursor(&self, caller: &Caller, cursor: u64, timeout: Duration) -> Result<Vec<u8>> {
         if let Some(after) = self.cursors.resume(caller.tenant(), cursor, self.now()) {
             return Ok(after);
         }
@@ -64,7 +65,7 @@ impl Router {
         let mut failure = unknown_cursor();
         for address in &self.find_issuers(cursor).await {
             let _pending = pools::FORWARDS.reserve(caller.tenant(), 1)?;
-            match self.client.call::<LookUpCursor>(address, &request, Instant::now() + LOOKUP_TIMEOUT).await {
+            match self.client.call::<LookUpCursor>(address, &request, Instant::now() + timeout).await {
                 Ok(after) => return Ok(after.to_vec()),
                 Err(CallError::Remote(error)) if error.code() == ErrorCode::NotFound => {}
                 Err(error) if error.error().code() == ErrorCode::Overloaded => failure = error.into_error(),
@@ -85,7 +86,7 @@ impl Router {
             // The issuer may have joined a moment ago.
             while self.nodes_with_tag(cursor).is_empty()
                 && !self.host.has_routes_since(start)
-                && start.elapsed() < LOOKUP_TIMEOUT
+                && start.elapsed() < ROUTES_TIMEOUT
             {
                 self.host.request_route_refresh();
                 tokio::time::sleep(RETRY_BACKOFF).await;

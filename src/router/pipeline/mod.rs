@@ -139,7 +139,7 @@ impl Router {
         attempt: Attempt,
         view: &ClusterView,
     ) -> (AttemptResult, Option<Reservation>) {
-        let Attempt { group, destination, mut request, relay, timeout, .. } = attempt;
+        let Attempt { group, destination, mut request, relay, timeout, max_silence, .. } = attempt;
         let (tenant, is_read_only) = (request.caller.tenant(), request.is_read_only());
         if !pools::REPLIES.admits(tenant, request.reply_target_bytes) {
             (request.small_replies_only, request.reply_target_bytes) = (true, UNCHARGED_BYTES);
@@ -151,7 +151,8 @@ impl Router {
             }),
             Destination::Remote(index) => match address_of(view, group, index) {
                 Some(address) => {
-                    self.forward((index, address), ExecuteRequest { group, relay, request }, timeout).await
+                    let request = ExecuteRequest { group, relay, request };
+                    self.forward((index, address), request, timeout, max_silence).await
                 }
                 None => AttemptResult::Failed(moved()),
             },
@@ -170,10 +171,12 @@ impl Router {
         member: (u32, &str),
         request: ExecuteRequest,
         timeout: Duration,
+        max_silence: Duration,
     ) -> AttemptResult {
         let mut memory = None;
         loop {
-            let mut result = self.execute_remotely(member, &request, Instant::now() + timeout).await;
+            let mut result =
+                self.execute_remotely(member, &request, Instant::now() + timeout, max_silence).await;
             match &mut result {
                 AttemptResult::Executed { response, .. } if request.request.is_read_only() => {
                     match self.admit_read_reply(&request.request.caller, response, &mut memory).await {

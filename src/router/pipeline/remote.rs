@@ -18,15 +18,17 @@ const MAX_SHARED_BYTES: usize = 4 << 20;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Router {
-    /// Executes `request` on the member with this index and address. Stops waiting if that member is silent, and has a
-    /// successor. One that has merely handed over still replies, also if the receipt had no room for the results.
+    /// Executes `request` on the member with this index and address. Stops waiting if that member is silent for
+    /// `max_silence`, or is silent and has a successor.
+    /// One that has merely handed over still replies, also if the receipt had no room for the results.
     pub(in crate::router) async fn execute_remotely(
         &self,
         (index, address): (u32, &str),
         request: &ExecuteRequest,
         deadline: Instant,
+        max_silence: Duration,
     ) -> AttemptResult {
-        let mut call = pin!(self.call(address, request, deadline));
+        let mut call = pin!(self.call(address, request, deadline, max_silence));
         // Waiters are many, and their connection is closed if it is silent.
         if request.request.stale || request.request.as_blocking().is_some() {
             return call.await;
@@ -58,7 +60,13 @@ impl Router {
             })
     }
 
-    async fn call(&self, address: &str, request: &ExecuteRequest, deadline: Instant) -> AttemptResult {
+    async fn call(
+        &self,
+        address: &str,
+        request: &ExecuteRequest,
+        deadline: Instant,
+        max_silence: Duration,
+    ) -> AttemptResult {
         self.forwards.fetch_add(1, Ordering::Relaxed);
         let transactions = request.request.transactions.iter();
         let bytes: usize = transactions.clone().map(Transaction::size).sum();
@@ -66,9 +74,13 @@ impl Router {
             || bytes > MAX_INLINE_ARGUMENTS
                 && transactions.flat_map(Transaction::keys).count() > MAX_INLINE_ARGUMENTS;
         let result = match request.request.as_blocking() {
-            _ if is_large => self.client.call::<ExecuteLarge>(address, request, deadline).await,
-            Some(_) => self.client.call::<ExecuteBlocking>(address, request, deadline).await,
-            None => self.client.call::<Execute>(address, request, deadline).await,
+            _ if is_large => {
+                self.client.call_while_alive::<ExecuteLarge>(address, request, deadline, max_silence).await
+            }
+            Some(_) => {
+                self.client.call_while_alive::<ExecuteBlocking>(address, request, deadline, max_silence).await
+            }
+            None => self.client.call_while_alive::<Execute>(address, request, deadline, max_silence).await,
         };
         match result {
             Ok(ExecuteResponse::Executed { mut response, leader, lease }) => {

@@ -166,10 +166,9 @@ impl Session {
 
     /// Waits until the clients that were unblocked can no longer take an element.
     pub(super) async fn await_interrupted(&mut self) {
-        const MAX_WAIT: std::time::Duration = std::time::Duration::from_secs(2);
         if !self.interrupted.is_empty() {
             let waits = std::mem::take(&mut self.interrupted).into_iter().map(Wait::ended);
-            let _ = clock::timeout(MAX_WAIT, futures_util::future::join_all(waits)).await;
+            let _ = clock::timeout(self.node.command_timeout, futures_util::future::join_all(waits)).await;
         }
     }
 }

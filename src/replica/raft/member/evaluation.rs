@@ -24,6 +24,11 @@ use std::sync::Arc;
 /// tick, so this margin ensures that the rejection arrives before the caller gives up with an unknown outcome.
 const MIN_DEADLINE_MARGIN_MS: u64 = 2 * TICK_MS;
 
+/// After an entry has taken this long to commit, no request times out during the grace period. The group is slow but
+/// working, and a request needs the time of several commits. The grace outlasts the longest silence that a slow disk excuses.
+const SLOW_COMMIT_MS: u64 = 400;
+const SLOW_COMMIT_GRACE_MS: u64 = 2 * BUSY_GRACE_MS;
+
 /// The maximum number of entries in flight. With fewer, requests wait for a round trip before they are evaluated. More
 /// only make the entries smaller.
 const MAX_IN_FLIGHT: usize = 6;
@@ -60,8 +65,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.queue.len()
     }
 
-    /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy)
-    /// or a voter has been [throttled](Member::is_throttled).
+    /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy),
+    /// a voter has been [throttled](Member::is_throttled), or commits have been slow.
     pub fn min_deadline(&self) -> u64 {
         self.min_deadline
     }
@@ -132,7 +137,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
         let is_peer_throttled = now < self.peer_throttled_until;
         if self.is_busy() || self.core.is_leader() && (is_peer_throttled || self.is_throttled()) {
-            self.min_deadline = now + BUSY_GRACE_MS;
+            self.min_deadline = self.min_deadline.max(now + BUSY_GRACE_MS);
         }
         self.continue_long(now)?;
         let (time, margin) =
@@ -265,6 +270,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             if entry.position == applied {
                 self.commit_latency =
                     entry.proposed_at.map_or(self.commit_latency, |at| now.saturating_sub(at));
+                if self.commit_latency >= SLOW_COMMIT_MS {
+                    self.min_deadline = now + SLOW_COMMIT_GRACE_MS;
+                }
                 self.outputs.commands += entry.responses.len() as u64;
                 self.release(entry.responses);
             } else {

@@ -11,7 +11,7 @@ use crate::clock::{self, Instant, now_ms};
 use crate::cluster::membership::{DesiredMembership, index_of, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
-use crate::replica::raft::core::{Status, term_number};
+use crate::replica::raft::core::{ACTIVE_MS, Status, term_number};
 use crate::replica::raft::envelope::{self, MASTERS, Run, Sender};
 use crate::replica::raft::history::HistoryLimits;
 use crate::replica::raft::member::Member;
@@ -190,8 +190,8 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Returns the time before which no request should time out, if the leader is busy with a long transaction or
-    /// has just finished one.
+    /// Returns the time before which no request should time out, if the leader is busy with a long transaction,
+    /// has just finished one, or commits slowly.
     pub fn min_deadline(&self) -> Option<Instant> {
         let remaining = self.shared.min_deadline.load(Ordering::Acquire).saturating_sub(now_ms());
         (remaining > 0).then(|| Instant::now() + Duration::from_millis(remaining))
@@ -507,6 +507,12 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether the replica thread is stuck. Its last published role and leader are then out of date.
     pub fn is_thread_stuck(&self) -> bool {
         self.shared.watchdog.is_thread_stuck()
+    }
+
+    /// Returns whether the replica thread has sent nothing for so long that the other voters are electing a leader.
+    pub fn has_fallen_silent(&self) -> bool {
+        let excused_ms = self.shared.stats.lock().health.max_silence_ms();
+        !self.shared.is_sole_leader() && self.shared.watchdog.silence_ms() > ACTIVE_MS.max(excused_ms)
     }
 
     /// Returns whether the replica thread is stuck, or would be after the next write.

@@ -99,8 +99,10 @@ async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
     let KeyScan { cursor, pattern, count, type_name } = parse_scan(args)?;
     let listing = KeyLister { value_type: type_name.as_deref(), ..KeyLister::new(session)? };
     let (router, resumed) = (&session.node.router, cursor != 0);
+    let timeout = session.options().timeout;
     let step = async {
-        let after = if resumed { Some(router.resume_cursor(listing.caller, cursor).await?) } else { None };
+        let after =
+            if resumed { Some(router.resume_cursor(listing.caller, cursor, timeout).await?) } else { None };
         let page = listing.matching_page(&pattern, after, count).await?;
         let next = page.after.map(|after| router.issue_cursor(listing.caller, session.id, after, resumed));
         Ok((next.transpose()?.unwrap_or(0), page.keys))
