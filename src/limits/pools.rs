@@ -39,7 +39,8 @@ pools! {
     /// Counts what follows the literal prefix of each distinct pattern, which bounds the cost of matching a channel.
     PATTERN_BYTES: Fixed(8192), "bytes of subscribed patterns";
     WATCHERS: Items(20_000), "watchers";
-    FORWARDS: Fixed(2048), "requests waiting for another node";
+    /// Enough for a small command on each connection, which is what a failover holds up.
+    FORWARDS: Bytes(256 << 20), "requests waiting for another node";
     /// Each needs several MiB.
     LISTINGS: Tasks(4), "listings in progress";
     /// Kept apart from [`LISTINGS`], so that two nodes that are both serving a listing cannot deadlock.

@@ -8,11 +8,12 @@ use super::endpoints::{
 };
 use super::errors::moved;
 use super::local::charge_response;
+use super::pipeline::reserve_waiting;
 use super::{Router, leadership};
 use crate::access::Role;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Command, Keyspace, Request, RequestLimits, TransactionLimits};
+use crate::kv::{Command, Keyspace, Request, RequestLimits, Transaction, TransactionLimits};
 use crate::limits::{UNCHARGED_BYTES, pools};
 use crate::replica::{Leader, Replica};
 use crate::rpc::{self, Method};
@@ -104,13 +105,14 @@ impl Router {
     async fn relay(&self, group: u32, leader: u32, request: Request, deadline: Instant) -> AttemptResult {
         let (view, not_leader) = (self.host.view(), AttemptResult::NotLeader { leader: Some(leader) });
         let Some(address) = address_of(&view, group, leader) else { return not_leader };
-        let _pending = match request
-            .as_blocking()
-            .is_none()
-            .then(|| pools::FORWARDS.reserve(request.caller.tenant(), 1))
-        {
-            Some(Err(error)) => return AttemptResult::Failed(error),
-            share => share,
+        let _pending = if request.as_blocking().is_some() {
+            None
+        } else {
+            let bytes = request.transactions.iter().map(Transaction::size).sum();
+            match reserve_waiting(request.caller.tenant(), bytes) {
+                Ok(memory) => Some(memory),
+                Err(error) => return AttemptResult::Failed(error),
+            }
         };
         let max_silence = if request.as_blocking().is_some() { Duration::MAX } else { FAILOVER_TIMEOUT };
         let request = ExecuteRequest { group, relay: false, request };

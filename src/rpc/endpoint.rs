@@ -74,8 +74,8 @@ impl Channel {
     /// Returns the maximum number of calls that are queued or in flight on one connection.
     pub const fn max_calls(self) -> usize {
         match self {
-            // This is higher than the number of requests that can be blocked on a leader.
-            Channel::Wait => 128 << 10,
+            // Every client of a node may be waiting at once, and each call is charged for its memory.
+            Channel::Forward | Channel::Wait => 128 << 10,
             _ => 8192,
         }
     }

@@ -20,6 +20,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+/// How many requests may wait for one thing. After a failover, all clients of a group arrive at once, so this only backs up
+/// the limits on memory and connections.
+pub const MAX_WAITING_REQUESTS: usize = 256 << 10;
+
 /// The capacity of the queue. A tenant may use its [share](is_within_share) of each lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueLimits {
@@ -42,7 +46,7 @@ impl Default for QueueLimits {
         QueueLimits {
             small_request_bytes: 64 << 10,
             heavy_request_bytes: 10 << 20,
-            max_requests: 16384,
+            max_requests: MAX_WAITING_REQUESTS,
             max_light_bytes: scale_to_memory(64 << 20),
             max_heavy_bytes: scale_to_memory(128 << 20),
             max_batch_requests: 4096,

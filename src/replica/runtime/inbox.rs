@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::limits::is_within_share;
 use crate::replica::machine::{RequestClass, Snapshot, StateMachine};
 use crate::replica::raft::envelope::{Header, Run};
-use crate::replica::raft::queue::{QueueLimits, overloaded};
+use crate::replica::raft::queue::{MAX_WAITING_REQUESTS, QueueLimits, overloaded};
 use crate::store::gc::Relocation;
 use crate::store::log::LogRead;
 use crate::store::state::State;
@@ -22,8 +22,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The maximum number of reads that wait for a quorum.
-pub const MAX_PENDING_READS: usize = 16384;
 /// The maximum size of queued peer messages on a machine with enough memory.
 const MAX_MESSAGE_BYTES: usize = 96 << 20;
 
@@ -183,7 +181,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
     /// this call is published.
     pub fn confirm_read(&self) -> Result<oneshot::Receiver<Result<()>>> {
         self.shared.check_open()?;
-        reserve(&self.shared.queued_reads, 1, MAX_PENDING_READS, "reads are waiting for a quorum")?;
+        reserve(&self.shared.queued_reads, 1, MAX_WAITING_REQUESTS, "reads are waiting for a quorum")?;
         let (responder, receiver) = oneshot::channel();
         self.jobs.send(Job::Read(responder)).map_err(|_| self.shared.closed_error())?;
         Ok(receiver)
@@ -197,7 +195,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         if submissions.closed {
             return Err(self.shared.closed_error());
         }
-        if submissions.log_readers.len() >= MAX_PENDING_READS {
+        if submissions.log_readers.len() >= MAX_WAITING_REQUESTS {
             return Err(overloaded("log reads are queued"));
         }
         submissions.log_readers.push(reader);

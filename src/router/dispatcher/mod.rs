@@ -14,7 +14,7 @@
 //! | [`Stop::Throttled`] | backs off, and restarts the timeout |
 //! | [`Stop::Blocked`] | sends the blocking command again, until its own timeout |
 //! | not sent, not the leader, node failure | tries the next member |
-//! | a full queue at the leader | backs off and retries for half of the timeout |
+//! | a full queue at the leader | backs off and retries for most of the timeout |
 //! | an `Overloaded` error that is final | also fails the later transactions for that group |
 //! | no reply | repeats the reads, or *resolves* an attempt that has writes |
 //!
@@ -367,6 +367,11 @@ impl Dispatcher {
     /// Returns the size of the replies that have not been delivered.
     pub(super) fn buffered_bytes(&self) -> usize {
         self.buffered_bytes
+    }
+
+    /// Returns the size of the transactions that remain.
+    pub(super) fn request_bytes(&self) -> usize {
+        self.parts.iter().map(|part| part.transaction.size()).sum()
     }
 
     /// Returns whether all results have been delivered.
@@ -836,9 +841,9 @@ impl Dispatcher {
                 lane.rejected(Error::new(ErrorCode::Unreachable, "the leader did not complete the request"));
                 self.settle_unknown(attempt, error);
             }
-            // The second half of the timeout is reserved for the write itself, so that overload does not cause
+            // The last quarter of the timeout is reserved for the write itself, so that overload does not cause
             // unknown outcomes.
-            ErrorCode::Overloaded if now + timeout / 2 < deadline => lane.back_off(error, now, deadline),
+            ErrorCode::Overloaded if now + timeout / 4 < deadline => lane.back_off(error, now, deadline),
             _ if code.is_data_in_transit() => lane.back_off(error, now, deadline),
             _ if code.is_misdirected() => {
                 lane.rejected(no_leader(attempt.group));

@@ -8,9 +8,9 @@ use crate::access::Caller;
 use crate::clock::Instant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::limits::pools;
 use crate::router::Router;
 use crate::router::endpoints::{CursorRequest, LookUpCursor};
+use crate::router::pipeline::reserve_waiting;
 use crate::rpc::CallError;
 use crate::system::random_u64;
 use std::time::Duration;
@@ -64,7 +64,7 @@ impl Router {
         let request = CursorRequest { tenant: caller.tenant(), cursor };
         let mut failure = unknown_cursor();
         for address in &self.find_issuers(cursor).await {
-            let _pending = pools::FORWARDS.reserve(caller.tenant(), 1)?;
+            let _pending = reserve_waiting(caller.tenant(), 0)?;
             match self.client.call::<LookUpCursor>(address, &request, Instant::now() + timeout).await {
                 Ok(after) => return Ok(after.to_vec()),
                 Err(CallError::Remote(error)) if error.code() == ErrorCode::NotFound => {}

@@ -15,7 +15,7 @@ use super::endpoints::ExecuteRequest;
 use super::errors::{moved, unexpected_reply};
 use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
 use super::{Options, Router, metering};
-use crate::access::{Caller, Role};
+use crate::access::{Caller, Role, Tenant};
 use crate::api::ClusterView;
 use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
@@ -356,6 +356,13 @@ fn complete(
     dispatcher.complete(id, result);
 }
 
+/// Reserves the memory that a request of `bytes` takes while it waits for another node: its state, and an encoded copy. A
+/// large request has been charged to [`pools::REQUESTS`] already.
+pub(super) fn reserve_waiting(tenant: Tenant, bytes: usize) -> Result<Reservation> {
+    const STATE_BYTES: usize = 2 << 10;
+    pools::FORWARDS.reserve(tenant, STATE_BYTES + bytes.min(UNCHARGED_BYTES))
+}
+
 /// Returns whether `results` need no reservation.
 fn results_are_small(results: &[Result<Outcome>]) -> bool {
     results.iter().map(result_size).sum::<usize>() <= UNCHARGED_BYTES
@@ -365,8 +372,8 @@ fn into_attempt_result(result: Result<Response>) -> AttemptResult {
     result.map_or_else(AttemptResult::Failed, |response| AttemptResult::Executed { response, leader: None })
 }
 
-/// Polls `dispatcher`. Aborts it if this worker cannot serve requests, or if it would have to wait and too many
-/// requests are already waiting. `pending` holds its share of the quota for waiting requests.
+/// Polls `dispatcher`. Aborts it if this worker cannot serve requests, or if it would have to wait and there is no
+/// memory for that. `pending` holds that memory.
 fn poll(
     router: &Router,
     dispatcher: &mut Dispatcher,
@@ -388,7 +395,7 @@ fn poll(
             _ => false,
         };
         if must_wait && pending.is_none() {
-            match pools::FORWARDS.reserve(caller.tenant(), 1) {
+            match reserve_waiting(caller.tenant(), dispatcher.request_bytes()) {
                 Ok(share) => *pending = Some(share),
                 Err(error) => {
                     dispatcher.abort(now, routes, &error);

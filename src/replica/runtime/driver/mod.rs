@@ -7,7 +7,7 @@
 mod background;
 mod release;
 
-use super::inbox::{Inbox, Job, MAX_PENDING_READS, Submitted};
+use super::inbox::{Inbox, Job, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
 use crate::api::Quarantine;
@@ -20,7 +20,7 @@ use crate::replica::raft::core::{ELECTION_TICKS, Status, TICK_MS, term_number};
 use crate::replica::raft::envelope;
 use crate::replica::raft::member::Member;
 use crate::replica::raft::outputs::{MemberHost, Outputs};
-use crate::replica::raft::queue::overloaded;
+use crate::replica::raft::queue::{MAX_WAITING_REQUESTS, overloaded};
 use crate::replica::raft::space::DiskAdmission;
 use crate::store::data_dir::FreeSpace;
 use crate::store::disk::thread_sync_us;
@@ -355,7 +355,7 @@ where
             Job::Wake | Job::Close(_) => {}
             Job::Read(responder) => {
                 shared.queued_reads.fetch_sub(1, Ordering::Relaxed);
-                if self.readers.len() >= MAX_PENDING_READS {
+                if self.readers.len() >= MAX_WAITING_REQUESTS {
                     let _ = responder.send(Err(overloaded("reads are waiting for a quorum")));
                     return Ok(());
                 }
