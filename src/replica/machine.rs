@@ -256,6 +256,9 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Notes in a response that attempts with less [`Effort`] had taken `time_us` before they were abandoned.
     fn add_abandoned_time(_response: &mut Self::Response, _time_us: u64) {}
 
+    /// Takes the response to a committed request whose caller has stopped waiting. It must not block.
+    fn abandon(_response: Self::Response) {}
+
     /// Returns `view` with the effects of the proposed entry at `at`, which directly follows it. The next batch also sees
     /// that entry's effects on the in-memory state. Before each batch, this is called for every unapplied entry in order.
     ///

@@ -165,7 +165,7 @@ pub struct Router {
     script_threads: scripts::threads::ScriptThreads,
     cursors: Arc<ScanCursors>,
     sessions: Sessions,
-    pubsub: pubsub::PubSub,
+    pubsub: Arc<pubsub::PubSub>,
     watches: watch::Watches,
     notifier: Arc<notifier::Notifier>,
     tracking: Arc<tracking::Tracking>,
@@ -189,6 +189,7 @@ impl Router {
         let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
             reader: Arc::new(streaming::Reader::new(Arc::clone(&host), client.clone())),
+            pubsub: pubsub::PubSub::new(process_id, Arc::clone(&host), client.clone()),
             host,
             client,
             started: Instant::now(),
@@ -199,7 +200,6 @@ impl Router {
             script_threads: scripts::threads::ScriptThreads::default(),
             cursors,
             sessions: Sessions::new(process_id),
-            pubsub: pubsub::PubSub::new(process_id),
             watches: watch::Watches::new(),
             notifier: Arc::default(),
             tracking: Arc::default(),

@@ -2,7 +2,8 @@
 //! subscribers here, and invalidates client-side caches.
 //!
 //! The notifier is one task, which exists only while a client holds an [`Interest`]. It flushes all caches whenever it
-//! may have missed a change, and keeps doing so for as long as it may be missing some.
+//! may have missed a change, and keeps doing so for as long as it may be missing some. Subscribers that may have
+//! missed a notification are disconnected.
 
 use super::{Router, Watcher};
 use crate::clock::{self, Instant};
@@ -111,15 +112,21 @@ impl Router {
     }
 
     async fn run_notifier(self: Arc<Self>) {
+        let mut has_gap = false;
         while !self.notifier.retire() && !self.host.is_stopping() {
             let barriers = self.notifier.take_barriers();
             if !self.needs_feed() {
+                has_gap = false;
                 drop(barriers);
                 let _ = clock::timeout(TICK, self.notifier.wake.notified()).await;
                 continue;
             }
             let started = self.watch_everything(CUT_TIMEOUT).await;
             self.tracking.flush();
+            if has_gap && started.is_ok() && self.notify_flags().has_channels() {
+                self.pubsub.disconnect_listeners();
+            }
+            has_gap = true;
             drop(barriers);
             match started {
                 Ok(watcher) => {

@@ -20,8 +20,8 @@ use crate::rpc::{self, Method};
 use std::time::Duration;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `PubSub`
-    /// or `Changes`.
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `Deliver`,
+    /// `Ask` or `Changes`.
     ///
     /// # Errors
     ///
@@ -41,7 +41,8 @@ impl Router {
                 &self.look_up_cursor(&request.decode::<LookUpCursor>()?)?,
             )),
             Method::Changes => Box::pin(self.serve_changes(request)).await,
-            Method::PubSub => Box::pin(self.serve_pubsub(request, deadline)).await,
+            Method::Deliver => Box::pin(self.serve_shipment(request)).await,
+            Method::Ask => Box::pin(self.serve_question(request, deadline)).await,
             method => Err(Error::new(ErrorCode::BadRequest, format!("the router does not serve {method:?}"))),
         }
     }

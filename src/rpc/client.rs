@@ -140,6 +140,11 @@ impl Client {
         Client { shared: Arc::clone(&self.shared), sends_cluster: false }
     }
 
+    /// Runs `task` on the thread of the channels that are shared, other than those of Raft.
+    pub fn spawn(&self, task: impl Future<Output: Send> + Send + 'static) {
+        self.shared.background.handle.spawn(task);
+    }
+
     /// Runs `task` on the thread that sends Raft messages.
     pub fn spawn_with_raft<T: Send + 'static>(
         &self,

@@ -32,7 +32,7 @@ pub enum Channel {
     Control,
     /// Blocking commands and reads of the change feed. These calls are long-lived and safe to retry.
     Wait,
-    /// Pub/sub messages. All threads share the connection, so messages arrive in order.
+    /// Pub/sub messages, and questions to all nodes.
     PubSub,
     /// Forwarded requests that are so large that they would delay others.
     ForwardLarge,
@@ -118,8 +118,8 @@ pub enum Method {
     Identify,
     /// Checks whether a node can serve requests.
     Ready,
-    /// Publishes messages to a node's subscribers, or queries its subscriptions.
-    PubSub,
+    /// Publishes messages to a node's subscribers.
+    Deliver,
     /// Reads committed changes for watchers.
     Changes,
     /// Reads the next piece of a streamed reply.
@@ -130,6 +130,8 @@ pub enum Method {
     Report,
     /// Asks which Redis clients take a node for their master.
     Claims,
+    /// Queries the subscriptions or the scripts of a node.
+    Ask,
 }
 
 impl Method {
@@ -152,12 +154,13 @@ impl Method {
         Method::Recovery,
         Method::Identify,
         Method::Ready,
-        Method::PubSub,
+        Method::Deliver,
         Method::Changes,
         Method::ReadPiece,
         Method::Announce,
         Method::Report,
         Method::Claims,
+        Method::Ask,
     ];
 }
 

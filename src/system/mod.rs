@@ -63,6 +63,11 @@ impl CpuHealth {
     pub fn is_starved(&self) -> bool {
         self.waiting >= crate::api::MIN_STARVED_PERCENT
     }
+
+    /// Returns whether it is starved, and waits several times as long as `other`.
+    pub fn is_starved_beside(&self, other: &CpuHealth) -> bool {
+        self.is_starved() && self.waiting >= 4 * other.waiting
+    }
 }
 
 /// Returns the default size of the row cache, in bytes: an eighth of the memory limit, up to 4 GiB.

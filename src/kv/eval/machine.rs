@@ -25,7 +25,7 @@ use crate::store::{keys, record};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// How often cleanup runs, in milliseconds. A run that finds nothing to do does not write to the log.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
@@ -143,6 +143,14 @@ impl StateMachine for Keyspace {
 
     fn add_abandoned_time(response: &mut Response, time_us: u64) {
         response.cost.add_time(time_us);
+    }
+
+    /// The caller may still learn of its success from a receipt, so the messages must be sent.
+    fn abandon(response: Response) {
+        let publications = response.publications;
+        if let Some(audience) = publications.audience.as_deref().and_then(OnceLock::get) {
+            audience.publish(publications.messages);
+        }
     }
 
     fn look_ahead(&mut self, view: Arc<dyn View>, at: Position, payload: &Bytes) -> Result<Arc<dyn View>> {

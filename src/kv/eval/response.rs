@@ -4,9 +4,11 @@ use super::request::Transaction;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Cost, Message, Outcome, Pin, Reply, not_owner};
+use crate::kv::txn::SharedAudience;
 use crate::kv::types::command::Command;
 use crate::limits::Reservation;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// A group's response to a [`super::request::Request`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -96,11 +98,20 @@ pub struct Publications {
     /// The replies that must be filled in with a channel's receiver count, which is not known during evaluation.
     /// Each element is the transaction index, the command index, the channel, and whether that is sharded.
     pub replies: Vec<(usize, usize, (Blob, bool))>,
+    /// Set if there are messages.
+    pub audience: Option<SharedAudience>,
 }
 
 impl Publications {
     /// Takes the `messages` of `transaction`, which is at `index` in its request.
-    pub fn add(&mut self, index: usize, transaction: &Transaction, messages: &mut Vec<Message>) {
+    pub fn add(
+        &mut self,
+        index: usize,
+        transaction: &Transaction,
+        messages: &mut Vec<Message>,
+        audience: &SharedAudience,
+    ) {
+        self.audience.get_or_insert_with(|| Arc::clone(audience));
         self.messages.append(messages);
         for (position, command) in transaction.commands.iter().enumerate() {
             if let Command::Publish(message) = command {

@@ -98,13 +98,18 @@ pub struct Config {
     /// The `SCAN` cursors of this node, which scripts share with its clients.
     pub scan_cursors: Arc<ScanCursors>,
     /// Set once the node can have subscribers.
-    pub audience: Arc<OnceLock<Box<dyn Audience>>>,
+    pub audience: SharedAudience,
 }
+
+pub type SharedAudience = Arc<OnceLock<Box<dyn Audience>>>;
 
 /// The subscribers of a cluster, as one node knows them.
 pub trait Audience: std::fmt::Debug + Send + Sync {
     /// Returns about how many clients would receive `message`. It is 0 only if none would.
     fn estimate(&self, message: &Message) -> u64;
+
+    /// Sends `messages` in the background.
+    fn publish(&self, messages: Vec<Message>);
 }
 
 impl Default for Config {

@@ -24,7 +24,7 @@ mod trees;
 pub mod verify;
 
 pub use budget::Budget;
-pub use config::{Audience, Config, Limits, ScriptConfig, ScriptHandler, ScriptScope};
+pub use config::{Audience, Config, Limits, ScriptConfig, ScriptHandler, ScriptScope, SharedAudience};
 pub use deletions::DeletionHistory;
 pub use overlay::Overlay;
 pub use published::{Published, head};

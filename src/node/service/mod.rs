@@ -147,7 +147,8 @@ impl rpc::Service for Service<'_> {
             | Method::ReadPiece
             | Method::ReleasePins
             | Method::Cursor
-            | Method::PubSub
+            | Method::Deliver
+            | Method::Ask
             | Method::Changes => node.router.serve(request).await,
             // Boxed to keep the future small for the frequent methods above.
             _ => {

@@ -12,8 +12,8 @@ const LATENCY_PERIOD_MS: u64 = 1000;
 const MAX_SYNCS_PER_STEP: u64 = 4;
 /// A longer silence counts as a failure, however slow the disk is.
 const MAX_SILENCE_MS: u64 = 3000;
-/// A leader is slow if it waits this many times as long as a quorum without it.
-const SLOW_FACTOR: u32 = 4;
+/// A disk is slow if its syncs take this many times as long as those of a quorum without it.
+const SLOW_FACTOR: u64 = 4;
 /// Smaller differences between syncs are not worth an election.
 const MIN_SLOW_US: u64 = 20_000;
 /// How long a leader must have been slow, so that a compaction does not depose it.
@@ -52,13 +52,9 @@ impl Health {
     fn is_slower_than(&self, other: &Health, resource: Bottleneck) -> bool {
         match resource {
             // Followers sync the same entries, so load slows them as much.
-            Bottleneck::Disk => self.sync_us >= (u64::from(SLOW_FACTOR) * other.sync_us).max(MIN_SLOW_US),
+            Bottleneck::Disk => self.sync_us >= (SLOW_FACTOR * other.sync_us).max(MIN_SLOW_US),
             // A leader does more work than its followers. If it uses much of what they may use, the cause is the load.
-            Bottleneck::Cpu => {
-                self.cpu.is_starved()
-                    && self.cpu.waiting >= SLOW_FACTOR * other.cpu.waiting
-                    && 2 * self.cpu.used < other.cpu.limit
-            }
+            Bottleneck::Cpu => self.cpu.is_starved_beside(&other.cpu) && 2 * self.cpu.used < other.cpu.limit,
         }
     }
 }

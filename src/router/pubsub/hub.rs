@@ -68,10 +68,47 @@ pub(super) struct TopicQuery {
 }
 
 pub(super) type SubscriberId = (Tenant, u64);
-type Audience = RangeInclusive<SubscriberId>;
 
-pub(super) fn subscribers_of(tenant: Tenant) -> Audience {
-    (tenant, 0)..=(tenant, u64::MAX)
+/// Selects subscribers.
+pub(super) struct Recipients {
+    ids: RangeInclusive<SubscriberId>,
+    /// Those that were created after this [time](crate::clock::now_ms) are left out.
+    latest_ms: u64,
+}
+
+impl Recipients {
+    pub(super) fn all() -> Recipients {
+        Recipients { ids: (Tenant(0), 0)..=(Tenant(u64::MAX), u64::MAX), latest_ms: u64::MAX }
+    }
+
+    pub(super) fn of_tenant(tenant: Tenant) -> Recipients {
+        Recipients { ids: (tenant, 0)..=(tenant, u64::MAX), ..Recipients::all() }
+    }
+
+    /// Selects the subscribers that may have existed `age_ms` before `time_ms`. Another node has measured the age, so this
+    /// allows for rounding and for the drift of its clock.
+    pub(super) fn of_the_past(time_ms: u64, age_ms: u64) -> Recipients {
+        let min_age_ms = (age_ms - age_ms / 10).saturating_sub(100);
+        let latest_ms = if min_age_ms == 0 { u64::MAX } else { time_ms.saturating_sub(min_age_ms) };
+        Recipients { latest_ms, ..Recipients::all() }
+    }
+
+    fn among<'a>(
+        &self,
+        mailboxes: &'a BTreeMap<SubscriberId, Arc<Mailbox>>,
+    ) -> impl Iterator<Item = &'a Arc<Mailbox>> {
+        let mailboxes = mailboxes.range(self.ids.clone()).map(|(_, mailbox)| mailbox);
+        mailboxes.filter(|mailbox| mailbox.created_at_ms <= self.latest_ms)
+    }
+}
+
+/// Copies `message`. The original may be a slice of a connection's buffer, and would keep all of it alive.
+pub(super) fn detach(message: &Message) -> Message {
+    let payload = match message.payload.len() {
+        ..MIN_SHARED_PAYLOAD_BYTES => message.payload.to_vec().into(),
+        MIN_SHARED_PAYLOAD_BYTES.. => message.payload.clone(),
+    };
+    Message { channel: message.channel.to_vec().into(), payload, is_sharded: message.is_sharded }
 }
 
 /// The subscribers of one channel or pattern.
@@ -99,40 +136,51 @@ pub(super) struct Hub {
 }
 
 impl Hub {
-    /// Queues each message for its subscribers, and returns the number of receivers per message. Stops before the
-    /// message for which pattern matching would exceed `max_steps`.
-    pub(super) fn publish(&self, messages: &[Message], max_steps: u64) -> Vec<u64> {
-        self.publish_to((Tenant(0), 0)..=(Tenant(u64::MAX), u64::MAX), messages, max_steps)
-    }
-
-    /// Like [`Hub::publish`], for some of the subscribers.
-    pub(super) fn publish_to(&self, audience: Audience, messages: &[Message], max_steps: u64) -> Vec<u64> {
+    /// Queues each message for its subscribers among the `recipients`, and returns the number of receivers per message.
+    /// Stops before the message for which pattern matching would exceed `max_steps`, or once as many are queued.
+    pub(super) fn publish(&self, recipients: &Recipients, messages: &[Message], max_steps: u64) -> Vec<u64> {
         let mut matcher = glob::limited_to(max_steps);
-        let publish = |message: &Message| {
+        let mut counts = Vec::with_capacity(messages.len());
+        let mut total = 0;
+        for message in messages {
             let mut matching = Vec::new();
             let patterns = if message.is_sharded {
                 Vec::new()
             } else {
-                self.candidate_patterns(&audience, &message.channel)
+                self.candidate_patterns(recipients, &message.channel)
             };
             for (pattern, literal_len) in patterns {
-                if matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]).ok()? {
-                    matching.push(pattern);
+                match matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]) {
+                    Ok(true) => matching.push(pattern),
+                    Ok(false) => {}
+                    Err(_) => return counts,
                 }
             }
-            Some(self.deliver(&audience, message, matching))
-        };
-        messages.iter().map_while(publish).collect()
+            let count = self.deliver(recipients, message, matching);
+            counts.push(count);
+            total += count;
+            if total >= max_steps {
+                break;
+            }
+        }
+        counts
+    }
+
+    /// Closes the mailboxes of `recipients`, because they may have missed a message.
+    pub(super) fn disconnect(&self, recipients: Recipients) {
+        let monitors = self.monitors.read().clone();
+        let mut mailboxes = self.mailboxes.lock().clone();
+        mailboxes.retain(|id, _| !monitors.contains_key(id));
+        recipients.among(&mailboxes).for_each(|mailbox| mailbox.close());
     }
 
     /// Returns how many subscriptions `message` matches. A pattern counts once, and also if it exceeds `max_steps`.
     pub(super) fn count_receivers(&self, message: &Message, max_steps: u64) -> u64 {
         let topic = if message.is_sharded { Topic::ShardChannel } else { Topic::Channel };
-        let everyone = (Tenant(0), 0)..=(Tenant(u64::MAX), u64::MAX);
         let mut patterns = if message.is_sharded {
             Vec::new()
         } else {
-            self.candidate_patterns(&everyone, &message.channel)
+            self.candidate_patterns(&Recipients::all(), &message.channel)
         };
         let mut matcher = glob::limited_to(max_steps);
         patterns.retain(|(pattern, _)| matcher.matches(pattern, &message.channel).unwrap_or(true));
@@ -140,16 +188,16 @@ impl Hub {
     }
 
     /// Returns the patterns whose literal prefix matches `channel`, each with the length of that prefix.
-    fn candidate_patterns(&self, audience: &Audience, channel: &[u8]) -> Vec<(Blob, usize)> {
+    fn candidate_patterns(&self, recipients: &Recipients, channel: &[u8]) -> Vec<(Blob, usize)> {
         let [_, patterns, _] = &*self.topics.read();
         let candidates =
             patterns.iter().filter(|(pattern, set)| channel.starts_with(&pattern[..set.literal_len]));
-        let candidates = candidates.filter(|(_, set)| set.mailboxes.range(audience.clone()).next().is_some());
+        let candidates = candidates.filter(|(_, set)| recipients.among(&set.mailboxes).next().is_some());
         candidates.map(|(pattern, set)| (pattern.clone(), set.literal_len)).collect()
     }
 
     /// Queues `message` for the subscribers of its channel and of the `matching` patterns, and counts them.
-    fn deliver(&self, audience: &Audience, message: &Message, matching: Vec<Blob>) -> u64 {
+    fn deliver(&self, recipients: &Recipients, message: &Message, matching: Vec<Blob>) -> u64 {
         let [channels, patterns, shard_channels] = &*self.topics.read();
         let channels = if message.is_sharded { shard_channels } else { channels };
         let exact = channels.get(&message.channel).map(|set| (None, set));
@@ -157,16 +205,8 @@ impl Hub {
             matching.into_iter().filter_map(|name| patterns.get(&name).map(|set| (Some(name), set)));
         let (mut copy, mut receivers) = (None, 0);
         for (pattern, set) in exact.into_iter().chain(matching) {
-            // The original is a slice of a connection's buffer, and would keep all of it alive.
-            let message = copy.get_or_insert_with(|| Message {
-                channel: message.channel.to_vec().into(),
-                payload: match message.payload.len() {
-                    ..MIN_SHARED_PAYLOAD_BYTES => message.payload.to_vec().into(),
-                    MIN_SHARED_PAYLOAD_BYTES.. => message.payload.clone(),
-                },
-                is_sharded: message.is_sharded,
-            });
-            let mailboxes = set.mailboxes.range(audience.clone()).map(|(_, mailbox)| mailbox);
+            let message = copy.get_or_insert_with(|| detach(message));
+            let mailboxes = recipients.among(&set.mailboxes);
             let readers = mailboxes.filter(|mailbox| message.is_readable_by(&mailbox.caller));
             receivers +=
                 self.enqueue(&Delivery { pattern, message: message.clone() }, &readers.collect::<Vec<_>>());
@@ -209,7 +249,7 @@ impl Hub {
         }
         let holder = pool.largest_holder().unwrap_or(tenant);
         let mut mailboxes: Vec<Arc<Mailbox>> =
-            self.mailboxes.lock().range(subscribers_of(holder)).map(|(_, mailbox)| mailbox.clone()).collect();
+            Recipients::of_tenant(holder).among(&self.mailboxes.lock()).cloned().collect();
         mailboxes.sort_by_cached_key(|mailbox| Reverse(mailbox.backlog()));
         // The margin keeps this from running for every message.
         let is_short = || !pool.admits(tenant, bytes + pool.limit() / 16);
@@ -432,11 +472,11 @@ mod tests {
         let messages =
             [Message { channel: "a/1".into(), payload: vec![0; 1 << 20].into(), is_sharded: false }];
         for _ in 0..40 {
-            hub.publish(&messages, u64::MAX);
+            hub.publish(&Recipients::all(), &messages, u64::MAX);
             fast.mailbox().acknowledge();
         }
         assert!(slow.mailbox().is_closed() && !fast.mailbox().is_closed());
-        assert_eq!(hub.publish(&messages, u64::MAX), [1]);
+        assert_eq!(hub.publish(&Recipients::all(), &messages, u64::MAX), [1]);
         drop((slow, fast));
         let held = [&pools::BACKLOGS, &pools::SUBSCRIPTIONS, &pools::PATTERN_BYTES].map(|pool| pool.held());
         assert_eq!(held, [0; 3]);

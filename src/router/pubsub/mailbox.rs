@@ -1,6 +1,7 @@
 //! The queue of messages waiting to be sent to a subscriber.
 
 use crate::access::Caller;
+use crate::clock::now_ms;
 use crate::codec::Blob;
 use crate::kv::Message;
 use crate::limits::Reservation;
@@ -48,6 +49,7 @@ pub struct Mailbox {
     queue: Mutex<Queue>,
     changed: Notify,
     pub(super) caller: Caller,
+    pub(super) created_at_ms: u64,
 }
 
 #[derive(Default)]
@@ -59,7 +61,7 @@ struct Queue {
 
 impl Mailbox {
     pub(super) fn new(caller: Caller) -> Mailbox {
-        Mailbox { queue: Mutex::default(), changed: Notify::new(), caller }
+        Mailbox { queue: Mutex::default(), changed: Notify::new(), caller, created_at_ms: now_ms() }
     }
 
     /// Returns the oldest delivery. It counts as backlog until [`Mailbox::acknowledge`] removes it.
@@ -83,7 +85,7 @@ impl Mailbox {
         self.queue.lock().deliveries.len()
     }
 
-    /// Returns whether messages were dropped because the subscriber was too slow. If so, the subscriber must be
+    /// Returns whether messages were dropped, because the subscriber or its node was too slow. If so, the subscriber must be
     /// disconnected.
     pub fn is_closed(&self) -> bool {
         self.queue.lock().is_closed

@@ -2,7 +2,7 @@
 //!
 //! What cannot be matched at once waits in the tenant's backlog, and is matched on the blocking pool.
 
-use super::hub::{Hub, MAX_BACKLOG_BYTES, SubscriberId, subscribers_of};
+use super::hub::{Hub, MAX_BACKLOG_BYTES, Recipients, SubscriberId};
 use super::{MAX_BATCH_CHANNEL_BYTES, MAX_INLINE_STEPS, Mailbox};
 use crate::access::Tenant;
 use crate::kv::Message;
@@ -60,6 +60,13 @@ impl Hub {
         }
     }
 
+    /// Closes the mailboxes that can receive notifications, because some may have been missed.
+    pub(super) fn disconnect_listeners(&self) {
+        for listeners in self.listeners.lock().values() {
+            listeners.mailboxes.values().for_each(|mailbox| mailbox.close());
+        }
+    }
+
     /// Delivers notifications without waiting. Only one task may call this, within a Tokio `LocalSet`.
     pub(super) fn notify(self: &Arc<Self>, messages: &[Message]) {
         let describe = |listeners: &Listeners| {
@@ -70,7 +77,8 @@ impl Hub {
             let mut messages: Vec<_> =
                 messages.iter().filter(|message| message.is_readable_by(&caller)).cloned().collect();
             if !is_draining {
-                let delivered = self.publish_to(subscribers_of(caller.tenant()), &messages, MAX_INLINE_STEPS);
+                let delivered =
+                    self.publish(&Recipients::of_tenant(caller.tenant()), &messages, MAX_INLINE_STEPS);
                 messages.drain(..delivered.len());
             }
             if !messages.is_empty() {
@@ -109,7 +117,7 @@ impl Hub {
             let hub = Arc::clone(&self);
             let deliver = move || {
                 let _permit = permit;
-                Ok(hub.publish_to(subscribers_of(tenant), &batch, u64::MAX))
+                Ok(hub.publish(&Recipients::of_tenant(tenant), &batch, u64::MAX))
             };
             // This fails only if the node is stopping.
             let _ = blocking(deliver).await;

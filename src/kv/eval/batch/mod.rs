@@ -389,7 +389,12 @@ impl<'a> Batch<'a> {
             if result.is_ok() && !self.messages.is_empty() {
                 reply_bytes += self.messages.iter().map(Message::size).sum::<usize>();
                 channel_bytes += self.messages.iter().map(Message::channel_cost).sum::<u64>();
-                response.publications.add(response.results.len(), transaction, &mut self.messages);
+                response.publications.add(
+                    response.results.len(),
+                    transaction,
+                    &mut self.messages,
+                    &self.environment.applied.config.audience,
+                );
             }
             // The waiters have reservations of their own.
             memory = self.memory.take();

@@ -575,7 +575,9 @@ where
     /// Delivers the responses of a round and starts its background tasks.
     fn dispatch(&mut self, outputs: Outputs<M::Response, G::Builder>) {
         for (ticket, response) in outputs.responses {
-            respond(&mut self.callers, ticket, response);
+            if let Some(Ok(response)) = respond(&mut self.callers, ticket, response) {
+                M::abandon(response);
+            }
         }
         for (ticket, confirmation) in outputs.reads {
             respond(&mut self.readers, ticket, confirmation);
@@ -615,11 +617,9 @@ fn indices(ids: &[u64]) -> Vec<u32> {
     indices
 }
 
-fn respond<R>(callers: &mut WaitingCallers<R>, ticket: Ticket, response: Result<R>) {
-    if let Some(caller) = callers.remove(&ticket) {
-        // The caller may have timed out.
-        let _ = caller.send(response);
-    }
+/// Returns `response` if its caller has stopped waiting.
+fn respond<R>(callers: &mut WaitingCallers<R>, ticket: Ticket, response: Result<R>) -> Option<Result<R>> {
+    callers.remove(&ticket)?.send(response).err()
 }
 
 #[cfg(test)]

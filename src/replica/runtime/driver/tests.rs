@@ -313,7 +313,10 @@ impl PeerTransport for Voter {
 fn full_queue_drops_cancelled_requests_and_does_not_block_close() {
     let membership = ConfState { voters: vec![1, 2], ..ConfState::default() };
     let (log, generations) = SimDisk::new(7, membership, &initial_rows()).open();
-    let member: Member<TestMachine, _, _> = Member::open(config(7), (), log, generations).unwrap();
+    let capacity = 16384;
+    let config =
+        MemberConfig { queue: QueueLimits { max_requests: capacity, ..QueueLimits::default() }, ..config(7) };
+    let member: Member<TestMachine, _, _> = Member::open(config, (), log, generations).unwrap();
     let transport = Arc::new(Voter::default());
     let inbox = start(member, environment(transport.clone(), unlimited_space())).unwrap();
     assert!(transport.0.set(inbox.clone()).is_ok());
@@ -327,7 +330,6 @@ fn full_queue_drops_cancelled_requests_and_does_not_block_close() {
     }
     // The leader's first entry never commits, so nothing is evaluated.
     let queued = || inbox.shared.stats.lock().queue as usize;
-    let capacity = QueueLimits::default().max_requests;
     let fill = || {
         let waiting: Vec<_> = (0..capacity).map(|_| inbox.submit(put("A"), soon()).unwrap()).collect();
         while queued() < capacity {

@@ -175,14 +175,15 @@ impl<M: StateMachine> Replica<M> {
         request: impl Into<Arc<M::Request>>,
         mut deadline: Instant,
     ) -> Result<M::Response> {
-        let (mut receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
+        let (receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
+        let mut awaited = Awaited::<M>(receiver);
         if let Some(_doorbell) = doorbell {
             // The other connections that are ready on this thread submit their requests first, so that all of them
             // share one wake-up and one entry.
             tokio::task::yield_now().await;
         }
         loop {
-            let received = clock::timeout_at(deadline, &mut receiver).await.ok();
+            let received = clock::timeout_at(deadline, &mut awaited.0).await.ok();
             match received.is_none().then(|| self.min_deadline()).flatten() {
                 Some(extended) => deadline = extended,
                 None => return write_result(received),
@@ -613,6 +614,18 @@ impl<M: StateMachine> Drop for Replica<M> {
         self.shared.closing.store(true, Ordering::Release);
         if self.data_dir.lock().is_some() {
             let _ = self.inbox.close(CLOSE_TIMEOUT);
+        }
+    }
+}
+
+/// Makes sure that a response reaches either its caller or [`StateMachine::abandon`].
+struct Awaited<M: StateMachine>(Responded<M>);
+
+impl<M: StateMachine> Drop for Awaited<M> {
+    fn drop(&mut self) {
+        self.0.close();
+        if let Ok(Ok(response)) = self.0.try_recv() {
+            M::abandon(response);
         }
     }
 }

@@ -45,22 +45,23 @@ fn publish(args: &Args<'_>, is_sharded: bool) -> ParseResult {
 async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let (router, caller) = (&session.node.router, session.caller()?);
+    let timeout = session.options().timeout;
     let subcommand = args.option(1);
     let topic = if subcommand.starts_with("SHARD") { Topic::ShardChannel } else { Topic::Channel };
     let reply = match (&subcommand[..], args.len()) {
         ("CHANNELS" | "SHARDCHANNELS", 2 | 3) => {
             let filter = (args.len() == 3).then(|| args.blob(2));
-            let channels = router.list_topics(caller, topic, filter).await;
+            let channels = router.list_topics(caller, topic, filter, timeout).await;
             channels.map(|channels| Reply::Array(channels.into_iter().map(Reply::Bytes).collect()))
         }
         ("NUMPAT", 2) => {
-            let patterns = router.list_topics(caller, Topic::Pattern, None).await;
+            let patterns = router.list_topics(caller, Topic::Pattern, None, timeout).await;
             patterns.map(|patterns| Reply::Integer(patterns.len() as i64))
         }
         ("NUMPAT", _) => return Err(wrong_arity("pubsub|numpat")),
         ("NUMSUB" | "SHARDNUMSUB", _) => {
             let channels: Vec<Blob> = args.rest(2).iter().cloned().map(Blob).collect();
-            router.count_subscribers(caller, topic, channels.clone()).await.map(|counts| {
+            router.count_subscribers(caller, topic, channels.clone(), timeout).await.map(|counts| {
                 let pair = |(channel, count)| [Reply::Bytes(channel), Reply::Integer(count as i64)];
                 Reply::Array(channels.into_iter().zip(counts).flat_map(pair).collect())
             })

@@ -46,7 +46,7 @@ pub(in crate::server::resp) fn lacks_script(spec: &Spec, args: &Args<'_>) -> boo
 
 /// Copies the script of such a request from another node, if one has it.
 pub(in crate::server::resp) async fn fetch_script(session: &Session, args: &Args<'_>) {
-    session.node.router.fetch_script(args.tenant, args.blob(1)).await;
+    session.node.router.fetch_script(args.tenant, args.blob(1), session.options().timeout).await;
 }
 
 fn by_text(args: &Args<'_>) -> Result<Script, CommandError> {
@@ -108,7 +108,11 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
         ("EXISTS", 3..) => {
             let mut replies = Vec::new();
             for digests in args.blobs(2).chunks(DIGESTS_PER_QUERY) {
-                let found = session.node.router.find_scripts(args.tenant, digests.to_vec()).await;
+                let found = session
+                    .node
+                    .router
+                    .find_scripts(args.tenant, digests.to_vec(), session.options().timeout)
+                    .await;
                 replies.extend(found.into_iter().map(Reply::from_bool));
             }
             Ok(Reply::Array(replies))

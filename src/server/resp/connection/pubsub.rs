@@ -186,7 +186,10 @@ impl Client {
             }
         }
         if mailbox.is_closed() {
-            log::warn!("disconnecting Redis client {}: it reads its messages too slowly", session.id);
+            log::warn!(
+                "disconnecting Redis client {}: it, or this node, has fallen too far behind its messages",
+                session.id
+            );
             return Err(io::Error::other("the subscriber is too slow"));
         }
         Ok(())
