@@ -10,10 +10,12 @@
 mod offload;
 mod pool;
 pub mod pools;
+mod turn;
 
 pub use offload::{MAX_INLINE_ARGUMENTS, offload};
 pub use pool::{Capacity, Pool, Reservation, is_within_share};
 pub use pools::UNCHARGED_BYTES;
+pub use turn::Turn;
 
 use crate::error::{Error, ErrorCode, Result};
 use std::sync::atomic::{AtomicU64, Ordering};

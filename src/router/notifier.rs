@@ -162,7 +162,7 @@ impl Router {
                     _ = clock::timeout(TICK, self.notifier.wake.notified()) => {}
                 }
             }
-            self.deliver_events(&events);
+            self.deliver_events(&events).await;
             must_sync |= events.iter().any(|event| event.kind == EventKind::Cleared);
             if events.iter().any(|event| event.kind == EventKind::Synced) {
                 syncing = None;
@@ -176,21 +176,21 @@ impl Router {
         Ok(())
     }
 
-    fn deliver_events(&self, events: &[Event]) {
+    async fn deliver_events(&self, events: &[Event]) {
         let (flags, mut changes, mut messages) = (self.notify_flags(), Vec::new(), Vec::new());
         for event in events {
             match &event.kind {
                 EventKind::Change(change) => changes.push(&**change),
                 EventKind::Notification(notification) => messages.extend(notification.messages(flags)),
                 EventKind::Cleared => {
-                    self.tracking.invalidate(&std::mem::take(&mut changes));
+                    self.tracking.invalidate(&std::mem::take(&mut changes)).await;
                     self.tracking.flush();
                 }
                 // After a reset, the watcher fails.
                 EventKind::Synced | EventKind::Progress | EventKind::Reset(_) => {}
             }
         }
-        self.tracking.invalidate(&changes);
+        self.tracking.invalidate(&changes).await;
         if !messages.is_empty() {
             self.pubsub.notify(&messages);
         }

@@ -22,11 +22,11 @@ use super::scripts::cache as script_cache;
 use super::{Host, Router};
 use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
-use crate::clock::{self, Instant, cpu_health, now_ms};
+use crate::clock::{self, cpu_health, now_ms};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Audience, Message, Outcome, Publications, Reply, Response};
-use crate::limits::{UNCHARGED_BYTES, blocking, pools};
+use crate::limits::{Turn, UNCHARGED_BYTES, blocking, pools};
 use crate::rpc;
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -46,8 +46,6 @@ const MAX_BATCH_BYTES: usize = 5 << 20;
 /// The steps of pattern matching, and the deliveries, that a batch may take on a network thread. The rest of it moves to the
 /// blocking pool.
 const MAX_INLINE_STEPS: u64 = 64 << 10;
-/// The delivery of a backlog yields to other tasks after this long.
-const TURN: Duration = Duration::from_millis(1);
 /// Maximum number of senders whose last sequence number is remembered.
 const MAX_SENDERS: usize = 4096;
 
@@ -171,7 +169,7 @@ impl PubSub {
             if let Some(age_ms) = shipment.gap_age_ms {
                 self.hub.disconnect(Recipients::of_the_past(arrived_at_ms, age_ms));
             }
-            let mut turn_started = Instant::now();
+            let mut turn = Turn::start();
             let last_sequence = received.entry(shipment.sender).or_default();
             for (parcel, counts) in shipment.parcels.iter().zip(&mut counts) {
                 if parcel.sequence > *last_sequence {
@@ -179,10 +177,7 @@ impl PubSub {
                     let recipients = Recipients::of_the_past(arrived_at_ms, parcel.age_ms);
                     *counts = self.open(&parcel.contents, recipients).await;
                 }
-                if turn_started.elapsed() > TURN {
-                    tokio::task::yield_now().await;
-                    turn_started = Instant::now();
-                }
+                turn.yield_if_over().await;
             }
         }
         Confirmation { counts, nodes, cpu: cpu_health() }

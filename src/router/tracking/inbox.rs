@@ -4,6 +4,7 @@ use crate::access::Tenant;
 use crate::codec::Blob;
 use crate::limits::{Reservation, pools};
 use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
@@ -13,8 +14,8 @@ const MAX_BACKLOG_BYTES: usize = 1 << 20;
 /// A message for a client that caches values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invalidation {
-    /// These keys, in their stored form, have changed.
-    Keys(Vec<Blob>),
+    /// These keys, in their stored form, have changed. Clients with the same prefix share the list.
+    Keys(Arc<[Blob]>),
     /// Any key may have changed.
     Everything,
     /// The connection with this ID, which was to receive the client's invalidations, has closed.

@@ -15,13 +15,13 @@ pub use inbox::{Inbox, Invalidation};
 
 use super::Router;
 use super::notifier::{Interest, Purpose};
-use crate::access::Caller;
+use crate::access::{Caller, Tenant};
 use crate::api::slots::split_database;
 use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::Key;
 use crate::kv::changes::{ChangeKind, KeyChange};
-use crate::limits::{Reservation, pools};
+use crate::limits::{Reservation, Turn, pools};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -78,6 +78,12 @@ struct TrackedClient {
 }
 
 impl TrackedClient {
+    /// Returns whether the client, whose ID is `id`, is to be told of `change`.
+    fn wants(&self, id: ClientId, change: &KeyChange) -> bool {
+        let is_own = change.origin == Some(id) && change.kind != ChangeKind::Expire;
+        !(is_own && self.options.skips_own_changes) && self.caller.check_key(&change.key).is_ok()
+    }
+
     fn send(&self, message: Invalidation) {
         let (TrackerOptions { inbox, redirect, .. }, tenant) = (&self.options, self.caller.tenant());
         match redirect {
@@ -100,8 +106,36 @@ impl Table {
         let Some(client) = self.clients.get_mut(&id) else { return };
         if client.keys.remove(key) {
             client.key_memory.set_unchecked(client.key_memory.amount() - ENTRY_OVERHEAD - key.len());
-            client.send(Invalidation::Keys(vec![key.to_vec().into()]));
+            client.send(Invalidation::Keys([key.to_vec().into()].into()));
         }
+    }
+
+    /// Tells the clients that have read an earlier version of the key.
+    fn invalidate_readers(&mut self, change: &KeyChange) {
+        let mut outdated = SmallVec::<[ClientId; 4]>::new();
+        for (id, registration) in self.keys.get_mut(&change.key).into_iter().flatten() {
+            if !self.clients.get(id).is_some_and(|client| client.wants(*id, change)) {
+                continue;
+            }
+            match registration {
+                Registration::Expected(latest) => *latest = change.version.max(*latest),
+                Registration::Confirmed(known) => outdated.extend((change.version > *known).then_some(*id)),
+            }
+        }
+        outdated.into_iter().for_each(|id| self.invalidate(id, &change.key));
+    }
+
+    /// Returns the prefixes of `name` that a client has asked for.
+    fn prefixes_of<'a>(&self, name: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+        self.prefixes.range(..=name.len()).filter_map(move |(length, prefixes)| {
+            let prefix = &name[..*length];
+            prefixes.contains_key(prefix).then_some(prefix)
+        })
+    }
+
+    fn clients_of(&self, prefix: &[u8]) -> Vec<ClientId> {
+        let ids = self.prefixes.get(&prefix.len()).and_then(|prefixes| prefixes.get(prefix));
+        ids.into_iter().flatten().copied().collect()
     }
 
     fn flush(&mut self, id: ClientId) {
@@ -133,37 +167,61 @@ impl Tracking {
     }
 
     /// Tells the clients about `changes`. The keys that match one prefix share a message.
-    pub(super) fn invalidate(&self, changes: &[&KeyChange]) {
-        let table = &mut *self.0.lock();
-        let mut broadcasts: BTreeMap<(ClientId, &[u8]), BTreeSet<Blob>> = BTreeMap::new();
-        for KeyChange { key, version, origin, kind, .. } in changes.iter().copied() {
-            let Table { clients, keys, prefixes } = &mut *table;
-            let is_wanted = |id: &ClientId| {
-                let is_own = *origin == Some(*id) && *kind != ChangeKind::Expire;
-                clients.get(id).is_some_and(|client| {
-                    !(is_own && client.options.skips_own_changes) && client.caller.check_key(key).is_ok()
-                })
-            };
-            let name = split_database(key).1;
-            for (length, prefixes) in prefixes.range(..=name.len()) {
-                for id in prefixes.get(&name[..*length]).into_iter().flatten().filter(|id| is_wanted(id)) {
-                    broadcasts.entry((*id, &name[..*length])).or_default().insert(key.clone());
-                }
+    ///
+    /// The work is up to clients times keys, so the table is locked for one of either at a time, and other tasks run between.
+    pub(super) async fn invalidate(&self, changes: &[&KeyChange]) {
+        let mut turn = Turn::start();
+        let mut by_prefix: BTreeMap<&[u8], Vec<&KeyChange>> = BTreeMap::new();
+        for change in changes {
+            self.0.lock().invalidate_readers(change);
+            for prefix in self.0.lock().prefixes_of(split_database(&change.key).1) {
+                by_prefix.entry(prefix).or_default().push(change);
             }
-            let mut outdated = SmallVec::<[ClientId; 4]>::new();
-            for (id, registration) in keys.get_mut(key).into_iter().flatten().filter(|(id, _)| is_wanted(id))
-            {
-                match registration {
-                    Registration::Expected(latest) => *latest = (*latest).max(*version),
-                    Registration::Confirmed(known) => outdated.extend((*version > *known).then_some(*id)),
-                }
-            }
-            outdated.into_iter().for_each(|id| table.invalidate(id, key));
+            turn.yield_if_over().await;
         }
-        for ((id, _), keys) in broadcasts {
-            if let Some(client) = table.clients.get(&id) {
-                client.send(Invalidation::Keys(keys.into_iter().collect()));
+        for (prefix, changes) in by_prefix {
+            let mut broadcast = Broadcast::new(changes);
+            let ids = self.0.lock().clients_of(prefix);
+            for id in ids {
+                if let Some(client) = self.0.lock().clients.get(&id) {
+                    broadcast.send(id, client);
+                }
+                turn.yield_if_over().await;
             }
+        }
+    }
+}
+
+/// The changes that match one prefix.
+struct Broadcast<'a> {
+    /// Sorted by key.
+    changes: Vec<&'a KeyChange>,
+    origins: HashSet<ClientId>,
+    /// The keys that each tenant may see.
+    keys: HashMap<Tenant, Arc<[Blob]>>,
+}
+
+impl<'a> Broadcast<'a> {
+    fn new(mut changes: Vec<&'a KeyChange>) -> Broadcast<'a> {
+        changes.sort_by_key(|change| &change.key);
+        let origins = changes.iter().filter_map(|change| change.origin).collect();
+        Broadcast { changes, origins, keys: HashMap::new() }
+    }
+
+    fn send(&mut self, id: ClientId, client: &TrackedClient) {
+        let select_keys = || -> Arc<[Blob]> {
+            let wanted = self.changes.iter().filter(|change| client.wants(id, change));
+            let mut keys: Vec<Blob> = wanted.map(|change| change.key.clone()).collect();
+            keys.dedup();
+            keys.into()
+        };
+        let keys = if self.origins.contains(&id) {
+            select_keys()
+        } else {
+            Arc::clone(self.keys.entry(client.caller.tenant()).or_insert_with(select_keys))
+        };
+        if !keys.is_empty() {
+            client.send(Invalidation::Keys(keys));
         }
     }
 }

@@ -18,15 +18,9 @@ fn client(tracking: &Arc<Tracking>, caller: Caller, prefixes: Vec<Blob>) -> (Tra
 
 fn change(tracking: &Tracking, name: &'static str, version: u64) {
     let (kind, value_type) = (ChangeKind::Put, ValueType::String);
-    tracking.invalidate(&[&KeyChange {
-        kind,
-        key: name.into(),
-        value_type,
-        version,
-        size: 0,
-        value: None,
-        origin: None,
-    }]);
+    let change =
+        KeyChange { kind, key: name.into(), value_type, version, size: 0, value: None, origin: None };
+    crate::rpc::block_on(tracking.invalidate(&[&change]));
 }
 
 #[test]
@@ -42,7 +36,7 @@ fn only_a_change_that_the_read_has_not_seen_invalidates_in_whichever_order_they_
         change(&tracking, "a", version);
         assert_eq!(
             inbox.take().0,
-            Vec::from_iter((version == 6).then(|| Invalidation::Keys(vec!["a".into()])))
+            Vec::from_iter((version == 6).then(|| Invalidation::Keys(["a".into()].into())))
         );
         assert_eq!(tracker.is_tracking(&key("a")), version == 5);
         drop(tracker);
@@ -55,7 +49,7 @@ fn broadcasts_are_limited_to_the_keys_of_the_token() {
     let tracking = Arc::default();
     let (tracker, inbox) = client(&tracking, Caller::new(Role::Read, "own/".into()), vec![Blob::default()]);
     ["own/a", "other/a"].into_iter().for_each(|name| change(&tracking, name, 1));
-    assert_eq!(inbox.take().0, [Invalidation::Keys(vec!["own/a".into()])]);
+    assert_eq!(inbox.take().0, [Invalidation::Keys(["own/a".into()].into())]);
     drop(tracker);
     assert!(tracking.0.lock().prefixes.is_empty());
 }

@@ -6,6 +6,7 @@
 use super::Client;
 use super::pipeline::PendingReply;
 use crate::api::slots::split_database;
+use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Expected, Key, KeyCommand, Outcome, Reply, Transaction};
 use crate::router::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
@@ -15,6 +16,9 @@ use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Tracking, TrackingMode};
 use std::io;
 use std::sync::Arc;
+
+/// The most keys in one message. The connection yields to others after as many.
+const KEYS_PER_TURN: usize = 128;
 
 /// A tracker, and the settings that it was last given.
 pub(super) struct ActiveTracking {
@@ -158,34 +162,43 @@ impl Client {
         let Some(caller) = self.session.caller.as_ref().filter(|_| self.accepts_pushes()) else {
             return Ok(());
         };
-        let text = |text: &'static str| Reply::Bytes(text.into());
+        // Every connection of a thread may have been sent the same keys.
+        let mut keys_in_turn = 0;
         for message in messages {
-            let keys = match message {
+            match message {
                 // The token of a connection can change after another one has been redirected to it.
-                Invalidation::Keys(keys) if keys.iter().any(|key| caller.check_key(key).is_err()) => {
-                    Reply::Nil
+                Invalidation::Keys(keys) if keys.iter().all(|key| caller.check_key(key).is_ok()) => {
+                    for keys in keys.chunks(KEYS_PER_TURN) {
+                        let name = |key: &Blob| Reply::Bytes(key.0.slice_ref(split_database(key).1).into());
+                        let names = Reply::Array(keys.iter().map(name).collect());
+                        self.transport.write_push(invalidation(names, resp3), resp3).await?;
+                        keys_in_turn += keys.len();
+                        if keys_in_turn >= KEYS_PER_TURN {
+                            keys_in_turn = 0;
+                            tokio::task::yield_now().await;
+                        }
+                    }
                 }
-                Invalidation::Keys(keys) => Reply::Array(
-                    keys.iter()
-                        .map(|key| Reply::Bytes(key.0.slice_ref(split_database(key).1).into()))
-                        .collect(),
-                ),
-                Invalidation::Everything => Reply::Nil,
+                Invalidation::Keys(_) | Invalidation::Everything => {
+                    self.transport.write_push(invalidation(Reply::Nil, resp3), resp3).await?;
+                }
                 Invalidation::BrokenRedirect(id) if resp3 => {
-                    self.transport
-                        .write_push(vec![text("tracking-redir-broken"), Reply::Integer(id)], true)
-                        .await?;
-                    continue;
+                    let elements = vec![Reply::Bytes("tracking-redir-broken".into()), Reply::Integer(id)];
+                    self.transport.write_push(elements, true).await?;
                 }
-                Invalidation::BrokenRedirect(_) => continue,
-            };
-            let elements = if resp3 {
-                vec![text("invalidate"), keys]
-            } else {
-                vec![text("message"), text(INVALIDATION_CHANNEL), keys]
-            };
-            self.transport.write_push(elements, resp3).await?;
+                Invalidation::BrokenRedirect(_) => {}
+            }
         }
         Ok(())
+    }
+}
+
+/// Returns the elements of the message that invalidates `keys`.
+fn invalidation(keys: Reply, resp3: bool) -> Vec<Reply> {
+    let text = |text: &'static str| Reply::Bytes(text.into());
+    if resp3 {
+        vec![text("invalidate"), keys]
+    } else {
+        vec![text("message"), text(INVALIDATION_CHANNEL), keys]
     }
 }
