@@ -14,13 +14,15 @@ use crate::kv::{
     Expected, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
     check_value_size,
 };
-use crate::limits::{blocking, pools};
+use crate::limits::{UNCHARGED_BYTES, blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 
 const MAX_BODY_BYTES: usize = 8 << 20;
 /// Approximate memory usage of a parsed operation, excluding its key and value.
 const OPERATION_BYTES: usize = 256;
+/// The most that an operation adds to the response.
+const VERSION_BYTES: usize = 21;
 
 /// A parsed batch. Check operations become the transaction's preconditions, and all other operations become its
 /// commands.
@@ -41,6 +43,11 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         })
         .await?;
     observed::note_body(call.request, &transaction);
+    // Once the batch has been written, it is too late to refuse its response.
+    let mut response_memory = pools::REPLIES.empty(call.caller.tenant());
+    if is_check.len() * VERSION_BYTES > UNCHARGED_BYTES {
+        response_memory.grow(is_check.len() * VERSION_BYTES)?;
+    }
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {

@@ -7,7 +7,7 @@ use crate::access::Caller;
 use crate::api::JsonBytes;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Reply, ValueData, format_double};
-use crate::limits::{MAX_INLINE_ARGUMENTS, blocking};
+use crate::limits::{MAX_INLINE_ARGUMENTS, UNCHARGED_BYTES, blocking, pools};
 use crate::node::{Node, ReportKind};
 use crate::router::Options;
 use crate::server::admission::OpenConnection;
@@ -22,6 +22,9 @@ use std::time::Duration;
 const MAX_COMMAND_BYTES: usize = 1 << 20;
 /// A reply is truncated at this size. Each of its elements counts as its length plus the overhead.
 const MAX_REPLY_BYTES: usize = 5 << 18;
+/// JSON takes up to this many bytes for each byte of a reply.
+const JSON_EXPANSION: usize = 6;
+const UNCHARGED_REPLY_BYTES: usize = UNCHARGED_BYTES / JSON_EXPANSION;
 const ELEMENT_OVERHEAD: usize = 32;
 const DEFAULT_SLOW_REQUESTS: usize = 100;
 const MAX_SLOW_REQUESTS: usize = 1000;
@@ -59,8 +62,15 @@ pub async fn command(mut call: Call<'_>, run: CommandRunner) -> Result<HttpRespo
     reservation.grow(body.len() + 2 * args.len() * size_of::<Bytes>())?;
     let arguments = args.into_iter().map(|argument| argument.0.into()).collect();
     let reply = run((call.node, call.connection(), call.caller), call.database.0, arguments).await;
-    let json = blocking(move || Ok(json!({ "reply": to_json(reply, &mut { MAX_REPLY_BYTES }) }).to_string()))
-        .await?;
+
+    // The command may have written, so a lack of memory must not fail it. Its reply is cut short instead.
+    let size = reply.size().min(MAX_REPLY_BYTES);
+    let mut room = MAX_REPLY_BYTES;
+    let mut memory = pools::REPLIES.empty(call.caller.tenant());
+    if size > UNCHARGED_REPLY_BYTES && memory.grow(JSON_EXPANSION * size).is_err() {
+        room = UNCHARGED_REPLY_BYTES;
+    }
+    let json = blocking(move || Ok(json!({ "reply": to_json(reply, &mut room) }).to_string())).await?;
     Ok(respond::json_bytes(json.into_bytes()))
 }
 

@@ -208,7 +208,8 @@ fn last_modified(meta: &Meta) -> String {
 /// slices because actix copies what it is given.
 ///
 /// If the body does not fit, the response becomes a 503, which means that nothing was written. Set
-/// `may_have_written` to exceed the budget instead.
+/// `may_have_written` to exceed the budget instead; such an endpoint must reserve the memory of a large body before it
+/// produces one.
 pub fn charge(response: HttpResponse, mut reservation: Reservation, may_have_written: bool) -> HttpResponse {
     if !matches!(response.body().size(), BodySize::Sized(size) if size > UNCHARGED_BYTES as u64) {
         return response;
