@@ -3,9 +3,10 @@
 use super::membership::round_down_to_odd;
 use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries};
 use crate::api::{
-    GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, WorkerReport, WorkerStatus,
+    FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, WorkerReport,
+    WorkerStatus,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Counts the groups that own slots by their state.
 pub fn count_groups(status: &MasterStatus) -> [(&'static str, u64); 4] {
@@ -94,6 +95,45 @@ pub fn group_status(
         waiting_reason: None,
         migration: None,
         archive: size_report.and_then(|report| report.archive),
+    }
+}
+
+/// Marks the `groups` whose requests keep failing on a node, or whose leader holds them back, whatever their members say.
+/// `own_failures` are those of the clients of this master.
+pub fn add_outcomes(groups: &mut [GroupStatus], workers: &[WorkerStatus], own_failures: &[FailingRequests]) {
+    let describe = |node: &str, failing: &FailingRequests| {
+        format!(
+            "{} requests through {node} have failed, the last with \"{}\"",
+            failing.count, failing.last_error
+        )
+    };
+    // One complaint for each group is enough.
+    let mut complaints = BTreeMap::new();
+    for failing in own_failures {
+        complaints.insert(failing.group, describe("a master", failing));
+    }
+    for worker in workers {
+        let Some(report) = worker.live_report() else { continue };
+        for failing in &report.failing_requests {
+            complaints.insert(failing.group, describe(&worker.label(), failing));
+        }
+        if report.is_slow_leader
+            && let Some(slowness) = report.slowness()
+        {
+            let complaint = format!("its leader {} {slowness}, and has not handed over", worker.label());
+            complaints.entry(report.group).or_insert(complaint);
+        }
+    }
+    for group in groups {
+        let Some(complaint) = complaints.get(&group.group) else { continue };
+        match group.state {
+            GroupState::Healthy => {
+                group.state = GroupState::Degraded;
+                group.fault_tolerance = format!("degraded: {complaint}; {}", group.fault_tolerance);
+            }
+            GroupState::Degraded => group.fault_tolerance += &format!("; {complaint}"),
+            GroupState::Unavailable | GroupState::Unknown => {}
+        }
     }
 }
 

@@ -26,6 +26,7 @@
 mod dispatcher;
 mod endpoints;
 mod errors;
+mod failures;
 mod keyspace;
 mod local;
 mod metering;
@@ -56,7 +57,7 @@ pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker,
 pub use watch::{WatchOptions, Watcher};
 
 use crate::access::Caller;
-use crate::api::ClusterView;
+use crate::api::{ClusterView, FailingRequests};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
@@ -162,6 +163,7 @@ pub struct Router {
     limits: TransactionLimits,
     started: Instant,
     hints: PeerHints,
+    failures: failures::Failures,
     script_threads: scripts::threads::ScriptThreads,
     cursors: Arc<ScanCursors>,
     sessions: Sessions,
@@ -194,6 +196,7 @@ impl Router {
             client,
             started: Instant::now(),
             hints: PeerHints::default(),
+            failures: failures::Failures::default(),
             max_value,
             limits,
             slow_operations: AtomicU64::new(0),
@@ -221,6 +224,21 @@ impl Router {
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
             submitting: self.submitting.load(Ordering::Relaxed),
             watchers: self.watches.count(),
+        }
+    }
+
+    /// Returns the groups that keep failing the requests of this node.
+    pub fn failing_requests(&self) -> Vec<FailingRequests> {
+        self.failures.report(self.now())
+    }
+
+    /// Acts on what `dispatcher` has learned in its last poll.
+    fn learn_from(&self, dispatcher: &mut Dispatcher) {
+        if dispatcher.take_needs_route_refresh() {
+            self.host.request_route_refresh();
+        }
+        for (group, error) in dispatcher.take_group_failures() {
+            self.failures.record(self.now(), group, dispatcher.timeout(), error);
         }
     }
 

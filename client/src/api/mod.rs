@@ -35,8 +35,8 @@ pub use slot_migration::{
     MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
 };
 pub use status::{
-    ArchiveStatus, GroupState, GroupStatus, MIN_STARVED_PERCENT, MasterStatus, MasterStatusEntry, NodeEntry,
-    SnapshotProgress, WorkerReport, WorkerStatus,
+    ArchiveStatus, FailingRequests, GroupState, GroupStatus, MIN_STARVED_PERCENT, MasterStatus,
+    MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};

@@ -84,6 +84,14 @@ pub struct WorkerReport {
     pub free_bytes: Option<u64>,
     /// Whether that disk has no room for new data.
     pub disk_full: bool,
+    /// The typical duration of a recent sync of its log, in microseconds.
+    pub sync_us: u64,
+    /// The share of the last seconds for which it has waited for a CPU.
+    pub cpu_wait_percent: u32,
+    /// Whether it is a leader that is much slower than its followers, and has not been able to hand over.
+    pub is_slow_leader: bool,
+    /// The groups that keep failing the requests of its clients.
+    pub failing_requests: Vec<FailingRequests>,
     /// The number of `--peers` of a server.
     pub peers: usize,
     /// The epoch of the worker's topology.
@@ -94,6 +102,17 @@ pub struct WorkerReport {
     pub locks: Vec<String>,
     /// The state of the group's continuous backup, if it has one.
     pub archive: Option<ArchiveStatus>,
+}
+
+/// A series of requests that a group has not served, and that has not ended yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingRequests {
+    /// The ID of the group.
+    pub group: u32,
+    /// The number of requests so far. A pipeline counts once.
+    pub count: u64,
+    /// Why the last one has failed.
+    pub last_error: String,
 }
 
 /// How far a continuous backup has got with a group.
@@ -111,6 +130,16 @@ impl WorkerReport {
     /// Returns why the worker takes no part in its group.
     pub fn quarantine(&self) -> Option<Quarantine> {
         Quarantine::ALL.into_iter().find(|reason| reason.as_str() == self.state)
+    }
+
+    /// Describes what makes the worker slow, if anything, such as `needs 600 ms to sync its disk`.
+    pub fn slowness(&self) -> Option<String> {
+        const SLOW_SYNC_US: u64 = 100_000;
+        if self.cpu_wait_percent >= MIN_STARVED_PERCENT {
+            return Some(format!("waits for a CPU {}% of the time", self.cpu_wait_percent));
+        }
+        let is_slow = self.sync_us >= SLOW_SYNC_US || self.is_slow_leader;
+        is_slow.then(|| format!("needs {} ms to sync its disk", self.sync_us / 1000))
     }
 
     /// Returns whether this report comes from the given incarnation of `group`.

@@ -33,7 +33,7 @@ pub struct Args {
     #[arg(long)]
     watch: bool,
     /// Exit with status 3 unless every group that owns slots is known to accept writes, and otherwise with 7 if a voter
-    /// does not replicate them
+    /// does not replicate them or requests keep failing
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     #[command(flatten)]
@@ -92,15 +92,18 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     let unavailable = owners.iter().filter(|group| {
         status.forming || matches!(group.state, GroupState::Unavailable | GroupState::Unknown)
     });
-    let unavailable: Vec<String> = unavailable.map(|group| group.group.to_string()).collect();
+    let unavailable: Vec<&&GroupStatus> = unavailable.collect();
     let detail = match unavailable.as_slice() {
         [] => return Ok(()),
         _ if owners.iter().any(|group| group.state == GroupState::Unknown) => {
             "the state of the workers is unknown, because the master has just started or is cut off"
                 .to_owned()
         }
-        [group] => format!("group {group} is unavailable"),
-        groups => format!("groups {} are unavailable", groups.join(", ")),
+        [group] => format!("group {} is unavailable ({})", group.group, reason(group)),
+        groups => {
+            let ids: Vec<String> = groups.iter().map(|group| group.group.to_string()).collect();
+            format!("groups {} are unavailable", ids.join(", "))
+        }
     };
     Err(Error::new(ErrorCode::NoQuorum, detail))
 }
@@ -110,7 +113,7 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
     let degraded =
         status.groups.iter().filter(|group| group.slots > 0 && group.state == GroupState::Degraded);
     let mut problems: Vec<String> =
-        degraded.map(|group| format!("group {} is degraded", group.group)).collect();
+        degraded.map(|group| format!("group {} is degraded ({})", group.group, reason(group))).collect();
     // The masters notice that a server has stopped only when its heartbeats expire.
     let votes_in_group = |master: &MasterStatusEntry| {
         server_of(status, master).is_some_and(|server| {
@@ -142,6 +145,12 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
+}
+
+/// Returns why `group` is in its state, without repeating the state.
+fn reason(group: &GroupStatus) -> &str {
+    let text = &group.fault_tolerance;
+    text.strip_prefix("degraded: ").or_else(|| text.strip_prefix("unavailable: ")).unwrap_or(text)
 }
 
 fn is_sound(master: &MasterStatusEntry) -> bool {
@@ -535,6 +544,7 @@ fn worker_notes(worker: &WorkerStatus) -> String {
                 "{label} keeps its previous data until its disk is full; unless writes are missing, delete it: {path}\n"
             );
         }
+        text.extend(report.slowness().map(|slowness| format!("{label} {slowness}\n")));
         text.extend(report.locks.iter().map(|lock| format!("{lock}\n")));
         if report.repaired_values > 0 {
             text += &format!("{label} repaired {repaired} from other replicas\n");

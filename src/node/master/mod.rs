@@ -22,7 +22,7 @@ use crate::api::{
 use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
-use crate::cluster::overview::{critical_domains, describe_promotion_loss, group_status};
+use crate::cluster::overview::{add_outcomes, critical_domains, describe_promotion_loss, group_status};
 use crate::cluster::planning::{self, GroupReports};
 use crate::cluster::reports::{apply_reports, is_still_needed};
 use crate::cluster::topology::{
@@ -420,6 +420,8 @@ impl Master {
         let voting = stats.voters.iter().filter_map(|voter| topology.master_nodes.get(voter));
         let locations =
             voting.filter(|master| master.removal_reason.is_none()).map(|master| &master.location);
+        let mut groups = group_statuses(&topology, &workers, &placement.waiting_groups);
+        add_outcomes(&mut groups, &workers, &node.router.failing_requests());
         MasterStatus {
             critical_domains: critical_domains(locations.collect(), stats.voters.len()),
             forming: topology.forming.is_some(),
@@ -431,7 +433,7 @@ impl Master {
             address: node.address().to_owned(),
             data: node.data_dir(),
             software_version: SOFTWARE_VERSION.to_owned(),
-            groups: group_statuses(&topology, &workers, &placement.waiting_groups),
+            groups,
             migrations: planning::active_migrations(&topology, &reports),
             workers,
             slots: topology.slots.clone(),

@@ -44,6 +44,8 @@ use std::time::Duration;
 /// The time allowed for a reply to reach the sender. The serving node's deadline is this much earlier than the
 /// sender's, and a request with less time left is not forwarded.
 pub(super) const REPLY_MARGIN: Duration = Duration::from_millis(300);
+/// A group is not blamed for missing a shorter deadline, which does not even allow for an election.
+const MIN_FAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// When more than this many portions' worth of replies are buffered, requests are sent only to the group that has
 /// the oldest unfinished transaction.
 const MAX_BUFFERED_PORTIONS: usize = 4;
@@ -265,6 +267,8 @@ pub struct Dispatcher {
     deadline: Option<Duration>,
     lag_ms: Option<u64>,
     needs_route_refresh: bool,
+    /// See [`Dispatcher::take_group_failures`].
+    group_failures: Vec<(u32, Error)>,
     /// Set for a blocking command.
     waiting: Option<WaitState>,
     /// Held from the first attempt that needs a receipt until the last result is ready.
@@ -291,6 +295,7 @@ impl Dispatcher {
             deadline: None,
             lag_ms: Some(0),
             needs_route_refresh: false,
+            group_failures: Vec::new(),
             waiting: None,
             session: None,
         }
@@ -357,6 +362,24 @@ impl Dispatcher {
     /// Returns whether the view has turned out to be stale since the last call.
     pub fn take_needs_route_refresh(&mut self) -> bool {
         std::mem::take(&mut self.needs_route_refresh)
+    }
+
+    /// Returns the groups that have not served a transaction since the last call, each with the error.
+    pub(super) fn take_group_failures(&mut self) -> Vec<(u32, Error)> {
+        std::mem::take(&mut self.group_failures)
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.options.timeout
+    }
+
+    /// Records that `group` has failed a transaction with `error`, unless the caller may have brought that about.
+    fn blame(&mut self, group: u32, error: &Error) {
+        let is_over_share = self.caller.is_restricted()
+            && matches!(error.code(), ErrorCode::Overloaded | ErrorCode::DeadlineExceeded);
+        if self.options.timeout >= MIN_FAIR_TIMEOUT && !is_over_share {
+            self.group_failures.push((group, error.clone()));
+        }
     }
 
     /// Returns the largest lag of the replicas that served stale reads, or `None` if it is unknown.
@@ -449,6 +472,7 @@ impl Dispatcher {
                     resume_at = Some(now + OUTAGE_BACKOFF);
                 }
                 Choice::Fail(error) => {
+                    self.blame(group, &error);
                     self.fail_group(group, &portion, &error, routes);
                     has_failed = true;
                 }
@@ -852,6 +876,9 @@ impl Dispatcher {
             _ if code.is_unavailable() => lane.rejected(error),
             _ if is_node_down(code) && attempt.destination != Destination::Local => lane.unreachable(error),
             _ => {
+                if code == ErrorCode::Overloaded || is_node_down(code) {
+                    self.blame(attempt.group, &error);
+                }
                 self.fail_portion(&attempt.portion, &error);
                 self.lanes.retain(|lane| lane.group() != attempt.group);
             }
@@ -861,6 +888,9 @@ impl Dispatcher {
     /// Handles an attempt that may have been executed. If it has no receipt, its writes fail with `error`.
     fn settle_unknown(&mut self, attempt: &InFlight, error: Error) {
         let Purpose::Write(receipt) = attempt.purpose else { return };
+        if receipt.is_none() {
+            self.blame(attempt.group, &error);
+        }
         for &index in &attempt.portion {
             if let Some(id) = receipt {
                 self.parts[index].unresolved = Some((attempt.group, id));

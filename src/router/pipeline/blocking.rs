@@ -41,9 +41,7 @@ impl Router {
                 }
                 dispatcher.poll(now, routes)
             });
-            if dispatcher.take_needs_route_refresh() {
-                self.host.request_route_refresh();
-            }
+            self.learn_from(&mut dispatcher);
             let step = async {
                 match action {
                     Action::Send(attempts) => {

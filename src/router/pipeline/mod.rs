@@ -284,9 +284,7 @@ impl Pipeline<'_> {
         loop {
             let view = router.host.view();
             let action = poll(router, dispatcher, &view, caller, &mut pending);
-            if dispatcher.take_needs_route_refresh() {
-                router.host.request_route_refresh();
-            }
+            router.learn_from(dispatcher);
             match action {
                 Action::Send(mut attempts) if attempts.len() == 1 => {
                     let attempt = attempts.remove(0);
