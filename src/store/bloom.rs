@@ -3,6 +3,9 @@
 //! Every put looks up the previous value, and for a new key the filter avoids that lookup. LevelDB's own
 //! filters avoid reading blocks, but it would still search its memtable and the index of one table per level.
 //!
+//! The filter contains every row that has existed since the database was opened, so it also holds for every
+//! snapshot. Rows are never removed from it.
+//!
 //! The filter grows by adding layers (Almeida et al., "Scalable Bloom Filters", 2007).
 
 use foldhash::quality::RandomState;
@@ -56,6 +59,11 @@ impl BloomFilter {
         self.complete.store(true, Release);
     }
 
+    /// Returns whether all rows that existed when the filter was created have been inserted.
+    pub(super) fn is_complete(&self) -> bool {
+        self.complete.load(Acquire)
+    }
+
     /// Returns whether the filter has overflowed. A full filter never reports a row as absent.
     pub(super) fn is_full(&self) -> bool {
         self.full.load(Relaxed)
@@ -88,7 +96,7 @@ impl BloomFilter {
 
     /// Returns `true` only if `row` was never inserted.
     pub(super) fn is_definitely_absent(&self, row: &[u8]) -> bool {
-        self.complete.load(Acquire) && !self.is_full() && {
+        self.is_complete() && !self.is_full() && {
             let hash = self.hasher.hash_one(row);
             !self.layers().any(|layer| layer.may_contain(hash))
         }

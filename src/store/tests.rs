@@ -5,6 +5,7 @@ mod corruption;
 mod crash;
 mod failure;
 mod install;
+mod old_views;
 mod view;
 
 use super::disk::SystemDisk;

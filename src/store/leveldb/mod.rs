@@ -178,6 +178,25 @@ impl LevelDbState {
     ///
     /// [`ErrorCode::Corrupt`] if the database is corrupt, [`ErrorCode::Io`] if it cannot be accessed.
     pub fn open(dir: &Path, create: bool, context: &LevelDbContext) -> Result<Arc<LevelDbState>> {
+        let state = LevelDbState::open_without_filter(dir, create, context)?;
+        let mut next = Vec::new();
+        if !state.load_filter(&mut next, FILTER_LOAD_BATCH) {
+            // Hold only a weak reference between steps, so that the database can be closed in the meantime.
+            let state = Arc::downgrade(&state);
+            spawn("filter", move || {
+                lower_thread_priority();
+                while state.upgrade().is_some_and(|state| !state.load_filter(&mut next, FILTER_LOAD_BATCH)) {}
+            });
+        }
+        Ok(state)
+    }
+
+    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller.
+    pub(super) fn open_without_filter(
+        dir: &Path,
+        create: bool,
+        context: &LevelDbContext,
+    ) -> Result<Arc<LevelDbState>> {
         if !create {
             prepare_for_open(dir)?;
         }
@@ -204,7 +223,7 @@ impl LevelDbState {
         // LevelDB starts its background thread lazily and aborts the process if that fails, so start it now.
         database.compact(&past_last_row(), &past_last_row());
         let cache = new_row_cache(context.cache_size)?;
-        let state = Arc::new_cyclic(|this| LevelDbState {
+        Ok(Arc::new_cyclic(|this| LevelDbState {
             database,
             cache,
             filter: BloomFilter::new(scale_to_memory(MAX_FILTER_SIZE)),
@@ -215,26 +234,16 @@ impl LevelDbState {
             views: Mutex::default(),
             this: this.clone(),
             context: context.clone(),
-        });
-        let mut next = Vec::new();
-        if !state.load_filter_batch(&mut next) {
-            // Hold only a weak reference between steps, so that the database can be closed in the meantime.
-            let state = Arc::downgrade(&state);
-            spawn("filter", move || {
-                lower_thread_priority();
-                while state.upgrade().is_some_and(|state| !state.load_filter_batch(&mut next)) {}
-            });
-        }
-        Ok(state)
+        }))
     }
 
-    /// Loads one batch of existing rows into the filter, starting at `next` and advancing it. Returns `true`
+    /// Loads up to `rows` existing rows into the filter, starting at `next` and advancing it. Returns `true`
     /// when there is nothing more to do.
-    fn load_filter_batch(&self, next: &mut Vec<u8>) -> bool {
+    pub(super) fn load_filter(&self, next: &mut Vec<u8>, rows: usize) -> bool {
         let iterator = self.database.iter(read_options(&[], None));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
-        for _ in 0..FILTER_LOAD_BATCH {
+        for _ in 0..rows {
             // If a read fails or the filter is full, the filter stays incomplete and is never used. A read error
             // is reported by whichever request needs the affected rows.
             if cursor.error().is_some() || self.filter.is_full() {
@@ -327,7 +336,13 @@ impl LevelDbState {
                     self.filter.insert(root_key(key));
                     changes.put(RawKey::of(key), value);
                 }
-                None => changes.delete(RawKey::of(key)),
+                None => {
+                    // An older view may still contain the row, and the filter's loader will no longer find it.
+                    if !self.filter.is_complete() {
+                        self.filter.insert(root_key(key));
+                    }
+                    changes.delete(RawKey::of(key));
+                }
             }
         }
         self.write_keys(&changes, sync)
