@@ -80,7 +80,7 @@ impl Stop {
             Stop::NotOwner { slot, .. } => not_owner(slot),
             Stop::Retry(error) => error,
             Stop::Throttled => {
-                Error::new(ErrorCode::Migrating, "writes are throttled until a migration has caught up")
+                Error::new(ErrorCode::Migrating, "writes are waiting for a migration or for disk space")
                     .hint("retry in a moment")
             }
             Stop::Blocked { .. } => {

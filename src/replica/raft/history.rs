@@ -1,5 +1,6 @@
 //! Decides how much of the log is retained for readers of past changes: watchers, and an archiver. This module performs no I/O.
 
+use super::space::BATCH_MARGIN;
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
 use std::collections::VecDeque;
 
@@ -11,6 +12,9 @@ const FREE_MARGIN: u64 = 256 << 20;
 
 /// The most that is retained for an archiver. The whole log is read at startup.
 const MAX_UNARCHIVED_BYTES: u64 = 4 << 30;
+/// While space is short, entries are retained for an archiver only if the whole log is no larger than this. That
+/// costs next to nothing, and keeps the deletions that make room restorable.
+const MAX_LOG_BYTES_WHEN_SHORT: u64 = 8 << 20;
 
 /// Limits on log retention. An entry is retained until either limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +42,10 @@ pub struct History {
     limits: HistoryLimits,
     /// How many bytes the disk has room for.
     room: u64,
-    /// The same for an archiver. Its last seconds are needed even on a full disk, where a flush is most likely.
+    /// The same for an archiver. Its last seconds are needed even on a nearly full disk, where a flush is most likely.
     archiver_room: u64,
+    /// Whether writes are about to be rejected.
+    is_short: bool,
     /// Pairs of a time and the applied index at that time.
     samples: VecDeque<(u64, u64)>,
     /// The last index that is known to be too old.
@@ -48,7 +54,14 @@ pub struct History {
 
 impl History {
     pub fn new(limits: HistoryLimits) -> History {
-        History { limits, room: u64::MAX, archiver_room: u64::MAX, samples: VecDeque::new(), aged: 0 }
+        History {
+            limits,
+            room: u64::MAX,
+            archiver_room: u64::MAX,
+            is_short: false,
+            samples: VecDeque::new(),
+            aged: 0,
+        }
     }
 
     pub fn tick(&mut self, now: u64, applied: u64) {
@@ -68,6 +81,7 @@ impl History {
         let spare = free.map_or(u64::MAX, |free| free.saturating_sub(reserve).saturating_sub(FREE_MARGIN));
         self.room = spare / 2;
         self.archiver_room = self.room.max(free.unwrap_or(0).min(FREE_MARGIN) / 8);
+        self.is_short = free.is_some_and(|free| free < reserve.saturating_add(BATCH_MARGIN));
     }
 
     /// Returns the last index that may be discarded. `archived` is the last one that the archiver does not need, if there is
@@ -81,9 +95,11 @@ impl History {
 
     /// Like [`History::expired`], but disregards the watchers.
     pub fn expired_for_archiver(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
-        archived.map_or(u64::MAX, |index| {
-            index.max(History::beyond(log, MAX_UNARCHIVED_BYTES.min(self.archiver_room)))
-        })
+        let Some(archived) = archived else { return u64::MAX };
+        if self.is_short && History::beyond(log, MAX_LOG_BYTES_WHEN_SHORT) > log.truncated().0 {
+            return u64::MAX;
+        }
+        archived.max(History::beyond(log, MAX_UNARCHIVED_BYTES.min(self.archiver_room)))
     }
 
     /// Returns the last index that is not among the last `allowance` bytes of the log.

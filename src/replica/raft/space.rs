@@ -12,6 +12,9 @@ const RECOVERY_RESERVE: u64 = 48 << 20;
 /// The factor by which admitted bytes are multiplied when they are counted against the free space.
 const WRITE_AMPLIFICATION: u64 = 3;
 
+/// Space is short if less than this is free in addition to the reserve, because one batch could need it.
+pub const BATCH_MARGIN: u64 = WRITE_AMPLIFICATION * MAX_ENTRY_SIZE as u64;
+
 /// The bounds of [`retained_log_bytes`]. The whole log is read at startup.
 const RETAINED_LOG_RANGE: (u64, u64) = (512 << 20, 16 << 30);
 
@@ -70,7 +73,7 @@ impl DiskAdmission {
 
     /// Returns whether free space is so low that part of a maximum-size batch could be rejected.
     pub fn is_short(&self, grows: bool) -> bool {
-        let batch = WRITE_AMPLIFICATION * (self.admitted + MAX_ENTRY_SIZE as u64);
+        let batch = WRITE_AMPLIFICATION * self.admitted + BATCH_MARGIN;
         self.free.is_some_and(|free| free.bytes.saturating_sub(batch) < self.required(grows))
     }
 

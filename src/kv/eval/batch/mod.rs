@@ -137,13 +137,14 @@ impl<'a> Batch<'a> {
             self.overlay.abort();
             return result;
         }
+        let may_get_space = self.space.must_wait(true);
         if self.is_long {
             // It cannot stop halfway, so the reserve must remain after all of it has been written.
             self.space.charge(self.overlay.pending_bytes());
         }
         if let Err(error) = self.space.admit(self.overlay.pending_bytes(), changes.grows) {
             self.overlay.abort();
-            return Err(Failure::Abort(error));
+            return Err(if may_get_space { Failure::Throttled } else { Failure::Abort(error) });
         }
         if !self.hints.waiters.is_empty() {
             self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));

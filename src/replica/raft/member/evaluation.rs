@@ -77,7 +77,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let is_ready = || {
             self.long.is_none()
                 && self.can_follow_log()
-                && !self.space.must_wait(true)
+                && !self.space.must_wait(false)
                 && !self.is_throttled()
         };
         !self.core.is_leader() || self.core.is_transferring() || is_ready()

@@ -498,6 +498,7 @@ where
         let is_disk_exhausted = space.admit(0, false).is_err();
         let free = free.map(|free| free.bytes);
         let is_deleting = self.delete_unpinned_files();
+        self.release_backups(space.is_short(true), is_deleting);
         let awaits_history =
             self.release_history(free, space.is_short(true), is_disk_exhausted, is_deleting)?;
         self.member.set_disk_admission(space.awaiting_history(awaits_history));

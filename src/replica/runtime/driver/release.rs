@@ -1,8 +1,8 @@
-//! Frees the disk space used by the watch history when writes need that space.
+//! Frees the disk space that watchers and backups hold when writes need that space.
 //!
 //! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
-//! history is released immediately, and writes wait for the release to finish instead of being rejected. This
-//! applies to both leaders and followers.
+//! history is released immediately. Writes that do not fit wait for the release to finish instead of being
+//! rejected, once per shortage. This applies to both leaders and followers.
 
 use super::Driver;
 use crate::error::Result;
@@ -12,11 +12,12 @@ use crate::replica::raft::member::MIN_FREE_TO_TRUNCATE;
 use crate::store::log::RaftLog;
 use crate::store::state::Generations;
 
-/// The maximum number of ticks that writes wait for a release. The wait is bounded because it also delays
-/// deletions, and scanning a very large index can take a long time.
+/// The maximum number of ticks that writes wait for a release. Scanning a very large index can take a long time.
 const MAX_WAIT_TICKS: u64 = 8_000 / TICK_MS;
 /// The number of ticks after which the regular value-log GC is assumed to have deleted expired history.
 const EXPIRED_HISTORY_TICKS: u64 = 30_000 / TICK_MS;
+/// The number of ticks after which files that cannot be deleted are assumed to be pinned by a backup.
+const MAX_PINNED_TICKS: u64 = 1_000 / TICK_MS;
 
 /// Tracks the progress of releasing the watch history. A release advances by at most one stage per tick.
 pub(super) struct Release {
@@ -25,6 +26,8 @@ pub(super) struct Release {
     started: u64,
     /// The last tick at which the log may have contained history.
     last_retained: u64,
+    /// For how many ticks space has been short while retired files could not be deleted.
+    pinned_ticks: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,6 +43,8 @@ enum Stage {
     /// The retired segments are being deleted or recycled. This starts once the published snapshot is replaced,
     /// which happens on every tick.
     Deleting,
+    /// Space is still short after the release, and another one would not help.
+    Spent,
 }
 
 impl Release {
@@ -48,6 +53,7 @@ impl Release {
             stage: if has_history { Stage::Retained } else { Stage::Released },
             started: 0,
             last_retained: 0,
+            pinned_ticks: 0,
         }
     }
 }
@@ -72,6 +78,10 @@ where
             self.release.last_retained = self.ticks;
         }
         self.release.stage = match self.release.stage {
+            Stage::Spent => {
+                self.release.stage = if is_short { Stage::Spent } else { Stage::Released };
+                return Ok(false);
+            }
             Stage::Released if !self.member.holds_history() => return Ok(false),
             Stage::Retained if self.ticks - self.release.last_retained > EXPIRED_HISTORY_TICKS => {
                 self.release.stage = Stage::Released;
@@ -97,11 +107,28 @@ where
             Stage::Collecting if !is_collecting => Stage::Deleting,
             Stage::Deleting if !is_deleting => {
                 self.member.state().value_log().remove_recycled();
-                Stage::Released
+                Stage::Spent
             }
             stage @ (Stage::Trimming | Stage::Collecting | Stage::Deleting) => stage,
         };
         Ok(self.ticks - self.release.started < MAX_WAIT_TICKS)
+    }
+
+    /// Ends the backups that are being read if they keep files from being deleted while space `is_short`. Called once
+    /// per tick.
+    pub(super) fn release_backups(&mut self, is_short: bool, is_deleting: bool) {
+        let is_pinned = is_short && !is_deleting && self.member.state().value_log().has_retired_files();
+        self.release.pinned_ticks = if is_pinned { self.release.pinned_ticks + 1 } else { 0 };
+        if self.release.pinned_ticks < MAX_PINNED_TICKS {
+            return;
+        }
+        let mut offers = self.inbox.shared.offers.lock();
+        let backups: Vec<_> = offers.extract_if(|_, offer| offer.published.is_some()).collect();
+        // The backups are dropped outside of the lock, because that may close a generation.
+        drop(offers);
+        for (id, _) in backups {
+            log::warn!("ending backup {id:016x}, because writes need the disk space that it holds");
+        }
     }
 }
 

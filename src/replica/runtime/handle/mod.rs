@@ -467,7 +467,10 @@ impl<M: StateMachine> Replica<M> {
         let snapshot = offer.and_then(|Offer { view, state, published, .. }| {
             Some(Snapshot { view, state, published: published?.downcast_ref::<M::Published>()?.clone() })
         });
-        snapshot.ok_or_else(|| Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired")))
+        snapshot.ok_or_else(|| {
+            Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired"))
+                .hint("a backup ends when it is idle for a minute, or when writes need its disk space")
+        })
     }
 
     /// Like [`Replica::snapshot_chunk`], for a backup.
