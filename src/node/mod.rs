@@ -146,6 +146,9 @@ pub struct NodeInfo {
     /// The path of the data directory.
     #[serde(skip)]
     pub data: PathBuf,
+    /// The [file system](crate::system::volume_id) of the data directory.
+    #[serde(skip)]
+    pub volume: Option<String>,
     /// The UUID of the data directory. A copy of the directory has the same one.
     pub uuid: String,
     /// A random ID of this process.
@@ -651,7 +654,9 @@ impl Node {
     fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64) {
         let (data, uuid) = (dir.path().to_owned(), dir.identity().uuid.clone());
         // A node starts once per process.
-        let _ = self.state.info.set(NodeInfo { address: address.to_owned(), data, uuid, instance_id });
+        let volume = crate::system::volume_id(&data);
+        let _ =
+            self.state.info.set(NodeInfo { address: address.to_owned(), data, volume, uuid, instance_id });
     }
 
     /// Returns the path of the data directory, or an empty string before it has been opened.

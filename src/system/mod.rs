@@ -16,6 +16,8 @@ pub use platform::{
 };
 #[cfg(target_os = "linux")]
 use rustix::time::{ClockId, clock_gettime};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorCode, Result};
@@ -196,6 +198,14 @@ pub fn is_signal_ignored(signal: i32) -> bool {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
     }
+}
+
+/// Returns a name for the file system that contains `path`. It is the same in all processes and containers of this
+/// machine until it reboots, and differs between machines.
+pub fn volume_id(path: &Path) -> Option<String> {
+    static BOOT_ID: LazyLock<String> = LazyLock::new(boot_id);
+    let device = path.metadata().ok()?.dev();
+    Some(format!("{}:{device}", *BOOT_ID))
 }
 
 /// Returns a number from the operating system's random source.

@@ -82,6 +82,10 @@ pub struct WorkerReport {
     pub in_contact: Vec<u32>,
     /// The free space on the worker's disk in bytes, if it is known.
     pub free_bytes: Option<u64>,
+    /// The free space in bytes below which it rejects new data (`--reserve`).
+    pub reserve_bytes: u64,
+    /// Identifies the machine and the file system of its data directory.
+    pub volume: Option<String>,
     /// Whether that disk has no room for new data.
     pub disk_full: bool,
     /// The typical duration of a recent sync of its log, in microseconds.

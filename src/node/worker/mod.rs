@@ -249,6 +249,8 @@ impl Worker {
             keeping_up: stats.keeping_up,
             in_contact: stats.in_contact,
             free_bytes: stats.free_bytes,
+            reserve_bytes: node.store().disk_reserve(),
+            volume: node.info().and_then(|info| info.volume.clone()),
             disk_full: stats.is_disk_full,
             sync_us: stats.health.sync_us,
             cpu_wait_percent: stats.health.cpu.waiting,

@@ -10,6 +10,7 @@ use super::format::{
 };
 use super::log_reader::{self, LogReader, ROLLED_BACK, Read};
 use super::objects::Objects;
+use super::volume::SharedVolume;
 use crate::api::{BackupView, GroupView, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -20,6 +21,7 @@ use crate::kv::ArchiveHold;
 use crate::kv::dump::replay::{self, ArchiveRequest};
 use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply, LEASE_MS};
 use crate::text::{format_bytes, format_seconds, format_time, pluralize};
+use bytes::Bytes;
 use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,6 +112,7 @@ struct Archiver<'a> {
     failure: Mutex<Option<Error>>,
     /// When the problems with each subject were last reported.
     reported: Mutex<BTreeMap<String, Instant>>,
+    volume: SharedVolume,
 }
 
 /// Returns once `stop` is set and the last entries have been written.
@@ -134,6 +137,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         streams: Mutex::default(),
         failure: Mutex::default(),
         reported: Mutex::default(),
+        volume: SharedVolume::default(),
     };
     // Nothing is written by a second archiver, and nothing is held for one that cannot write.
     archiver.claim(|| take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause }))?;
@@ -220,6 +224,7 @@ impl Archiver<'_> {
                         "another cluster has taken the place of this one",
                     )),
                     Ok(view) => {
+                        self.volume.refresh(self.settings.client, self.settings.objects);
                         let is_archived =
                             |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
                         for group in view
@@ -242,6 +247,12 @@ impl Archiver<'_> {
                 self.pause(RETRY_DELAY);
             }
         });
+    }
+
+    /// Writes rows or log entries to the repository, if it has room.
+    fn put(&self, path: &str, object: &Bytes) -> Result<()> {
+        self.volume.check_room(self.settings.objects, object.len() as u64)?;
+        self.settings.objects.put(path, object.clone())
     }
 
     fn is_stopping(&self) -> bool {
@@ -481,7 +492,7 @@ impl Archiver<'_> {
     }
 
     fn copy_rows(&self, timeline: TimelineId, snapshot: &BackupView, parts: &mut Vec<Part>) -> Result<()> {
-        let Settings { client, objects, progress, .. } = self.settings;
+        let Settings { client, progress, .. } = self.settings;
         let bar = progress(&format!("base of group {}", timeline.group), snapshot.bytes);
         // The leader keeps its snapshot for a minute.
         let patience = || Backoff::up_to(RETRY_DELAY).within(ROWS_TIMEOUT / 2);
@@ -499,7 +510,7 @@ impl Archiver<'_> {
             next = replay::next_chunk(&chunk)?;
             let path = timeline.part_path(snapshot.index, parts.len());
             let (part, object) = Part::encode(&path, &chunk);
-            patience().retry(|_| !self.is_stopping(), || objects.put(&path, object.clone()))?;
+            patience().retry(|_| !self.is_stopping(), || self.put(&path, &object))?;
             parts.push(part);
             bar.inc(chunk.len() as u64);
         }
@@ -688,9 +699,8 @@ impl Follower<'_> {
         }
         let object = segment.encode(self.timeline, &contents);
         drop(contents);
-        self.archiver.persist("the repository", || {
-            self.archiver.settings.objects.put(&segment.path(self.timeline), object.clone())
-        })?;
+        self.archiver
+            .persist("the repository", || self.archiver.put(&segment.path(self.timeline), &object))?;
         self.previous = segment.hash;
         for progress in self.stream.progress.lock().iter_mut() {
             progress.archived = last;

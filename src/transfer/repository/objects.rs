@@ -8,7 +8,8 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -24,6 +25,9 @@ pub struct Objects {
     pub name: String,
     store: Box<dyn ObjectStore>,
     runtime: Runtime,
+    /// The location, unless it is a bucket.
+    directory: Option<PathBuf>,
+    size: AtomicU64,
 }
 
 impl Objects {
@@ -51,12 +55,27 @@ impl Objects {
             }
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        Ok(Objects { store, runtime: runtime.map_err(|error| unusable(&error))?, name })
+        let runtime = runtime.map_err(|error| unusable(&error))?;
+        let directory = (!name.contains("://")).then(|| location.to_owned());
+        Ok(Objects { name, store, runtime, directory, size: AtomicU64::new(0) })
+    }
+
+    /// Returns the location, unless it is a bucket.
+    pub(super) fn directory(&self) -> Option<&Path> {
+        self.directory.as_deref()
+    }
+
+    /// Returns the size in bytes of the objects in the last listing, and of those that were written since.
+    pub(super) fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
     }
 
     pub(super) fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
+        let size = bytes.len() as u64;
         let written = self.runtime.block_on(self.store.put(&path.into(), bytes.into()));
-        written.map(drop).map_err(|error| self.error("write to", error))
+        written.map_err(|error| self.error("write to", error))?;
+        self.size.fetch_add(size, Ordering::Relaxed);
+        Ok(())
     }
 
     /// # Errors
@@ -106,11 +125,15 @@ impl Objects {
 
     /// Calls `visit` with the path and the size of every object, in no particular order.
     pub(super) fn list(&self, mut visit: impl FnMut(&str, u64)) -> Result<()> {
+        let mut size = 0;
         let listing = self.store.list(None).try_for_each(|object| {
+            size += object.size;
             visit(object.location.as_ref(), object.size);
             future::ready(Ok(()))
         });
-        self.runtime.block_on(listing).map_err(|error| self.error("list", error))
+        self.runtime.block_on(listing).map_err(|error| self.error("list", error))?;
+        self.size.store(size, Ordering::Relaxed);
+        Ok(())
     }
 
     pub(super) fn delete(&self, paths: Vec<String>) -> Result<()> {
@@ -123,9 +146,9 @@ impl Objects {
     }
 
     fn error(&self, action: &str, cause: object_store::Error) -> Error {
-        let hint = match self.name.contains("://") {
-            true => "check the bucket and the AWS_* variables",
-            false => "check the directory and its free space",
+        let hint = match self.directory {
+            None => "check the bucket and the AWS_* variables",
+            Some(_) => "check the directory and its free space",
         };
         Error::new(
             ErrorCode::Io,
