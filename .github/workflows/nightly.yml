@@ -52,6 +52,7 @@ jobs:
           path: |
             target/qualify
             fuzz/artifacts
+            tests/simulation/failed-seeds
 
   advisories:
     runs-on: ubuntu-24.04

@@ -1,15 +1,17 @@
 //! Runs seeds in parallel and reports the results.
 
 use crate::injected_bugs::Bug;
-use crate::system::System;
 use crate::world;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs;
 use std::ops::Range;
 use std::panic::{self, AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, Once};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{LazyLock, Mutex, Once};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Events that must occur in any large run. A missing one means that the simulation has lost coverage.
 const REQUIRED_EVENTS: &[&str] = &[
@@ -106,13 +108,32 @@ const REQUIRED_EVENTS: &[&str] = &[
     "worker replaced",
 ];
 
+/// The commit that is being tested. Another one may give a seed a different meaning.
+static REVISION: LazyLock<String> = LazyLock::new(|| {
+    let described = Command::new("git").args(["describe", "--always", "--dirty"]).output();
+    described.map_or(String::new(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+});
+
 thread_local! {
     /// The latest panic message captured while a seed is running on this thread.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Runs one seed. A panic is reported like any other failure.
-pub fn run_seed(seed: u64, bug: Bug) -> System {
+/// The result of a seed. See [`System`](crate::system::System) for the fields.
+#[derive(Default)]
+pub struct Outcome {
+    pub failure: Option<String>,
+    counts: BTreeMap<&'static str, u64>,
+    trace: u64,
+}
+
+/// Runs one seed. It gets a new thread, so that nothing that is cached per thread, such as a Lua engine, carries
+/// over from another seed. A panic is reported like any other failure.
+pub fn run_seed(seed: u64, bug: Bug) -> Outcome {
+    std::thread::spawn(move || run_on_this_thread(seed, bug)).join().expect("panics are caught")
+}
+
+fn run_on_this_thread(seed: u64, bug: Bug) -> Outcome {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let default_hook = panic::take_hook();
@@ -125,11 +146,35 @@ pub fn run_seed(seed: u64, bug: Bug) -> System {
     PANIC.set(Some(String::new()));
     let result = catch_unwind(AssertUnwindSafe(|| world::simulate(seed, bug)));
     let panic = PANIC.take();
-    result.unwrap_or_else(|_| {
-        let mut system = System::new(seed, bug);
-        system.failure = panic;
-        system
-    })
+    match result {
+        Ok(system) => Outcome { failure: system.failure, counts: system.counts, trace: system.trace },
+        Err(_) => Outcome { failure: panic, ..Outcome::default() },
+    }
+}
+
+/// Runs one seed, and leaves a file named after it unless it passes. The file is written first, so that it also
+/// remains if the seed hangs or aborts the process. An earlier record of the seed is never replaced.
+fn run_and_record(seed: u64) -> Outcome {
+    fs::create_dir_all(records()).expect("the directory can be created");
+    let path = records().join(format!("{seed}-{}.txt", since_epoch().as_millis()));
+    let header = format!("make simulate SEED={seed}\nrevision {}\n", *REVISION);
+    fs::write(&path, format!("{header}the seed has not finished\n")).expect("the record can be written");
+    let outcome = run_seed(seed, Bug::None);
+    let recorded = match &outcome.failure {
+        Some(reason) => fs::write(&path, format!("{header}{reason}\n")),
+        None => fs::remove_file(&path),
+    };
+    recorded.expect("the record can be updated");
+    outcome
+}
+
+/// Returns the directory for failed seeds. It is outside of `target`, which `make clean` deletes.
+fn records() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/simulation/failed-seeds")
+}
+
+fn since_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is after 1970")
 }
 
 /// Calls `work` for each number, using all CPUs.
@@ -155,8 +200,7 @@ fn env_number(name: &str) -> Option<u64> {
 
 #[test]
 fn invariants_hold_under_random_faults() {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is after 1970");
-    let first = env_number("SEED").unwrap_or(since_epoch.as_nanos() as u64 % 1_000_000_000);
+    let first = env_number("SEED").unwrap_or(since_epoch().as_nanos() as u64 % 1_000_000_000);
     let seeds = env_number("SEEDS").unwrap_or(if env_number("SEED").is_some() { 1 } else { 24 });
     println!("seeds {first} to {}", first + seeds - 1);
     let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
@@ -164,7 +208,7 @@ fn invariants_hold_under_random_faults() {
         if !failed.lock().expect("lock poisoned").is_empty() {
             return;
         }
-        let result = run_seed(seed, Bug::None);
+        let result = run_and_record(seed);
         for (event, count) in result.counts {
             *counts.lock().expect("lock poisoned").entry(event).or_insert(0) += count;
         }
@@ -174,20 +218,37 @@ fn invariants_hold_under_random_faults() {
         (counts.into_inner().expect("lock poisoned"), failed.into_inner().expect("lock poisoned"));
     println!("{counts:#?}");
     if let Some((seed, reason)) = failed.first() {
-        panic!("seed {seed} failed: {reason}\nreplay it with `make simulate SEED={seed}`");
+        let records = records();
+        panic!(
+            "seed {seed} failed: {reason}\nreplay it with `make simulate SEED={seed}`; it is recorded in {records:?}"
+        );
     }
     let missing: Vec<&str> =
         REQUIRED_EVENTS.iter().copied().filter(|event| !counts.contains_key(event)).collect();
     assert!(seeds < 1000 || missing.is_empty(), "events that never occurred in {seeds} seeds: {missing:?}");
 }
 
+/// Prints the trace of the seed in `TRACED_SEED`, for the test below.
 #[test]
-fn seeds_replay_deterministically() {
-    for seed in 0..3 {
-        let [mut first, mut second] = [run_seed(seed, Bug::None), run_seed(seed, Bug::None)];
-        assert_eq!(
-            (first.random.next_u64(), first.now, first.counts),
-            (second.random.next_u64(), second.now, second.counts)
-        );
+#[ignore = "runs as a child of another test"]
+fn print_trace() {
+    let seed = env_number("TRACED_SEED").unwrap_or(0);
+    println!("trace {:016x}", run_seed(seed, Bug::None).trace);
+}
+
+#[test]
+fn seed_has_the_same_trace_alone_and_after_other_seeds() {
+    let mut scripts = 0;
+    for seed in 0..4 {
+        let outcome = run_and_record(seed);
+        assert_eq!(outcome.failure, None, "seed {seed}");
+        scripts += outcome.counts.get("script executed").unwrap_or(&0);
+        let mut alone = Command::new(std::env::current_exe().expect("the test has a path"));
+        alone.args(["runner::print_trace", "--ignored", "--nocapture"]).env("TRACED_SEED", seed.to_string());
+        let output =
+            String::from_utf8(alone.output().expect("the test starts").stdout).expect("it prints text");
+        let trace = format!("trace {:016x}", outcome.trace);
+        assert!(output.contains(&trace), "seed {seed} has {trace} here, but alone it printed {output}");
     }
+    assert!(scripts > 0, "the seeds should run scripts");
 }

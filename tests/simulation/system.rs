@@ -45,6 +45,8 @@ pub struct System {
     pub calm_until: u64,
     /// Number of occurrences of each event, for coverage.
     pub counts: BTreeMap<&'static str, u64>,
+    /// A hash of the time of every event, of every count, and of every entry and state that was compared.
+    pub trace: u64,
     /// The first invariant violation.
     pub failure: Option<String>,
     /// Members that have started or finished a round since the world last inspected them.
@@ -91,6 +93,7 @@ impl System {
             faults_enabled: true,
             calm_until: 0,
             counts: BTreeMap::new(),
+            trace: 0,
             failure: None,
             changed: Vec::new(),
             power_loss_after_vote: 0,
@@ -119,9 +122,14 @@ impl System {
 
     /// Removes the next event and advances the clock to it.
     pub fn next(&mut self) -> Option<Event> {
-        let ((at, _), event) = self.queue.pop_first()?;
+        let ((at, sequence), event) = self.queue.pop_first()?;
         self.now = at;
+        self.add_to_trace((at, sequence));
         Some(event)
+    }
+
+    fn add_to_trace(&mut self, step: impl Hash) {
+        self.trace = foldhash::quality::FixedState::default().hash_one((self.trace, step));
     }
 
     pub fn may_fail(&self) -> bool {
@@ -131,6 +139,7 @@ impl System {
     /// Counts an occurrence of `event`.
     pub fn count(&mut self, event: &'static str) {
         *self.counts.entry(event).or_default() += 1;
+        self.add_to_trace(event);
     }
 
     /// Records an invariant violation. Only the first one is kept.
@@ -141,6 +150,7 @@ impl System {
     /// Checks that every member of `group` observes the same value for `what` at this index or term.
     pub fn check_agreement(&mut self, what: &'static str, group: u32, number: u64, seen: impl Hash) {
         let seen = foldhash::quality::FixedState::default().hash_one(seen);
+        self.add_to_trace(seen);
         if *self.seen.entry((what, group, number)).or_insert(seen) != seen {
             self.fail(format!("{what} {number} of group {group} differs between members"));
         }
