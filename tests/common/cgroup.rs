@@ -1,4 +1,4 @@
-//! Temporary cgroups that limit a node's threads or memory.
+//! Temporary cgroups that limit a node's threads, memory or CPU time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// Creates a cgroup with the given controller (`pids` or `memory`). If that is not permitted, skips the
+    /// Creates a cgroup with the given controller (`pids`, `memory` or `cpu`). If that is not permitted, skips the
     /// test and returns `None`.
     pub fn new(controller: &str) -> Option<Cgroup> {
         let v1_root = Path::new("/sys/fs/cgroup").join(controller);
@@ -20,7 +20,8 @@ impl Cgroup {
         static NEXT_ID: AtomicU32 = AtomicU32::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let dir = root.join(format!("catstore-test-{}-{controller}-{id}", std::process::id()));
-        let limit_files = [format!("{controller}.max"), format!("{controller}.limit_in_bytes")];
+        let limit_files =
+            ["max", "limit_in_bytes", "cfs_quota_us"].map(|name| format!("{controller}.{name}"));
         let created = fs::create_dir(&dir);
         let cgroup = Cgroup { dir };
         if created.is_ok() && limit_files.iter().any(|file| cgroup.dir.join(file).exists()) {
@@ -36,7 +37,7 @@ impl Cgroup {
         self.dir.join("cgroup.procs")
     }
 
-    /// Sets the controller's limit, under either cgroup v1 or v2.
+    /// Sets the limit on threads or memory, under either cgroup v1 or v2.
     pub fn set_limit(&self, value: &str) {
         let files = ["pids.max", "memory.max", "memory.limit_in_bytes"].map(|file| self.dir.join(file));
         let file = files.iter().find(|file| file.exists()).expect("find the limit file");

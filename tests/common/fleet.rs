@@ -1,7 +1,9 @@
-//! A cluster whose nodes can be killed, paused and partitioned.
+//! A cluster whose nodes can be killed, paused, slowed down and partitioned.
 
+use super::cgroup::Cgroup;
 use super::http_client::{Reply, Session};
 use super::net::Net;
+use super::slow_faults::with_slowable_disk;
 use super::test_env::found_cluster;
 use super::{Node, NodeSpec, TestEnv, wait_until};
 use serde_json::Value;
@@ -25,6 +27,7 @@ pub struct Fleet {
     /// Empty if the members are servers.
     pub masters: Vec<Node>,
     pub net: Option<Net>,
+    cgroups: Vec<Cgroup>,
     pub env: TestEnv,
 }
 
@@ -34,6 +37,19 @@ impl Fleet {
         let mut fleet = Fleet::empty(links);
         fleet.members = found_cluster((0..size).map(|_| fleet.spec("server", args)).collect());
         fleet.wait_for_voters(voter_count(size));
+        fleet
+    }
+
+    /// Starts three servers for [`slow_faults`](crate::slow_faults). They can be given CPU quotas if there is one of
+    /// `cgroups` for each.
+    pub fn start_slowable(links: Links, cgroups: Vec<Cgroup>) -> Fleet {
+        let mut fleet = Fleet { cgroups, ..Fleet::empty(links) };
+        let spec = |number: usize| NodeSpec {
+            cgroup_procs: fleet.cgroups.get(number).map(Cgroup::procs_file),
+            ..with_slowable_disk(&fleet.env, fleet.spec("server", &[]))
+        };
+        fleet.members = found_cluster((0..3).map(spec).collect());
+        fleet.wait_for_voters(3);
         fleet
     }
 
@@ -52,7 +68,7 @@ impl Fleet {
 
     pub fn empty(links: Links) -> Fleet {
         let net = (links == Links::Proxied).then(Net::new);
-        Fleet { members: Vec::new(), masters: Vec::new(), net, env: TestEnv::new() }
+        Fleet { members: Vec::new(), masters: Vec::new(), net, cgroups: Vec::new(), env: TestEnv::new() }
     }
 
     /// Starts another master.
@@ -76,6 +92,12 @@ impl Fleet {
         assert!(node.ready_line.starts_with(&format!("ready worker {index} ")), "{}", node.ready_line);
         self.members.push(node);
         self.members.last_mut().expect("a worker was just added")
+    }
+
+    /// Starts a worker in a group of its own.
+    pub fn add_group(&mut self) {
+        let node = self.spec("worker", &["--master", &self.master_list()]).spawn();
+        self.members.push(node);
     }
 
     fn spawn_worker(&self, source: usize) -> Node {

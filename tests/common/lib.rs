@@ -5,7 +5,7 @@
 //! process: it is killed on drop, and fails the test if it logged a panic. Most tests start from a [`Cluster`] of one
 //! server, or a [`Group`] of three. A [`SplitCluster`] is for the behavior of separate masters and workers.
 //!
-//! Use [`wait_until`] rather than sleeping for a fixed time.
+//! Use [`wait_until`] rather than sleeping for a fixed time, and [`heavy_test`] in a test that keeps a CPU busy.
 
 // Helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
@@ -24,9 +24,11 @@ pub mod linearizability;
 pub mod mixed_cluster;
 pub mod net;
 pub mod node_process;
+pub mod probes;
 pub mod random_commands;
 pub mod redis_client;
 pub mod sharded_cluster;
+pub mod slow_faults;
 pub mod tenants;
 pub mod test_env;
 pub mod tmpfs;
@@ -50,8 +52,16 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Default timeout for waits, generous enough for a heavily loaded machine.
-pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The deadline of every wait. It only catches hangs, so no machine should be slow or busy enough to reach it.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Waits until no other heavy test is running, and keeps the others waiting until the result is dropped. A test is heavy
+/// if it needs over 15 seconds of CPU time, or if it would fail beside such a test. Most tests only wait for timers.
+#[must_use]
+pub fn heavy_test() -> impl Sized {
+    static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    TURN.lock()
+}
 
 /// Sets a flag when it is dropped, so that scoped threads stop even if the test panics.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);

@@ -1,5 +1,6 @@
 //! Injects random faults and heals them after a random delay.
 
+use crate::slow::SlowFault;
 use catstore_harness::net::LinkState;
 use catstore_harness::test_env::CmdOutput;
 use catstore_harness::{Fleet, Node, Rng, sleep_ms};
@@ -20,6 +21,8 @@ enum Fault {
     Stopped(usize),
     /// These links, as (source port, destination port), are impaired.
     Cut(Vec<(u16, u16)>),
+    /// Disks are slow, or a node has little CPU time.
+    Slow(SlowFault),
 }
 
 /// Tracks the active faults.
@@ -69,7 +72,7 @@ impl FaultInjector {
             return;
         }
         let role = if Some(node) == leader { "leader" } else { "follower" };
-        match self.rng.below(20) {
+        match self.rng.below(25) {
             0..6 => {
                 self.count(format!("{role} killed"));
                 self.kill(fleet, node, 6000);
@@ -80,6 +83,12 @@ impl FaultInjector {
                 self.schedule_heal(10_000, Fault::Stopped(node));
             }
             11..19 => self.cut(fleet, node),
+            19..24 => {
+                let fault = SlowFault::throttle(&mut self.rng, fleet, node);
+                self.count(fault.name());
+                fault.begin(fleet);
+                self.schedule_heal(10_000, Fault::Slow(fault));
+            }
             _ => {
                 self.count("all killed");
                 for node in 0..fleet.ports().len() {
@@ -136,6 +145,7 @@ impl FaultInjector {
                     self.starting.push((node, std::thread::spawn(move || spec.try_spawn())));
                 }
                 Fault::Stopped(node) => fleet.members[node].signal(Signal::CONT),
+                Fault::Slow(fault) => fault.end(fleet),
                 Fault::Cut(links) => {
                     let net = fleet.net.as_ref().expect("fleet has proxies");
                     for (from, to) in links {

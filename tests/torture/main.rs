@@ -2,17 +2,19 @@
 //! `CATSTORE_BIN` if that is set. This file holds the fault-injection test, `make torture`.
 //!
 //! HTTP and Redis clients use three servers for `TORTURE_MINUTES`, while the servers are
-//! killed, suspended and partitioned at random. Each key's history must be linearizable, no acknowledged
+//! killed, suspended, slowed down and partitioned at random. Each key's history must be linearizable, no acknowledged
 //! write may be lost, watchers must receive every change once and in order, no node may exit unexpectedly,
-//! and the cluster must recover when the faults stop.
+//! and the cluster must recover when the faults stop. In between are phases with only [slow] faults.
 
 mod faults;
 mod many_groups;
 mod measure;
 mod overwrite;
 mod redis;
+mod slow;
 mod soak;
 
+use catstore_harness::cgroup::Cgroup;
 use catstore_harness::watch_workload::WatchWorkload;
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{Fleet, Links, Rng};
@@ -23,13 +25,16 @@ use std::time::{Duration, Instant};
 const DEFAULT_MINUTES: f64 = 15.0;
 /// How often all faults are healed to check that the cluster recovers.
 const RECOVERY_INTERVAL: Duration = Duration::from_secs(60);
+/// The length of each of the two phases with slow faults that follow.
+const SLOW_PHASE: Duration = Duration::from_secs(30);
 
 #[test]
 #[ignore = "runs for TORTURE_MINUTES (default 15); use `make torture`"]
 fn history_is_linearizable_under_random_faults() {
     let minutes = measure::setting("TORTURE_MINUTES", DEFAULT_MINUTES);
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);
-    let mut fleet = Fleet::start(3, Links::Proxied, &[]);
+    let cgroups = (0..3).filter_map(|_| Cgroup::new("cpu")).collect();
+    let mut fleet = Fleet::start_slowable(Links::Proxied, cgroups);
     let config = WorkloadConfig {
         clients: 16,
         request_id_percent: 70,
@@ -41,14 +46,19 @@ fn history_is_linearizable_under_random_faults() {
     let mut watched = WatchWorkload::start(&fleet.ports());
     clients.wait_for_progress(200);
     watched.add_watcher(&fleet.ports(), 200);
-    let mut injector = FaultInjector::new(Rng::from_env());
-    let mut next_recovery = Instant::now() + RECOVERY_INTERVAL;
+    let mut rng = Rng::from_env();
+    let mut injector = FaultInjector::new(Rng::new(rng.next_u64()));
     while Instant::now() < end {
-        injector.step(&mut fleet);
-        if Instant::now() > next_recovery {
-            recover(&mut injector, &mut fleet, &clients);
-            next_recovery = Instant::now() + RECOVERY_INTERVAL;
+        let recovery = end.min(Instant::now() + RECOVERY_INTERVAL);
+        while Instant::now() < recovery {
+            injector.step(&mut fleet);
         }
+        recover(&mut injector, &mut fleet, &clients);
+        let count = slow::overlapping(&fleet, &mut rng, SLOW_PHASE);
+        *injector.counts.entry("overlapping slow faults".into()).or_default() += count;
+        recover(&mut injector, &mut fleet, &clients);
+        let count = slow::one_at_a_time(&fleet, &mut rng, SLOW_PHASE);
+        *injector.counts.entry("single slow faults".into()).or_default() += count;
     }
     recover(&mut injector, &mut fleet, &clients);
     watched.finish_and_check(fleet.ports()[0]);

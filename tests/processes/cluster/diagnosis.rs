@@ -1,7 +1,8 @@
 //! `catstore top` and `catstore slowlog` name the reason why a cluster is slow.
 
 use catstore_harness::redis_client::Redis;
-use catstore_harness::{Node, TestEnv, free_port, run_command, sleep_ms, wait_until};
+use catstore_harness::slow_faults::{set_sync_delay, with_slowable_disk};
+use catstore_harness::{Node, TestEnv, free_port, sleep_ms, wait_until};
 use serde_json::Value;
 
 const SLOW_SCRIPT: &str =
@@ -22,13 +23,9 @@ fn start_client(node: &Node, name: &str, command: &[&str], pause_ms: u64) {
 #[test]
 fn a_slow_client_a_hot_key_and_a_slow_disk_are_identified() {
     let env = TestEnv::new();
-    let mut compile = env.command("cc");
-    compile.args(["-shared", "-fPIC", "-xc", "-", "-o", "slow_fsync.so"]);
-    run_command(compile, include_bytes!("../../common/slow_fsync.c")).assert_exit(0);
     let master = env.master();
     let spec = env.node_spec("worker", free_port(), &["--master", &master.address()]);
-    let library = env.path("cwd/slow_fsync.so");
-    let worker = spec.env("LD_PRELOAD", library.to_str().unwrap()).env("SLOW_FSYNC_FLAG", "slow").spawn();
+    let worker = with_slowable_disk(&env, spec).spawn();
     let top_shows = |finding: &str, subject: &str| {
         wait_until(finding, || {
             let text = env.run_at(&master, &["top", "--once"]).assert_exit(0).text();
@@ -58,7 +55,7 @@ fn a_slow_client_a_hot_key_and_a_slow_disk_are_identified() {
     start_client(&worker, "hammer", &["INCR", "celebrity"], 1);
     top_shows("hot key", "celebrity");
 
-    std::fs::write(env.path("cwd/slow"), "").unwrap();
+    set_sync_delay(&worker, 50);
     top_shows("slow disk", &worker.address());
     log_shows("fsync", &|entry| entry["phases"]["fsync_us"].as_u64() >= Some(50_000));
 }
