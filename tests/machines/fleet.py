@@ -8,10 +8,13 @@ Usage (as root): tests/machines/fleet.py BINARY COUNT | STEP...
 - If the status promises to tolerate a failure, a server is killed, and writes must continue.
 - If a message names a command or an option, it is used, and the cluster must recover.
 - No acknowledged write is lost, no intact server loses its place, and a backup restores.
+- An archiver runs throughout, and its repository restores too.
+- One slow fault at a time causes no error. If requests keep failing, the status says so.
 
 Only `roll_back_all` may lose writes, because no reachable member has seen them. It must then be reported.
 """
 
+import contextlib
 import json
 import os
 import random
@@ -21,10 +24,12 @@ import sys
 import time
 
 from network import Site, isolate, sh, wait_until
-from rig import KEYS, Redis, Rig, Server, Workload, stored
+from rig import KEYS, Archiver, Probes, Redis, Rig, Server, Workload, stored
 
 # The time that the status may take to show a silent failure, in seconds.
 DETECTION_TIME = 4
+# The same for requests that keep failing, each of which waits for its timeout.
+FAILURE_DETECTION_TIME = 10
 STEPS = {}
 
 
@@ -44,6 +49,7 @@ class Fleet:
         self.servers = [Server(rig) for _ in range(3)]
         # The index of each server that must keep its replica.
         self.intact = {}
+        self.archiver = Archiver(rig, lambda: self.servers)
         self.scratch = Server(rig)
         self.scratch.start([self.scratch])
         self.start(*self.servers)
@@ -90,6 +96,7 @@ class Fleet:
             assert all(server.is_running() for server in servers), "a server has exited"
             if not all(server.is_ready() for server in servers):
                 return False
+            self.archiver.keep_running()
             status = json.loads(self.rig.must(servers, "status", "--json", "--check"))
             members = sum(len(group["members"]) for group in status["groups"])
             is_balanced = all(group["slots"] == 16384 // len(status["groups"]) for group in status["groups"])
@@ -133,9 +140,12 @@ class Fleet:
         archive = self.rig.site.directory / "backup.tar"
         archive.unlink(missing_ok=True)
         self.must("backup", archive)
-        Redis(self.scratch)("FLUSHALL")
-        self.rig.must([self.scratch], "restore", archive)
-        assert acknowledged <= stored(self.scratch), "the backup lacks acknowledged writes"
+        now = time.time()
+        wait_until("the archiver has caught up", lambda: self.archiver.restorable_until() > now)
+        for backup in [archive, self.archiver.repository]:
+            Redis(self.scratch)("FLUSHALL")
+            self.rig.must([self.scratch], "restore", backup)
+            assert acknowledged <= stored(self.scratch), f"{backup.name} lacks acknowledged writes"
 
     def catch_up(self, members):
         """Waits until `members` have all that was acknowledged. The workload must be paused."""
@@ -307,6 +317,7 @@ class Fleet:
         previous = self.servers
         self.servers = self.start_copies([server.snapshot() for server in previous])
         self.cluster = self.servers[0].report()["cluster"]
+        self.archiver.start_over()
         self.intact = {new: self.intact[old] for old, new in zip(previous, self.servers)}
         for server in previous:
             server.remove()
@@ -398,9 +409,56 @@ class Fleet:
     @step
     def slow_disk(self):
         leader, *_ = self.any_group()
-        (leader.machine.home / "slow").touch()
-        self.expect_writes(limit=0.05)
-        (leader.machine.home / "slow").unlink()
+        with leader.slow_disk(150):
+            self.expect_writes(limit=0.05)
+
+    @contextlib.contextmanager
+    def unnoticed(self):
+        """Checks that clients get no error during the `with` block, or while the cluster recovers from it."""
+        with Probes(self.servers) as probes:
+            yield
+            self.settle()
+        assert not probes.complaints, probes.complaints
+
+    @step
+    def slow_disks(self):
+        milliseconds = self.random.choice([600, self.random.randint(10, 600)])
+        slow = self.random.sample(self.servers, self.random.randint(1, len(self.servers)))
+        with self.unnoticed(), contextlib.ExitStack() as faults:
+            for server in slow:
+                faults.enter_context(server.slow_disk(milliseconds))
+            time.sleep(10)
+
+    @step
+    def limit_cpu(self):
+        leader, *others = self.any_group()
+        server = self.random.choice([leader, leader, *others])
+        with self.unnoticed(), server.cpu_quota(self.random.choice([5, self.random.randint(5, 50)])):
+            time.sleep(10)
+
+    @step
+    def pause(self):
+        with self.unnoticed():
+            for _ in range(2):
+                with self.random.choice(self.servers).paused():
+                    time.sleep(self.random.choice([5, self.random.uniform(0.1, 5)]))
+                self.settle()
+
+    @step
+    def slow_everywhere(self):
+        """All disks of a group are slow, and one member has little CPU time. The others are paused in turns."""
+        starved, *others = self.shuffled(self.any_group())
+        with Probes(self.servers) as probes, contextlib.ExitStack() as faults:
+            faults.enter_context(starved.cpu_quota(5))
+            for server in [starved, *others]:
+                faults.enter_context(server.slow_disk(600))
+            for _ in range(6):
+                with contextlib.ExitStack() as pauses:
+                    for server in self.random.sample(others, self.random.randint(1, 2)):
+                        pauses.enter_context(server.paused())
+                    time.sleep(self.random.uniform(0.1, 5))
+                if probes.failing_for() > FAILURE_DETECTION_TIME and self.run("status", "--check")[0] == 0:
+                    assert probes.failing_for() < FAILURE_DETECTION_TIME, f"the status hides {probes.errors[-1]}"
 
     @step
     def cut_link(self):

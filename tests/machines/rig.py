@@ -1,9 +1,12 @@
-"""What the fleet test runs on: servers with volumes of their own, a name server, and a checked workload."""
+"""What the fleet test runs on: servers with volumes of their own, a name server, an archiver, and checked workloads."""
 
+import concurrent.futures
+import contextlib
 import http.client
 import itertools
 import json
 import random
+import re
 import shutil
 import signal
 import socket
@@ -12,22 +15,17 @@ import struct
 import subprocess
 import threading
 import time
+from datetime import datetime
 from pathlib import Path
 
-from network import sh, wait_until
+from network import ROOT, sh, wait_until
 
 DOMAIN = "fleet.test"
 BRIDGE = "10.9.0.1"
 # These sets are in different quarters of the slots, so that every group stores some of them.
 KEYS = ["a", "b", "c", "d"]
-SLOW_SYNC = """
-#include <sys/syscall.h>
-#include <unistd.h>
-int fdatasync(int file) {
-    if (access("slow", F_OK) == 0) usleep(150000);
-    return syscall(SYS_fdatasync, file);
-}
-"""
+# The root of the cgroups that limit CPU time, in version 1 or 2.
+CGROUPS = next(path for path in map(Path, ["/sys/fs/cgroup/cpu", "/sys/fs/cgroup"]) if path.is_dir())
 
 
 class NameServer:
@@ -65,7 +63,7 @@ class Rig:
         self.servers = []
         files = site.directory
         sh(binary, "token", "--tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
-        sh("cc", "-shared", "-fPIC", "-xc", "-o", files / "slow.so", "-", input=SLOW_SYNC)
+        sh("cc", "-shared", "-fPIC", "-o", files / "slow.so", ROOT / "tests/common/slow_fsync.c")
         self.token = (files / "catstore-token").read_text().split()[-1]
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.tls.load_verify_locations(files / "catstore-ca.pem")
@@ -76,12 +74,16 @@ class Rig:
             "CATSTORE_TLS_CERT": files / f"{DOMAIN}.pem",
             "CATSTORE_TLS_KEY": files / f"{DOMAIN}.key",
             "LD_PRELOAD": files / "slow.so",
+            "SLOW_FSYNC_FLAG": "slow",
         }
+
+    def client_env(self, servers):
+        addresses = ",".join(f"{server.host}:3000" for server in servers if server.is_running())
+        return {**self.env, "CATSTORE_MASTER": addresses}
 
     def run(self, servers, *words):
         """Runs a client command, and returns its exit status and its output."""
-        addresses = ",".join(f"{server.host}:3000" for server in servers if server.is_running())
-        env = {**self.env, "CATSTORE_MASTER": addresses}
+        env = self.client_env(servers)
         options = {"stdin": subprocess.DEVNULL, "capture_output": True, "text": True, "timeout": 120}
         result = subprocess.run([self.binary, *map(str, words)], env=env, **options)
         return result.returncode, result.stdout + result.stderr
@@ -154,6 +156,37 @@ class Server:
         """Creates a file on the volume, so that `leaving` bytes remain free."""
         sh("fallocate", "-l", shutil.disk_usage(self.volume).free - leaving, self.volume / name)
 
+    @contextlib.contextmanager
+    def slow_disk(self, milliseconds):
+        """Delays every sync."""
+        flag = self.machine.home / "slow"
+        flag.write_text(str(milliseconds))
+        yield
+        flag.unlink()
+
+    @contextlib.contextmanager
+    def cpu_quota(self, percent):
+        """Limits the process to a share of one CPU."""
+        cgroup = CGROUPS / f"{self.rig.site.directory.name}-{self.name}"
+        is_v2 = (CGROUPS / "cgroup.subtree_control").exists()
+        if is_v2:
+            (CGROUPS / "cgroup.subtree_control").write_text("+cpu")
+        cgroup.mkdir()
+        try:
+            (cgroup / ("cpu.max" if is_v2 else "cpu.cfs_quota_us")).write_text(str(1000 * percent))
+            (cgroup / "cgroup.procs").write_text(str(self.process.pid))
+            yield
+        finally:
+            for process in (cgroup / "cgroup.procs").read_text().split():
+                (CGROUPS / "cgroup.procs").write_text(process)
+            cgroup.rmdir()
+
+    @contextlib.contextmanager
+    def paused(self):
+        self.process.send_signal(signal.SIGSTOP)
+        yield
+        self.process.send_signal(signal.SIGCONT)
+
     def route(self, action, others):
         """Adds or deletes rules that drop all packets to `others`."""
         for other in others:
@@ -186,6 +219,33 @@ class Server:
         sh("ip", "netns", "delete", self.machine.namespace)
         shutil.rmtree(self.machine.home)
         self.rig.servers.remove(self)
+
+
+class Archiver:
+    """A continuous backup on a machine of its own. Like a service manager, it restarts the process when that fails."""
+
+    def __init__(self, rig, servers):
+        self.rig, self.servers, self.process = rig, servers, None
+        self.machine = rig.site.add("archiver", publish=False)
+        self.repository = self.machine.home / "repository"
+
+    def keep_running(self):
+        if self.process is None or self.process.poll() is not None:
+            env = self.rig.client_env(self.servers())
+            self.process = self.machine.start(self.rig.binary, "backup", "--follow", self.repository, env=env)
+
+    def start_over(self):
+        """Starts a new repository, which a new cluster needs."""
+        self.process.kill()
+        self.process.wait()
+        shutil.rmtree(self.repository)
+        self.keep_running()
+
+    def restorable_until(self):
+        """Returns the last moment that can be restored, in seconds since 1970."""
+        self.keep_running()
+        moments = re.findall(r"\d{4}-\S+Z", self.rig.must([], "restore", self.repository, "--list"))
+        return datetime.fromisoformat(moments[-1].replace("Z", "+00:00")).timestamp() if moments else 0
 
 
 class Redis:
@@ -259,3 +319,80 @@ class Workload:
                         self.missing.add(number)
                 except OSError:
                     connections.clear()
+
+
+class Probes(contextlib.AbstractContextManager):
+    """Clients of each of `servers` that count, publish and subscribe while the `with` block runs.
+
+    An error must be honest. A subscriber must receive every acknowledged message in order, until it is disconnected.
+    """
+
+    def __init__(self, servers):
+        self.errors, self.disconnected, self.failing_since = [], [], {}
+        self.is_done = threading.Event()
+        self.acknowledged = {server.name: [] for server in servers}
+        self.received = {server: {other.name: [] for other in servers} for server in servers}
+        self.subscribers = {server: Redis(server, timeout=None) for server in servers}
+        for subscriber in self.subscribers.values():
+            subscriber("SUBSCRIBE", "probes")
+        self.threads = concurrent.futures.ThreadPoolExecutor(2 * len(servers))
+        self.senders = [self.threads.submit(self.send, server, Redis(server, timeout=60)) for server in servers]
+        for server in servers:
+            self.threads.submit(self.receive, server)
+
+    def send(self, server, connection):
+        key, lowest, highest = f"probe-{random.random()}", 0, 0
+        while not self.is_done.wait(0.02):
+            try:
+                highest += 1
+                try:
+                    count = connection("INCR", key)
+                except OSError as error:
+                    highest -= "outcome unknown" not in str(error) and type(error) is OSError
+                    raise
+                assert lowest < count <= highest, f"INCR gave {count} after {lowest}, of at most {highest}"
+                lowest = count
+                assert lowest <= int(connection("GET", key)) <= highest
+                connection("PUBLISH", "probes", f"{server}:{count}")
+                self.acknowledged[server.name].append(count)
+                self.failing_since.pop(server, None)
+            except OSError as error:
+                self.errors.append(f"{server}: {error!r}")
+                self.failing_since.setdefault(server, time.monotonic())
+                with contextlib.suppress(OSError):
+                    connection = Redis(server, timeout=60)
+
+    def receive(self, server):
+        with contextlib.suppress(OSError):
+            while True:
+                publisher, count = self.subscribers[server].read()[2].split(":")
+                self.received[server][publisher].append(int(count))
+        self.disconnected.append(server)
+
+    def failing_for(self):
+        """Returns for how many seconds all requests of some client have been failing."""
+        return max([time.monotonic() - since for since in list(self.failing_since.values())], default=0)
+
+    def check_messages(self, server):
+        for publisher, received in self.received[server].items():
+            due = self.acknowledged[publisher]
+            if due and server not in self.disconnected:
+                is_complete = lambda: server in self.disconnected or received and received[-1] >= due[-1]
+                wait_until(f"the subscriber of {server} has the last message from {publisher}", is_complete)
+            assert received == sorted(set(received)), f"{server} has reordered or repeated messages"
+            lost = {count for count in due if received and count < received[-1]} - set(received)
+            assert not lost, f"the subscriber of {server} has missed {sorted(lost)} from {publisher}"
+
+    def __exit__(self, error_type, *_):
+        self.is_done.set()
+        try:
+            if not error_type:
+                for sender in self.senders:
+                    sender.result()
+                for server in self.subscribers:
+                    self.check_messages(server)
+        finally:
+            self.complaints = self.errors + [f"{server} disconnected its subscriber" for server in self.disconnected]
+            for subscriber in self.subscribers.values():
+                with contextlib.suppress(OSError):
+                    subscriber.socket.shutdown(socket.SHUT_RDWR)
