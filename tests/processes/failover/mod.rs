@@ -1,4 +1,4 @@
-//! Crashes, partitions and the loss of a quorum.
+//! Crashes, partitions, slow nodes and the loss of a quorum.
 
 mod exactly_once;
 mod forced_promotion;
@@ -10,5 +10,6 @@ mod network_partition;
 mod quorum_loss;
 mod replica_failures;
 mod rolling_restart;
+mod slow_nodes;
 mod unresponsive_owner;
 mod wall_clock_jumps;
