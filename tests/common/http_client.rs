@@ -1,13 +1,11 @@
 //! A minimal HTTP/1.1 client over a plain socket. It sends exactly what a test specifies, including malformed
 //! requests, and parses replies strictly.
 
+use super::WAIT_TIMEOUT;
 use serde_json::Value;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
-
-/// The default socket timeout, well above a node's 10 s deadline for replying.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
@@ -86,7 +84,7 @@ pub struct Session {
 impl Session {
     /// Creates a session for the node on `port`. It connects on the first request.
     pub fn new(port: u16) -> Session {
-        Session::with_timeout(port, DEFAULT_TIMEOUT)
+        Session::with_timeout(port, WAIT_TIMEOUT)
     }
 
     /// Like [`Session::new`], with a custom socket timeout.
@@ -146,7 +144,7 @@ fn is_open(stream: &BufReader<TcpStream>) -> bool {
 
 /// Connects to `port` on localhost.
 pub fn connect(port: u16) -> io::Result<TcpStream> {
-    connect_with_timeout(port, DEFAULT_TIMEOUT)
+    connect_with_timeout(port, WAIT_TIMEOUT)
 }
 
 /// Like [`connect`], with a custom timeout for connecting, reading and writing.

@@ -11,7 +11,7 @@ use super::http_client::{Reply, Session, percent_encode};
 use super::node_process::kv;
 use super::redis_client::{Redis, Value, encode_command};
 use super::watcher::{Change, Received, Watcher};
-use super::{Rng, WAIT_TIMEOUT, sleep_ms, wait_until, wait_up_to};
+use super::{Rng, WAIT_TIMEOUT, sleep_ms, wait_until};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -190,7 +190,7 @@ fn write_http(writer: usize, shared: &Shared, mut rng: Rng) -> Changes {
 
 fn send_exactly_once(shared: &Shared, rng: &mut Rng, line: (&str, &str), id: &str, body: &[u8]) -> Reply {
     // A request ID is remembered for ten minutes.
-    wait_up_to(5 * WAIT_TIMEOUT, "the result of the write is known", || {
+    wait_until("the result of the write is known", || {
         let mut session = Session::with_timeout(shared.random_port(rng), ATTEMPT_TIMEOUT);
         let reply = session.send(line.0, line.1, &[("Catstore-Request-Id", id)], Some(body)).ok()?;
         // 408: the node was paused before it had read the request head.

@@ -243,14 +243,14 @@ fn master_manages_many_groups() {
                     sleep_ms(1);
                 }
                 let expected = u64::from(groups * REPLICAS);
-                wait_up_to(10 * WAIT_TIMEOUT, "all workers have registered", || {
+                wait_up_to(2 * WAIT_TIMEOUT, "all workers have registered", || {
                     assert!(!simulation.stop.load(SeqCst), "a worker has failed");
                     (simulation.registered.load(SeqCst) == expected).then_some(())
                 });
                 registration_time += start.elapsed();
             });
             simulation.measure(&master, "  rebalancing", || {
-                wait_up_to(10 * WAIT_TIMEOUT, "the slots are balanced", || {
+                wait_up_to(2 * WAIT_TIMEOUT, "the slots are balanced", || {
                     sleep_ms(500);
                     simulation.is_balanced(&master, groups).then_some(())
                 });

@@ -340,7 +340,9 @@ fn collections_migrate_with_their_garbage() {
 
 #[test]
 fn fields_expire_as_in_a_model() {
-    for seed in 0..40 {
+    // `make test-random` continues with other seeds.
+    let first: u64 = std::env::var("CATSTORE_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
+    for seed in first..first + 9 {
         let mut random = crate::store::doubles::SeededRng::new(seed);
         let mut group = Group::with_config(Config { step_rows: 16, ..Config::default() });
         let mut model: BTreeMap<String, Option<u64>> = BTreeMap::new();

@@ -123,6 +123,7 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
 #[test]
 fn request_ids_count_only_against_their_tenant() {
     const LIMIT: usize = 65_536;
+    let _turn = catstore_harness::heavy_test();
     let cluster = TenantCluster::start(1);
     let worker = &cluster.servers[0];
     let first = put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version();

@@ -101,6 +101,7 @@ fn invalid_certificate_is_rejected_with_a_descriptive_error() {
 #[test]
 fn tokens_certificates_and_ca_rotate_under_load() {
     const NEW: &str = "new-token-0123456789";
+    let _turn = catstore_harness::heavy_test();
     let env = TestEnv::new();
     let mut nodes = start_cluster(&env, 3);
     let read = |name: &str| fs::read_to_string(env.path("cwd").join(name)).expect("read the file");

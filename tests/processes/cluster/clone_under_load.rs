@@ -14,6 +14,7 @@ fn value(number: usize) -> Vec<u8> {
 
 #[test]
 fn clones_made_under_load_have_every_key() {
+    let _turn = catstore_harness::heavy_test();
     let mut fleet = Fleet::split(1, 1, Links::Direct);
     for number in 0..VALUE_COUNT {
         fleet.members[0].put(format!("early/{number}"), value(number));

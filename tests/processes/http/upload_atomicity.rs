@@ -7,7 +7,6 @@ use catstore_harness::node_process::kv;
 use catstore_harness::{Node, Rng, Session, sleep_ms, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
 const CHUNK_SIZE: usize = 1 << 20;
 
@@ -19,15 +18,13 @@ fn value(number: usize, chunks: usize) -> Vec<u8> {
 }
 
 fn put(port: u16, key: &str, bytes: &[u8]) -> Option<u16> {
-    let mut session = Session::with_timeout(port, Duration::from_secs(30));
+    let mut session = Session::new(port);
     session.send("PUT", &kv(key), &[], Some(bytes)).ok().map(|reply| reply.status)
 }
 
 fn get(node: &Node, key: &str) -> Option<Vec<u8>> {
     wait_until("the read succeeds", || {
-        let reply = Session::with_timeout(node.port, Duration::from_secs(15))
-            .send("GET", &kv(key), &[], None)
-            .ok()?;
+        let reply = Session::new(node.port).send("GET", &kv(key), &[], None).ok()?;
         match reply.status {
             200 => Some(Some(reply.body)),
             404 => Some(None),

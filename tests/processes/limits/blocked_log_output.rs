@@ -1,11 +1,10 @@
 //! A node keeps serving and shuts down cleanly when its standard output and standard error are a full pipe,
 //! as happens when a log collector hangs.
 
-use catstore_harness::{ChildGuard, NodeSpec, Session, TestEnv, free_port, wait_until, wait_up_to};
+use catstore_harness::{ChildGuard, NodeSpec, Session, TestEnv, free_port, wait_until};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{PipeReader, Write, pipe};
-use std::time::Duration;
 
 /// A node whose output goes to a full pipe that is never read.
 struct BlockedNode {
@@ -51,7 +50,6 @@ fn full_output_pipe_does_not_block_a_node() {
 
     kill_process(Pid::from_child(&worker.child.0), Signal::TERM).unwrap();
     // Shutdown must take at most 5 seconds; allow extra time for a loaded machine.
-    let status =
-        wait_up_to(Duration::from_secs(10), "the worker exits", || worker.child.0.try_wait().unwrap());
+    let status = wait_until("the worker exits", || worker.child.0.try_wait().unwrap());
     assert!(status.success(), "{status}");
 }

@@ -47,6 +47,7 @@ fn metric(node: &Node, name: &str) -> f64 {
 fn queued_pipelined_requests_use_little_memory() {
     const CLIENTS: u64 = 20;
     // Return freed memory to the system, as the allocator of a release build does.
+    let _turn = catstore_harness::heavy_test();
     let cluster = TenantCluster::start_with(1, |spec| spec.env("MALLOC_MMAP_THRESHOLD_", "131072"));
     let worker = &cluster.servers[0];
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
@@ -54,7 +55,12 @@ fn queued_pipelined_requests_use_little_memory() {
     let large_head = get_request(worker, READER, "/kv/a", &[("X", &"a".repeat(120_000))]);
     let mut streams = Vec::new();
     let mut measure = |pipelined: &[u8]| {
-        let before = anon_rss_bytes(worker.pid());
+        // The downloads of earlier clients may still be filling their buffers.
+        let mut before = 0;
+        wait_until("the node's memory stops growing", || {
+            catstore_harness::sleep_ms(100);
+            (std::mem::replace(&mut before, anon_rss_bytes(worker.pid())) >= before).then_some(())
+        });
         for _ in 0..CLIENTS {
             let mut stream = connect(worker.port).unwrap();
             stream.set_write_timeout(Some(Duration::from_millis(10))).unwrap();
@@ -188,7 +194,6 @@ fn revoked_token_loses_its_permits_and_connections() {
     std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
     wait_until("the permits are free", || (take_all_permits(worker, ADMIN).len() > 60).then_some(()));
     for mut redis in revoked {
-        redis.0.get_ref().set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         std::io::copy(&mut redis.0, &mut std::io::sink()).expect("the node closes the connection");
     }
     assert_eq!(valid.call(&["GET", "b/absent"]), Value::Nil);

@@ -89,6 +89,7 @@ fn burst(cluster: &Cluster, node: &Node, name: &str) {
 
 #[test]
 fn memory_is_bounded_with_large_writes_and_stalled_readers() {
+    let _turn = catstore_harness::heavy_test();
     let cluster = Cluster::start();
     let monitor = MemoryMonitor::start(&[&cluster.server, cluster.gateway()]);
     burst(&cluster, &cluster.server, "at the owner");

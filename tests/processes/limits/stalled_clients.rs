@@ -148,6 +148,7 @@ fn no_command_or_endpoint_escapes_the_limit_on_replies() {
     const MEMORY: usize = 256 * MIB;
     const CLIENTS: usize = 24;
     const BYTES_PER_CLIENT: usize = 12 * MIB;
+    let _turn = catstore_harness::heavy_test();
     let Some(cgroup) = Cgroup::new("memory") else { return };
     let mut cluster = start_within(std::slice::from_ref(&cgroup), MEMORY);
     let server = &mut cluster.servers[0];
@@ -164,7 +165,11 @@ fn no_command_or_endpoint_escapes_the_limit_on_replies() {
         let [auth, multi, exec] = [&["AUTH", WRITER.secret][..], &["MULTI"], &["EXEC"]].map(encode_command);
         [auth, multi, repeated(request), exec, repeated(request)].concat()
     };
-    for bytes in commands.iter().map(redis).chain(endpoints.iter().map(repeated)) {
+    // JSON makes each of these bytes six times larger, and a Redis command can also be sent to `/command`.
+    let script = br#"{"args": ["EVAL", "return ('\\1'):rep(2e6)", "0"]}"#;
+    let escaped =
+        encode_request(server.port, "POST", "/command", &[("Authorization", &WRITER.bearer())], Some(script));
+    for bytes in commands.iter().map(redis).chain(endpoints.iter().map(repeated)).chain([escaped.repeat(4)]) {
         let _clients = [(); CLIENTS].map(|()| send_without_reading(server.port, &bytes));
         insist(server.port, BYSTANDER, &["INCR", "b/count"]);
         // Wait until the node has done all that it will do for them.
@@ -180,6 +185,7 @@ fn no_command_or_endpoint_escapes_the_limit_on_replies() {
 
 #[test]
 fn no_node_is_killed_at_1_gib() {
+    let _turn = catstore_harness::heavy_test();
     let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
     let mut cluster = start_within(&cgroups, 1024 * MIB);
     // The requests to the second worker are forwarded.

@@ -38,7 +38,7 @@ fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Durat
 
 #[test]
 fn migration_survives_leader_failures() {
-    migrate_while_killing_leaders(20, &["--move-rate", "150000"], 2 * WAIT_TIMEOUT);
+    migrate_while_killing_leaders(20, &["--move-rate", "150000"], WAIT_TIMEOUT);
 }
 
 #[test]

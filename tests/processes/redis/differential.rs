@@ -383,6 +383,7 @@ fn random_commands_cause_the_same_notifications_as_in_redis() {
 
 #[test]
 fn large_collections_get_the_same_replies_as_from_redis() {
+    let _turn = catstore_harness::heavy_test();
     let Some(servers) = Servers::start() else { return };
     let mut rng = Rng::from_env();
     let mut clients = [(&servers.cluster.server, "2"), (servers.cluster.gateway(), "3")]

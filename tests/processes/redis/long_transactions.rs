@@ -5,7 +5,7 @@ use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::sharded_cluster::ShardedCluster;
 use catstore_harness::tenants::{BYSTANDER, PREFIX_WRITER, TenantCluster, WRITER};
 use catstore_harness::watcher::Watcher;
-use catstore_harness::{Cluster, Rng, WAIT_TIMEOUT, sleep_ms, wait_until, wait_up_to};
+use catstore_harness::{Cluster, Rng, sleep_ms, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -69,6 +69,7 @@ fn under_load(ports: &[u16], tags: &[&str], faults: impl FnOnce(&dyn Fn())) {
 
 #[test]
 fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
+    let _turn = catstore_harness::heavy_test();
     let (mut group, mut rng) = (Group::start(3, &[]), Rng::from_env());
     let ports: Vec<_> = group.servers.iter().map(|worker| worker.port).collect();
     let watcher = Watcher::start(&ports, "prefix=a", 7);
@@ -103,6 +104,7 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
 #[test]
 fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
     // These tags are in different halves of the slots, so one of them migrates.
+    let _turn = catstore_harness::heavy_test();
     let (mut cluster, tags) = (ShardedCluster::start(&[]), ["{a}", "{b}"]);
     under_load(&cluster.ports(), &tags, |wait_for_a_round| {
         wait_for_a_round();
@@ -112,7 +114,7 @@ fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
             wait_for_a_round();
         }
         let is_balanced = || (cluster.slot_counts() == Some((8192, 8192, 0))).then_some(());
-        wait_up_to(4 * WAIT_TIMEOUT, "the slots are balanced", is_balanced);
+        wait_until("the slots are balanced", is_balanced);
         wait_for_a_round();
     });
     let port = cluster.ports()[0];

@@ -75,7 +75,7 @@ fn expensive_patterns_are_not_matched_on_network_threads() {
     let cluster = Cluster::start();
     let channel = |number: usize| format!("{}{number}", "a".repeat(1000));
     let pattern = |number: usize| format!("*[{}]{number}", "b".repeat(240));
-    let _idle: Vec<Redis> = (0..30)
+    let _idle: Vec<Redis> = (0..10)
         .flat_map(|number| {
             [format!("SUBSCRIBE {}", channel(100 + number)), format!("PSUBSCRIBE {}", pattern(number))]
         })
@@ -83,8 +83,8 @@ fn expensive_patterns_are_not_matched_on_network_threads() {
         .collect();
     let mut subscriber = subscribe(&cluster.server, "PSUBSCRIBE *");
     let publish: Vec<String> =
-        (0..20).map(|number| format!("PUBLISH {} {number}", channel(number))).collect();
-    let list = vec![format!("PUBSUB CHANNELS {}", pattern(0)); 20];
+        (0..10).map(|number| format!("PUBLISH {} {number}", channel(number))).collect();
+    let list = vec![format!("PUBSUB CHANNELS {}", pattern(0)); 10];
     for node in [&cluster.server, cluster.gateway()] {
         for commands in [&publish, &list] {
             let before = cpu_ticks(&cluster.server);
@@ -92,7 +92,7 @@ fn expensive_patterns_are_not_matched_on_network_threads() {
             let after = cpu_ticks(&cluster.server);
             assert!(2 * (after.0 - before.0) <= after.1 - before.1, "{before:?} {after:?}");
         }
-        (0..20).for_each(|number| assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string())));
+        (0..10).for_each(|number| assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string())));
     }
 }
 

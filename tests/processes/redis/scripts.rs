@@ -189,6 +189,7 @@ fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
 
 #[test]
 fn looping_scripts_cause_no_election_and_no_errors_for_others() {
+    let _turn = catstore_harness::heavy_test();
     let cluster = TenantCluster::start_with(3, |spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "1s"));
     let log_in = |token: Token| {
         let mut redis = connect(cluster.gateway());

@@ -3,7 +3,7 @@
 
 use catstore_harness::node_process::kv;
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
-use catstore_harness::{Node, NodeSpec, Session, TestEnv, wait_up_to};
+use catstore_harness::{Node, NodeSpec, Session, TestEnv, wait_until};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
@@ -74,7 +74,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     assert_early_values(&server);
 
     std::fs::remove_file(&ballast).unwrap();
-    wait_up_to(Duration::from_secs(15), "writes succeed again", || {
+    wait_until("writes succeed again", || {
         let reply = server.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
         (reply.status == 201).then_some(())
     });
@@ -114,7 +114,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
     check(&server);
     // `clear` works on a full disk and releases the space.
     server.get("/clear/0").assert_status(200);
-    wait_up_to(Duration::from_secs(30), "clear has freed space", || {
+    wait_until("clear has freed space", || {
         let reply = server.request("PUT", &kv("A"), &[], Some(b"after cleanup"));
         matches!(reply.status, 200 | 201).then_some(())
     });
@@ -210,7 +210,7 @@ fn inode_exhaustion_is_reported_as_disk_full() {
         assert_values(&server);
     }
     std::fs::remove_dir_all(&filler_dir).expect("remove the filler files");
-    wait_up_to(Duration::from_secs(15), "writes succeed again", || {
+    wait_until("writes succeed again", || {
         (server.request("PUT", &kv("late"), &[], Some(b"x")).status < 300).then_some(())
     });
 }

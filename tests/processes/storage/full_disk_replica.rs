@@ -6,11 +6,10 @@ use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Links, Node, free_port, wait_up_to};
+use catstore_harness::{Fleet, Links, Node, free_port, wait_until};
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::Duration;
 
 /// Starts a three-member group with worker 1 on a small tmpfs. Returns `None` if this user cannot mount one.
 fn fleet_with_small_disk() -> Option<(Fleet, Tmpfs)> {
@@ -98,7 +97,7 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
     fleet.members[1].put("A", "happy");
     let ballast = fill(&disk, 10 << 20);
     // The leader must reject writes with `disk_full` or transfer leadership to a member with free space.
-    wait_up_to(Duration::from_secs(30), "writes are rejected or the leader changes", || {
+    wait_until("writes are rejected or the leader changes", || {
         let reply = fleet.members[1].request("PUT", &kv("B"), &[], Some(b"x"));
         match reply.status {
             200 | 201 if fleet.try_leader() != Some(1) => Some(()),
@@ -122,6 +121,7 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
 /// The disks regain space at different times, so the leader hands over, and has no room for the receipts of the pops.
 #[test]
 fn draining_full_disks_loses_no_element() {
+    let _turn = catstore_harness::heavy_test();
     let mut fleet = Fleet::empty(Links::Direct);
     fleet.add_master();
     let mut disks = Vec::new();

@@ -5,9 +5,7 @@ use catstore_harness::group::worker_status;
 use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
-use catstore_harness::{
-    Cluster, Group, Node, Rng, TestEnv, WAIT_TIMEOUT, free_port, list_files, wait_until, wait_up_to,
-};
+use catstore_harness::{Cluster, Group, Node, Rng, TestEnv, free_port, list_files, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// The log is reclaimed only after watchers have had time to read it.
@@ -58,7 +56,7 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
     // Check only the followers: the leader retains the snapshots that it sent to them for a minute, and cannot
     // delete its files until then.
     let wait_for_followers = |directory: &str, limit: u64| {
-        wait_up_to(2 * WAIT_TIMEOUT, &format!("{directory}/ has shrunk on both followers"), || {
+        wait_until(&format!("{directory}/ has shrunk on both followers"), || {
             (group.servers.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
         });
     };

@@ -100,6 +100,7 @@ fn compressed_backup_survives_a_leader_failure() {
 }
 
 fn check_backups_survive_a_leader_failure(targets: &[&str]) {
+    let _turn = catstore_harness::heavy_test();
     let mut group = Group::start(3, &[]);
     let large_value = Rng::from_env().bytes(60 << 20);
     let input_file = group.env.path("film");

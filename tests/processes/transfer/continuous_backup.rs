@@ -187,6 +187,7 @@ fn record(
 
 #[test]
 fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
+    let _turn = catstore_harness::heavy_test();
     let patient = ["--command-timeout", "60s", "--watch-history", "1s"];
     let Group { mut servers, env, .. } = Group::start(3, &patient);
     let masters = servers.iter().map(|server| server.address()).collect::<Vec<_>>().join(",");
@@ -447,6 +448,47 @@ fn absent_archiver_fills_no_disk_and_starts_a_new_chain() {
         (repository.periods().len(), counter(&server.get("/metrics").text(), "catstore_backup_gaps_total")),
         (2, 1.0)
     );
+}
+
+#[test]
+fn archiver_holds_up_no_delete_on_a_full_disk_and_continues_afterwards() {
+    let env = TestEnv::new();
+    let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=400m") else { return };
+    let spec = env.node_spec("server", free_port(), &["--reserve", "200MiB"]);
+    let server = spec.data(&env.path("disk/data")).spawn();
+    let repository = Repository::directory(&env);
+    let _archiver = repository.follow(&server.address(), &[]);
+    repository.catch_up();
+    let mut client = Redis::connect(server.port).unwrap();
+    let value = Rng::new(1).bytes(100 << 10);
+    let mut set = |number: usize| client.call(&[&b"SET"[..], number.to_string().as_bytes(), &value]);
+    (0..100).for_each(|number| assert_eq!(set(number), Value::ok()));
+    fs::write(env.path("disk/other"), vec![0; free_bytes(&env.path("disk")) - (210 << 20)]).unwrap();
+    (100..).map(set).find(|reply| *reply != Value::ok()).unwrap().assert_error("OOM");
+    for number in 0..100 {
+        assert_eq!(client.query(&format!("DEL {number}")).unwrap(), Value::Integer(1));
+        sleep_ms(20);
+    }
+    repository.catch_up();
+}
+
+#[test]
+fn repository_leaves_the_volume_of_a_server_to_the_database() {
+    let env = TestEnv::new();
+    let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=480m") else { return };
+    let server = env.node_spec("server", free_port(), &[]).data(&env.path("disk/data")).spawn();
+    let location = env.path("disk/backup").to_str().unwrap().to_owned();
+    let repository = Repository { location, ..Repository::directory(&env) };
+    let archiver = repository.follow(&server.address(), &[]);
+    repository.catch_up();
+    let mut client = Redis::connect(server.port).unwrap();
+    let mut rng = Rng::new(1);
+    wait_until("the archiver stops writing", || {
+        assert_eq!(client.call(&[&b"SET"[..], b"key", &rng.bytes(200 << 10)]), Value::ok());
+        archiver.output.text().contains("left to the database").then_some(())
+    });
+    assert!(free_bytes(&env.path("disk")) > 200 << 20);
+    assert_eq!(repository.periods().len(), 1, "what was archived remains");
 }
 
 #[test]

@@ -110,6 +110,7 @@ fn assert_transfers(env: &TestEnv, source: &LimitedServer, target: &LimitedServe
 
 #[test]
 fn keys_of_extreme_shapes_survive_every_transfer() {
+    let _turn = catstore_harness::heavy_test();
     let (env, mut rng) = (TestEnv::new(), Rng::from_env());
     let [source, target] = [(); 2].map(|()| LimitedServer::start(&env, 1024 * MIB, &[]));
     let (small, large) = build(&mut source.connect(), &mut rng);

@@ -249,6 +249,7 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
 
 #[test]
 fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
+    let _turn = catstore_harness::heavy_test();
     let cluster = Cluster::start();
     let (_server, port) = start_source(&cluster.env, "redis-server");
     let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());

@@ -3,9 +3,7 @@
 
 use catstore_harness::sharded_cluster::ShardedCluster;
 use catstore_harness::watch_workload::WatchWorkload;
-use catstore_harness::{
-    Fleet, Links, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until, wait_up_to,
-};
+use catstore_harness::{Fleet, Links, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until};
 
 #[test]
 fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
@@ -79,7 +77,7 @@ fn watchers_survive_leader_crashes_during_a_migration() {
         cluster.slot_counts().filter(|counts| counts.1 + counts.2 as u64 > 0)
     });
     let mut turn = 0;
-    wait_up_to(2 * WAIT_TIMEOUT, "the slots are balanced despite the failures", || {
+    wait_until("the slots are balanced despite the failures", || {
         if turn >= 2 && cluster.slot_counts() == Some((8192, 8192, 0)) {
             return Some(());
         }
