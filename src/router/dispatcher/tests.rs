@@ -301,7 +301,7 @@ fn retry_duration_depends_on_the_kind_of_failure() {
     let cases: [(Script, ErrorCode, u64); 7] = [
         (|_| not_sent(), NoQuorum, 1),
         (|_| AttemptResult::NotLeader { leader: None }, NoQuorum, 8),
-        (|_| AttemptResult::Failed(error(Overloaded)), Overloaded, 4),
+        (|_| AttemptResult::Failed(error(Overloaded)), Overloaded, 6),
         (|_| AttemptResult::Failed(error(DiskFull)), DiskFull, 0),
         (|_| AttemptResult::Failed(error(DeadlineExceeded)), DeadlineExceeded, 8),
         (|attempt| executed_prefix(attempt, 0, Some(Stop::Retry(error(Migrating)))), Migrating, 8),
