@@ -2,12 +2,13 @@
 //!
 //! Every node gets a client of small commands, two publishers and a subscriber. Errors are recorded, and must be
 //! honest: an increment that was reported as not executed never counts. A subscriber must receive every acknowledged
-//! message once and in order, for as long as its connection lasts.
+//! message once, for as long as its connection lasts. Only a change of the leader may reorder messages, and only
+//! those of transactions.
 
 use super::redis_client::{Redis, Value};
 use super::{sleep_ms, wait_until};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, ErrorKind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -15,8 +16,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 const CHANNEL: &str = "probes";
+/// How the name of a publisher starts if it uses transactions.
+const TRANSACTIONS: &str = "transactions";
 /// The pause between the requests of a client, in milliseconds.
 const INTERVAL_MS: u64 = 25;
+/// A message that has not arrived this long after the faults have ended is lost.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The messages of each publisher, by its name. A message is a number, which increases.
 type Messages = BTreeMap<String, Vec<u64>>;
@@ -105,9 +110,12 @@ impl Probes {
             sender.join().expect("a probe has found an anomaly");
         }
         let acknowledged = self.shared.acknowledged.lock().clone();
-        wait_until("every subscriber has received the last messages", || {
-            self.shared.subscriptions.lock().iter().all(|each| each.has_ended(&acknowledged)).then_some(())
-        });
+        let started = Instant::now();
+        let is_waiting = |each: &Subscription| each.is_open && !each.missing(&acknowledged).is_empty();
+        while started.elapsed() < DELIVERY_TIMEOUT && self.shared.subscriptions.lock().iter().any(is_waiting)
+        {
+            sleep_ms(INTERVAL_MS);
+        }
         let subscriptions = self.shared.subscriptions.lock();
         subscriptions.iter().for_each(|subscription| subscription.check(&acknowledged));
         let closed = subscriptions.iter().filter(|subscription| !subscription.is_open);
@@ -126,26 +134,36 @@ impl Drop for Probes {
 }
 
 impl Subscription {
-    fn last_from(&self, publisher: &str) -> Option<u64> {
-        self.received.get(publisher)?.last().copied()
-    }
-
-    fn has_ended(&self, acknowledged: &Messages) -> bool {
-        let has_last = |(publisher, numbers): (&String, &Vec<u64>)| {
-            numbers.last().is_none_or(|last| *last < self.first || self.last_from(publisher) >= Some(*last))
-        };
-        !self.is_open || acknowledged.iter().all(has_last)
+    /// Returns the publishers and numbers of the messages that should have arrived. After a disconnection, these are the
+    /// ones that a later message has followed.
+    fn missing<'a>(&self, acknowledged: &'a Messages) -> Vec<(&'a str, u64)> {
+        let mut missing = Vec::new();
+        for (publisher, sent) in acknowledged {
+            let received: BTreeSet<u64> =
+                self.received.get(publisher).into_iter().flatten().copied().collect();
+            let end = match self.is_open {
+                true => u64::MAX,
+                false if publisher.starts_with(TRANSACTIONS) => 0,
+                false => received.last().copied().unwrap_or(0),
+            };
+            let due = sent.iter().filter(|number| (self.first..end).contains(number));
+            missing.extend(
+                due.filter(|number| !received.contains(number)).map(|number| (&publisher[..], *number)),
+            );
+        }
+        missing
     }
 
     fn check(&self, acknowledged: &Messages) {
         let port = self.port;
+        assert_eq!(self.missing(acknowledged), [], "the subscriber of port {port} has missed messages");
         for (publisher, received) in &self.received {
-            assert!(received.is_sorted_by(|a, b| a < b), "port {port} got {received:?} from {publisher}");
-            let due = self.first..self.last_from(publisher).unwrap_or(0);
-            let sent =
-                acknowledged.get(publisher).into_iter().flatten().filter(|number| due.contains(number));
-            let lost: Vec<_> = sent.filter(|number| received.binary_search(number).is_err()).collect();
-            assert!(lost.is_empty(), "the subscriber of port {port} has missed {lost:?} from {publisher}");
+            let mut received = received.clone();
+            if publisher.starts_with(TRANSACTIONS) {
+                received.sort_unstable();
+            }
+            let disorder = received.windows(2).find(|pair| pair[0] >= pair[1]);
+            assert_eq!(disorder, None, "port {port} has repeated or reordered the messages of {publisher}");
         }
     }
 }
@@ -223,7 +241,7 @@ fn count(shared: &Shared, port: u16) {
 
 /// Publishes messages on their own, or as part of a write, which sends them from the leader.
 fn publish(shared: &Shared, port: u16, in_transaction: bool) {
-    let name = format!("{}-{port}", if in_transaction { "transactions" } else { "publisher" });
+    let name = format!("{}-{port}", if in_transaction { TRANSACTIONS } else { "publisher" });
     let mut connection = Connection { shared, port, redis: None };
     while !shared.stops_sending.load(SeqCst) {
         sleep_ms(INTERVAL_MS);
