@@ -654,7 +654,7 @@ impl Node {
     fn set_info(&self, address: &str, dir: &DataDir, instance_id: u64) {
         let (data, uuid) = (dir.path().to_owned(), dir.identity().uuid.clone());
         // A node starts once per process.
-        let volume = crate::system::volume_id(&data);
+        let volume = data.metadata().ok().as_ref().map(crate::system::volume_id);
         let _ =
             self.state.info.set(NodeInfo { address: address.to_owned(), data, volume, uuid, instance_id });
     }

@@ -16,8 +16,8 @@ pub use platform::{
 };
 #[cfg(target_os = "linux")]
 use rustix::time::{ClockId, clock_gettime};
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorCode, Result};
@@ -200,12 +200,11 @@ pub fn is_signal_ignored(signal: i32) -> bool {
     }
 }
 
-/// Returns a name for the file system that contains `path`. It is the same in all processes and containers of this
+/// Returns a name for the file system that contains `file`. It is the same in all processes and containers of this
 /// machine until it reboots, and differs between machines.
-pub fn volume_id(path: &Path) -> Option<String> {
+pub fn volume_id(file: &Metadata) -> String {
     static BOOT_ID: LazyLock<String> = LazyLock::new(boot_id);
-    let device = path.metadata().ok()?.dev();
-    Some(format!("{}:{device}", *BOOT_ID))
+    format!("{}:{}", *BOOT_ID, file.dev())
 }
 
 /// Returns a number from the operating system's random source.

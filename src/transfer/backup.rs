@@ -5,6 +5,7 @@
 
 use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, Origin, PartNumber};
 use super::gzip;
+use super::volume::{free_bytes, reserve_of_workers};
 use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot, split_database};
 use crate::api::{BackupView, CollectionPage, SlotSet, SlotSpan};
 use crate::backoff::Backoff;
@@ -67,6 +68,9 @@ struct Destination<F> {
     totals: Totals,
 }
 
+/// The space that a backup leaves to a worker on its volume, in addition to the worker's reserve.
+const FREE_MARGIN: u64 = 64 << 20;
+
 /// A file writer that limits its impact on a cluster running on the same machine.
 ///
 /// Every write is synced immediately, because one fsync of several gigabytes at the end would stall the Raft log of
@@ -75,16 +79,34 @@ struct Destination<F> {
 struct ThrottledFile {
     file: File,
     chunk_start: Instant,
+    /// See [`reserve_of_workers`].
+    reserve: u64,
 }
 
 impl ThrottledFile {
     fn new(file: File) -> ThrottledFile {
-        ThrottledFile { file, chunk_start: Instant::now() }
+        ThrottledFile { file, chunk_start: Instant::now(), reserve: 0 }
+    }
+
+    /// Fails if writing `bytes` would take space that a worker needs.
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if self.reserve == 0 {
+            return Ok(());
+        }
+        let free = free_bytes(&rustix::fs::fstatvfs(&self.file)?);
+        if free >= self.reserve.saturating_add(FREE_MARGIN + bytes) {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "it shares its volume with a worker, and the remaining {} are left to the database; write it to another volume",
+            text::format_bytes(free)
+        )))
     }
 }
 
 impl Write for ThrottledFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.check_room(bytes.len() as u64)?;
         self.file.write_all(bytes)?;
         match self.file.sync_data() {
             // Pipes do not support fsync.
@@ -125,7 +147,7 @@ impl Output {
         // Half of the free space is left to others, such as a worker on this machine.
         self.spool = tempfile::tempfile().ok().and_then(|file| {
             let space = rustix::fs::fstatvfs(&file).ok()?;
-            Some((ThrottledFile::new(file), space.f_bavail.saturating_mul(space.f_frsize) / 2))
+            Some((ThrottledFile::new(file), free_bytes(&space) / 2))
         });
         Ok(())
     }
@@ -193,13 +215,13 @@ impl Backup<'_> {
     /// a group that stays unavailable.
     pub fn write<F: Format>(&self, format: F, file: File, can_truncate: bool) -> Result<(File, Totals)> {
         let write_error = |error| self.write_error(error);
-        let output = Output {
-            target: ThrottledFile::new(file),
-            can_truncate,
-            compresses: self.compresses,
-            group_start: 0,
-            spool: None,
-        };
+        let metadata = file.metadata().map_err(write_error)?;
+        let mut target = ThrottledFile::new(file);
+        if metadata.is_file() {
+            target.reserve = reserve_of_workers(self.client, &metadata).unwrap_or(0);
+        }
+        let output =
+            Output { target, can_truncate, compresses: self.compresses, group_start: 0, spool: None };
         let mut to =
             Destination { format, out: BufWriter::with_capacity(1 << 20, output), totals: Totals::default() };
         let origin = Origin { cluster: self.client.cached_view().cluster.clone(), time: wall_clock_ms() };

@@ -20,3 +20,4 @@ pub mod rdb;
 pub mod redis;
 pub mod repository;
 pub mod restore;
+mod volume;

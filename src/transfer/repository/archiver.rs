@@ -10,7 +10,7 @@ use super::format::{
 };
 use super::log_reader::{self, LogReader, ROLLED_BACK, Read};
 use super::objects::Objects;
-use super::volume::SharedVolume;
+use super::share::Share;
 use crate::api::{BackupView, GroupView, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -26,7 +26,7 @@ use indicatif::ProgressBar;
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// A segment is written after this long, or at this size.
@@ -88,6 +88,8 @@ struct Stream {
     progress: Mutex<Option<Progress>>,
     advanced: Condvar,
     has_ended: AtomicBool,
+    /// How many bytes of the last base were written or about to be, if it found no room.
+    rejected_base_bytes: AtomicU64,
 }
 
 impl Stream {
@@ -112,7 +114,7 @@ struct Archiver<'a> {
     failure: Mutex<Option<Error>>,
     /// When the problems with each subject were last reported.
     reported: Mutex<BTreeMap<String, Instant>>,
-    volume: SharedVolume,
+    share: Share,
 }
 
 /// Returns once `stop` is set and the last entries have been written.
@@ -137,7 +139,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         streams: Mutex::default(),
         failure: Mutex::default(),
         reported: Mutex::default(),
-        volume: SharedVolume::default(),
+        share: Share::default(),
     };
     // Nothing is written by a second archiver, and nothing is held for one that cannot write.
     archiver.claim(|| take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause }))?;
@@ -224,7 +226,7 @@ impl Archiver<'_> {
                         "another cluster has taken the place of this one",
                     )),
                     Ok(view) => {
-                        self.volume.refresh(self.settings.client, self.settings.objects);
+                        self.share.refresh(&self.settings);
                         let is_archived =
                             |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
                         for group in view
@@ -251,8 +253,10 @@ impl Archiver<'_> {
 
     /// Writes rows or log entries to the repository, if it has room.
     fn put(&self, path: &str, object: &Bytes) -> Result<()> {
-        self.volume.check_room(self.settings.objects, object.len() as u64)?;
-        self.settings.objects.put(path, object.clone())
+        self.share.check_room(&self.settings, object.len() as u64)?;
+        self.settings.objects.put(path, object.clone())?;
+        self.share.add(object.len() as u64);
+        Ok(())
     }
 
     fn is_stopping(&self) -> bool {
@@ -450,6 +454,7 @@ impl Archiver<'_> {
 
     fn take_base(&self, stream: &Stream, Progress { timeline, incarnation, .. }: Progress) -> Result<()> {
         let Settings { client, objects, .. } = self.settings;
+        self.share.check_room(&self.settings, stream.rejected_base_bytes.load(Ordering::Relaxed))?;
         let snapshot = client.begin_backup(timeline.group)?;
         let mut base = Base {
             index: snapshot.index,
@@ -461,6 +466,8 @@ impl Archiver<'_> {
         let bytes_before = stream.progress.lock().map_or(0, |progress| progress.chain_bytes);
         let copied = self.copy_rows(timeline, &snapshot, &mut base.parts);
         client.end_backup(&snapshot);
+        let had_no_room = copied.as_ref().is_err_and(|error| error.code() == ErrorCode::DiskFull);
+        stream.rejected_base_bytes.store(if had_no_room { base.size() } else { 0 }, Ordering::Relaxed);
         // Once a later entry has been archived, the base is known to be from the history of this timeline.
         let is_confirmed = || match *stream.progress.lock() {
             Some(progress) if progress.timeline == timeline && snapshot.incarnation == incarnation => {
@@ -510,8 +517,9 @@ impl Archiver<'_> {
             next = replay::next_chunk(&chunk)?;
             let path = timeline.part_path(snapshot.index, parts.len());
             let (part, object) = Part::encode(&path, &chunk);
-            patience().retry(|_| !self.is_stopping(), || self.put(&path, &object))?;
             parts.push(part);
+            let may_pass = |error: &Error| error.code() != ErrorCode::DiskFull && !self.is_stopping();
+            patience().retry(may_pass, || self.put(&path, &object))?;
             bar.inc(chunk.len() as u64);
         }
         Ok(())

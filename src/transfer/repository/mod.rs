@@ -20,4 +20,4 @@ mod format;
 mod log_reader;
 pub mod objects;
 pub mod restore;
-mod volume;
+mod share;

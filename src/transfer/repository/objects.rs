@@ -9,7 +9,6 @@ use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt as _, RetryConfig};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -25,9 +24,7 @@ pub struct Objects {
     pub name: String,
     store: Box<dyn ObjectStore>,
     runtime: Runtime,
-    /// The location, unless it is a bucket.
     directory: Option<PathBuf>,
-    size: AtomicU64,
 }
 
 impl Objects {
@@ -57,7 +54,7 @@ impl Objects {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| unusable(&error))?;
         let directory = (!name.contains("://")).then(|| location.to_owned());
-        Ok(Objects { name, store, runtime, directory, size: AtomicU64::new(0) })
+        Ok(Objects { name, store, runtime, directory })
     }
 
     /// Returns the location, unless it is a bucket.
@@ -65,17 +62,9 @@ impl Objects {
         self.directory.as_deref()
     }
 
-    /// Returns the size in bytes of the objects in the last listing, and of those that were written since.
-    pub(super) fn size(&self) -> u64 {
-        self.size.load(Ordering::Relaxed)
-    }
-
     pub(super) fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
-        let size = bytes.len() as u64;
         let written = self.runtime.block_on(self.store.put(&path.into(), bytes.into()));
-        written.map_err(|error| self.error("write to", error))?;
-        self.size.fetch_add(size, Ordering::Relaxed);
-        Ok(())
+        written.map(drop).map_err(|error| self.error("write to", error))
     }
 
     /// # Errors
@@ -125,15 +114,20 @@ impl Objects {
 
     /// Calls `visit` with the path and the size of every object, in no particular order.
     pub(super) fn list(&self, mut visit: impl FnMut(&str, u64)) -> Result<()> {
-        let mut size = 0;
         let listing = self.store.list(None).try_for_each(|object| {
-            size += object.size;
             visit(object.location.as_ref(), object.size);
             future::ready(Ok(()))
         });
-        self.runtime.block_on(listing).map_err(|error| self.error("list", error))?;
-        self.size.store(size, Ordering::Relaxed);
-        Ok(())
+        self.runtime.block_on(listing).map_err(|error| self.error("list", error))
+    }
+
+    /// Returns the size in bytes of the objects that were written at or after `time`, in Unix milliseconds.
+    pub(super) fn size_since(&self, time: u64) -> Result<u64> {
+        let sum = self.store.list(None).try_fold(0, |bytes, object| {
+            let is_recent = object.last_modified.timestamp_millis() >= time as i64;
+            future::ready(Ok(if is_recent { bytes + object.size } else { bytes }))
+        });
+        self.runtime.block_on(sum).map_err(|error| self.error("list", error))
     }
 
     pub(super) fn delete(&self, paths: Vec<String>) -> Result<()> {

@@ -489,6 +489,25 @@ fn repository_leaves_the_volume_of_a_server_to_the_database() {
     });
     assert!(free_bytes(&env.path("disk")) > 200 << 20);
     assert_eq!(repository.periods().len(), 1, "what was archived remains");
+
+    drop(archiver);
+    let mut archiver = repository.follow(&server.address(), &["--keep", "10s"]);
+    archiver.wait_for(&["expired chain"]);
+    repository.catch_up();
+}
+
+#[test]
+fn archive_does_not_take_the_reserve_of_a_server_on_its_volume() {
+    let env = TestEnv::new();
+    let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=400m") else { return };
+    let spec = env.node_spec("server", free_port(), &["--reserve", "200MiB"]);
+    let server = spec.data(&env.path("disk/data")).spawn();
+    server.put("film", Rng::new(1).bytes(30 << 20));
+    env.run_at(&server, &["status", "--check"]).assert_exit(0);
+    fs::write(env.path("disk/other"), vec![0; free_bytes(&env.path("disk")) - (210 << 20)]).unwrap();
+    let output = env.run_at(&server, &["backup", env.path("disk/keys.tar").to_str().unwrap()]);
+    assert!(output.code != 0 && output.stderr.contains("left to the database"), "{output:?}");
+    server.put("key", "value");
 }
 
 #[test]
