@@ -8,9 +8,11 @@
 
 mod instant;
 mod pauses;
+mod rate_limit;
 
 pub use instant::{Instant, timeout, timeout_at};
 pub use pauses::{cpu_health, watch_pauses};
+pub use rate_limit::RateLimit;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

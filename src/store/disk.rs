@@ -4,6 +4,7 @@
 //! and reorders unsynced writes.
 
 use super::{fs_util, page_cache};
+use crate::clock::RateLimit;
 use crate::latency::{Latencies, micros};
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -176,7 +177,8 @@ fn timed(sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let elapsed = started.elapsed();
     SYNC_LATENCIES.lock().record(micros(elapsed), 1);
     THREAD_SYNC_US.set(THREAD_SYNC_US.get() + micros(elapsed));
-    if elapsed > SLOW_SYNC {
+    static WARNINGS: RateLimit = RateLimit::new(Duration::from_secs(30));
+    if elapsed > SLOW_SYNC && WARNINGS.allows() {
         log::warn!(
             "slow fsync: {} ms; this delays writes and can cause an election, so check the load on the disk",
             elapsed.as_millis()

@@ -11,6 +11,7 @@ use super::inbox::{Inbox, Job, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
 use crate::api::Quarantine;
+use crate::clock::RateLimit;
 use crate::clock::{Instant, cpu_health, now_ms, read_both};
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
@@ -434,7 +435,8 @@ where
         let evaluated_at = now_ms();
         let outputs = self.member.run(now, &mut host)?;
         let (evaluation, rest) = (evaluated_at - now, now_ms() - evaluated_at);
-        if evaluation + rest >= SLOW_STEP_MS {
+        static WARNINGS: RateLimit = RateLimit::new(Duration::from_secs(30));
+        if evaluation + rest >= SLOW_STEP_MS && WARNINGS.allows() {
             log::warn!("slow step: {evaluation} ms to evaluate, {rest} ms to sync the log and apply entries");
         }
         shared.fsync_us.store(thread_sync_us() + self.waited_for_sync_us, Ordering::Relaxed);
