@@ -31,6 +31,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
+use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::RecvError;
 
 /// How long closing waits for the replica thread to finish its work.
@@ -173,7 +174,7 @@ impl<M: StateMachine> Replica<M> {
     pub async fn submit(
         &self,
         request: impl Into<Arc<M::Request>>,
-        mut deadline: Instant,
+        deadline: Instant,
     ) -> Result<M::Response> {
         let (receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
         let mut awaited = Awaited::<M>(receiver);
@@ -182,13 +183,7 @@ impl<M: StateMachine> Replica<M> {
             // share one wake-up and one entry.
             tokio::task::yield_now().await;
         }
-        loop {
-            let received = clock::timeout_at(deadline, &mut awaited.0).await.ok();
-            match received.is_none().then(|| self.min_deadline()).flatten() {
-                Some(extended) => deadline = extended,
-                None => return write_result(received),
-            }
-        }
+        write_result(self.answer(&mut awaited.0, deadline).await)
     }
 
     /// Returns the time before which no request should time out, if the leader is busy with a long transaction,
@@ -203,14 +198,36 @@ impl<M: StateMachine> Replica<M> {
         [&self.shared.fsync_us, &self.shared.replication_us].map(|total| total.load(Ordering::Relaxed))
     }
 
-    fn wait_for_write(&self, mut receiver: Responded<M>, mut deadline: Instant) -> Result<M::Response> {
+    /// Waits for an answer of the replica thread until `deadline`, or until [`Replica::min_deadline`] if that is later.
+    async fn answer<T>(
+        &self,
+        receiver: &mut Receiver<T>,
+        mut deadline: Instant,
+    ) -> Option<Result<T, RecvError>> {
         loop {
-            let received = block_until(&mut receiver, deadline);
-            match received.is_none().then(|| self.min_deadline()).flatten() {
-                Some(extended) => deadline = extended,
-                None => return write_result(received),
+            if let Ok(received) = clock::timeout_at(deadline, &mut *receiver).await {
+                return Some(received);
             }
+            deadline = self.min_deadline()?;
         }
+    }
+
+    /// Like [`Replica::answer`], for threads without an async runtime.
+    fn answer_blocking<T>(
+        &self,
+        mut receiver: Receiver<T>,
+        mut deadline: Instant,
+    ) -> Option<Result<T, RecvError>> {
+        loop {
+            if let Some(received) = block_until(&mut receiver, deadline) {
+                return Some(received);
+            }
+            deadline = self.min_deadline()?;
+        }
+    }
+
+    fn wait_for_write(&self, receiver: Responded<M>, deadline: Instant) -> Result<M::Response> {
+        write_result(self.answer_blocking(receiver, deadline))
     }
 
     /// Like [`Replica::submit`], for threads without an async runtime.
@@ -251,8 +268,8 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns `NotLeader` or `Overloaded` if the read is rejected, or `NoQuorum` if the deadline passes.
     pub async fn confirmed_snapshot(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
-        let receiver = self.inbox.confirm_read()?;
-        self.read_result(clock::timeout_at(deadline, receiver).await.ok())
+        let mut receiver = self.inbox.confirm_read()?;
+        self.read_result(self.answer(&mut receiver, deadline).await)
     }
 
     /// Like [`Replica::confirmed_snapshot`], for threads without an async runtime.
@@ -261,7 +278,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns the same errors as [`Replica::confirmed_snapshot`].
     pub fn confirmed_snapshot_blocking(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
-        self.read_result(block_until(self.inbox.confirm_read()?, deadline))
+        self.read_result(self.answer_blocking(self.inbox.confirm_read()?, deadline))
     }
 
     fn read_result(&self, received: Option<Result<Result<()>, RecvError>>) -> Result<Arc<Snapshot<M>>> {
