@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 const SYNC_SAMPLES: usize = 9;
 /// The latency of a disk is that of the fastest sync in the last one or two periods of this length.
 const LATENCY_PERIOD_MS: u64 = 1000;
+/// Syncs say nothing about a disk that has been idle for this long.
+const SYNC_LIFETIME_MS: u64 = 15_000;
 /// The most syncs that one step of a member waits for. It needs them to begin a segment of its log.
 const MAX_SYNCS_PER_STEP: u64 = 4;
 /// A longer silence counts as a failure, however slow the disk is.
@@ -105,6 +107,14 @@ impl Handover {
         syncs.latest_us[0] = duration_us;
         let mut sorted = syncs.latest_us;
         self.health.sync_us = *sorted.select_nth_unstable(SYNC_SAMPLES / 2).1;
+    }
+
+    /// Forgets the syncs of a disk that has been idle for some time.
+    pub fn tick(&mut self, now: u64) {
+        if now >= self.syncs.period_start + SYNC_LIFETIME_MS {
+            self.syncs.latest_us = [0; SYNC_SAMPLES];
+            self.health.sync_us = 0;
+        }
     }
 
     /// Returns the duration of the fastest recent sync in microseconds, or 0 if there has been none. This is the disk's

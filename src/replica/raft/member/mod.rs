@@ -210,6 +210,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.tick_contacts(now, super::core::TICK_MS);
         self.core.tick(now, self.may_elect(now, self.core.last()));
         self.space.of_quorum = self.space_of_quorum(now);
+        self.handover.tick(now);
         self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
         self.snapshot.take_if(|_| self.applying.is_none());
