@@ -114,6 +114,13 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
         status.groups.iter().filter(|group| group.slots > 0 && group.state == GroupState::Degraded);
     let mut problems: Vec<String> =
         degraded.map(|group| format!("group {} is degraded ({})", group.group, reason(group))).collect();
+    // Slowness is the likely reason why a member lags, or seems to be out of reach.
+    if !problems.is_empty() {
+        for worker in &status.workers {
+            let slowness = worker.live_report().and_then(WorkerReport::slowness);
+            problems.extend(slowness.map(|slowness| format!("{} {slowness}", worker.label())));
+        }
+    }
     // The masters notice that a server has stopped only when its heartbeats expire.
     let votes_in_group = |master: &MasterStatusEntry| {
         server_of(status, master).is_some_and(|server| {
