@@ -16,7 +16,7 @@ const BEAT: Duration = Duration::from_millis(25);
 const MAX_COUNTED_PAUSE: Duration = Duration::from_millis(200);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Each sample replaces one part in this many of an average.
-const SMOOTHING: u32 = 3;
+const SMOOTHING: f64 = 3.0;
 
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The nanoseconds since [`STARTED`] that [`running_ns`] has left out.
@@ -43,6 +43,8 @@ pub fn watch_pauses() {
     let mut sampled_at = Instant::now();
     let mut cpu_time = system::process_cpu_time();
     let mut lateness = Duration::ZERO;
+    let mut waiting = Share::default();
+    let mut used = Share::default();
     loop {
         leave_out_pause();
         let asleep_at = Instant::now();
@@ -52,7 +54,12 @@ pub fn watch_pauses() {
         let interval = sampled_at.elapsed();
         if interval >= SAMPLE_INTERVAL {
             let previous_cpu_time = std::mem::replace(&mut cpu_time, system::process_cpu_time());
-            record_sample(interval, lateness, cpu_time.saturating_sub(previous_cpu_time));
+            let health = CpuHealth {
+                waiting: waiting.update(lateness, interval),
+                used: used.update(cpu_time.saturating_sub(previous_cpu_time), interval),
+                limit: system::cpu_limit_percent(),
+            };
+            *CPU_HEALTH.lock() = health;
             sampled_at = Instant::now();
             lateness = Duration::ZERO;
         }
@@ -67,12 +74,26 @@ fn leave_out_pause() {
     CEILING_NS.store(running + nanos(MAX_COUNTED_PAUSE), Ordering::Release);
 }
 
-fn record_sample(interval: Duration, waited: Duration, used: Duration) {
-    let average = |previous: u32, time: Duration| {
-        let percent = (100.0 * time.div_duration_f64(interval)) as u32;
-        ((SMOOTHING - 1) * previous + percent) / SMOOTHING
-    };
-    let limit = system::cpu_limit_percent();
-    let mut health = CPU_HEALTH.lock();
-    *health = CpuHealth { waiting: average(health.waiting, waited), used: average(health.used, used), limit };
+/// A moving average of the share of the time that something takes.
+#[derive(Default)]
+struct Share(f64);
+
+impl Share {
+    /// Adds a sample, and returns the average in percent.
+    fn update(&mut self, time: Duration, interval: Duration) -> u32 {
+        self.0 += (time.div_duration_f64(interval) - self.0) / SMOOTHING;
+        (100.0 * self.0).round() as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_share_is_not_rounded_away() {
+        let mut share = Share::default();
+        let samples = (0..20).map(|_| share.update(Duration::from_millis(48), Duration::from_secs(1)));
+        assert_eq!(samples.last(), Some(5));
+    }
 }
