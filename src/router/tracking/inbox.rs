@@ -15,11 +15,25 @@ const MAX_BACKLOG_BYTES: usize = 1 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invalidation {
     /// These keys, in their stored form, have changed. Clients with the same prefix share the list.
-    Keys(Arc<[Blob]>),
+    Keys(Arc<KeyList>),
     /// Any key may have changed.
     Everything,
     /// The connection with this ID, which was to receive the client's invalidations, has closed.
     BrokenRedirect(i64),
+}
+
+/// Some keys, and their size, which is computed once for all clients.
+#[derive(Debug, PartialEq, Eq)]
+pub struct KeyList {
+    pub keys: Vec<Blob>,
+    bytes: usize,
+}
+
+impl KeyList {
+    pub(super) fn new(keys: Vec<Blob>) -> Arc<KeyList> {
+        let bytes = keys.iter().map(|key| size_of::<Blob>() + key.len()).sum();
+        Arc::new(KeyList { keys, bytes })
+    }
 }
 
 /// The queue of one connection. Senders never wait for it.
@@ -69,14 +83,13 @@ impl Inbox {
         if *is_closed {
             return false;
         }
-        let keys = if let Invalidation::Keys(keys) = &message { &keys[..] } else { &[] };
-        let bytes = 2 * size_of::<Invalidation>()
-            + keys.iter().map(|key| size_of::<Blob>() + key.len()).sum::<usize>();
+        let key_bytes = if let Invalidation::Keys(list) = &message { list.bytes } else { 0 };
+        let bytes = 2 * size_of::<Invalidation>() + key_bytes;
         let reserved = memory.get_or_insert_with(|| pools::BACKLOGS.empty(tenant));
         if reserved.amount() + bytes > MAX_BACKLOG_BYTES || reserved.grow(bytes).is_err() {
             let is_broken = matches!(message, Invalidation::BrokenRedirect(_));
             (*messages, *memory) = (vec![if is_broken { message } else { Invalidation::Everything }], None);
-        } else if !keys.is_empty() || messages.last() != Some(&message) {
+        } else if key_bytes > 0 || messages.last() != Some(&message) {
             messages.push(message);
         }
         self.is_pending.store(true, Ordering::Release);

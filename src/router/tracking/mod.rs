@@ -11,6 +11,7 @@ mod inbox;
 #[cfg(test)]
 mod tests;
 
+use inbox::KeyList;
 pub use inbox::{Inbox, Invalidation};
 
 use super::Router;
@@ -106,7 +107,7 @@ impl Table {
         let Some(client) = self.clients.get_mut(&id) else { return };
         if client.keys.remove(key) {
             client.key_memory.set_unchecked(client.key_memory.amount() - ENTRY_OVERHEAD - key.len());
-            client.send(Invalidation::Keys([key.to_vec().into()].into()));
+            client.send(Invalidation::Keys(KeyList::new(vec![key.to_vec().into()])));
         }
     }
 
@@ -198,7 +199,7 @@ struct Broadcast<'a> {
     changes: Vec<&'a KeyChange>,
     origins: HashSet<ClientId>,
     /// The keys that each tenant may see.
-    keys: HashMap<Tenant, Arc<[Blob]>>,
+    keys: HashMap<Tenant, Arc<KeyList>>,
 }
 
 impl<'a> Broadcast<'a> {
@@ -209,19 +210,19 @@ impl<'a> Broadcast<'a> {
     }
 
     fn send(&mut self, id: ClientId, client: &TrackedClient) {
-        let select_keys = || -> Arc<[Blob]> {
+        let select_keys = || -> Arc<KeyList> {
             let wanted = self.changes.iter().filter(|change| client.wants(id, change));
             let mut keys: Vec<Blob> = wanted.map(|change| change.key.clone()).collect();
             keys.dedup();
-            keys.into()
+            KeyList::new(keys)
         };
-        let keys = if self.origins.contains(&id) {
+        let list = if self.origins.contains(&id) {
             select_keys()
         } else {
             Arc::clone(self.keys.entry(client.caller.tenant()).or_insert_with(select_keys))
         };
-        if !keys.is_empty() {
-            client.send(Invalidation::Keys(keys));
+        if !list.keys.is_empty() {
+            client.send(Invalidation::Keys(list));
         }
     }
 }

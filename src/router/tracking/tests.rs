@@ -36,7 +36,7 @@ fn only_a_change_that_the_read_has_not_seen_invalidates_in_whichever_order_they_
         change(&tracking, "a", version);
         assert_eq!(
             inbox.take().0,
-            Vec::from_iter((version == 6).then(|| Invalidation::Keys(["a".into()].into())))
+            Vec::from_iter((version == 6).then(|| Invalidation::Keys(KeyList::new(vec!["a".into()]))))
         );
         assert_eq!(tracker.is_tracking(&key("a")), version == 5);
         drop(tracker);
@@ -49,7 +49,7 @@ fn broadcasts_are_limited_to_the_keys_of_the_token() {
     let tracking = Arc::default();
     let (tracker, inbox) = client(&tracking, Caller::new(Role::Read, "own/".into()), vec![Blob::default()]);
     ["own/a", "other/a"].into_iter().for_each(|name| change(&tracking, name, 1));
-    assert_eq!(inbox.take().0, [Invalidation::Keys(["own/a".into()].into())]);
+    assert_eq!(inbox.take().0, [Invalidation::Keys(KeyList::new(vec!["own/a".into()]))]);
     drop(tracker);
     assert!(tracking.0.lock().prefixes.is_empty());
 }

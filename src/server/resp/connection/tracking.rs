@@ -167,8 +167,8 @@ impl Client {
         for message in messages {
             match message {
                 // The token of a connection can change after another one has been redirected to it.
-                Invalidation::Keys(keys) if keys.iter().all(|key| caller.check_key(key).is_ok()) => {
-                    for keys in keys.chunks(KEYS_PER_TURN) {
+                Invalidation::Keys(list) if list.keys.iter().all(|key| caller.check_key(key).is_ok()) => {
+                    for keys in list.keys.chunks(KEYS_PER_TURN) {
                         let name = |key: &Blob| Reply::Bytes(key.0.slice_ref(split_database(key).1).into());
                         let names = Reply::Array(keys.iter().map(name).collect());
                         self.transport.write_push(invalidation(names, resp3), resp3).await?;
