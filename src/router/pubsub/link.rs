@@ -203,6 +203,12 @@ impl Link {
         self.state.lock().is_silent
     }
 
+    /// Returns whether parcels are on their way to a peer that shows life.
+    pub(super) fn is_delivering(&self) -> bool {
+        let state = self.state.lock();
+        state.has_task && !state.is_silent
+    }
+
     /// Records that another call to the peer has failed. It is probed until it answers.
     pub(super) fn record_silence(self: &Arc<Self>, pubsub: &Arc<PubSub>) {
         let mut state = self.state.lock();

@@ -234,6 +234,11 @@ impl Router {
         Subscriber::new(Arc::clone(&self.pubsub.hub), caller)
     }
 
+    /// Returns whether published messages are still on their way to a node that shows life.
+    pub fn is_delivering_messages(&self) -> bool {
+        self.pubsub.links.lock().values().any(|link| link.is_delivering())
+    }
+
     /// Returns whether a client of this node has sent `MONITOR`.
     pub fn has_monitors(&self) -> bool {
         self.pubsub.hub.has_monitors.load(Ordering::SeqCst)
