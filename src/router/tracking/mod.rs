@@ -171,7 +171,7 @@ impl Tracking {
     ///
     /// The work is up to clients times keys, so the table is locked for one of either at a time, and other tasks run between.
     pub(super) async fn invalidate(&self, changes: &[&KeyChange]) {
-        let mut turn = Turn::start();
+        let mut turn = Turn::start_shared();
         let mut by_prefix: BTreeMap<&[u8], Vec<&KeyChange>> = BTreeMap::new();
         for change in changes {
             self.0.lock().invalidate_readers(change);
