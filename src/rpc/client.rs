@@ -207,7 +207,7 @@ impl Client {
         self.call_on::<E>(placement, address, request, deadline, max_silence).await
     }
 
-    /// Like [`Client::call`], but blocks the calling thread. Does not require a Tokio runtime.
+    /// Like [`Client::call_while_alive`], but blocks the calling thread. Does not require a Tokio runtime.
     ///
     /// # Errors
     ///
@@ -217,8 +217,9 @@ impl Client {
         address: &str,
         request: &E::Request,
         deadline: Instant,
+        max_silence: Duration,
     ) -> Result<E::Response, CallError> {
-        block_on(self.call_on::<E>(Placement::Background, address, request, deadline, Duration::MAX))
+        block_on(self.call_on::<E>(Placement::Background, address, request, deadline, max_silence))
     }
 
     /// Sends `request` as a notification, without waiting for a reply. Notifications on one connection arrive in

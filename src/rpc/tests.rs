@@ -234,7 +234,9 @@ fn a_deadline_or_a_dropped_call_cancels_the_handler() {
 fn blocking_calls_and_notifications_use_the_background_thread() {
     run(async |server, client| {
         let (other, address) = (client.clone(), server.address.clone());
-        let blocking = move || other.call_blocking::<Run>(&address, &Task::Echo("a".into()), after(30_000));
+        let blocking = move || {
+            other.call_blocking::<Run>(&address, &Task::Echo("a".into()), after(30_000), Duration::MAX)
+        };
         assert_eq!(spawn_blocking(blocking).await.unwrap().unwrap(), Blob::from("a"));
 
         let statuses = Arc::new(Mutex::new(Vec::new()));

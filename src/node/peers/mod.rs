@@ -109,6 +109,18 @@ impl Peers {
         call::<E>(&self.client, address, request, timeout)
     }
 
+    /// Like [`Peers::call`], but also fails once the node has shown no life for `max_silence`.
+    pub fn call_while_alive<E: Endpoint>(
+        &self,
+        address: &str,
+        request: &E::Request,
+        timeout: Duration,
+        max_silence: Duration,
+    ) -> Result<E::Response> {
+        let reply = self.client.call_blocking::<E>(address, request, Instant::now() + timeout, max_silence);
+        reply.map_err(|error| describe_failure(error, address))
+    }
+
     /// Returns the routes and identity of the node at `address`, which may belong to any cluster. `kind` selects a
     /// half of a server. Blocks.
     pub fn identify(&self, kind: NodeKind, address: &str, timeout: Duration) -> Result<Identification> {
@@ -240,7 +252,7 @@ fn call<E: Endpoint>(
     timeout: Duration,
 ) -> Result<E::Response> {
     client
-        .call_blocking::<E>(address, request, Instant::now() + timeout)
+        .call_blocking::<E>(address, request, Instant::now() + timeout, Duration::MAX)
         .map_err(|error| describe_failure(error, address))
 }
 

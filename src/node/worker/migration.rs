@@ -20,6 +20,9 @@ use std::time::Duration;
 /// How often an idle thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A silent member of the target is given up sooner. Its group has replaced it by then, and requests may be waiting for
+/// frozen slots.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// How long a member of the target group is deprioritized after it was found to be unreachable.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
 /// How long a quorum may take to confirm this worker's leadership.
@@ -200,7 +203,12 @@ impl<'a> MigrationDriver<'a> {
         members.sort_by_key(|peer| unreachable.contains_key(&peer.index));
         let mut best_error = Error::new(ErrorCode::Unreachable, format!("group {to} has no known members"));
         for peer in members {
-            match self.node.peers.call::<Migrate>(&peer.address, &request, STEP_TIMEOUT) {
+            match self.node.peers.call_while_alive::<Migrate>(
+                &peer.address,
+                &request,
+                STEP_TIMEOUT,
+                MAX_SILENCE,
+            ) {
                 Ok(state) => return Ok(state),
                 Err(error) => {
                     if error.code() == ErrorCode::Unreachable {
