@@ -145,7 +145,8 @@ impl Router {
         let deadline = Instant::now() + timeout;
         let (mut new_owners, mut earlier) = (BTreeSet::new(), None);
         loop {
-            let (groups, timeout) = (&self.groups_with_slots()? | &new_owners, deadline.remaining());
+            let groups = &self.groups_with_slots()? | &new_owners;
+            let timeout = deadline.remaining();
             let heads =
                 try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;
             let targets: Vec<u32> = heads.iter().filter_map(|head| head.migrated_to).collect();

@@ -181,7 +181,6 @@ fn waiter_is_served_after_its_key_migrates() {
 fn waiters_delay_neither_other_requests_nor_shutdown() {
     let _turn = catstore_harness::heavy_test();
     let mut cluster = Cluster::start();
-    // Block more clients than the quota for forwarded requests allows.
     let mut waiters: Vec<Redis> = (0..2100).map(|_| connect(cluster.gateway())).collect();
     waiters.iter_mut().for_each(|waiter| waiter.send(&encode_command(&["BLPOP", "queue", "0"])).unwrap());
     wait_until("all clients are blocked", || {
