@@ -37,7 +37,8 @@ impl Client {
             return Err(Error::new(ErrorCode::BadRequest, "the prefix is empty; nothing was deleted"));
         }
         let prefix = percent_encode(&self.stored_prefix(prefix.as_ref()));
-        let (mut after, mut deleted) = (String::new(), 0);
+        let mut after = String::new();
+        let mut deleted = 0;
         loop {
             // A request with an unknown outcome is not resent. Otherwise, the original request could be executed
             // after this method has reported success, and delete keys that the caller has written since.

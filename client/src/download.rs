@@ -168,7 +168,8 @@ impl Client {
             replica_lag: response.header("Catstore-Applied-Lag").map(str::to_owned),
             checksum: checksum.and_then(|digits| u32::from_str_radix(digits, 16).ok()),
         };
-        let (key, body) = (name.to_owned(), Box::new(response.into_reader()));
+        let key = name.to_owned();
+        let body = Box::new(response.into_reader());
         Ok(Some(Download {
             client: self,
             key,
@@ -228,8 +229,8 @@ impl Download<'_> {
     pub fn copy_to(&mut self, writer: &mut (dyn Write + Send)) -> Result<()> {
         let write_error =
             |error| Error::new(ErrorCode::Io, "cannot write the value to its destination").cause(error);
-        let ((filled, to_write), (written, to_fill)) =
-            (sync_channel::<Vec<u8>>(MAX_QUEUED_BUFFERS), channel());
+        let (filled, to_write) = sync_channel::<Vec<u8>>(MAX_QUEUED_BUFFERS);
+        let (written, to_fill) = channel();
         thread::scope(|scope| {
             let write = move || -> io::Result<()> {
                 for buffer in to_write {
@@ -244,7 +245,8 @@ impl Download<'_> {
             let read = loop {
                 let mut buffer = to_fill.try_recv().unwrap_or_default();
                 buffer.resize(BUFFER_SIZE, 0);
-                let (mut length, mut read) = (0, Ok(BUFFER_SIZE));
+                let mut length = 0;
+                let mut read = Ok(BUFFER_SIZE);
                 while length < BUFFER_SIZE && matches!(read, Ok(1..)) {
                     read = self.read(&mut buffer[length..]).inspect(|count| length += count);
                 }

@@ -44,7 +44,8 @@ pub(crate) struct NodeRequest<'a> {
 impl<'a> NodeRequest<'a> {
     /// Creates a read, or any other request that has the same effect no matter how many times it is sent.
     pub fn idempotent(method: Method, path: impl Into<String>) -> NodeRequest<'a> {
-        let (headers, path) = (Vec::new(), path.into());
+        let headers = Vec::new();
+        let path = path.into();
         NodeRequest {
             method,
             path,
@@ -266,7 +267,8 @@ impl NodeResponse {
     /// Checks the status and the cluster ID. A response from outside the cluster is never trusted: its 404,
     /// for example, does not mean that the key is missing.
     fn check(self, cluster: &str) -> Result<NodeResponse, AttemptError> {
-        let (status, peer_cluster) = (self.status(), self.header(CLUSTER_HEADER));
+        let status = self.status();
+        let peer_cluster = self.header(CLUSTER_HEADER);
         // A node that is still starting does not know its cluster ID yet.
         let is_same_cluster =
             cluster.is_empty() || peer_cluster == Some(cluster) || (peer_cluster.is_none() && status == 503);
@@ -287,7 +289,8 @@ impl NodeResponse {
 
     /// Converts an error response, using its problem document if it has one and its status otherwise.
     fn into_error(mut self) -> AttemptError {
-        let (status, address) = (self.status(), &self.address);
+        let status = self.status();
+        let address = &self.address;
         let body = self.response.body_mut().with_config().limit(64 << 10).read_to_vec().unwrap_or_default();
         let problem: Option<Problem> = serde_json::from_slice(&body).ok();
         let error = match problem.and_then(|problem| Some((ErrorCode::parse(&problem.kind)?, problem))) {

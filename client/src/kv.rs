@@ -189,7 +189,8 @@ impl Client {
                 Error::new(ErrorCode::RequestTooLarge, detail).hint("stream it with `Client::download`")
             );
         }
-        let (mut bytes, mut length) = (vec![0; metadata.size as usize], 0);
+        let mut bytes = vec![0; metadata.size as usize];
+        let mut length = 0;
         loop {
             match download.read(&mut bytes[length..])? {
                 0 => break,
@@ -315,7 +316,8 @@ impl Iterator for Scan<'_> {
             if let Some(entry) = self.page.next() {
                 return Some(Ok(ListedKey { key: self.client.key_name(entry.key), ..entry }));
             }
-            let (prefix, after) = (percent_encode(&self.prefix), percent_encode(&self.after.take()?));
+            let prefix = percent_encode(&self.prefix);
+            let after = percent_encode(&self.after.take()?);
             let request = NodeRequest::idempotent(
                 Method::GET,
                 format!("/kv?prefix={prefix}&after={after}&limit={SCAN_PAGE_SIZE}"),

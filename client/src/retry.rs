@@ -391,7 +391,8 @@ mod tests {
     fn sessions_are_exclusive_and_reuse_increments_the_sequence() {
         let sessions = SessionPool::default();
         let first = sessions.acquire().unwrap();
-        let (id, other) = (first.id, sessions.acquire().unwrap());
+        let id = first.id;
+        let other = sessions.acquire().unwrap();
         assert!(first.request_id().ends_with(":1") && first.request_id().len() == 34 && other.id != id);
         sessions.release(first);
         let reused = sessions.acquire().unwrap();

@@ -56,7 +56,8 @@ impl RoutingTable {
     /// Replaces the view with the one that `contact` supplied, unless that is older.
     fn adopt(&mut self, view: ClusterView, contact: String) {
         if view.version() >= self.view.version() {
-            (self.view, self.contact) = (Arc::new(view), contact);
+            self.view = Arc::new(view);
+            self.contact = contact;
         }
     }
 
@@ -74,7 +75,8 @@ impl RoutingTable {
         let mut members: Vec<&MemberView> = group.iter().flat_map(|group| &group.members).collect();
         let leader = group.and_then(GroupView::preferred_member).map(|member| member.index);
         members.sort_by_key(|member| {
-            let (is_leader, is_seed) = (leader == Some(member.index), seeds.contains(&member.address));
+            let is_leader = leader == Some(member.index);
+            let is_seed = seeds.contains(&member.address);
             let preferred = match target {
                 // Prefer a seed node, which may be local, then followers, which are less busy than the
                 // leader. Learners come last because they may not have the data yet.
@@ -139,13 +141,16 @@ impl Client {
         let (sender, replies) = mpsc::channel();
         for (position, seed) in self.seeds.iter().cloned().enumerate() {
             // The thread is not joined, so that an unresponsive seed delays nothing.
-            let (probe, sender) = (self.without_state(), sender.clone());
+            let probe = self.without_state();
+            let sender = sender.clone();
             let fetch = move || drop(sender.send((position, probe.fetch_view(&seed, METADATA_TIMEOUT))));
             let failed = |error| Error::new(ErrorCode::Io, "cannot start a thread").cause(error);
             std::thread::Builder::new().spawn(fetch).map_err(failed)?;
         }
         drop(sender);
-        let (mut views, mut failures, mut until) = (BTreeMap::new(), BTreeMap::new(), deadline);
+        let mut views = BTreeMap::new();
+        let mut failures = BTreeMap::new();
+        let mut until = deadline;
         while let Ok((position, reply)) =
             replies.recv_timeout(until.saturating_duration_since(Instant::now()))
         {

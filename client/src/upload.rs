@@ -122,7 +122,8 @@ impl Client {
         chunks: ChunkReader<'_>,
         options: &PutOptions<'_>,
     ) -> Result<u32> {
-        let (chunks, chunk_finished) = (Mutex::new(chunks), Condvar::new());
+        let chunks = Mutex::new(chunks);
+        let chunk_finished = Condvar::new();
         let lock = || chunks.lock();
         let send = |_: &()| {
             loop {
@@ -169,7 +170,8 @@ struct ChunkReader<'a> {
 
 impl<'a> ChunkReader<'a> {
     fn new(file: &'a mut dyn ReadSeek, length: u64, stored_chunks: u64) -> ChunkReader<'a> {
-        let (in_flight, checksum) = (BTreeSet::new(), crc32fast::Hasher::new());
+        let in_flight = BTreeSet::new();
+        let checksum = crc32fast::Hasher::new();
         ChunkReader {
             file,
             length,
@@ -191,7 +193,8 @@ impl<'a> ChunkReader<'a> {
     /// Skipped chunks are still read, because the checksum covers them.
     fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>> {
         while !self.failed && self.next * (CHUNK_SIZE as u64) < self.length {
-            let (number, rest) = (self.next, self.length - self.next * CHUNK_SIZE as u64);
+            let number = self.next;
+            let rest = self.length - self.next * CHUNK_SIZE as u64;
             let mut chunk = vec![0; rest.min(CHUNK_SIZE as u64) as usize];
             self.file.read_exact(&mut chunk).map_err(read_error)?;
             self.checksum.update(&chunk);

@@ -226,7 +226,8 @@ impl<'a> Watch<'a> {
 
     /// Tries all known nodes in rounds until one opens a stream, the error is permanent, or `deadline` passes.
     fn connect(&mut self, deadline: Option<Instant>) -> Result<()> {
-        let (client, mut backoff) = (self.client, Backoff::up_to(MAX_BACKOFF));
+        let client = self.client;
+        let mut backoff = Backoff::up_to(MAX_BACKOFF);
         let result = 'rounds: loop {
             let mut nodes = client.candidates(Target::Any).addresses;
             nodes.extend(client.seeds.iter().cloned());
@@ -350,7 +351,8 @@ impl Iterator for Watch<'_> {
                     Ok(event) => self.accept(event),
                     Err(error) => {
                         log::debug!("the watch was interrupted: {error}");
-                        (self.state, self.is_interrupted) = (State::Disconnected, true);
+                        self.state = State::Disconnected;
+                        self.is_interrupted = true;
                         (self.on_connection_change)(false);
                         Ok(None)
                     }

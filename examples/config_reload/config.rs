@@ -14,7 +14,8 @@ pub fn follow(
     mut apply: impl FnMut(&Config) -> ControlFlow<()>,
 ) -> Result<()> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let (mut config, mut is_complete) = (Config::new(), false);
+    let mut config = Config::new();
+    let mut is_complete = false;
     for event in
         client.watch_with(prefix, WatchOptions { initial: true, values: true, ..Default::default() })?
     {
@@ -33,7 +34,10 @@ pub fn follow(
             }
             WatchEventKind::Synced => is_complete = true,
             // The keys will be listed again. Until then, the application keeps its previous settings.
-            WatchEventKind::Reset(_) => (config, is_complete) = (Config::new(), false),
+            WatchEventKind::Reset(_) => {
+                config = Config::new();
+                is_complete = false;
+            }
             WatchEventKind::Progress => continue,
         }
         if is_complete && apply(&config).is_break() {

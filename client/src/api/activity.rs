@@ -141,7 +141,8 @@ pub struct Load {
 
 impl AddAssign for Load {
     fn add_assign(&mut self, other: Load) {
-        let (own, added) = (self.phases.to_array(), other.phases.to_array());
+        let own = self.phases.to_array();
+        let added = other.phases.to_array();
         self.requests += other.requests;
         self.phases = std::array::from_fn(|phase| own[phase].saturating_add(added[phase])).into();
     }

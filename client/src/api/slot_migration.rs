@@ -227,8 +227,10 @@ mod tests {
             };
             let to_set = |spans: &[(u16, u16)]| SlotSet::from_spans(
                 spans.iter().map(|(first, extra)| SlotSpan { first: *first, last: first + extra }));
-            let (a, b) = (to_set(&first_spans), to_set(&second_spans));
-            let (x, y) = (slots(&first_spans), slots(&second_spans));
+            let a = to_set(&first_spans);
+            let b = to_set(&second_spans);
+            let x = slots(&first_spans);
+            let y = slots(&second_spans);
             prop_assert_eq!(a.iter().collect::<BTreeSet<_>>(), x.clone());
             prop_assert_eq!(a.count() as usize, x.len());
             prop_assert_eq!(a.union(&b).iter().collect::<BTreeSet<_>>(), x.union(&y).copied().collect());

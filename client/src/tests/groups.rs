@@ -36,7 +36,8 @@ fn start_group(mut handlers: [Handler; 3]) -> [MockNode; 3] {
         .into_iter();
     let mut addresses = addresses.into_iter();
     listeners.map(|listener| {
-        let (view, mut handler) = (view.clone(), handlers.next().unwrap());
+        let view = view.clone();
+        let mut handler = handlers.next().unwrap();
         MockNode::with_listener(listener, addresses.next().unwrap(), move |request| {
             if request.line.starts_with("GET /cluster") { view_response(&view) } else { handler(request) }
         })

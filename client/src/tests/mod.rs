@@ -306,7 +306,8 @@ fn write_is_retried_on_the_new_owner_of_a_moved_slot() {
     let owner = single_node_cluster(|_| respond("200 OK", ETAG_HEADER, ""));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let old = listener.local_addr().unwrap().to_string();
-    let (before, mut after) = (view("c", &[], &[&old]), view("c", &[], &[&owner.address]));
+    let before = view("c", &[], &[&old]);
+    let mut after = view("c", &[], &[&owner.address]);
     after.epoch = 2;
     let mut moved = false;
     let old = MockNode::with_listener(listener, old, move |request| {
@@ -460,7 +461,8 @@ fn scan_follows_pagination() {
 
 #[test]
 fn connect_needs_only_one_reachable_seed() {
-    let (worker, dead) = (single_node_cluster(|_| respond("200 OK", ETAG_HEADER, "")), unused_address());
+    let worker = single_node_cluster(|_| respond("200 OK", ETAG_HEADER, ""));
+    let dead = unused_address();
     let error = Client::connect(&dead).err().unwrap();
     assert_eq!(error.code(), ErrorCode::Unreachable);
     assert!(error.to_string().contains(&dead) && error.to_string().contains("catstore server"), "{error}");
@@ -544,7 +546,8 @@ fn connect_waits_for_a_starting_node() {
     let mut count = 0;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (unknown, known) = (view("", &[], &[]), view("c", &[], &[&address]));
+    let unknown = view("", &[], &[]);
+    let known = view("c", &[], &[&address]);
     let node = MockNode::with_listener(listener, address, move |_| {
         count += 1;
         view_response(if count == 1 { &unknown } else { &known })

@@ -31,7 +31,8 @@ struct MockStore {
 
 impl MockStore {
     fn handle(&mut self, request: &RecordedRequest) -> MockAction {
-        let (line, path) = (&request.line, "/kv/A?upload=film");
+        let line = &request.line;
+        let path = "/kv/A?upload=film";
         if line.starts_with(&format!("GET {path} ")) {
             return match self.reported_chunks.or((!self.chunks.is_empty()).then_some(self.chunks.len())) {
                 Some(next) => respond("200 OK", "", &format!("{next}\n")),
@@ -59,7 +60,8 @@ impl MockStore {
 }
 
 fn options<'a>(progress: &'a (dyn Fn(u64) + Sync)) -> PutOptions<'a> {
-    let (ttl, upload_id) = (Some(Duration::from_secs(60)), Some("film".to_owned()));
+    let ttl = Some(Duration::from_secs(60));
+    let upload_id = Some("film".to_owned());
     PutOptions { ttl, upload_id, progress: Some(progress), ..PutOptions::default() }
 }
 
@@ -94,7 +96,8 @@ fn resumed_upload_sends_only_missing_chunks() {
 #[test]
 fn unacknowledged_chunks_are_resent() {
     let store = Arc::new(Mutex::new(MockStore::default()));
-    let (shared, mut disconnects) = (store.clone(), 3);
+    let shared = store.clone();
+    let mut disconnects = 3;
     let node = single_node_cluster(move |request| {
         let action = shared.lock().handle(request);
         if !request.line.starts_with("GET") && disconnects > 0 {
