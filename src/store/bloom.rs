@@ -129,7 +129,8 @@ mod tests {
 
     #[test]
     fn has_no_false_negatives_and_few_false_positives() {
-        let (filter, rows) = (BloomFilter::new(1 << 20), 3 * INITIAL_CAPACITY);
+        let filter = BloomFilter::new(1 << 20);
+        let rows = 3 * INITIAL_CAPACITY;
         let row = |number: usize| format!("row {number}").into_bytes();
         filter.insert(&row(0));
         assert!(!filter.is_definitely_absent(b"other"), "an incomplete filter reported a row as absent");

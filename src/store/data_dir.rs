@@ -87,7 +87,9 @@ impl DataDir {
         let locks = fs_util::lock_dir(&path)?;
         let identity = match identity::read(&path)? {
             Some(identity) if identity.role != role => {
-                let (path, actual, expected) = (path.display(), identity.role.as_str(), role.as_str());
+                let path = path.display();
+                let actual = identity.role.as_str();
+                let expected = role.as_str();
                 let detail = format!("{path} belongs to a {actual}, not to a {expected}");
                 return Err(Error::new(ErrorCode::IncompatibleDataDir, detail)
                     .hint("choose another --data directory"));
@@ -327,7 +329,8 @@ impl DataDir {
         }
         check_not_damaged(&self.path)?;
         self.check_not_quarantined()?;
-        let (log_dir, state_dir) = (self.path.join(LOG_DIR), self.path.join(STATE_DIR));
+        let log_dir = self.path.join(LOG_DIR);
+        let state_dir = self.path.join(STATE_DIR);
         for dir in [&log_dir, &state_dir] {
             if !dir.is_dir() {
                 return Err(corruption_error(dir, "the directory is missing"));

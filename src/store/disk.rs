@@ -138,7 +138,8 @@ impl DiskFile for fs::File {
     // Reads into spare capacity: zeroing the buffer first would add about a third to the cost of a large
     // read.
     fn read_append_at(&self, bytes: &mut Vec<u8>, length: usize, offset: u64) -> io::Result<()> {
-        let (start, end) = (bytes.len(), bytes.len() + length);
+        let start = bytes.len();
+        let end = bytes.len() + length;
         bytes.reserve_exact(length);
         if page_cache::is_probing() {
             bytes.resize(end, 0);

@@ -79,7 +79,8 @@ pub fn volume_size(path: &Path) -> u64 {
 /// Like [`free_space`], but counts the inode reserve of the data directory `dir` as free when inodes are
 /// scarce. Releases the reserve if fewer than `min_inodes` other inodes are free.
 pub(super) fn free_space_with_reserve(dir: &Path, min_inodes: u64) -> Result<FreeSpace> {
-    let (free, reserve) = (free_space(dir)?, dir.join(RESERVE_DIR));
+    let free = free_space(dir)?;
+    let reserve = dir.join(RESERVE_DIR);
     if free.inodes < min_inodes && fs::remove_dir_all(&reserve).is_ok() {
         return free_space(dir);
     }

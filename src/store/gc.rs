@@ -59,10 +59,12 @@ pub type FetchFn<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Vec<u8>> + 'a;
 ///
 /// Storage errors and errors from `relocate`.
 pub fn repair(state: &dyn State, relocate: &mut RelocateFn<'_>, fetch: &mut FetchFn<'_>) -> Result<usize> {
-    let (values, mut relocations) = (state.value_log(), Vec::new());
+    let values = state.value_log();
+    let mut relocations = Vec::new();
     let mut writer = values.writer();
     for row in values.rows_to_repair().into_iter().take(MAX_BATCH_ROWS) {
-        let (_pin, local) = (values.pin(), state.get(&row)?);
+        let _pin = values.pin();
+        let local = state.get(&row)?;
         let corrupt = local.as_ref().filter(|local| values.resolve(&row, local).is_err());
         let Some((local, (from, ..))) =
             corrupt.and_then(|local| Some((local, record::decode_pointer(local)?)))
@@ -152,7 +154,8 @@ pub fn collect(
         }
         values.delete_unpinned(stopped);
         // Small values are stored inline, so even recently written files may contain nothing live.
-        let (total, (last_total, last_live)) = (files.values().sum::<u64>(), values.last_gc_scan());
+        let total = files.values().sum::<u64>();
+        let (last_total, last_live) = values.last_gc_scan();
         // Assume that everything written since the last scan is garbage, but require some growth so that a scan
         // that found no garbage is not repeated immediately.
         let scan_threshold = (last_live + allowed_garbage(last_live))
@@ -177,7 +180,8 @@ pub fn collect(
         }
         // Shared values may have been counted more than once.
         let live_in = |file: &u32| used.get(file).min(files.get(file)).copied().unwrap_or_default();
-        let (total, live) = (files.values().sum::<u64>(), files.keys().map(live_in).sum::<u64>());
+        let total = files.values().sum::<u64>();
+        let live = files.keys().map(live_in).sum::<u64>();
         values.record_gc_scan(total, live);
         if total <= live + allowed_garbage(live) {
             return Ok(reclaimed);
@@ -188,7 +192,8 @@ pub fn collect(
         // Space is freed only at the end of a round, so a large round must not take much of the remaining space.
         let round_bytes =
             (live / ROUNDS_PER_DATA_SET).min(copy_budget / 4).clamp(MIN_ROUND_BYTES, MAX_ROUND_BYTES);
-        let (mut bytes, mut chosen) = (0, BTreeSet::new());
+        let mut bytes = 0;
+        let mut chosen = BTreeSet::new();
         for (live_per_mille, file) in sparsest {
             if live_per_mille >= 1000 || bytes >= round_bytes || bytes + live_in(&file) > copy_budget {
                 break;
@@ -207,7 +212,8 @@ pub fn collect(
 
 /// Counts the bytes that rows reference in each file.
 fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, u64>> {
-    let (mut live_bytes, mut seen) = (BTreeMap::new(), BTreeSet::new());
+    let mut live_bytes = BTreeMap::new();
+    let mut seen = BTreeSet::new();
     // One view must cover all kinds of rows: a pointer can be copied to a row that the scan has already passed.
     scan_kinds(&*state.view()?, |kind| kind.holds_value, &[], &mut |_, value| {
         if let Some((pointer, _, length)) = record::decode_pointer(value)
@@ -231,13 +237,18 @@ fn relocate_files(
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
     // A corrupt value is skipped, which keeps its file alive until the value is repaired.
-    let (values, mut copied) = (state.value_log(), false);
-    let (mut writer, mut from) = (values.writer(), Vec::new());
+    let values = state.value_log();
+    let mut copied = false;
+    let mut writer = values.writer();
+    let mut from = Vec::new();
     // Maps old pointers to new ones. Its size is bounded because `files` hold at most about `MAX_ROUND_BYTES` of
     // live data.
     let mut relocated = BTreeMap::new();
     loop {
-        let (mut found, mut buffered, mut next, _pin) = (Vec::new(), 0, None, values.pin());
+        let mut found = Vec::new();
+        let mut buffered = 0;
+        let mut next = None;
+        let _pin = values.pin();
         scan_kinds(&*state.view()?, |kind| kind.holds_value, &from, &mut |row, value| {
             let pointer = record::decode_pointer(value).filter(|(pointer, ..)| files.contains(&pointer.file));
             if let Some((pointer, _, length)) = pointer {
@@ -260,7 +271,8 @@ fn relocate_files(
                 .for_each(|(pointer, length, ..)| values.prefetch(*pointer, *length));
         };
         prefetch(PREFETCH_DEPTH);
-        let (mut relocations, mut bytes) = (Vec::new(), 0);
+        let mut relocations = Vec::new();
+        let mut bytes = 0;
         for (index, (from, length, row, value)) in found.iter().enumerate() {
             if stopped() {
                 return Ok(copied);
@@ -286,7 +298,8 @@ fn relocate_files(
                 writer.sync()?;
                 writer.commit();
                 relocate(std::mem::take(&mut relocations))?;
-                (copied, bytes) = (true, 0);
+                copied = true;
+                bytes = 0;
             }
         }
         match next {

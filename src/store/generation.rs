@@ -162,7 +162,8 @@ fn make_durable(state: &LevelDbState) -> Result<()> {
 fn retire(mut state: Arc<LevelDbState>) {
     spawn("remove-generation", move || {
         state.clear_cache();
-        let (dir, _lock) = (state.dir().to_owned(), state.dir_lock());
+        let dir = state.dir().to_owned();
+        let _lock = state.dir_lock();
         while let Err(still_shared) = Arc::try_unwrap(state).map(drop) {
             state = still_shared;
             std::thread::sleep(READER_POLL_INTERVAL);

@@ -143,7 +143,8 @@ fn verify_stores(
 /// logs are skipped, as they are on a normal start.
 fn link_or_copy_files(live: &Path, scratch: &Path) -> Result<()> {
     for entry in fs::read_dir(live).map_err(|cause| fs_util::corruption_error(live, cause))?.flatten() {
-        let (from, to) = (entry.path(), scratch.join(entry.file_name()));
+        let from = entry.path();
+        let to = scratch.join(entry.file_name());
         let linked = match from.extension().and_then(|extension| extension.to_str()) {
             Some("ldb") => symlink(&from, to),
             None => fs::copy(&from, to).map(drop),

@@ -662,7 +662,8 @@ mod tests {
     proptest! {
         #[test]
         fn rows_round_trip(time: u64, slot: u16, key: Vec<u8>, session: [u8; 16]) {
-            let (record, expiry) = (record(&key), expiry(time, &key));
+            let record = record(&key);
+            let expiry = expiry(time, &key);
             prop_assert_eq!(record_key(&record), Some(&key[..]));
             prop_assert_eq!(decode_expiry(&expiry), Some((time, &key[..])));
             prop_assert_eq!(decode_session_age(&session_age(time, &session)), Some((time, session)));

@@ -347,11 +347,16 @@ pub fn decode_meta(row: &[u8]) -> Result<(Meta, usize)> {
 
 fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     let (mut header, rest) = row.split_at_checked(HEADER_SIZE)?;
-    let (format, value_type) = (header.get_u8(), ValueType::from_tag(header.get_u8())?);
-    let (version, modified, expires) = (header.get_u64_le(), header.get_u64_le(), header.get_u64_le());
-    let (checksum, length) = (header.get_u32_le(), header.get_u16_le());
+    let format = header.get_u8();
+    let value_type = ValueType::from_tag(header.get_u8())?;
+    let version = header.get_u64_le();
+    let modified = header.get_u64_le();
+    let expires = header.get_u64_le();
+    let checksum = header.get_u32_le();
+    let length = header.get_u16_le();
     let (content_type, mut value) = rest.split_at_checked(length.into())?;
-    let (mut offset, mut collection) = (row.len() - value.len(), None);
+    let mut offset = row.len() - value.len();
+    let mut collection = None;
     let mut field_expiry = None;
     let (size, chunks) = match format {
         FORMAT_COLLECTION | FORMAT_EXPIRING_FIELDS => {
@@ -361,13 +366,16 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
                 field_expiry = Some(fields);
                 state = rest;
             }
-            (offset, collection) = (row.len() - state.len(), Some(meta));
+            offset = row.len() - state.len();
+            collection = Some(meta);
             (size, None)
         }
         FORMAT_INLINE => (value.len() as u64, None),
         FORMAT_INDIRECT => (decode_pointer(row).filter(|_| value.len() == POINTER_SIZE)?.2 as u64, None),
         FORMAT_CHUNKED if value.len() == CHUNK_LAYOUT_SIZE => {
-            let (size, upload, chunk_size) = (value.get_u64_le(), value.get_u64_le(), value.get_u32_le());
+            let size = value.get_u64_le();
+            let upload = value.get_u64_le();
+            let chunk_size = value.get_u32_le();
             (size, Some(ChunkLayout { upload, chunk_size }).filter(|_| chunk_size > 0).map(Some)?)
         }
         _ => return None,

@@ -186,7 +186,8 @@ impl ValueLog {
     /// fall back to [`ValueLog::resolve`], which reports the corruption.
     pub fn read_range(&self, row: &[u8], value: &[u8], range: &Range<usize>) -> Result<Option<Vec<u8>>> {
         let Some((pointer, _, length)) = record::row_pointer(row, value) else { return Ok(None) };
-        let (mut checksum, mut output) = (crc32fast::Hasher::new(), Vec::with_capacity(range.len()));
+        let mut checksum = crc32fast::Hasher::new();
+        let mut output = Vec::with_capacity(range.len());
         let mut bytes = Vec::with_capacity(READ_BUFFER_SIZE.min(length));
         for start in (0..length).step_by(READ_BUFFER_SIZE) {
             bytes.clear();
@@ -587,13 +588,14 @@ mod tests {
 
     /// Applies an entry that consists of a one-byte key and a value. An empty value deletes the key.
     fn apply(state: &dyn State, entry: &Entry, pointer: ValuePointer) -> Result<()> {
-        let (mut rows, row) = (WriteBatch::default(), keys::record(&entry.data[..1]));
+        let mut rows = WriteBatch::default();
+        let row = keys::record(&entry.data[..1]);
         match entry.data.len() {
             1 => rows.delete(row),
             length if state.value_log().should_separate(length - 1) => {
                 state.value_log().mark_referenced(pointer.file);
-                let (pointer, value) =
-                    (ValuePointer { offset: pointer.offset + 1, ..pointer }, &entry.data[1..]);
+                let pointer = ValuePointer { offset: pointer.offset + 1, ..pointer };
+                let value = &entry.data[1..];
                 let header = encode(&Meta { checksum: checksum(value), ..Meta::default() }, &[]);
                 rows.put(row, encode_indirect(&header, pointer, length - 1));
             }
@@ -611,7 +613,8 @@ mod tests {
         generations: &mut MemoryGenerations,
         bug: Bug,
     ) -> Result<Arc<dyn State>> {
-        let (old, first_segment) = (generations.live(), log.first_segment());
+        let old = generations.live();
+        let first_segment = log.first_segment();
         let before = old.value_log().install_count();
         let run_gc = || {
             let installs = if bug == Bug::GcDuringInstall { old.value_log().install_count() } else { before };
@@ -649,7 +652,8 @@ mod tests {
         let disk = SimDisk::new(seed, ConfState::default(), &rows);
         disk.ignore_syncs_of(if bug == Bug::UnsyncedValues { ".values" } else { "-" });
         disk.ignore_identical_writes(bug == Bug::NoRewriteOnRecovery);
-        let (mut model, mut relocated_count): (Model<u8, Vec<u8>>, u64) = (Model::new(), 0);
+        let mut model: Model<u8, Vec<u8>> = Model::new();
+        let mut relocated_count: u64 = 0;
         for run in 0..8 {
             let (mut log, mut generations) =
                 disk.try_open().map_err(|error| format!("run {run}: {error}"))?;
@@ -778,7 +782,8 @@ mod tests {
     #[test]
     fn pinned_file_is_retired_once_and_closed_when_it_is_deleted() {
         let (_, generations) = SimDisk::new(2, ConfState::default(), &WriteBatch::default()).open();
-        let (values, row) = (generations.live().value_log().clone(), keys::record(b"A"));
+        let values = generations.live().value_log().clone();
+        let row = keys::record(b"A");
         let mut writer = values.writer();
         let indirect = writer.separate(&row, &record(&[7; 3000])).unwrap().into_owned();
         writer.sync().unwrap();

@@ -237,7 +237,8 @@ impl disk::DiskFile for MemoryFile {
             }
             // A write that is hit by a fault is torn at a random offset.
             let length = if fault.is_some() { rng.up_to(bytes.len()) } else { bytes.len() };
-            let (start, end) = (offset as usize, offset as usize + length);
+            let start = offset as usize;
+            let end = offset as usize + length;
             file.cached.resize(file.cached.len().max(end), 0);
             file.cached[start..end].copy_from_slice(&bytes[..length]);
             file.dirty.extend(start / SECTOR_SIZE..end.div_ceil(SECTOR_SIZE));

@@ -63,7 +63,8 @@ impl PagedMap {
 
     /// Sets the value of `key`, or removes it. Returns the previous entry.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Entry> {
-        let (number, pages) = (self.page_of(key), Arc::make_mut(&mut self.0));
+        let number = self.page_of(key);
+        let pages = Arc::make_mut(&mut self.0);
         if pages.is_empty() {
             pages.push(Arc::default());
         }
@@ -93,7 +94,8 @@ impl PagedMap {
         to: &'a [u8],
     ) -> impl DoubleEndedIterator<Item = (&'a [u8], &'a [u8])> {
         let pages = self.0.get(self.page_of(from)..=self.page_of(to)).unwrap_or_default();
-        let (from, to) = (compare_with(from), compare_with(to));
+        let from = compare_with(from);
+        let to = compare_with(to);
         let entries = pages.iter().flat_map(|page| page.iter());
         entries
             .filter(move |entry| from(entry).is_ge() && to(entry).is_lt())

@@ -176,7 +176,8 @@ impl MemoryState {
 
     fn open_view(&self, pin: Option<ValueLogPin>) -> Result<Arc<dyn View>> {
         let rows = self.with(|_, generation| Ok(generation.rows.clone()))?;
-        let (disk, values) = (self.disk.clone(), self.values.clone());
+        let disk = self.disk.clone();
+        let values = self.values.clone();
         Ok(Arc::new(MemoryView { disk, epoch: self.epoch, rows, _pin: pin, values }))
     }
 

@@ -89,8 +89,8 @@ fn older_format_is_rejected_with_a_hint() {
 
 #[test]
 fn generated_identities_are_unique() {
-    let (first, second) =
-        (Identity::generate(NodeKind::Master).unwrap(), Identity::generate(NodeKind::Master).unwrap());
+    let first = Identity::generate(NodeKind::Master).unwrap();
+    let second = Identity::generate(NodeKind::Master).unwrap();
     assert_ne!(first.uuid, second.uuid);
     assert_eq!(first.uuid.len(), 32);
 }

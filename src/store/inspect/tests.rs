@@ -115,7 +115,8 @@ fn cleanly_closed_directory_is_intact() {
 
 #[test]
 fn directory_of_a_killed_node_is_intact() {
-    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let copy = tempfile::tempdir().unwrap();
     let path = dir.path().join("data");
     let (data_dir, stores) = open_populated(&path, 2);
     assert_eq!(

@@ -171,7 +171,9 @@ pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visit
         if start >= end {
             continue;
         }
-        let (mut flow, mut resume, mut child) = (ControlFlow::Continue(()), None, None);
+        let mut flow = ControlFlow::Continue(());
+        let mut resume = None;
+        let mut child = None;
         let visit_key = |key: &[u8], stored: &[u8]| {
             if is_short(key) {
                 flow = visit(key, stored);
@@ -262,7 +264,8 @@ impl Writer<'_> {
 
     /// Sets a row, or deletes it.
     fn write(&mut self, row: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let (mut level, mut branches) = (Level::ROOT, Vec::new());
+        let mut level = Level::ROOT;
+        let mut branches = Vec::new();
         let existed = loop {
             let (key, tail) = level.key(&row[level.depth..]);
             let stored = self.get(&key)?;
@@ -309,7 +312,8 @@ impl Writer<'_> {
         let start = level.depth + level.width;
         let common = row[start..].iter().zip(node.label).take_while(|(left, right)| left == right).count();
         let (label, rest) = node.label.split_at(common - common % WIDTH);
-        let (shared, mut id) = (&row[..start + label.len()], LevelId::default());
+        let shared = &row[..start + label.len()];
+        let mut id = LevelId::default();
         blake3::Hasher::new().update(shared).finalize_xof().fill(&mut id);
         self.put(&level.below(row, label, &id), rest, node.kind)?;
         self.put(level, &shared[level.depth..], Kind::Branch { level: id, keys: 1 })
@@ -390,7 +394,8 @@ mod tests {
                 prop::collection::vec((row(), prop::option::weighted(0.7, any::<u8>())), 0..20), 1..6),
             queries in prop::collection::vec((row(), row(), 1..30usize), 10),
         ) {
-            let (mut keys, mut model) = (Map::new(), Map::new());
+            let mut keys = Map::new();
+            let mut model = Map::new();
             for batch in batches {
                 let changes: Vec<_> =
                     batch.into_iter().map(|(row, value)| (row, value.map(|byte| vec![byte]))).collect();

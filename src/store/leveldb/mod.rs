@@ -453,7 +453,8 @@ impl LevelDbState {
         // LevelDB rewrites the deepest level, and drops the dead keys there, only when an upper level overlaps it.
         // Force an overlap with a tombstone at each end of the range. LevelDB puts distant keys in separate tables, so
         // the compacted range must include both.
-        let (first, last) = (long_rows::unused_key_after(from), long_rows::unused_key_after(to));
+        let first = long_rows::unused_key_after(from);
+        let last = long_rows::unused_key_after(to);
         let mut bounds = Writebatch::new();
         [&first, &last].into_iter().for_each(|key| bounds.delete(RawKey::of(key)));
         // An error is latched, and the next write reports it.
@@ -475,7 +476,8 @@ impl LevelDbState {
             // Repeat the step with a warm page cache and measure CPU time, to confirm that tombstones rather
             // than I/O or scheduling made it slow.
             let cpu_time = || rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-            let (before, snapshot) = (cpu_time(), state.database.snapshot());
+            let before = cpu_time();
+            let snapshot = state.database.snapshot();
             let _ = state
                 .resume_scan(&mut from.clone(), &to, Some(&snapshot), &mut |_, _| ControlFlow::Break(()));
             drop(snapshot);
@@ -635,7 +637,8 @@ struct KeysAt<'a> {
 
 impl RawKeys for KeysAt<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let (KeysAt { state, snapshot }, key) = (*self, RawKey::of(key));
+        let KeysAt { state, snapshot } = *self;
+        let key = RawKey::of(key);
         let value = state.call_with_retry("read", false, || {
             state.database.get_bytes(read_options(&key.0, snapshot), &key)
         })?;
@@ -807,7 +810,8 @@ impl<T> RawIterator<'_, T> {
         if unsafe { sys::leveldb_iter_valid(self.iterator) } == 0 {
             return None;
         }
-        let (mut row_len, mut value_len) = (0usize, 0usize);
+        let mut row_len = 0usize;
+        let mut value_len = 0usize;
         // SAFETY: the iterator is valid, so each call returns a pointer and stores the matching length (the
         // binding declares that argument const, but LevelDB writes to it). The bytes stay valid until the
         // iterator moves, which requires `&mut self` and so ends the borrow.
@@ -887,8 +891,10 @@ mod tests {
 
     #[test]
     fn filter_is_rebuilt_on_open() {
-        let (dir, rows) = (tempfile::tempdir().unwrap(), 0..3 * FILTER_LOAD_BATCH);
-        let (path, row) = (dir.path().join("db"), |number: usize| format!("{number}").into_bytes());
+        let dir = tempfile::tempdir().unwrap();
+        let rows = 0..3 * FILTER_LOAD_BATCH;
+        let path = dir.path().join("db");
+        let row = |number: usize| format!("{number}").into_bytes();
         let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
         let all = rows.clone().map(|number| (row(number), Some(vec![1]))).collect();
         state.write(&WriteBatch { changes: all }).unwrap();

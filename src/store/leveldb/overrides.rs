@@ -110,7 +110,8 @@ mod tests {
             let extend = |crc, part: &[u8]| unsafe { extend_checksum(crc, part.as_ptr().cast(), part.len()) };
             assert_eq!(extend(extend(0, first), second), crc);
         }
-        let (dir, before) = (tempfile::tempdir().unwrap(), CHECKSUM_CALLS.load(Relaxed));
+        let dir = tempfile::tempdir().unwrap();
+        let before = CHECKSUM_CALLS.load(Relaxed);
         drop(LevelDbState::open(&dir.path().join("new"), true, &leveldb_context()).unwrap());
         assert!(CHECKSUM_CALLS.load(Relaxed) > before, "LevelDB did not use the CRC-32C override");
     }

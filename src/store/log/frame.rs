@@ -90,7 +90,8 @@ impl LogState {
     ) -> LogState {
         let bytes = membership.0.write_to_bytes().unwrap_or_default();
         let HardState { term, vote, commit, .. } = hard_state;
-        let (hard_state, membership) = ((*term, *vote, *commit), (bytes.into(), membership.1));
+        let hard_state = (*term, *vote, *commit);
+        let membership = (bytes.into(), membership.1);
         LogState { hard_state, membership, truncated, generation }
     }
 
@@ -122,7 +123,8 @@ impl EntryMeta {
         }
         let kinds = [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2];
         let entry_type = kinds.into_iter().find(|kind| *kind as u8 == self.kind)?;
-        let (data, context) = (data.into(), self.context.to_vec().into());
+        let data = data.into();
+        let context = self.context.to_vec().into();
         Some(Entry { entry_type, term: self.term, index, data, context, ..Entry::default() })
     }
 }
@@ -259,7 +261,8 @@ mod tests {
     }
 
     fn frame() -> Vec<u8> {
-        let (mut buffer, entry) = (Vec::new(), Entry { data: b"happy".to_vec().into(), ..Entry::default() });
+        let mut buffer = Vec::new();
+        let entry = Entry { data: b"happy".to_vec().into(), ..Entry::default() };
         encode(&mut buffer, salt(9, 8, 512), &sample_meta()).unwrap();
         buffer.extend_from_slice(&entry.data);
         buffer.resize(BLOCK_SIZE, 0);

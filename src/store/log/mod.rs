@@ -72,7 +72,8 @@ impl LogRead {
 /// contain the entry with that term.
 pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<()> {
     let corrupt = |detail: String| Err(Error::new(ErrorCode::Corrupt, detail).hint(super::CORRUPTION_HINT));
-    let (last, needed) = (log.last_index(), index.max(log.hard_state().commit));
+    let last = log.last_index();
+    let needed = index.max(log.hard_state().commit);
     if last < needed {
         return corrupt(format!(
             "the log ends before the applied or committed index: last entry {last}, expected {needed}"

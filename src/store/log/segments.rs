@@ -189,7 +189,8 @@ impl EntryCache {
     /// Like [`RaftLog::entries`], but returns `None` if `low` precedes the cached entries.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Option<Vec<Entry>> {
         let start = low.checked_sub(self.entries.front()?.index)? as usize;
-        let (mut bytes, mut entries) = (0, Vec::new());
+        let mut bytes = 0;
+        let mut entries = Vec::new();
         for entry in self.entries.range(start.min(self.entries.len())..) {
             bytes += entry.data.len() as u64 + 16;
             if entry.index >= high || (bytes > max_bytes && !entries.is_empty()) {
@@ -322,8 +323,9 @@ impl SegmentLog {
             )
         };
         self.membership = state.membership().ok_or_else(malformed)?;
-        (self.hard_state, self.truncated, self.generation) =
-            (state.hard_state(), state.truncated, state.generation);
+        self.hard_state = state.hard_state();
+        self.truncated = state.truncated;
+        self.generation = state.generation;
         let first_retained = self.truncated.0 + 1;
         let compacted = first_retained.saturating_sub(first).min(self.locations.len() as u64);
         self.locations.drain(..compacted as usize);
@@ -364,14 +366,16 @@ impl SegmentLog {
 
     /// Reads the valid frames of a segment. Returns `None` if it has none.
     fn read_segment(&self, number: u32, is_last: bool) -> Result<Option<LoadedSegment>> {
-        let (disk, name) = (&*self.disk, segment_file_name(number));
+        let disk = &*self.disk;
+        let name = segment_file_name(number);
         let read_error = |cause: io::Error| match cause.raw_os_error() {
             Some(libc::EIO) => corruption_error(&disk.path(&name), &cause),
             _ => disk_error(disk, "read", &name, cause),
         };
         let file = disk.open(&name).map_err(|cause| disk_error(disk, "open", &name, cause))?;
         let length = file.size().map_err(read_error)?.min(u32::MAX.into()) as u32;
-        let (mut end, mut frames) = (0, Vec::new());
+        let mut end = 0;
+        let mut frames = Vec::new();
         while let Some(frame) =
             frame::read(&*file, salt(self.secret, number, end), end).map_err(read_error)?
         {
@@ -403,7 +407,8 @@ impl SegmentLog {
     ) -> io::Result<Option<u32>> {
         #[cfg(test)]
         let length = if super::injected_bugs::ALWAYS_TORN.get() { 0 } else { length };
-        let (mut offset, mut bytes) = (end.saturating_add(BLOCK_SIZE as u32), Vec::new());
+        let mut offset = end.saturating_add(BLOCK_SIZE as u32);
+        let mut bytes = Vec::new();
         while offset < length {
             bytes.resize(SCAN_BUFFER_SIZE, 0);
             let read = file.read_at(&mut bytes, offset.into())?;
@@ -506,9 +511,11 @@ impl SegmentLog {
         self.sealed = false;
         let mut buffer = std::mem::take(&mut self.buffer);
         let Some(segment) = self.segments.back_mut() else { return Err(io::ErrorKind::NotFound.into()) };
-        let (number, offset) = (segment.number, segment.end);
+        let number = segment.number;
+        let offset = segment.end;
         frame::encode(&mut buffer, salt(self.secret, number, offset), meta)?;
-        let (data, mut begin) = (offset + buffer.len() as u32, offset);
+        let data = offset + buffer.len() as u32;
+        let mut begin = offset;
         for entry in entries {
             // Write large entries directly instead of copying them into the buffer.
             if entry.data.len() > SMALL_WRITE_SIZE {
@@ -535,7 +542,8 @@ impl SegmentLog {
             );
         }
         segment.file.write_at(&buffer, begin.into())?;
-        (segment.length, segment.end) = (segment.length.max(begin + buffer.len() as u32), end);
+        segment.length = segment.length.max(begin + buffer.len() as u32);
+        segment.end = end;
         buffer.shrink_to(2 * PREALLOCATION_SIZE);
         self.buffer = buffer;
         self.locations.extend(entry_locations(number, offset, data, &meta.entries));
@@ -578,11 +586,13 @@ impl SegmentLog {
     /// Rejects non-contiguous or oversized entries before anything is written.
     fn validate(&self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else { return Ok(()) };
-        let (begin, last) = (self.truncated.0 + 1, self.last_index());
+        let begin = self.truncated.0 + 1;
+        let last = self.last_index();
         let is_contiguous = (begin..=last + 1).contains(&first.index)
             && entries.iter().zip(first.index..).all(|(entry, index)| entry.index == index);
         if !is_contiguous {
-            let (first, dir) = (first.index, self.disk.path(""));
+            let first = first.index;
+            let dir = self.disk.path("");
             let detail = format!("entries from {first} are not contiguous with the log in {}", dir.display());
             return Err(Error::new(
                 ErrorCode::StorageFailure,
@@ -627,7 +637,8 @@ impl SegmentLog {
     /// Returns the parts of frames that hold the entries from `low` on: at least one entry, and then as many as fit into
     /// `max_bytes`.
     fn plan_read(&self, low: u64, high: u64, max_bytes: u64) -> Vec<FramePart> {
-        let (mut parts, mut bytes) = (Vec::<FramePart>::new(), 0);
+        let mut parts = Vec::<FramePart>::new();
+        let mut bytes = 0;
         for (index, location) in (low..high).map_while(|index| Some((index, self.location(index)?))) {
             bytes += u64::from(location.length) + 16;
             if bytes > max_bytes && !parts.is_empty() {

@@ -275,9 +275,12 @@ fn torn_tail_is_discarded_and_overwritten() {
 #[test]
 fn corruption_is_reported_unless_it_could_be_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut detected, mut shorter, mut rng) = (0, 0, SeededRng::new(3));
+    let mut detected = 0;
+    let mut shorter = 0;
+    let mut rng = SeededRng::new(3);
     for sealed in [true, false] {
-        let (good, bad) = (dir.path().join(format!("{sealed}")), dir.path().join("bad"));
+        let good = dir.path().join(format!("{sealed}"));
+        let bad = dir.path().join("bad");
         write_sample_log(&good, sealed);
         let mut files: Vec<_> =
             fs::read_dir(&good).unwrap().map(|entry| entry.unwrap().file_name()).collect();
@@ -330,7 +333,8 @@ struct Model {
 
 impl Model {
     fn from_log(log: &SegmentLog) -> Result<Model> {
-        let (truncated, term) = (log.truncated(), log.hard_state().term);
+        let truncated = log.truncated();
+        let term = log.hard_state().term;
         let entries = log.entries(truncated.0 + 1, log.last_index() + 1, u64::MAX)?;
         Ok(Model { truncated, entries, term })
     }
@@ -342,7 +346,8 @@ impl Model {
 
 /// Applies one random operation to both the log and the model.
 fn step(log: &mut SegmentLog, model: &mut Model, rng: &mut SeededRng) -> Result<()> {
-    let (first, last) = (model.truncated.0, model.last());
+    let first = model.truncated.0;
+    let last = model.last();
     let random_index = first + rng.up_to((last - first) as usize) as u64;
     model.term += 1;
     match rng.up_to(12) {
@@ -392,7 +397,8 @@ fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
     let mut rng = SeededRng::new(seed);
     let disk = SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
     disk.ignore_syncs(ignores_syncs);
-    let (mut before, mut after) = (Model::default(), Model::default());
+    let mut before = Model::default();
+    let mut after = Model::default();
     for _ in 0..8 {
         let mut tries = 0;
         let mut log = loop {
@@ -412,7 +418,8 @@ fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
         if found != before && found != after {
             return false;
         }
-        (before, after) = (found.clone(), found);
+        before = found.clone();
+        after = found;
         match rng.up_to(3) {
             0 => disk.fail_at(1 + rng.up_to(60) as u64),
             _ => disk.crash_at(1 + rng.up_to(60) as u64),
@@ -438,7 +445,8 @@ fn acknowledged_writes_survive_crashes_including_during_recovery() {
 
 /// Returns true if a bit flip in the newest segment makes the log lose synced entries without reporting an error.
 fn loses_entries_silently(seed: u64) -> bool {
-    let (mut rng, mut model) = (SeededRng::new(seed), Model::default());
+    let mut rng = SeededRng::new(seed);
+    let mut model = Model::default();
     let disk = SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
     let (mut log, _) = disk.open();
     (0..20).for_each(|_| step(&mut log, &mut model, &mut rng).unwrap());

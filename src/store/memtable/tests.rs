@@ -30,7 +30,9 @@ fn check(view: &dyn View, model: &Model, random: &mut SeededRng) {
     let row = random_row(random);
     assert_eq!(view.get(&row).unwrap().as_ref(), model.get(&row), "{row:?}");
 
-    let (from, to, limit) = (random_row(random), random_row(random), 1 << random.up_to(9));
+    let from = random_row(random);
+    let to = random_row(random);
+    let limit = 1 << random.up_to(9);
     let mut expected: Vec<_> =
         model.clone().into_iter().filter(|(row, _)| (&from..&to).contains(&row)).collect();
     let mut found = Vec::new();
@@ -51,7 +53,8 @@ fn check_against_model(state: Arc<dyn State>, limit: usize, spawn: SpawnFn, seed
     let (sender, receiver) = std::sync::mpsc::sync_channel::<(Arc<dyn View>, Model)>(4);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let (mut random, mut views) = (SeededRng::new(!seed), Vec::new());
+            let mut random = SeededRng::new(!seed);
+            let mut views = Vec::new();
             for view in receiver {
                 views.insert(0, view);
                 if views.len() > 4 {
@@ -113,7 +116,9 @@ fn views_and_scans_do_not_trigger_a_drain() {
 #[test]
 fn only_open_views_pin_the_value_log() {
     let state = disk().open().1.live();
-    let (values, row, value) = (state.value_log().clone(), keys::record(b"a"), [7; 100]);
+    let values = state.value_log().clone();
+    let row = keys::record(b"a");
+    let value = [7; 100];
     let inline =
         record::encode(&record::Meta { checksum: record::checksum(&value), ..Default::default() }, &value);
     let mut writer = values.writer();

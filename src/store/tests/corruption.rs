@@ -132,7 +132,8 @@ fn all_files(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn closed_directory_can_be_copied_and_counts_starts() {
     let dir = tempfile::tempdir().unwrap();
-    let (original, copied) = (dir.path().join("one"), dir.path().join("two"));
+    let original = dir.path().join("one");
+    let copied = dir.path().join("two");
     let (mut data_dir, stores) = open_populated(&original);
     data_dir.close_stores(stores).unwrap();
     assert_eq!(data_dir.identity().start_count, 1);
@@ -152,10 +153,8 @@ fn write_ahead_logs_are_ignored_after_a_close_or_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     for closed in [false, true] {
         for content in ["", "garbage"] {
-            let (path, copied) = (
-                dir.path().join(format!("{closed}{content}")),
-                dir.path().join(format!("copy {closed}{content}")),
-            );
+            let path = dir.path().join(format!("{closed}{content}"));
+            let copied = dir.path().join(format!("copy {closed}{content}"));
             let (data_dir, stores) = open_populated(&path);
             if closed {
                 data_dir.close_stores(stores).unwrap();
@@ -325,7 +324,8 @@ fn survives_corruption(path: &Path, case: &str) -> bool {
 #[test]
 fn corruption_in_a_closed_directory_is_harmless_or_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (good, bad) = (dir.path().join("good"), dir.path().join("bad"));
+    let good = dir.path().join("good");
+    let bad = dir.path().join("bad");
     let (mut data_dir, stores) = open_populated(&good);
     data_dir.close_stores(stores).unwrap();
     // Reopen the stores so that there is more than one table.
@@ -381,7 +381,8 @@ fn corruption_in_a_closed_directory_is_harmless_or_reported() {
 #[test]
 fn corruption_in_a_crashed_directory_is_harmless_or_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (good, bad) = (dir.path().join("good"), dir.path().join("bad"));
+    let good = dir.path().join("good");
+    let bad = dir.path().join("bad");
     let (data_dir, stores) = open_populated(&dir.path().join("live"));
     // Flush first. Corruption of a final entry that exists only in the log is indistinguishable from a torn
     // write.
@@ -411,7 +412,8 @@ fn corruption_in_a_crashed_directory_is_harmless_or_reported() {
 #[test]
 fn every_byte_of_the_metadata_files_is_checked() {
     let dir = tempfile::tempdir().unwrap();
-    let (good, bad) = (dir.path().join("good"), dir.path().join("bad"));
+    let good = dir.path().join("good");
+    let bad = dir.path().join("bad");
     let (data_dir, stores) = open_populated(&good);
     data_dir.close_stores(stores).unwrap();
     drop(data_dir);

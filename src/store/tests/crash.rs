@@ -43,7 +43,8 @@ fn flush_is_durable_despite_concurrent_writers() {
         let done = AtomicBool::new(false);
         let flushed = std::thread::scope(|scope| {
             for (writer, written) in written.iter().enumerate() {
-                let (state, done) = (&state, &done);
+                let state = &state;
+                let done = &done;
                 scope.spawn(move || {
                     while !done.load(Ordering::SeqCst) {
                         let row = format!("{writer} {:06}", written.load(Ordering::SeqCst));

@@ -162,13 +162,15 @@ fn promotion_works_after_a_close_a_kill_or_an_install() {
         let joint = ConfState { voters: vec![1, 2, 3], voters_outgoing: vec![1, 2], ..ConfState::default() };
         let membership = Some((joint, 2));
         stores.log.write(LogWrite { membership, ..LogWrite::default() }).unwrap();
-        let (mut last, mut membership_index) = (OLD_LAST, 2);
+        let mut last = OLD_LAST;
+        let mut membership_index = 2;
         match case {
             "closed" => data_dir.close_stores(stores).unwrap(),
             "installed" => {
                 install_snapshot(&mut stores);
                 drop(stores);
-                (last, membership_index) = (20, 15);
+                last = 20;
+                membership_index = 15;
             }
             _ => drop(stores),
         }
@@ -306,7 +308,8 @@ fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64
         batch.put(row, value);
         builder.write(&batch)?;
     }
-    let (membership, number) = (membership_at(index), builder.persist());
+    let membership = membership_at(index);
+    let number = builder.persist();
     if bug == Bug::ResetBeforeFinish {
         log.reset(index, term_at(index), membership, number)?;
         builder.finish()?;
@@ -359,7 +362,8 @@ fn check_recovery((log, generations): &SimStores, expected: &Guarantees) -> std:
         generations.live().get(&keys::COUNTERS_ROW).unwrap().ok_or("the counters row is missing")?;
     let applied = keys::decode_applied(&counters).unwrap();
     let hard_state = log.hard_state();
-    let (first, last) = (log.truncated().0, log.last_index());
+    let first = log.truncated().0;
+    let last = log.last_index();
     let problems = [
         (last < expected.acknowledged, "an acknowledged entry was lost"),
         (applied.0 > last || applied.0 < first, "the applied index is outside the log"),

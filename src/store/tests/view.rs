@@ -107,8 +107,10 @@ fn built_generation_becomes_live_once_the_log_refers_to_it() {
 fn only_the_installed_generation_becomes_live() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
-        let (first, second) = (generations.begin().unwrap(), generations.begin().unwrap());
-        let (first, second) = (fill(first, 7, "one"), fill(second, 9, "two"));
+        let first = generations.begin().unwrap();
+        let second = generations.begin().unwrap();
+        let first = fill(first, 7, "one");
+        let second = fill(second, 9, "two");
         install((&mut log, &mut generations), second, 9).unwrap();
         drop(first);
         assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&[("n", "two")]));
@@ -125,7 +127,8 @@ fn generation_names(dir: &Path) -> Vec<String> {
 #[test]
 fn generation_that_is_never_installed_is_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, copied) = (dir.path().join("one"), dir.path().join("copied"));
+    let path = dir.path().join("one");
+    let copied = dir.path().join("copied");
     let (_, mut generations) = create(&path, &rows(&[("a", Some("1"))]));
     let built = fill(generations.begin().unwrap(), 7, "new");
     assert_eq!(generation_names(&path), ["000001", "000002"]);
@@ -242,7 +245,8 @@ fn install_is_atomic_under_faults() {
 #[test]
 fn digest_depends_only_on_the_rows() {
     let disk = |seed| SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
-    let (first, second) = (disk(1), disk(2));
+    let first = disk(1);
+    let second = disk(2);
     assert_eq!(
         (first.digest(), first.open().0.membership() == (ConfState::default(), 0)),
         (second.digest(), true)

@@ -16,7 +16,8 @@ impl SegmentLog {
             return LogRead::Ready(Vec::new());
         };
         parts.retain(|part| part.segment == segment.number);
-        let (file, secret) = (segment.file.clone(), self.secret);
+        let file = segment.file.clone();
+        let secret = self.secret;
         LogRead::Deferred(Box::new(move || {
             // If the file has been recycled in the meantime, its frames fail their checksums.
             let failed = || Error::new(ErrorCode::NotFound, format!("cannot read log entry {low}"));
