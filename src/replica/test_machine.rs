@@ -89,7 +89,8 @@ impl StateMachine for TestMachine {
         let row = state.get(&keys::COUNTERS_ROW)?.unwrap();
         let [index, term, clock, keys, version] =
             std::array::from_fn(|field| u64::from_le_bytes(row.as_chunks().0[field]));
-        let (position, counters) = (Position { index, term }, Counters { keys, version });
+        let position = Position { index, term };
+        let counters = Counters { keys, version };
         Ok(TestMachine { position, clock, counters, background: None })
     }
 
@@ -114,11 +115,14 @@ impl StateMachine for TestMachine {
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
-        let (mut rows, mut clear) = (WriteBatch::default(), false);
+        let mut rows = WriteBatch::default();
+        let mut clear = false;
         if !payload.bytes.is_empty() {
             let (clock, body) = parse_payload(&payload.bytes, FORMAT)?;
             let effects: Effects = postcard::from_bytes(body).unwrap();
-            (self.clock, self.counters, clear) = (clock, effects.counters, effects.clear);
+            self.clock = clock;
+            self.counters = effects.counters;
+            clear = effects.clear;
             for (key, value) in effects.writes {
                 let value = value.map(|value| encode_record(state, payload, &value));
                 rows.changes.push((keys::record(key.as_bytes()), value));
@@ -176,7 +180,8 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
             }
             Request::Delete(_) => Reply::Absent,
             Request::Clear => {
-                (self.effects.clear, self.effects.counters.keys) = (true, 0);
+                self.effects.clear = true;
+                self.effects.counters.keys = 0;
                 Reply::Deleted
             }
         })

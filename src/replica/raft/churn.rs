@@ -114,7 +114,8 @@ impl Monitor {
         self.deleted_since_forced = self.deleted_since_forced.map(|before| before + deleted);
         self.peak_data_bytes =
             if log_bytes < MIN_TRIM_BYTES { data_bytes } else { self.peak_data_bytes.max(data_bytes) };
-        (self.log_bytes, self.data_bytes) = (log_bytes, data_bytes);
+        self.log_bytes = log_bytes;
+        self.data_bytes = data_bytes;
         self.trim_backoff = self.trim_backoff.saturating_sub(1);
     }
 
@@ -162,7 +163,8 @@ impl Monitor {
             _ => None,
         };
         let tolerance = wanted.into_iter().chain(self.pending.take()).min()?;
-        (self.deleted, self.shrunk) = (0, 0);
+        self.deleted = 0;
+        self.shrunk = 0;
         if tolerance <= Tolerance::Medium {
             self.changed = Some(0);
         }

@@ -64,7 +64,9 @@ impl GroupClock {
         let running = (clock as i64).saturating_sub(now as i64);
         let is_behind = self.synchronized && self.running.saturating_sub(running) > TOLERANCE;
         if !is_behind || now > *self.behind_since.get_or_insert(now) + BACKLOG {
-            (self.running, self.synchronized, self.behind_since) = (running, true, None);
+            self.running = running;
+            self.synchronized = true;
+            self.behind_since = None;
         }
     }
 
@@ -89,18 +91,21 @@ impl GroupClock {
             }
             _ => (logged, self.take_over(now, logged), TAKEOVER_TOLERANCE),
         };
-        let (wall_clock, mut wall_offset) = (now as i64 + self.wall, last.wall_offset);
+        let wall_clock = now as i64 + self.wall;
+        let mut wall_offset = last.wall_offset;
         let error = wall_clock - wall_offset - expected as i64;
         if error.abs() > TOLERANCE {
-            let (seconds, side) =
-                (error.abs() as f64 / 1000.0, if error > 0 { "ahead of" } else { "behind" });
+            let seconds = error.abs() as f64 / 1000.0;
+            let side = if error > 0 { "ahead of" } else { "behind" };
             log::warn!("the wall clock is {seconds:.1} s {side} the expected time; no TTL is shortened");
         }
         if !(-TOLERANCE..=max_ahead).contains(&error) {
             wall_offset += error;
         }
         let time = GroupTime { clock: (wall_clock - wall_offset).max(last.clock as i64) as u64, wall_offset };
-        (self.running, self.synchronized, self.last) = (time.clock as i64 - now as i64, true, (term, time));
+        self.running = time.clock as i64 - now as i64;
+        self.synchronized = true;
+        self.last = (term, time);
         time
     }
 

@@ -269,7 +269,8 @@ impl<L: RaftLog> Core<L> {
         if vote && now < self.promise && message.context[..] != *TRANSFER_CONTEXT {
             return;
         }
-        let (from, term) = (message.from, message.term);
+        let from = message.from;
+        let term = message.term;
         if term >= self.node.raft.term {
             self.last_contact.insert(from, now);
         }
@@ -390,7 +391,8 @@ impl<L: RaftLog> Core<L> {
             return Ok(None);
         }
         let mut inner = self.node.ready();
-        let (mut immediate, mut held) = (inner.take_messages(), Vec::new());
+        let mut immediate = inner.take_messages();
+        let mut held = Vec::new();
         self.forfeit_lease_on_transfer(&immediate);
         let votes = |state: &HardState| (state.term, state.vote);
         if inner.hs().is_some_and(|now| votes(now) != votes(&self.stored_state)) {
@@ -783,7 +785,8 @@ impl<L: RaftLog> Core<L> {
     /// Confirms the round that `context` identifies and returns its number, if it belongs to this term.
     fn confirm(&mut self, context: &[u8]) -> Option<u64> {
         let (term, number) = context.split_first_chunk::<8>()?;
-        let (term, number) = (u64::from_be_bytes(*term), u64::from_be_bytes(number.try_into().ok()?));
+        let term = u64::from_be_bytes(*term);
+        let number = u64::from_be_bytes(number.try_into().ok()?);
         (term == self.node.raft.term && self.node.raft.state == StateRole::Leader).then(|| {
             self.lease.confirm(term, number);
             number

@@ -113,7 +113,8 @@ impl History {
             pointer.map_or(0, |at| u64::from(at.file) * u64::from(SEGMENT_SIZE) + u64::from(at.offset))
         };
         let oldest = offset(log.last_index()).saturating_sub(allowance);
-        let (mut expired, mut retained) = (log.truncated().0, log.last_index());
+        let mut expired = log.truncated().0;
+        let mut retained = log.last_index();
         while expired + 1 < retained {
             let middle = expired.midpoint(retained);
             *(if offset(middle) < oldest { &mut expired } else { &mut retained }) = middle;

@@ -74,7 +74,8 @@ mod tests {
     #[test]
     fn lease_starts_when_the_round_is_sent_and_never_shrinks() {
         let mut lease = Lease::default();
-        let (one, two) = (lease.begin(3, 1000), lease.begin(3, 1200));
+        let one = lease.begin(3, 1000);
+        let two = lease.begin(3, 1200);
         assert_eq!(lease.until(3), 0);
         lease.confirm(3, two);
         assert_eq!(lease.until(3), 1200 + LEASE_MS);

@@ -365,7 +365,9 @@ impl<M: StateMachine> FairQueue<M> {
         let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
         // The requests that a long transaction has unblocked come before those that arrived while it ran.
         let has_resumed = std::mem::take(&mut self.is_turn_of_batch) && batch.resume_parked(&mut callers);
-        let (mut attempts, mut is_empty, mut is_closed) = (0, !has_resumed, has_resumed && batch.is_full());
+        let mut attempts = 0;
+        let mut is_empty = !has_resumed;
+        let mut is_closed = has_resumed && batch.is_full();
         let mut finished_us = elapsed_us();
         for lane in order {
             let effort = if lane == LIGHT { Effort::Light } else { Effort::Heavy };
@@ -379,7 +381,8 @@ impl<M: StateMachine> FairQueue<M> {
                 is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
                 let is_evaluated = queued.evaluate(batch, effort, &mut callers);
                 let started_us = std::mem::replace(&mut finished_us, elapsed_us());
-                let (id, duration_us) = (flow_id(&queued.class), finished_us.saturating_sub(started_us));
+                let id = flow_id(&queued.class);
+                let duration_us = finished_us.saturating_sub(started_us);
                 self.lanes[lane].charge(id, duration_us);
                 if lane == HEAVY {
                     self.cool_down_if_slow(
@@ -488,8 +491,8 @@ mod tests {
 
     /// Evaluates one request, which takes `duration_us`.
     fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
-        let (cutoff, elapsed) =
-            (Cutoff { now, margin: 0, min_deadline: 0, is_cancelled: &|_| false }, std::cell::Cell::new(0));
+        let cutoff = Cutoff { now, margin: 0, min_deadline: 0, is_cancelled: &|_| false };
+        let elapsed = std::cell::Cell::new(0);
         queue.end_cooldown_if_due(now);
         let responses =
             queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());

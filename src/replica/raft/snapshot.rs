@@ -149,7 +149,9 @@ pub struct Chunk {
 ///
 /// Any error from reading the state, or `Corrupt` if a value does not match its checksum.
 pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
-    let (mut rows, mut bytes, mut last): (Vec<(ByteBuf, ByteBuf)>, _, _) = (Vec::new(), 0, true);
+    let mut rows: Vec<(ByteBuf, ByteBuf)> = Vec::new();
+    let mut bytes = 0;
+    let mut last = true;
     let from = if after.is_empty() { Vec::new() } else { [after, &[0]].concat() };
     try_scan(
         |visit| offer.view.scan(&from, keys::END, visit),
@@ -238,7 +240,8 @@ mod tests {
     }
 
     fn collect(offer: &Offer) -> WriteBatch {
-        let (mut all, mut after) = (WriteBatch::default(), Vec::new());
+        let mut all = WriteBatch::default();
+        let mut after = Vec::new();
         loop {
             let chunk = decode(&encode(offer, &after, CHUNK_BYTES).unwrap()).unwrap();
             assert_eq!(chunk.bytes, 9);

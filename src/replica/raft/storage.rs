@@ -33,7 +33,8 @@ impl<L: RaftLog> LogStorage<L> {
     pub fn new(log: L, applied: u64) -> LogStorage<L> {
         let membership_index = log.membership().1.min(log.last_index());
         let commit = log.hard_state().commit.max(applied).max(membership_index);
-        let (requested, error) = (Cell::default(), RefCell::default());
+        let requested = Cell::default();
+        let error = RefCell::default();
         LogStorage { log, unwritten: Vec::new(), commit, applied, offered: None, requested, error }
     }
 

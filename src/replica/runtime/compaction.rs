@@ -59,13 +59,15 @@ pub fn run(
     if usage.bytes <= tolerance.limit(0) {
         return Ok(CompactionResult::Unneeded { live_bytes: 0 });
     }
-    let (mut live_bytes, mut next) = (0, Some(Vec::new()));
+    let mut live_bytes = 0;
+    let mut next = Some(Vec::new());
     while let Some(from) = next {
         let slice = next_slice(state, &from, MAX_SLICE, cancelled)?;
         if cancelled() {
             return Ok(CompactionResult::Postponed);
         }
-        (live_bytes, next) = (live_bytes + slice.bytes, slice.end);
+        live_bytes += slice.bytes;
+        next = slice.end;
     }
     if usage.bytes <= tolerance.limit(live_bytes) {
         return Ok(CompactionResult::Unneeded { live_bytes });
@@ -116,7 +118,9 @@ struct Slice {
 
 /// Scans about `limit` bytes of rows, starting at `from`.
 fn next_slice(state: &dyn State, from: &[u8], limit: u64, cancelled: &dyn Fn() -> bool) -> Result<Slice> {
-    let (mut slice, mut rows, mut previous) = (Slice { bytes: 0, end: None }, 0, Vec::new());
+    let mut slice = Slice { bytes: 0, end: None };
+    let mut rows = 0;
+    let mut previous = Vec::new();
     state.scan(from, keys::END, &mut |row, value| {
         rows += 1;
         if slice.bytes >= limit || (rows % ROWS_PER_CHECK == 0 && cancelled()) {

@@ -64,11 +64,13 @@ fn read_chunks(
     sender: &SyncSender<Result<Chunk>>,
     stop: &dyn Fn() -> bool,
 ) {
-    let (mut after, mut is_last) = (Vec::new(), false);
+    let mut after = Vec::new();
+    let mut is_last = false;
     while !is_last {
         let chunk = read_chunk(from, name, &after, transport, stop);
         let Ok(Chunk { end, last, .. }) = &chunk else { return drop(sender.send(chunk)) };
-        (after, is_last) = (end.clone().unwrap_or_default(), *last);
+        after = end.clone().unwrap_or_default();
+        is_last = *last;
         if sender.send(chunk).is_err() {
             return;
         }

@@ -190,7 +190,8 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
     /// Queues a read of the log.
     pub fn read_log(&self, reader: LogReader<M>) -> Result<()> {
         self.shared.check_open()?;
-        let (from, is_due) = (reader.from, reader.deadline <= Instant::now());
+        let from = reader.from;
+        let is_due = reader.deadline <= Instant::now();
         let mut submissions = self.shared.submissions.lock();
         if submissions.closed {
             return Err(self.shared.closed_error());
@@ -211,7 +212,8 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
     /// Queues messages that member `from` sent with `header`. `bytes` is their total size.
     pub fn receive(&self, from: u64, header: Header, messages: Vec<Message>, bytes: usize) -> Result<()> {
         self.shared.check_open()?;
-        let (bytes, limit) = (bytes as u64, scale_to_memory(MAX_MESSAGE_BYTES));
+        let bytes = bytes as u64;
+        let limit = scale_to_memory(MAX_MESSAGE_BYTES);
         reserve(&self.shared.message_bytes, bytes, limit, "messages from other members are queued")?;
         self.post(Job::Messages { from, header: Box::new(header), messages, bytes });
         Ok(())

@@ -242,7 +242,8 @@ impl<M: StateMachine> Shared<M> {
     }
 
     pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {
-        let (cell, mut held) = (Arc::new(Mutex::new(Some(Arc::clone(snapshot)))), self.held.lock());
+        let cell = Arc::new(Mutex::new(Some(Arc::clone(snapshot))));
+        let mut held = self.held.lock();
         // Checked under the lock, because a snapshot that was added after closing would never be released.
         self.check_open()?;
         held.retain(|cell| cell.strong_count() > 0);

@@ -47,7 +47,8 @@ pub fn send(transport: &dyn PeerTransport, sender: &Sender, to: u64, header: &He
     let is_append = |message: &Message| message.get_msg_type() == MessageType::MsgAppend;
     for messages in messages.chunk_by(|left, right| is_append(left) == is_append(right)) {
         let is_append = is_append(&messages[0]);
-        let (mut encoded, mut bytes) = (Vec::with_capacity(messages.len()), 0);
+        let mut encoded = Vec::with_capacity(messages.len());
+        let mut bytes = 0;
         for (index, message) in messages.iter().enumerate() {
             match message.write_to_bytes() {
                 Ok(message) => {

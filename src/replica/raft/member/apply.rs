@@ -114,9 +114,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if let Some(applying) = &mut self.applying
             && let Some(applied) = applying.result.poll()?
         {
-            let (at, AppliedParts { machine, churn, replay_cost, needs_compaction }) =
-                (applying.last, applied?);
-            (self.machine, self.applying, self.snapshot) = (machine, None, None);
+            let at = applying.last;
+            let AppliedParts { machine, churn, replay_cost, needs_compaction } = applied?;
+            self.machine = machine;
+            self.applying = None;
+            self.snapshot = None;
             self.churn.add(churn);
             self.unflushed += replay_cost;
             self.core.applied(now, at.index, at.term);
@@ -162,13 +164,17 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     fn start_applying(&mut self, last: Position, part: Part) -> Result<()> {
         // Readers keep this snapshot until the task has finished.
         self.snapshot()?;
-        let (log, first) = (self.core.log(), last.index + 1 - u64::from(part.count));
+        let log = self.core.log();
+        let first = last.index + 1 - u64::from(part.count);
         let parts: Vec<_> = (first..=last.index)
             .map(|index| (log.read_detached(index, index + 1, 0), log.data_pointer(index)))
             .collect();
-        let (mut machine, state) = (self.machine.fork(), self.state.clone());
+        let mut machine = self.machine.fork();
+        let state = self.state.clone();
         let (task, result) = Task::new(move |_| {
-            let (mut rows, mut entry_bytes, mut needs_compaction) = (WriteBatch::default(), 0, false);
+            let mut rows = WriteBatch::default();
+            let mut entry_bytes = 0;
+            let mut needs_compaction = false;
             for (read, pointer) in parts {
                 let unreadable = || {
                     Error::new(ErrorCode::Corrupt, format!("cannot read the parts of entry {}", last.index))
@@ -181,7 +187,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 rows.changes.extend(batch.changes);
                 needs_compaction |= applied.needs_compaction;
             }
-            let (mut churn, replay_cost) = (Churn::default(), replay_cost(entry_bytes, &rows));
+            let mut churn = Churn::default();
+            let replay_cost = replay_cost(entry_bytes, &rows);
             churn.record(entry_bytes, &rows);
             state.write_large(rows)?;
             Ok(AppliedParts { machine, churn, replay_cost, needs_compaction })
@@ -228,7 +235,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if let Some(DigestInstruction { id, members }) = digest
             && members.contains(&self.core.id())
         {
-            let (view, state) = (self.state.view()?, self.state.clone());
+            let view = self.state.view()?;
+            let state = self.state.clone();
             self.outputs.digests.push(DigestTask { id, index: at.index, view, state });
         }
         self.finish_entry(now, at, needs_compaction);

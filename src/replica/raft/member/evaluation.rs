@@ -140,8 +140,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.min_deadline = self.min_deadline.max(now + BUSY_GRACE_MS);
         }
         self.continue_long(now)?;
-        let (time, margin) =
-            (self.time(now, wall_clock), MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency));
+        let time = self.time(now, wall_clock);
+        let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
         let is_cancelled = &|ticket| host.is_cancelled(ticket);
         let cutoff = Cutoff { now, margin, min_deadline: self.min_deadline, is_cancelled };
         if std::mem::take(&mut self.expiry_check_due) {
@@ -168,9 +168,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         {
             return self.start_long(now, time, queued);
         }
-        let (snapshot, start_us) = (self.snapshot()?, host.now_us());
+        let snapshot = self.snapshot()?;
+        let start_us = host.now_us();
         let elapsed_us = &|| host.now_us().saturating_sub(start_us);
-        let (term, space, max_effect_bytes) = (self.core.term(), self.space, self.max_effect_bytes());
+        let term = self.core.term();
+        let space = self.space;
+        let max_effect_bytes = self.max_effect_bytes();
         let context = BatchContext { term, time, space, max_effect_bytes, elapsed_us, cancelled: None };
         let mut view = snapshot.view.clone();
         for InFlight { position, payload, .. } in &self.in_flight {
@@ -198,7 +201,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             && let Some(request) = self.machine.due(clock)
         {
             let class = RequestClass { internal: true, ..M::classify(&request) };
-            let (request, deadline) = (Arc::new(request), u64::MAX);
+            let request = Arc::new(request);
+            let deadline = u64::MAX;
             let queued = Queued { ticket: None, request, class, arrival: now, deadline, abandoned_us: 0 };
             self.queue.push(queued, &mut self.outputs.responses);
         }

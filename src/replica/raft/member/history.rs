@@ -14,7 +14,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Starts reading applied entries at index `from`, up to about `max_bytes`. Returns `None` if that entry has
     /// been discarded. The parts of a transaction that was never completed are returned without their payloads.
     pub fn read_log(&self, from: u64, max_bytes: u64) -> Option<LogRead> {
-        let (log, end) = (self.core.log(), self.machine.position().index + 1);
+        let log = self.core.log();
+        let end = self.machine.position().index + 1;
         match from {
             _ if from <= log.truncated().0 => None,
             _ if from >= end => Some(LogRead::Ready(Vec::new())),

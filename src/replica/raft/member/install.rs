@@ -26,12 +26,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let name = SnapshotName { id: self.last_offer, index: at.index, term: at.term };
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (at.index, at.term);
+        meta.index = at.index;
+        meta.term = at.term;
         *meta.mut_conf_state() = self.core.membership().clone();
         snapshot.data = name.encode().into();
         self.offers.hold(name.id, now);
         self.core.node.mut_store().offered = Some(snapshot);
-        let (view, state, bytes) = (self.state.view()?, self.state.clone(), self.machine.size_of_state());
+        let view = self.state.view()?;
+        let state = self.state.clone();
+        let bytes = self.machine.size_of_state();
         self.outputs.offers.push(Offer { name, view, state, bytes, published: None });
         Ok(())
     }
@@ -73,7 +76,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         let mut message = incoming.message.clone();
-        (message.from, message.term) = (status.leader, status.term);
+        message.from = status.leader;
+        message.term = status.term;
         self.core.step(now, message);
     }
 
@@ -103,7 +107,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         self.lineage = Lineage::load(&*self.state)?;
         self.core.installed(at.index, at.term);
-        (self.progress, self.unflushed) = (Progress::at(at.index), 0);
+        self.progress = Progress::at(at.index);
+        self.unflushed = 0;
         self.outputs.installed = true;
         self.resolve_after_install(now, at);
         Ok(at)

@@ -91,9 +91,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     pub(super) fn start_long(&mut self, now: u64, time: GroupTime, queued: Queued<M::Request>) -> Result<()> {
-        let (ticket, class, snapshot) = (queued.ticket, queued.class, self.snapshot()?);
-        let (term, space, max_effect_bytes) = (self.core.term(), self.space, self.max_effect_bytes());
-        let (mut fork, cancellation) = (self.machine.fork(), Cancellation::default());
+        let ticket = queued.ticket;
+        let class = queued.class;
+        let snapshot = self.snapshot()?;
+        let term = self.core.term();
+        let space = self.space;
+        let max_effect_bytes = self.max_effect_bytes();
+        let mut fork = self.machine.fork();
+        let cancellation = Cancellation::default();
         let cancelled = Arc::clone(&cancellation.0);
         let (task, result) = Task::new(move |elapsed_us| {
             let elapsed_us = &|| if cancelled.load(Relaxed) { u64::MAX } else { elapsed_us() };
@@ -102,7 +107,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             let mut callers = Callers { now, is_cancelled: &|_| false, responses: Vec::new() };
             let mut batch = fork.begin_batch(&*snapshot.view, context);
             queued.evaluate(&mut batch, Effort::Long, &mut callers);
-            let (proposal, responses) = (batch.finish(), callers.responses);
+            let proposal = batch.finish();
+            let responses = callers.responses;
             Evaluated { fork, proposal, responses }
         });
         self.outputs.tasks.push(task);

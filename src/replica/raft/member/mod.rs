@@ -214,7 +214,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
         self.snapshot.take_if(|_| self.applying.is_none());
-        (self.background_check_due, self.expiry_check_due) = (true, true);
+        self.background_check_due = true;
+        self.expiry_check_due = true;
         self.backlogged_ticks = self.backlogged_ticks.saturating_add(1);
         if let Some(desired) = self.machine.desired_membership() {
             self.desired = Some(desired);
@@ -261,7 +262,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // The message is passed to Raft only after the rows have arrived. Until then, it is treated as a heartbeat.
         let mut heartbeat = Message::default();
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-        (heartbeat.from, heartbeat.to, heartbeat.term) = (message.from, message.to, message.term);
+        heartbeat.from = message.from;
+        heartbeat.to = message.to;
+        heartbeat.term = message.term;
         self.core.step(now, heartbeat);
         self.begin_fetch(now, message);
     }
@@ -682,7 +685,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
     check_matches_state(log, applied.index, applied.term)?;
     // raft-rs reads these entries next, and would panic if one is corrupt.
-    let (mut next, end) = (applied.index + 1, log.hard_state().commit + 1);
+    let mut next = applied.index + 1;
+    let end = log.hard_state().commit + 1;
     while next < end {
         next += log.entries(next, end, VALIDATION_BYTES)?.len() as u64;
     }

@@ -428,7 +428,8 @@ fn one_round_confirms_all_pending_reads() {
 #[test]
 fn leadership_transfer_forfeits_the_lease_for_the_term() {
     let mut group = Group::converged(3);
-    let (now, term) = (group.now, group.members[&1].status().term);
+    let now = group.now;
+    let term = group.members[&1].status().term;
     // The transfer message is lost.
     group.isolated.insert(1);
     let leader = group.members.get_mut(&1).unwrap();

@@ -155,12 +155,14 @@ where
 
     /// Fetches a Raft snapshot in the background, and cancels any previous transfer.
     pub(super) fn start_transfer(&mut self, fetch: Fetch<G::Builder>) {
-        let (inbox, transport) = (self.inbox.clone(), self.environment.transport.clone());
+        let inbox = self.inbox.clone();
+        let transport = self.environment.transport.clone();
         let cancelled = Arc::new(AtomicBool::new(false));
         std::mem::replace(&mut self.cancel_transfer, cancelled.clone()).store(true, Ordering::Relaxed);
         spawn("pull", move || {
             lower_thread_priority();
-            let (from, id) = (index_of(fetch.from).unwrap_or_default(), fetch.name.id);
+            let from = index_of(fetch.from).unwrap_or_default();
+            let id = fetch.name.id;
             log::info!("receiving snapshot {id:016x} at entry {} from member {from}", fetch.name.index);
             let built = fetch::pull(fetch, &*transport, &inbox.shared.transfer, &cancelled);
             let built = built
@@ -180,12 +182,14 @@ where
         if state.value_log().rows_to_repair().is_empty() || self.repairing.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (sender, transport, repairing) =
-            (self.environment.sender.clone(), self.environment.transport.clone(), self.repairing.clone());
+        let sender = self.environment.sender.clone();
+        let transport = self.environment.transport.clone();
+        let repairing = self.repairing.clone();
         let membership = self.member.core().membership();
         let members = [&membership.voters, &membership.voters_outgoing, &membership.learners];
         let others: Vec<u64> = members.into_iter().flatten().copied().filter(|id| *id != sender.id).collect();
-        let (shared, mut relocate) = (self.inbox.shared.clone(), self.relocate());
+        let shared = self.inbox.shared.clone();
+        let mut relocate = self.relocate();
         spawn("repair", move || {
             let mut fetch_row = |row: &[u8], _: &[u8]| {
                 let mut last = Error::new(ErrorCode::Corrupt, "no other member has the value");
@@ -226,7 +230,8 @@ where
     /// Starts any space reclamation that is due for the log, the value log or the index. Called once a
     /// second.
     pub(super) fn reclaim(&mut self, free: Option<u64>, log_bytes: u64, is_disk_exhausted: bool) {
-        let (churn, data_bytes) = (self.member.take_churn(), self.member.machine().size_of_state());
+        let churn = self.member.take_churn();
+        let data_bytes = self.member.machine().size_of_state();
         let monitor = &mut self.reclaimer.monitor;
         monitor.observe(Sample { churn, free, reserve: self.environment.reserve, log_bytes, data_bytes });
         // A trim flushes the index, which needs the same free space as deletions do.
@@ -256,7 +261,8 @@ where
     /// Starts deleting the retired files whose pins have been released. Returns whether a deletion is in progress.
     /// Called once per tick.
     pub(super) fn delete_unpinned_files(&mut self) -> bool {
-        let (deletion, state) = (&mut self.reclaimer.deletion, self.member.state());
+        let deletion = &mut self.reclaimer.deletion;
+        let state = self.member.state();
         deletion.poll();
         if deletion.running.is_none() && state.value_log().has_unpinned_files() {
             let shared = self.inbox.shared.clone();
@@ -286,7 +292,8 @@ where
         let mut relocate = self.relocate();
         let Reclaimer { monitor, values, seen, peak_bytes, trimmed, freed, .. } = &mut self.reclaimer;
         *peak_bytes = data_bytes.max(*peak_bytes);
-        let (first_segment, pressure) = (self.member.core().log().first_segment(), monitor.pressure());
+        let first_segment = self.member.core().log().first_segment();
+        let pressure = monitor.pressure();
         let is_space_low = is_urgent || pressure >= Pressure::NearlyFull;
         let removes_spares = is_space_low || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
         let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
@@ -315,7 +322,8 @@ where
             *peak_bytes = data_bytes;
         }
         let allowance = if is_space_low { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
-        let (state, shared) = (self.member.state(), self.inbox.shared.clone());
+        let state = self.member.state();
+        let shared = self.inbox.shared.clone();
         let installs = state.value_log().install_count();
         let copy_budget = if may_copy { free.map_or(u64::MAX, |free| free / 4 * 3) } else { 0 };
         let options = gc::GcOptions {
@@ -377,7 +385,8 @@ where
             return;
         }
         let Some(tolerance) = monitor.take_compaction() else { return };
-        let (state, shared) = (self.member.state(), self.inbox.shared.clone());
+        let state = self.member.state();
+        let shared = self.inbox.shared.clone();
         index.start("compaction", move || {
             // On a busy machine, a low priority would keep the disk full for minutes.
             if pressure == Pressure::Low {

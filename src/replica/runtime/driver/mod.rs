@@ -279,7 +279,8 @@ where
         // Without replication, waiting for half of the writers is enough: their sync then overlaps with the network
         // handling of the other half.
         let writers = if core.is_only_member() { self.writers / 2 } else { self.writers };
-        let (target, until) = (writers.min(LINGER_MAX_REQUESTS), Instant::now() + LINGER);
+        let target = writers.min(LINGER_MAX_REQUESTS);
+        let until = Instant::now() + LINGER;
         let can_evaluate = core.has_applied_entire_log();
         while can_evaluate && (1..target).contains(&self.member.queued()) && Instant::now() < until {
             std::thread::sleep(LINGER_POLL);
@@ -312,7 +313,8 @@ where
         } else if awaits_followers {
             self.inbox.shared.replication_us.fetch_add(micros(since.elapsed()), Ordering::Relaxed);
         }
-        let (mut handled, mut close) = (0, None);
+        let mut handled = 0;
+        let mut close = None;
         while let Some(job) = next {
             if let Job::Close(sender) = job {
                 close = Some(sender);
@@ -341,7 +343,8 @@ where
         if self.submitted.is_empty() {
             return;
         }
-        let (now, instant) = (now_ms(), Instant::now());
+        let now = now_ms();
+        let instant = Instant::now();
         for Submitted { request, class, deadline, responder } in self.submitted.drain(..) {
             self.last_ticket += 1;
             self.callers.insert(self.last_ticket, responder);
@@ -351,7 +354,8 @@ where
     }
 
     fn handle_job(&mut self, job: Job<(L, G), G::Builder>) -> Result<()> {
-        let (member, shared) = (&mut self.member, &self.inbox.shared);
+        let member = &mut self.member;
+        let shared = &self.inbox.shared;
         match job {
             Job::Wake | Job::Close(_) => {}
             Job::Read(responder) => {
@@ -416,7 +420,8 @@ where
         let clock = self.member.time(now, wall_clock).clock;
         // The milliseconds of the two clocks end at different moments, so their difference alternates between two values.
         // Reads keep the lower one. Otherwise they would see a TTL grow.
-        let (offset, published) = (clock as i64 - now as i64, &self.inbox.shared.clock_offset);
+        let offset = clock as i64 - now as i64;
+        let published = &self.inbox.shared.clock_offset;
         if offset != published.load(Ordering::Relaxed) + 1 {
             published.store(offset, Ordering::Release);
         }
@@ -434,7 +439,8 @@ where
         self.member.evaluate(now, wall_clock, &mut host)?;
         let evaluated_at = now_ms();
         let outputs = self.member.run(now, &mut host)?;
-        let (evaluation, rest) = (evaluated_at - now, now_ms() - evaluated_at);
+        let evaluation = evaluated_at - now;
+        let rest = now_ms() - evaluated_at;
         static WARNINGS: RateLimit = RateLimit::new(Duration::from_secs(30));
         if evaluation + rest >= SLOW_STEP_MS && WARNINGS.allows() {
             log::warn!("slow step: {evaluation} ms to evaluate, {rest} ms to sync the log and apply entries");
@@ -522,7 +528,8 @@ where
     /// Makes the results of a round visible to readers.
     fn publish(&mut self, outputs: &Outputs<M::Response, G::Builder>) -> Result<()> {
         self.publish_snapshot()?;
-        let (member, shared) = (&self.member, &*self.inbox.shared);
+        let member = &self.member;
+        let shared = &*self.inbox.shared;
         let core = member.core();
         {
             let mut stats = shared.stats.lock();

@@ -243,7 +243,8 @@ fn full_disk_cancels_a_snapshot_transfer() {
     let rows = initial_rows();
     let (log, generations) = SimDisk::new(7, ConfState::default(), &rows).open();
     let member: Member<TestMachine, _, _> = Member::open(config(7), (), log, generations).unwrap();
-    let (transport, free) = (Arc::new(Disconnected::default()), unlimited_space());
+    let transport = Arc::new(Disconnected::default());
+    let free = unlimited_space();
     let inbox = start(member, environment(transport.clone(), free.clone())).unwrap();
     let mut offer = Message { from: 2, to: 1, term: 5, ..Message::default() };
     offer.set_msg_type(MessageType::MsgSnapshot);
@@ -293,7 +294,8 @@ impl PeerTransport for Voter {
                 MessageType::MsgHeartbeat => MessageType::MsgHeartbeatResponse,
                 _ => continue,
             };
-            let (term, context) = (message.term, message.context.clone());
+            let term = message.term;
+            let context = message.context.clone();
             let mut response = Message { from: 2, to: 1, term, context, ..Message::default() };
             response.set_msg_type(kind);
             let _ = inbox.receive(2, header(), vec![response], 1);

@@ -148,7 +148,8 @@ impl<M: StateMachine> Replica<M> {
         loop {
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
             let is_sole_voter = || {
-                let (stats, own) = (self.shared.stats.lock(), index_of(self.shared.id));
+                let stats = self.shared.stats.lock();
+                let own = index_of(self.shared.id);
                 stats.voters == [own.unwrap_or_default()]
                     && stats.outgoing.is_empty()
                     && !stats.is_on_probation
@@ -374,7 +375,8 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the current status and counters.
     pub fn stats(&self) -> ReplicaStats {
-        let (status, stalled) = (self.shared.status(), self.is_stalled());
+        let status = self.shared.status();
+        let stalled = self.is_stalled();
         let submitted = self.shared.submissions.lock().requests.len() as u64;
         let stats = self.shared.stats.lock().clone();
         let unrecoverable =
@@ -459,7 +461,8 @@ impl<M: StateMachine> Replica<M> {
                 .hint("retry later; an abandoned backup expires after one minute"));
         }
         let name = SnapshotName { id, index: 0, term: 0 };
-        let (view, state) = (snapshot.view.clone(), snapshot.state.clone());
+        let view = snapshot.view.clone();
+        let state = snapshot.state.clone();
         offers.insert(
             id,
             Offer { name, view, state, bytes, published: Some(Arc::new(snapshot.published.clone())) },

@@ -30,7 +30,9 @@ fn open(path: &std::path::Path, transport: Arc<RowSource>, learners: Vec<u64>) -
         ReplicaOptions { cache: 0, transport, quorum_reads: false, reserve: 0, history: HistoryLimits::NONE };
     let mut data_dir = DataDir::open(path, NodeKind::Worker).unwrap();
     if data_dir.identity().index.is_none() {
-        let (cluster, index, group) = (Some("c".into()), Some(0), Some(0));
+        let cluster = Some("c".into());
+        let index = Some(0);
+        let group = Some(0);
         data_dir.save_identity(Identity { cluster, index, group, ..data_dir.identity().clone() }).unwrap();
         let rows = initial_rows();
         let membership = ConfState { voters: vec![1], learners, ..ConfState::default() };
