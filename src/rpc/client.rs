@@ -71,7 +71,8 @@ impl Background {
         let failed =
             |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread.spawn(move || runtime.block_on(stopped)).map_err(failed)?;
         Ok(Background { handle, _stop: stop })
@@ -317,7 +318,8 @@ impl Client {
         };
         let token_key = (self.shared.token)().as_deref().map(TokenKey::new);
         let connection = Connection::new(address, key.channel);
-        let (address, tls) = (address.to_owned(), self.shared.tls.clone());
+        let address = address.to_owned();
+        let tls = self.shared.tls.clone();
         let connecting = async move { connect(&address, tls.as_ref(), hello, token_key).await };
         let task = Arc::clone(&connection).run(started - now, connecting);
         match placement {

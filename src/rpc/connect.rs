@@ -153,7 +153,8 @@ fn distrust(error: Error) -> Error {
 /// Reads the server's preamble. Stops as early as possible, because another kind of server may send less than a
 /// preamble and then wait.
 async fn read_preamble(address: &str, stream: &mut Stream) -> io::Result<Result<()>> {
-    let (mut buffer, mut length) = ([0; PREAMBLE.len()], 0);
+    let mut buffer = [0; PREAMBLE.len()];
+    let mut length = 0;
     let is_incomplete = |received: &[u8]| {
         let continues = |known: &&[u8]| known.len() > received.len() && known.starts_with(received);
         [PREAMBLE, TLS_REQUIRED, UNAVAILABLE].iter().any(continues)

@@ -240,7 +240,8 @@ impl Connection {
         let mut state = self.state.lock();
         self.retired.store(true, Ordering::Relaxed);
         state.retired.get_or_insert_with(|| reason.clone());
-        (state.queue, state.queued_bytes) = (VecDeque::new(), 0);
+        state.queue = VecDeque::new();
+        state.queued_bytes = 0;
         let unsent: Vec<_> = state.calls.extract_if(|id, call| is_unsent(*id, call)).collect();
         for (_, call) in unsent {
             call.complete(state.not_sent(reason));
@@ -267,7 +268,8 @@ impl Connection {
         let mut state = self.state.lock();
         if state.calls.is_empty() && state.queue.is_empty() {
             self.retired.store(true, Ordering::Relaxed);
-            (state.retired, state.observer) = (Some(self.closed()), None);
+            state.retired = Some(self.closed());
+            state.observer = None;
         }
     }
 
@@ -416,7 +418,9 @@ impl<'a> Driver<'a> {
             self.handle(frame?)?;
         }
         if self.wire.take_progress() {
-            (self.last_received, self.awaits_input, self.silent_ticks) = (Instant::now(), false, 0);
+            self.last_received = Instant::now();
+            self.awaits_input = false;
+            self.silent_ticks = 0;
         }
         Ok(())
     }
@@ -463,7 +467,9 @@ impl<'a> Driver<'a> {
     }
 
     fn tick(&mut self) {
-        let (now, written, unread) = (Instant::now(), self.wire.written(), self.wire.unread());
+        let now = Instant::now();
+        let written = self.wire.written();
+        let unread = self.wire.unread();
         let before = std::mem::replace(&mut self.last_tick, (now, written, unread));
         let is_sending = written != before.1 && self.wire.backlog() >= LARGE_FRAME_BYTES;
         let is_receiving = unread != before.2 && unread >= LARGE_FRAME_BYTES;
@@ -527,7 +533,8 @@ impl<'a> Driver<'a> {
             } else {
                 self.wire.push(frame);
             }
-            (self.awaits_input, self.idle_ticks) = (true, 0);
+            self.awaits_input = true;
+            self.idle_ticks = 0;
         }
         true
     }

@@ -149,7 +149,9 @@ impl Decoder for FrameDecoder {
         };
         let length = header.get_u32() as usize;
         let kind = *Kind::ALL.get(usize::from(header.get_u8())).ok_or_else(|| malformed("unknown kind"))?;
-        let (method, timeout_ms, id) = (header.get_u8(), header.get_u32(), header.get_u64());
+        let method = header.get_u8();
+        let timeout_ms = header.get_u32();
+        let id = header.get_u64();
         if length > self.max_body_bytes {
             return Err(malformed("too large"));
         }
@@ -207,7 +209,9 @@ mod tests {
             };
             let frames: Vec<_> = shapes.iter().map(frame).collect();
             let encoded: Vec<_> = frames.iter().map(|frame| [&frame.header()[..], &frame.body].concat()).collect();
-            let (mut decoder, mut buffer, mut decoded) = (FrameDecoder::new(1 << 20), BytesMut::new(), Vec::new());
+            let mut decoder = FrameDecoder::new(1 << 20);
+            let mut buffer = BytesMut::new();
+            let mut decoded = Vec::new();
             for segment in encoded.concat().chunks(segment) {
                 buffer.extend_from_slice(segment);
                 decoded.extend(std::iter::from_fn(|| decoder.decode(&mut buffer).unwrap()));

@@ -104,7 +104,8 @@ fn run(test: impl AsyncFnOnce(&Server, &Client)) {
         let shared = Rc::clone(&server);
         spawn_local(async move {
             loop {
-                let (stream, server) = (listener.accept().await.unwrap().0, Rc::clone(&shared));
+                let stream = listener.accept().await.unwrap().0;
+                let server = Rc::clone(&shared);
                 stream.set_nodelay(true).unwrap();
                 let task =
                     spawn_local(
@@ -233,7 +234,8 @@ fn a_deadline_or_a_dropped_call_cancels_the_handler() {
 #[test]
 fn blocking_calls_and_notifications_use_the_background_thread() {
     run(async |server, client| {
-        let (other, address) = (client.clone(), server.address.clone());
+        let other = client.clone();
+        let address = server.address.clone();
         let blocking = move || {
             other.call_blocking::<Run>(&address, &Task::Echo("a".into()), after(30_000), Duration::MAX)
         };
