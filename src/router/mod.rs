@@ -286,7 +286,8 @@ impl Router {
     /// Returns the other members of `group`: the presumed leader first, and unresponsive ones last.
     pub fn members_by_preference(&self, group: u32) -> Vec<Peer> {
         self.with_routes(&self.host.view(), |routes, _| {
-            let (mut listed, mut peers) = (Vec::new(), Vec::new());
+            let mut listed = Vec::new();
+            let mut peers = Vec::new();
             while let Some(candidate) = routes.next_member(group, &listed, self.now()) {
                 listed.push(candidate.member.index);
                 peers.push(Peer { index: candidate.member.index, address: candidate.member.address.clone() });

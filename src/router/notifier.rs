@@ -141,7 +141,9 @@ impl Router {
 
     /// Delivers events until the feed is no longer needed, or must be started over.
     async fn follow(&self, mut watcher: Watcher) -> Result<()> {
-        let (mut syncing, mut must_sync, mut flushed_at) = (None, false, Instant::now());
+        let mut syncing = None;
+        let mut must_sync = false;
+        let mut flushed_at = Instant::now();
         while self.needs_feed() && syncing.as_ref().is_none_or(|(_, deadline)| Instant::now() < *deadline) {
             let mut events = Vec::new();
             if syncing.is_none() {
@@ -177,7 +179,9 @@ impl Router {
     }
 
     async fn deliver_events(&self, events: &[Event]) {
-        let (flags, mut changes, mut messages) = (self.notify_flags(), Vec::new(), Vec::new());
+        let flags = self.notify_flags();
+        let mut changes = Vec::new();
+        let mut messages = Vec::new();
         for event in events {
             match &event.kind {
                 EventKind::Change(change) => changes.push(&**change),

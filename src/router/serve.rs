@@ -50,7 +50,8 @@ impl Router {
     async fn serve_execute(&self, frame: rpc::RpcRequest, deadline: Instant) -> Result<rpc::RpcReply> {
         let ExecuteRequest { group, relay, mut request } = frame.decode::<Execute>()?;
         check_forwarded(&mut request)?;
-        let (tenant, is_read_only) = (request.caller.tenant(), request.is_read_only());
+        let tenant = request.caller.tenant();
+        let is_read_only = request.is_read_only();
         let _request_memory = if frame.size() > UNCHARGED_BYTES {
             let mut reservation = pools::REQUESTS.empty(tenant);
             reservation.grow_or_overdraw(frame.size())?;
@@ -104,7 +105,8 @@ impl Router {
 
     /// Passes a request on to the leader, which must not relay it again.
     async fn relay(&self, group: u32, leader: u32, request: Request, deadline: Instant) -> AttemptResult {
-        let (view, not_leader) = (self.host.view(), AttemptResult::NotLeader { leader: Some(leader) });
+        let view = self.host.view();
+        let not_leader = AttemptResult::NotLeader { leader: Some(leader) };
         let Some(address) = address_of(&view, group, leader) else { return not_leader };
         let _pending = if request.as_blocking().is_some() {
             None

@@ -91,7 +91,8 @@ impl GatherState {
         if self.error.is_none() || error.code() == ErrorCode::UnknownOutcome {
             self.error = Some(error);
         }
-        (self.replies, self.bytes) = (Vec::new(), 0);
+        self.replies = Vec::new();
+        self.bytes = 0;
     }
 
     pub(super) fn is_complete(&self) -> bool {

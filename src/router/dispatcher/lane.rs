@@ -90,7 +90,8 @@ impl Lane {
             self.unreachable_cycles = 0;
         } else if routes.view.group(self.group).is_none() {
             // The group is newer than the view.
-            (self.last_error, self.needs_route_refresh) = (Some(moved()), true);
+            self.last_error = Some(moved());
+            self.needs_route_refresh = true;
         } else {
             self.unreachable_cycles += 1;
             self.needs_route_refresh = true;

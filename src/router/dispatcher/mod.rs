@@ -423,7 +423,8 @@ impl Dispatcher {
     fn take_ready(&mut self) -> Vec<Result<Outcome>> {
         let is_ready = |state: &&ResultState| matches!(state, ResultState::Ready { .. });
         let count = self.results.iter().take(self.options.limits.transactions).take_while(is_ready).count();
-        let (mut ready, mut total) = (Vec::with_capacity(count), 0);
+        let mut ready = Vec::with_capacity(count);
+        let mut total = 0;
         while ready.len() < count
             && (ready.is_empty() || total < self.options.limits.reply_bytes)
             && let Some(ResultState::Ready { result, bytes }) = self.results.pop_front()
@@ -454,7 +455,9 @@ impl Dispatcher {
         if self.buffered_bytes > MAX_BUFFERED_PORTIONS * self.options.limits.reply_bytes {
             portions.truncate(1);
         }
-        let (mut attempts, mut resume_at, mut has_failed) = (SmallVec::new(), None::<Duration>, false);
+        let mut attempts = SmallVec::new();
+        let mut resume_at = None::<Duration>;
+        let mut has_failed = false;
         for (group, portion) in portions {
             let stale = self.options.stale;
             let lane = self.lane(group);
@@ -505,7 +508,8 @@ impl Dispatcher {
     fn assign_parts(&mut self, routes: &Routes<'_>) -> Portions {
         let limits = self.options.limits;
         let mut portions = Portions::new();
-        let (mut index, mut bytes) = (0, 0);
+        let mut index = 0;
+        let mut bytes = 0;
         while index < self.parts.len().min(limits.transactions) {
             let part = &self.parts[index];
             if part.is_finished {
@@ -536,7 +540,8 @@ impl Dispatcher {
                     continue;
                 }
             }
-            (index, bytes) = (index + 1, bytes + size);
+            index += 1;
+            bytes += size;
         }
         portions
     }
@@ -727,7 +732,8 @@ impl Dispatcher {
         let mut overloaded = Vec::new();
         for mut attempt in std::mem::take(&mut self.round) {
             let Some(result) = attempt.result.take() else { continue };
-            let (group, destination) = (attempt.group, attempt.destination);
+            let group = attempt.group;
+            let destination = attempt.destination;
             record_hints(&attempt, &result, self.options.stale, now, routes);
             match result {
                 AttemptResult::Executed { mut response, .. } => {
@@ -793,7 +799,8 @@ impl Dispatcher {
         routes: &Routes<'_>,
     ) {
         let Response { results, stop, lag_ms, .. } = response;
-        let (group, executed) = (attempt.group, results.len());
+        let group = attempt.group;
+        let executed = results.len();
         if executed > attempt.portion.len() {
             return self.fail_portion(&attempt.portion, &unexpected_reply());
         }
@@ -858,7 +865,8 @@ impl Dispatcher {
     }
 
     fn settle_failure(&mut self, attempt: &InFlight, error: Error, now: Duration, deadline: Duration) {
-        let (code, timeout) = (error.code(), self.options.timeout);
+        let code = error.code();
+        let timeout = self.options.timeout;
         let lane = self.lane(attempt.group);
         match code {
             ErrorCode::UnknownOutcome => {

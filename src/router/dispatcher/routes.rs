@@ -136,7 +136,8 @@ impl<'a> Routes<'a> {
         excluded: &[u32],
         now: Duration,
     ) -> Option<Candidate<'a>> {
-        let (group, own) = (self.view.group(group)?, self.local.map(|local| local.identity.index));
+        let group = self.view.group(group)?;
+        let own = self.local.map(|local| local.identity.index);
         let hints = self.hints.0.read();
         let leader = hints.leader(group);
         let remaining = group

@@ -149,7 +149,8 @@ impl TestNode {
         transactions: Vec<Transaction>,
         mut reply: impl FnMut(&Attempt, u32) -> AttemptResult,
     ) -> Vec<Result<Outcome>> {
-        let (count, mut results) = (transactions.len(), Vec::new());
+        let count = transactions.len();
+        let mut results = Vec::new();
         let mut dispatcher = Dispatcher::new(Caller::admin(), transactions, self.options);
         self.asked.clear();
         for _ in 0..100_000 {
@@ -253,7 +254,9 @@ fn pipeline_continues_after_the_receipt_of_a_lost_attempt() {
     let pipeline = [increment("a", 1), get("b"), increment("c", 1)];
     let expected: Vec<_> = pipeline.iter().map(echo).collect();
     for count in 0..=pipeline.len() {
-        let (mut node, mut lost, mut repeated) = (TestNode::new(&[]), None, Vec::new());
+        let mut node = TestNode::new(&[]);
+        let mut lost = None;
+        let mut repeated = Vec::new();
         let results = node.run(pipeline.to_vec(), |attempt, member| match resolved_id(attempt) {
             None if member == 0 => {
                 lost = attempt.request.receipt;
@@ -307,7 +310,8 @@ fn retry_duration_depends_on_the_kind_of_failure() {
         (|attempt| executed_prefix(attempt, 0, Some(Stop::Retry(error(Migrating)))), Migrating, 8),
         (
             |attempt| {
-                let (slot, new_owner) = (key("a").slot(), Some(3 - attempt.group));
+                let slot = key("a").slot();
+                let new_owner = Some(3 - attempt.group);
                 executed_prefix(attempt, 0, Some(Stop::NotOwner { slot, new_owner }))
             },
             Moved,
@@ -324,7 +328,8 @@ fn retry_duration_depends_on_the_kind_of_failure() {
 
 #[test]
 fn throttled_write_waits_beyond_its_timeout() {
-    let (mut node, mut rejections) = (TestNode::new(&[]), 0..1000);
+    let mut node = TestNode::new(&[]);
+    let mut rejections = 0..1000;
     let results = node.run(vec![increment("a", 1)], |attempt, _| match rejections.next() {
         Some(_) => executed_prefix(attempt, 0, Some(Stop::Throttled)),
         None => executed(attempt),
@@ -432,7 +437,8 @@ fn slow_consumer_does_not_time_out_and_buffered_replies_stay_bounded() {
     node.options.limits.reply_bytes = 1;
     let transactions = std::iter::once(get("a")).chain((0..50).map(|_| get("b"))).collect();
     let mut dispatcher = Dispatcher::new(Caller::admin(), transactions, node.options);
-    let (mut rejections, mut delivered) = (20, 0);
+    let mut rejections = 20;
+    let mut delivered = 0;
     while delivered < 51 {
         match node.poll(&mut dispatcher) {
             Action::Send(attempts) => {
@@ -474,7 +480,8 @@ proptest! {
         });
         let mut node = TestNode::new(&[]);
         node.options.limits.transactions = portion;
-        let (mut events, mut owners) = (events.into_iter(), [0; 5]);
+        let mut events = events.into_iter();
+        let mut owners = [0; 5];
         let mut receipts = BTreeMap::new();
         let mut applied: [Vec<usize>; 5] = Default::default();
         let index_of = |key: &Key| usize::from(key[0] - b'a');

@@ -56,7 +56,8 @@ impl Dispatcher {
     /// one, and must not complete it.
     pub fn interrupt(&mut self) {
         let Some(waiting) = &mut self.waiting else { return };
-        (waiting.timeout, self.deadline) = (Some(Duration::ZERO), None);
+        waiting.timeout = Some(Duration::ZERO);
+        self.deadline = None;
         if self.round.iter().any(|attempt| attempt.result.is_none())
             && let Some(attempt) = self.round.pop()
         {
@@ -90,7 +91,8 @@ impl Dispatcher {
     /// Records that the command was still blocked when its attempt ended.
     pub(super) fn continue_wait(&mut self, rank: u64, resolved: Option<Box<Command>>) {
         let (Some(waiting), Some(part)) = (&mut self.waiting, self.parts.front_mut()) else { return };
-        (waiting.rank, self.deadline) = (rank, None);
+        waiting.rank = rank;
+        self.deadline = None;
         self.lanes.clear();
         if let Some(command) = resolved {
             part.transaction.commands = smallvec![*command];

@@ -40,8 +40,10 @@ impl Coverage {
 pub(super) fn merge_pages(left: Page, right: Page, max_keys: usize, max_bytes: usize) -> Page {
     let end = left.after.into_iter().chain(right.after).min();
     let is_before_end = |entry: &ListEntry| end.as_ref().is_none_or(|end| entry.key <= *end);
-    let (mut left, mut right) = (left.entries.into_iter().peekable(), right.entries.into_iter().peekable());
-    let (mut entries, mut bytes) = (Vec::<ListEntry>::new(), 0);
+    let mut left = left.entries.into_iter().peekable();
+    let mut right = right.entries.into_iter().peekable();
+    let mut entries = Vec::<ListEntry>::new();
+    let mut bytes = 0;
     let is_full = loop {
         let source = match (left.peek(), right.peek()) {
             (Some(first), Some(second)) if first.key <= second.key => &mut left,
@@ -115,7 +117,8 @@ mod tests {
         ) {
             // Every fourth key has expired: it is scanned, but not listed.
             let is_live = |key: &u8| !key.is_multiple_of(4);
-            let (mut listed, mut after) = (Vec::new(), Some(Blob::from(vec![0])));
+            let mut listed = Vec::new();
+            let mut after = Some(Blob::from(vec![0]));
             while let Some(start) = after {
                 let mut merged = Page::default();
                 for (group, count) in scanned.iter().enumerate() {

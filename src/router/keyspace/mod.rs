@@ -152,7 +152,8 @@ impl Router {
         query: ListQuery,
         options: Options,
     ) -> Result<(Page, Option<u64>)> {
-        let (began, limit) = (Instant::now(), query.limit);
+        let began = Instant::now();
+        let limit = query.limit;
         let _permit = self.list_permit(caller, options.timeout).await?;
         let options = Options { timeout: options.timeout.saturating_sub(began.elapsed()), ..options };
         let add = |merged: &mut Page, coverage: &mut Coverage, reply| match reply {
@@ -183,14 +184,17 @@ impl Router {
         let deadline = Instant::now() + options.timeout;
         let is_late = || Instant::now() + RETRY_BACKOFF + REPLY_MARGIN >= deadline;
         let timed_out = || Error::new(ErrorCode::Migrating, moving).hint("retry in a moment");
-        let (mut new_owners, mut is_retry) = (BTreeSet::new(), false);
+        let mut new_owners = BTreeSet::new();
+        let mut is_retry = false;
         loop {
             let groups = &self.groups_with_slots()? | &new_owners;
             let reads = stream::iter(groups).map(|group| {
                 let options = Options { timeout: deadline.remaining(), ..options };
                 self.execute_on(caller, group, Transaction::single(command.clone()), options)
             });
-            let (mut folded, mut coverage, mut max_lag_ms) = (T::default(), Coverage::default(), Some(0));
+            let mut folded = T::default();
+            let mut coverage = Coverage::default();
+            let mut max_lag_ms = Some(0);
             {
                 let mut replies = pin!(reads.buffer_unordered(concurrency));
                 while let Some(reply) = replies.next().await {
@@ -215,7 +219,9 @@ impl Router {
                 return Err(timed_out());
             }
             // Lagging replicas may contradict each other indefinitely, but leaders do not.
-            (new_owners, is_retry, options.stale) = (coverage.new_owners, true, false);
+            new_owners = coverage.new_owners;
+            is_retry = true;
+            options.stale = false;
             self.host.request_route_refresh();
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
@@ -230,7 +236,8 @@ impl Router {
         options: Options,
         has_progressed: &mut bool,
     ) -> Result<()> {
-        let (began, mut emptied) = (Instant::now(), SlotSet::default());
+        let began = Instant::now();
+        let mut emptied = SlotSet::default();
         for group in self.groups_with_slots()? {
             let flush = Transaction::single(KeyspaceCommand::Flush { database });
             match self.execute_on(caller, group, flush, options).await?.0.into_reply() {

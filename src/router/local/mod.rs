@@ -97,8 +97,10 @@ impl Router {
         }
         // Shutdown waits for this gauge, and must not wait for parked requests.
         let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
-        let (before, submitted) = (replica.waited_us(), replica.submit(request, deadline).await);
-        let (mut committed, after) = (submitted?, replica.waited_us());
+        let before = replica.waited_us();
+        let submitted = replica.submit(request, deadline).await;
+        let mut committed = submitted?;
+        let after = replica.waited_us();
         [committed.cost.fsync_us, committed.cost.replication_us] =
             [0, 1].map(|at| (after[at] - before[at]) as u32);
         if !committed.publications.messages.is_empty() {
@@ -174,7 +176,8 @@ impl Router {
         clock: Clock,
         mut deadline: Instant,
     ) -> Result<(Response, ReadProgress)> {
-        let (mut share, mut memory) = (None, None);
+        let mut share = None;
+        let mut memory = None;
         loop {
             // Listings bound their own memory.
             if memory.is_none() && !is_page(&request) {
@@ -232,14 +235,17 @@ impl Router {
             ReadBudget::Small | ReadBudget::Large => &pools::LARGE_READS,
         };
         let permit = self.wait_for(pool, &request, &mut deadline).await?;
-        let (_slow, cancellation) = (GaugeGuard::new(&self.slow_operations), CancelOnDrop::default());
+        let _slow = GaugeGuard::new(&self.slow_operations);
+        let cancellation = CancelOnDrop::default();
         let deadline = self.min_deadline().map_or(deadline, |extended| extended.max(deadline));
         // Snapshots pin storage, so this one is taken only after the wait.
         let mut response = Response::default();
         let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
-        let (replica, cancelled) = (Arc::clone(replica), Arc::clone(&cancellation.0));
+        let replica = Arc::clone(replica);
+        let cancelled = Arc::clone(&cancellation.0);
         let work = move || {
-            let (_permit, started) = (permit, Instant::now());
+            let _permit = permit;
+            let started = Instant::now();
             loop {
                 let progress =
                     read(&replica, &snapshot, &request, &mut response, budget, clock, Some(&cancelled))?;

@@ -34,7 +34,8 @@ impl Router {
         loop {
             // A blocked command does not count against the forwarding quota. Connection limits bound how many there
             // can be.
-            let (view, now) = (self.host.view(), self.now());
+            let view = self.host.view();
+            let now = self.now();
             let action = self.with_routes(&view, |routes, unavailable| {
                 if let Some(error) = unavailable {
                     dispatcher.abort(now, routes, &error);

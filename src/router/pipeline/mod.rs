@@ -97,7 +97,8 @@ impl Router {
         options: Options,
     ) -> Pipeline<'_> {
         let gathered_bytes = self.max_reply_bytes(caller);
-        let (caller, reply_target_bytes) = (caller.clone(), PortionLimits::default().reply_bytes);
+        let caller = caller.clone();
+        let reply_target_bytes = PortionLimits::default().reply_bytes;
         Pipeline {
             router: self,
             options: DispatchOptions {
@@ -140,9 +141,11 @@ impl Router {
         view: &ClusterView,
     ) -> (AttemptResult, Option<Reservation>) {
         let Attempt { group, destination, mut request, relay, timeout, max_silence, .. } = attempt;
-        let (tenant, is_read_only) = (request.caller.tenant(), request.is_read_only());
+        let tenant = request.caller.tenant();
+        let is_read_only = request.is_read_only();
         if !pools::REPLIES.admits(tenant, request.reply_target_bytes) {
-            (request.small_replies_only, request.reply_target_bytes) = (true, UNCHARGED_BYTES);
+            request.small_replies_only = true;
+            request.reply_target_bytes = UNCHARGED_BYTES;
         }
         let mut result = match destination {
             Destination::Local => into_attempt_result(match self.replica() {
@@ -250,7 +253,8 @@ impl Pipeline<'_> {
 
     /// Leaves it to a dispatcher to make sense of the result of a direct attempt.
     fn fall_back(&mut self, request: Arc<Request>, result: Result<Response>, deadline: Instant) {
-        let (router, is_read_only) = (self.router, request.is_read_only());
+        let router = self.router;
+        let is_read_only = request.is_read_only();
         let deadline = if was_extended(result.is_ok(), deadline) {
             Instant::now() + self.options.timeout
         } else {
@@ -288,7 +292,8 @@ impl Pipeline<'_> {
             match action {
                 Action::Send(mut attempts) if attempts.len() == 1 => {
                     let attempt = attempts.remove(0);
-                    let (id, deadline) = (attempt.id, Instant::now() + attempt.timeout);
+                    let id = attempt.id;
+                    let deadline = Instant::now() + attempt.timeout;
                     let (result, reservation) = router.perform(attempt, &view).await;
                     complete(router, dispatcher, id, result, deadline);
                     self.reservations.extend(reservation);

@@ -203,7 +203,8 @@ impl Hub {
         let exact = channels.get(&message.channel).map(|set| (None, set));
         let matching =
             matching.into_iter().filter_map(|name| patterns.get(&name).map(|set| (Some(name), set)));
-        let (mut copy, mut receivers) = (None, 0);
+        let mut copy = None;
+        let mut receivers = 0;
         for (pattern, set) in exact.into_iter().chain(matching) {
             let message = copy.get_or_insert_with(|| detach(message));
             let mailboxes = recipients.among(&set.mailboxes);
@@ -230,7 +231,8 @@ impl Hub {
 
     /// Adds `delivery` to `mailboxes`, which are ordered by tenant. Returns the number of those that have accepted it.
     fn enqueue(&self, delivery: &Delivery, mailboxes: &[&Arc<Mailbox>]) -> u64 {
-        let (max_backlog, mut receivers) = (scale_to_memory(MAX_BACKLOG_BYTES), 0);
+        let max_backlog = scale_to_memory(MAX_BACKLOG_BYTES);
+        let mut receivers = 0;
         for mailboxes in mailboxes.chunk_by(|left, right| left.caller.tenant() == right.caller.tenant()) {
             let bytes = SharedDelivery::cost(&delivery.message, mailboxes.len());
             let shared =
@@ -243,7 +245,8 @@ impl Hub {
     /// Reserves `bytes` of backlog for `tenant`. If necessary, disconnects the subscribers with the largest backlogs of
     /// the tenant that holds the most.
     fn make_room(&self, tenant: Tenant, bytes: usize) -> Reservation {
-        let (pool, mut memory) = (&pools::BACKLOGS, pools::BACKLOGS.empty(tenant));
+        let pool = &pools::BACKLOGS;
+        let mut memory = pools::BACKLOGS.empty(tenant);
         if memory.grow(bytes).is_ok() {
             return memory;
         }
@@ -269,7 +272,9 @@ impl Hub {
 
     /// Returns the selected names. This is too slow for a network thread.
     pub(super) fn list(&self, TopicQuery { topic, prefix, filter, .. }: &TopicQuery) -> Result<Vec<Blob>> {
-        let (mut matcher, mut names, mut bytes) = (glob::limited_to(MAX_LISTING_STEPS), Vec::new(), 0);
+        let mut matcher = glob::limited_to(MAX_LISTING_STEPS);
+        let mut names = Vec::new();
+        let mut bytes = 0;
         let mut from = Bound::Included(prefix.clone());
         loop {
             let page: Vec<Blob> = {
@@ -462,7 +467,8 @@ mod tests {
         let hub = Arc::new(Hub::default());
         let subscriber =
             |prefix: &'static str| Subscriber::new(hub.clone(), Caller::new(Role::Read, prefix.into()));
-        let (mut slow, mut fast) = (subscriber("a"), subscriber("a/"));
+        let mut slow = subscriber("a");
+        let mut fast = subscriber("a/");
         assert_eq!(fast.subscribe(Topic::Pattern, b"a*").unwrap_err().code(), ErrorCode::Forbidden);
         let expensive = |number| format!("a{number}*{}", "b".repeat(200));
         assert!((0..100).any(|number| slow.subscribe(Topic::Pattern, expensive(number).as_bytes()).is_err()));

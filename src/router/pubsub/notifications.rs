@@ -23,7 +23,8 @@ pub(super) struct Listeners {
 impl Listeners {
     /// Removes the next batch from the backlog.
     fn take_batch(&mut self) -> Vec<Message> {
-        let (mut batch, mut channel_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut channel_bytes = 0;
         while channel_bytes < MAX_BATCH_CHANNEL_BYTES
             && let Some(message) = self.backlog.pop_front()
         {

@@ -40,7 +40,8 @@ async fn try_compile(
 ) -> Option<Result<Option<CommandError>>> {
     let compile = async {
         let permit = pools::COMPILERS.acquire(caller.tenant(), 1).await;
-        let (script, tenant) = (script.clone(), caller.tenant());
+        let script = script.clone();
+        let tenant = caller.tenant();
         blocking(move || {
             let _permit = permit;
             script.compile(tenant)
@@ -60,7 +61,8 @@ pub(in crate::router) async fn compile_scripts(
     if replica.snapshot()?.published.config.scripts.handler.is_none() {
         return Ok(transactions.len());
     }
-    let (pipeline_deadline, mut attempted) = (deadline.min(Instant::now() + PIPELINE_WAIT), BTreeSet::new());
+    let pipeline_deadline = deadline.min(Instant::now() + PIPELINE_WAIT);
+    let mut attempted = BTreeSet::new();
     for (index, transaction) in transactions.iter().enumerate() {
         let deadline = if index == 0 { deadline } else { pipeline_deadline };
         for script in transaction.scripts() {

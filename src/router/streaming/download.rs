@@ -99,7 +99,8 @@ impl Download {
     /// Reads from the start of `unread` to the end of its chunk, or less.
     fn read_next(&self) -> LocalBoxFuture<'static, Result<Buffer>> {
         let chunk_size = u64::from(self.value.layout.chunk_size.max(1));
-        let (number, offset) = (self.unread.start / chunk_size, self.unread.start % chunk_size);
+        let number = self.unread.start / chunk_size;
+        let offset = self.unread.start % chunk_size;
         let end = chunk_size.min(offset + (self.unread.end - self.unread.start));
         let value = ChunkedValue { pin: Pin::default(), ..self.value };
         let read = ReadChunk { value, number: number as u32, range: offset as usize..end as usize };

@@ -119,7 +119,8 @@ impl Router {
             // Boxed because it would make the future of every small write much larger.
             return Box::pin(self.upload_chunks(caller, put, (chunk, reservation), reader, options)).await;
         }
-        let (Put { key, content_type, ttl_ms, condition, id }, size) = (put, chunk.len() as u64);
+        let Put { key, content_type, ttl_ms, condition, id } = put;
+        let size = chunk.len() as u64;
         let set =
             Set { ttl: Ttl::from_millis(ttl_ms), condition, content_type, ..Set::new(key, chunk.into()) };
         let outcome = self.execute(caller, Transaction::single(set).with_id(id), options).await?;
@@ -161,7 +162,8 @@ impl Router {
         let rest = stream::try_unfold(reader, |mut reader| async move {
             Ok::<_, Error>(reader.next_chunk().await?.map(|chunk| (chunk, reader)))
         });
-        let (mut size, mut checksum) = (0, crc32fast::Hasher::new());
+        let mut size = 0;
+        let mut checksum = crc32fast::Hasher::new();
         let writes = stream::iter([Ok(first)]).chain(rest).enumerate().map(|(number, chunk)| {
             let (chunk, reservation) = chunk?;
             checksum.update(&chunk);
@@ -180,7 +182,8 @@ impl Router {
             }
             return Err(error);
         }
-        let (checksum, ttl) = (Some(checksum.finalize()), Ttl::from_millis(ttl_ms));
+        let checksum = Some(checksum.finalize());
+        let ttl = Ttl::from_millis(ttl_ms);
         let finish = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };
         let result = self
             .execute(caller, Transaction::single(UploadCommand::Finish(finish)).with_id(id), options)

@@ -88,7 +88,8 @@ impl Inbox {
         let reserved = memory.get_or_insert_with(|| pools::BACKLOGS.empty(tenant));
         if reserved.amount() + bytes > MAX_BACKLOG_BYTES || reserved.grow(bytes).is_err() {
             let is_broken = matches!(message, Invalidation::BrokenRedirect(_));
-            (*messages, *memory) = (vec![if is_broken { message } else { Invalidation::Everything }], None);
+            *messages = vec![if is_broken { message } else { Invalidation::Everything }];
+            *memory = None;
         } else if key_bytes > 0 || messages.last() != Some(&message) {
             messages.push(message);
         }

@@ -247,7 +247,8 @@ impl Tracker {
     ///
     /// `Overloaded` if there is no memory for the prefixes.
     pub fn configure(&self, options: TrackerOptions) -> Result<()> {
-        let (tenant, mut table) = (self.caller.tenant(), self.tracking.0.lock());
+        let tenant = self.caller.tenant();
+        let mut table = self.tracking.0.lock();
         let bytes = options.prefixes.iter().map(|prefix| ENTRY_OVERHEAD + prefix.len()).sum();
         let _prefix_memory = pools::SUBSCRIPTIONS.reserve(tenant, bytes)?;
         let (keys, key_memory) = match table.take_client(self.id) {

@@ -17,7 +17,8 @@ fn client(tracking: &Arc<Tracking>, caller: Caller, prefixes: Vec<Blob>) -> (Tra
 }
 
 fn change(tracking: &Tracking, name: &'static str, version: u64) {
-    let (kind, value_type) = (ChangeKind::Put, ValueType::String);
+    let kind = ChangeKind::Put;
+    let value_type = ValueType::String;
     let change =
         KeyChange { kind, key: name.into(), value_type, version, size: 0, value: None, origin: None };
     crate::rpc::block_on(tracking.invalidate(&[&change]));

@@ -118,7 +118,8 @@ impl Router {
             return None;
         };
         feed.record_contact();
-        let (incarnation, from) = (head.incarnation, FeedPosition::after_entry(head.index));
+        let incarnation = head.incarnation;
+        let from = FeedPosition::after_entry(head.index);
         feed.ring.lock().restart(incarnation, from);
         let query = Query { incarnation, from, filter: None, max_value: MAX_SHARED_VALUE };
         Some(ChangesRequest { group, query, wait: true, is_bulk: false, tenant: Tenant::ADMIN })

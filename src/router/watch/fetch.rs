@@ -68,8 +68,11 @@ impl Router {
     /// Queries the members of a group in turn, until one returns records or the leader confirms that there are
     /// none.
     pub(super) async fn fetch_changes(&self, request: &ChangesRequest) -> Result<Fetched> {
-        let (view, from) = (self.host.view(), request.query.from);
-        let (members, mut truncated, mut is_lost) = (self.change_sources(request), 0, false);
+        let view = self.host.view();
+        let from = request.query.from;
+        let members = self.change_sources(request);
+        let mut truncated = 0;
+        let mut is_lost = false;
         for member in &members {
             let response = match member {
                 Some(peer) => self.read_changes_of(peer, request).await,

@@ -122,11 +122,12 @@ impl Router {
 
     /// Starts a watch of every key and notification, which continues when a group is cleared or out of reach.
     pub(super) async fn watch_everything(self: &Arc<Self>, timeout: Duration) -> Result<Watcher> {
-        let ((cluster, key), caller) = (self.cursor_identity()?, Caller::admin());
+        let (cluster, key) = self.cursor_identity()?;
+        let caller = Caller::admin();
         let mut merge = Merge::start(&cluster, &self.take_cut(&caller, timeout).await?, false);
         merge.outlive_clears();
-        let (filter, admission) =
-            (Filter { is_complete: true, ..Filter::default() }, pools::WATCHERS.empty(caller.tenant()));
+        let filter = Filter { is_complete: true, ..Filter::default() };
+        let admission = pools::WATCHERS.empty(caller.tenant());
         Ok(Watcher::new(self, &caller, (filter, false), (merge, None), key, true, admission))
     }
 
@@ -143,7 +144,8 @@ impl Router {
     /// Reads the log heads of all groups, retrying until no slot migrates between the reads.
     async fn take_cut(&self, caller: &Caller, timeout: Duration) -> Result<Cut> {
         let deadline = Instant::now() + timeout;
-        let (mut new_owners, mut earlier) = (BTreeSet::new(), None);
+        let mut new_owners = BTreeSet::new();
+        let mut earlier = None;
         loop {
             let groups = &self.groups_with_slots()? | &new_owners;
             let timeout = deadline.remaining();

@@ -125,8 +125,12 @@ impl Ring {
     pub(super) fn restart(&mut self, incarnation: u64, position: FeedPosition) {
         self.wake_all(self.end);
         self.subscribers.values_mut().for_each(|subscriber| subscriber.armed_at = None);
-        (self.incarnation, self.start, self.end) = (incarnation, position, position);
-        (self.records, self.weight, self.is_open) = (VecDeque::new(), 0, true);
+        self.incarnation = incarnation;
+        self.start = position;
+        self.end = position;
+        self.records = VecDeque::new();
+        self.weight = 0;
+        self.is_open = true;
     }
 
     /// Stops following the group. The records stay, because they may be the last ones of a removed group.
@@ -234,7 +238,8 @@ impl Ring {
         }
         let is_current = self.is_open && batch.next >= self.end;
         if is_current && (subscriber.armed_at.is_none() || subscriber.woken_at.is_some()) {
-            (subscriber.armed_at, subscriber.woken_at) = (Some(self.end), None);
+            subscriber.armed_at = Some(self.end);
+            subscriber.woken_at = None;
             let filter = &subscriber.filter;
             self.armed.of(filter).entry(filter.prefix.clone()).or_default().insert(id);
         }
@@ -255,7 +260,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn put(index: u64, key: &str) -> (FeedPosition, FeedRecord) {
-        let (key, value_type) = (key.as_bytes().to_vec().into(), ValueType::String);
+        let key = key.as_bytes().to_vec().into();
+        let value_type = ValueType::String;
         let change = KeyChange {
             kind: ChangeKind::Put,
             key,
@@ -270,7 +276,8 @@ mod tests {
 
     #[test]
     fn watcher_is_woken_after_the_awaited_entry_even_if_no_record_matches() {
-        let (mut ring, wake) = (Ring::new(1 << 20), Arc::new(Notify::new()));
+        let mut ring = Ring::new(1 << 20);
+        let wake = Arc::new(Notify::new());
         ring.restart(1, FeedPosition::default());
         ring.subscribe(0, Filter::prefix("a"), wake.clone());
         assert_eq!(ring.read(0, 1, FeedPosition::default(), false), Read::Idle);
@@ -297,7 +304,8 @@ mod tests {
             ring.restart(1, FeedPosition::default());
             let mut watchers = Vec::new();
             for (id, (prefix, exact)) in (0..).zip(filters) {
-                let (filter, wake) = (Filter { exact, ..Filter::prefix(prefix) }, Arc::new(Notify::new()));
+                let filter = Filter { exact, ..Filter::prefix(prefix) };
+                let wake = Arc::new(Notify::new());
                 ring.subscribe(id, filter.clone(), wake.clone());
                 prop_assert_eq!(ring.read(id, 1, FeedPosition::default(), false), Read::Idle);
                 watchers.push((filter, wake, FeedPosition::default()));

@@ -195,7 +195,8 @@ impl Watcher {
     /// Asks for [`EventKind::Synced`] after all changes that have been committed by now. That event is among the
     /// returned ones if there are no such changes.
     pub(in crate::router) async fn sync(&mut self, timeout: Duration) -> Result<Vec<Event>> {
-        let (cut, mut events) = (self.router.take_cut(&self.caller, timeout).await?, Vec::new());
+        let cut = self.router.take_cut(&self.caller, timeout).await?;
+        let mut events = Vec::new();
         self.merge.sync_at(&cut, &mut events);
         Ok(events)
     }
@@ -329,7 +330,8 @@ impl Watcher {
                     CatchUpRequest::Changes(self.request(group, incarnation, from))
                 }
             };
-            let (router, feed) = (Arc::clone(&self.router), Arc::clone(&watched.subscription.feed));
+            let router = Arc::clone(&self.router);
+            let feed = Arc::clone(&watched.subscription.feed);
             let catch_up = CatchUp::start(router, self.caller.clone(), feed, request, Arc::clone(&self.wake));
             self.watched[at].catch_up = Some(catch_up);
             return Next::Wait;
@@ -361,7 +363,8 @@ impl Watcher {
     }
 
     fn request(&self, group: u32, incarnation: u64, from: FeedPosition) -> ChangesRequest {
-        let (filter, max_value) = (Some(self.filter.clone()), if self.values { MAX_VALUE_BYTES } else { 0 });
+        let filter = Some(self.filter.clone());
+        let max_value = if self.values { MAX_VALUE_BYTES } else { 0 };
         let query = Query { incarnation, from, filter, max_value };
         ChangesRequest { group, query, wait: false, is_bulk: false, tenant: self.caller.tenant() }
     }
@@ -384,10 +387,14 @@ impl Watcher {
     /// Reserves memory for elements with the given weights, and for their cursors. If stalled watchers have
     /// exhausted the quota, the others continue in small steps.
     fn admit(&mut self, weights: impl Iterator<Item = usize>) -> Admitted {
-        let (mut count, mut uncharged, mut first, mut total) = (0, 0, None, 0);
+        let mut count = 0;
+        let mut uncharged = 0;
+        let mut first = None;
+        let mut total = 0;
         let cursor = self.merge.cursor_weight().max(1);
         for weight in weights.take(MAX_CURSORS_WEIGHT.div_ceil(cursor)).map(|weight| weight + cursor) {
-            (count, total) = (count + 1, total + weight);
+            count += 1;
+            total += weight;
             uncharged += usize::from(total <= UNCHARGED_WEIGHT + cursor);
             first.get_or_insert(weight);
         }
