@@ -110,14 +110,17 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
         .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
         .disable_signals();
     for socket in &sockets {
-        let (node, admission, handler) = (Arc::clone(node), Arc::clone(&admission), Arc::clone(&handler));
+        let node = Arc::clone(node);
+        let admission = Arc::clone(&admission);
+        let handler = Arc::clone(&handler);
         let factory = move || service(Arc::clone(&node), Arc::clone(&admission), Arc::clone(&handler));
         server = server.listen("catstore", socket.try_clone().map_err(failed)?, factory).map_err(failed)?;
     }
     // Sentinel clients need no token, so they have a thread of their own.
     let mut sentinel_server = None;
     if let Some(options) = &options.sentinel {
-        let (sentinel, failed) = (Sentinel::start(node, options)?, failed_on(options.port));
+        let sentinel = Sentinel::start(node, options)?;
+        let failed = failed_on(options.port);
         let capacity = sentinel_admission.capacity() + ACCEPT_HEADROOM;
         let mut server = Server::build().workers(1).max_concurrent_connections(capacity).disable_signals();
         for socket in bind(host, options.port).map_err(failed)? {
@@ -133,7 +136,8 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let server = server.run();
     let handles = sentinel_server.iter().chain([&server]).map(Server::handle).collect();
     let thread = spawn_thread("http", {
-        let (node, admission) = (Arc::clone(node), Arc::clone(&admission));
+        let node = Arc::clone(node);
+        let admission = Arc::clone(&admission);
         let sentinel_admission = Arc::clone(&sentinel_admission);
         move || {
             let system = System::new();
@@ -148,7 +152,8 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
             node.listener_stopped();
         }
     })?;
-    let (node, port) = (Arc::clone(node), address.map_or(*port, |address| address.port()));
+    let node = Arc::clone(node);
+    let port = address.map_or(*port, |address| address.port());
     Ok(Box::new(Listener {
         node,
         port,
@@ -164,7 +169,8 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
 /// Binds every address that `host` resolves to. Fails only if none can be bound.
 fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let (mut sockets, mut last_error) = (Vec::new(), None);
+    let mut sockets = Vec::new();
+    let mut last_error = None;
     for address in (host, port).to_socket_addrs()? {
         match TcpListener::bind(address) {
             Ok(socket) => {
@@ -278,7 +284,8 @@ fn service(
     handler: Arc<http::Handler>,
 ) -> impl ServiceFactory<TcpStream, Config = (), Response = (), Error = (), InitError = ()> {
     fn_factory(move || {
-        let (node, admission) = (Arc::clone(&node), Arc::clone(&admission));
+        let node = Arc::clone(&node);
+        let admission = Arc::clone(&admission);
         // The `Rc` spares each request an atomic operation on a shared cache line.
         let handler = Rc::new(Arc::clone(&handler));
         async move {
@@ -292,7 +299,8 @@ fn service(
                 .client_disconnect_timeout(DISCONNECT_TIMEOUT)
                 .on_connect_ext(http::on_connect)
                 .h1(map_config(app, |()| AppConfig::default()));
-            let (http, idle_tracked) = (http.new_service(()).await?, Rc::default());
+            let http = http.new_service(()).await?;
+            let idle_tracked = Rc::default();
             spawn_local(keep_blocking_pool_alive());
             spawn_local(close_idle_connections(Arc::clone(&node), Rc::clone(&idle_tracked)));
             let thread = Rc::new(NetworkThread { node, admission, http, idle_tracked });

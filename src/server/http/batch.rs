@@ -36,7 +36,9 @@ pub struct ParsedBatch {
 /// Handles `POST /batch`.
 pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
-    let (options, database, max_value) = (call.options()?, call.database.0, call.node.router.max_value());
+    let options = call.options()?;
+    let database = call.database.0;
+    let max_value = call.node.router.max_value();
     let (ParsedBatch { transaction, is_check }, _reservation) =
         parse_body(&mut call, MAX_BODY_BYTES, move |body| {
             parse(body, database, max_value).map(|batch| (batch.is_check.len() * OPERATION_BYTES, batch))
@@ -79,7 +81,8 @@ pub(super) async fn load(mut call: Call<'_>, parser: load::CommandParser) -> Res
         })
         .await?;
     }
-    let (id, options) = (call.unconditional_request_id("remove the header")?, call.options()?);
+    let id = call.unconditional_request_id("remove the header")?;
+    let options = call.options()?;
     let limits = call.node.router.request_limits(call.caller);
     let (transaction, _memory) =
         parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits, parser)).await?;

@@ -78,7 +78,8 @@ impl<'a> BodyReader<'a> {
         if let Some(read_ahead) = self.read_ahead.filter(|_| self.length.is_none()) {
             read_ahead.allow_more_body();
         }
-        let (received, elapsed) = (self.received, self.started.elapsed());
+        let received = self.received;
+        let elapsed = self.started.elapsed();
         let timed_out = || {
             let detail = format!("timed out reading the request body after {received} bytes");
             Error::new(ErrorCode::RequestTimeout, detail)
@@ -134,7 +135,8 @@ pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, BodyMem
         Err(Error::new(ErrorCode::RequestTooLarge, format!("the request body exceeds {limit} bytes"))
             .hint("split it into smaller requests"))
     };
-    let (mut reader, tenant) = (BodyReader::take(call), call.caller.tenant());
+    let mut reader = BodyReader::take(call);
+    let tenant = call.caller.tenant();
     let length = reader.length.unwrap_or(0);
     check_length(length)?;
     let mut memory = BodyMemory { reservation: pools::REQUESTS.empty(tenant), overdraft: None };

@@ -326,7 +326,9 @@ const fn on(
         Write => Role::Write,
         Control => Role::Admin,
     };
-    let (path, summary, bodies) = (template.split_at(length).0, "", (Any, Any));
+    let path = template.split_at(length).0;
+    let summary = "";
+    let bodies = (Any, Any);
     Endpoint {
         methods,
         template,

@@ -58,7 +58,8 @@ fn problem(error: &Error) -> Problem {
 
 /// Serializes a complete error response, for a connection that is rejected before actix handles it.
 pub fn raw_response(error: &Error) -> String {
-    let (status, body) = (status(error.code()), serde_json::to_string(&problem(error)).unwrap_or_default());
+    let status = status(error.code());
+    let body = serde_json::to_string(&problem(error)).unwrap_or_default();
     let head = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-type: {PROBLEM}");
     format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }

@@ -76,7 +76,8 @@ impl Handler {
     /// Serves a request on a connection that was initialized by [`on_connect`]. Never fails: errors become
     /// responses.
     pub async fn serve(&self, request: ServiceRequest) -> actix_web::Result<ServiceResponse> {
-        let (started, node) = (Instant::now(), &self.node);
+        let started = Instant::now();
+        let node = &self.node;
         let (request, payload) = request.into_parts();
         let _in_flight = GaugeGuard::new(&node.metrics.http_in_flight);
         let connection: &Arc<OpenConnection> = request.conn_data().expect("set by on_connect");
@@ -92,7 +93,8 @@ impl Handler {
         connection.set_busy(true);
         let serving = read_ahead.begin_request(content_length(&request).unwrap_or(0) as usize);
 
-        let (mut cost, mut elapsed) = (Cost::default(), Duration::ZERO);
+        let mut cost = Cost::default();
+        let mut elapsed = Duration::ZERO;
         let (endpoint, mut response) = match self.authorize(&request, connection) {
             Ok(authorized) => {
                 let result =
@@ -140,7 +142,8 @@ impl Handler {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
         {
-            let (mut statistics, is_observed) = (node.activity.statistics.lock(), endpoint.is_observed());
+            let mut statistics = node.activity.statistics.lock();
+            let is_observed = endpoint.is_observed();
             statistics.add_http(endpoint.label, !is_observed, response.status().as_u16(), micros(elapsed));
             if is_observed {
                 statistics.add_cost(&cost);
@@ -157,7 +160,9 @@ impl Handler {
 
     /// Authenticates a request, admits its connection, finds its endpoint and checks that it may be served.
     fn authorize<'a>(&self, request: &'a HttpRequest, connection: &OpenConnection) -> Result<Authorized<'a>> {
-        let (method, uri, headers) = (request.method(), request.uri(), request.headers());
+        let method = request.method();
+        let uri = request.uri();
+        let headers = request.headers();
         if let Some(endpoint) = endpoint::find_public(method.as_str(), uri.path()) {
             // Public endpoints do not use the caller.
             return Ok(Authorized { endpoint, rest: "", caller: Caller::admin() });

@@ -143,7 +143,8 @@ mod tests {
         symlink(root.join("sub/cat.jpg"), root.join("cat.png")).unwrap();
         symlink("loop", root.join("loop")).unwrap();
         let load = |path: &[u8]| {
-            let (mut file, mut bytes) = (open_below(&root, &data, &[], path)?, Vec::new());
+            let mut file = open_below(&root, &data, &[], path)?;
+            let mut bytes = Vec::new();
             file.file.read_to_end(&mut bytes).unwrap();
             Ok::<_, Error>((bytes, file.content_type))
         };

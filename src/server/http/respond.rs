@@ -90,7 +90,8 @@ pub fn set_lag(response: &mut HttpResponse, milliseconds: Option<u64>) {
 /// Evaluates a read's conditional and range headers against `meta`. Returns the response, and the bytes of the
 /// value that the caller must set as its body, if any.
 pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse, Option<Range<u64>>) {
-    let (version, size) = (meta.version, meta.size);
+    let version = meta.version;
+    let size = meta.size;
     let matches_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), version));
     if matches_version(IF_MATCH) == Some(false) {
         return (version_mismatch(version), None);
@@ -186,7 +187,8 @@ fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
 fn range_header(headers: &HeaderMap) -> Option<(Option<u64>, Option<u64>)> {
     let (first, last) = headers.get(RANGE)?.to_str().ok()?.trim().strip_prefix("bytes=")?.split_once('-')?;
     let number = |text: &str| if text.is_empty() { Some(None) } else { text.parse::<u64>().ok().map(Some) };
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     first.zip(last).is_none_or(|(first, last)| first <= last).then_some((first, last))
 }
 
@@ -227,7 +229,8 @@ pub fn charge(response: HttpResponse, mut reservation: Reservation, may_have_wri
         return error::respond(&error);
     }
     let slices = std::iter::from_fn(move || {
-        let (_held, length) = (&reservation, SLICE_BYTES.min(bytes.len()));
+        let _held = &reservation;
+        let length = SLICE_BYTES.min(bytes.len());
         (length > 0).then(|| Ok::<_, Infallible>(bytes.split_to(length)))
     });
     head.set_body(BoxBody::new(SizedStream::new(length as u64, stream::iter(slices))))

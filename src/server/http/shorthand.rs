@@ -34,7 +34,8 @@ pub async fn put(call: Call<'_>) -> Result<HttpResponse> {
 
 /// `/put_file/KEY/PATH`: stores a file from this worker's disk.
 pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
-    let ((key, path), node) = (key_and_argument(&call, "/put_file/KEY/PATH")?, call.node);
+    let (key, path) = key_and_argument(&call, "/put_file/KEY/PATH")?;
+    let node = call.node;
     if !node.is_worker() {
         return Err(Error::new(ErrorCode::Conflict, "masters do not read local files")
             .hint("send the request to a worker; `catstore status` lists them"));
@@ -50,7 +51,8 @@ pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
     let data = node.info().map(|info| info.data.clone()).unwrap_or_default();
     let token_files: Vec<_> = node.tokens.iter().flat_map(|file| file.paths()).cloned().collect();
     let file = blocking(move || local_file::open_below(&root, &data, &token_files, &path)).await?;
-    let (content_type, length) = (file.content_type.clone(), file.length);
+    let content_type = file.content_type.clone();
+    let length = file.length;
     let body = BodyReader::new(node, file.into_payload(), Some(length));
     store(call, key, content_type, length, body.into_stream()).await
 }

@@ -63,8 +63,10 @@ pub async fn read(call: &mut Call<'_>, key: Key) -> Result<HttpResponse> {
 
 /// Implements [`read`]. If `offsets` is set, the group may return just that byte range instead of the whole value.
 async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -> Result<HttpResponse> {
-    let (stale, method) = (call.query.is_stale()?, call.request.method());
-    let (cursor, limit) = (call.query.text("cursor")?, page_limit(call)?);
+    let stale = call.query.is_stale()?;
+    let method = call.request.method();
+    let cursor = call.query.text("cursor")?;
+    let limit = page_limit(call)?;
     let transaction = match *method {
         Method::HEAD => Transaction::single(KeyCommand::Stat(key.clone())),
         _ => Transaction::single(match offsets {
@@ -159,7 +161,9 @@ async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Ra
 
 /// Streams a string that is stored as blocks. A failure closes the connection.
 fn streamed_body(call: &Call<'_>, reply: StreamedReply) -> BoxBody {
-    let (router, tenant, length) = (Arc::clone(&call.node.router), call.caller.tenant(), reply.count);
+    let router = Arc::clone(&call.node.router);
+    let tenant = call.caller.tenant();
+    let length = reply.count;
     let state = (router, reply, pools::REPLIES.empty(tenant));
     let pieces = stream::try_unfold(state, move |(router, mut reply, mut memory)| async move {
         let piece = match std::mem::replace(&mut reply.head, Reply::Nil) {
@@ -301,7 +305,8 @@ pub fn put_arguments(call: &mut Call<'_>, key: Key, content_type: String) -> Res
 /// encoding, if any, follows on a second line.
 fn content_type(call: &Call<'_>) -> Result<String> {
     let header = |name| check_content_type(&String::from_utf8_lossy(call.header(name).unwrap_or_default()));
-    let (content_type, encoding) = (header(CONTENT_TYPE)?, header(CONTENT_ENCODING)?);
+    let content_type = header(CONTENT_TYPE)?;
+    let encoding = header(CONTENT_ENCODING)?;
     Ok(if encoding.is_empty() { content_type } else { format!("{content_type}\n{encoding}") })
 }
 

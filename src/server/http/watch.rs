@@ -168,8 +168,11 @@ impl Sender {
 
     /// Encodes the next slice, which holds either one large event or as many small events as fit.
     async fn encode_slice(&mut self) -> Result<Bytes> {
-        let (mut slice, mut total, mut changes) = (Vec::new(), 0, 0);
-        let (key, database) = (self.watcher.cursor_key(), self.database);
+        let mut slice = Vec::new();
+        let mut total = 0;
+        let mut changes = 0;
+        let key = self.watcher.cursor_key();
+        let database = self.database;
         while let Some(event) = self.events.pop_front() {
             total += weight(&event);
             changes += u64::from(matches!(event.kind, EventKind::Change(_)));
