@@ -256,8 +256,8 @@ impl Reconciler<'_> {
     fn ranking(&self) -> Vec<u64> {
         let CurrentMembership { leader_id, voters, .. } = self.current;
         let voting = voters.iter().copied().filter(|id| !self.is_removed(*id));
-        let (mut remaining, mut ranking): (BTreeSet<u64>, Vec<u64>) =
-            (voting.chain(self.candidates()).collect(), Vec::new());
+        let mut remaining: BTreeSet<u64> = voting.chain(self.candidates()).collect();
+        let mut ranking: Vec<u64> = Vec::new();
         let location = |id: &u64| self.desired.locations.get(id);
         while Some(ranking.len()) != self.desired.max_voters
             && let Some(best) = remaining.iter().copied().min_by_key(|id| {

@@ -548,8 +548,10 @@ mod tests {
         let mut workers: Vec<WorkerStatus> = (0..4).map(|index| member(index, "up", 9)).collect();
         let mut set_report = |index: usize, role: &str, term, applied, leader, voters: &[u32]| {
             if let Some(report) = &mut workers[index].report {
-                (report.role, report.term, report.applied, report.leader) =
-                    (role.into(), term, applied, leader);
+                report.role = role.into();
+                report.term = term;
+                report.applied = applied;
+                report.leader = leader;
                 (report.voters, report.learners, report.keys) = (voters.to_vec(), vec![3], Some(applied));
             }
         };

@@ -65,7 +65,8 @@ pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_c
     // `sources` and `targets` identify each participant by its index in `participants`, which also breaks ties.
     let source_rank =
         |position: usize, share: u16| (participants[position].draining && share > 0, share, position);
-    let (mut sources, mut targets) = (BTreeSet::new(), BTreeSet::new());
+    let mut sources = BTreeSet::new();
+    let mut targets = BTreeSet::new();
     for (position, candidate) in participants.iter().enumerate() {
         sources.insert(source_rank(position, owned(candidate)));
         targets.extend(can_receive(candidate).then_some((owned(candidate), position)));
@@ -125,7 +126,8 @@ fn plan_migrations(
         if count <= 0 {
             return migrations;
         }
-        (*from_surplus, *to_surplus) = (*from_surplus - count, *to_surplus + count);
+        *from_surplus -= count;
+        *to_surplus += count;
         // Take the highest slots to limit fragmentation.
         let owned = table.slots_of(*from);
         let last = owned.iter().skip(usize::from(owned.count()) - count as usize);
@@ -194,7 +196,8 @@ pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>)
 /// Returns whether all servers that created the cluster have joined it, and its groups have all their voters.
 /// `master_voters` is the number of masters that vote, outside a joint configuration.
 pub fn has_formed(topology: &Topology, reports: &BTreeMap<u32, GroupReports>, master_voters: usize) -> bool {
-    let (sizes, founders) = (topology.group_sizes(), topology.forming.unwrap_or_default());
+    let sizes = topology.group_sizes();
+    let founders = topology.forming.unwrap_or_default();
     let is_complete = |(group, members): (&u32, &usize)| {
         let voters = round_down_to_odd(founders.min(*members));
         leader(reports, *group)
@@ -217,7 +220,8 @@ pub(super) fn migration_update(
     task: &MigrationTask,
     reports: &BTreeMap<u32, GroupReports>,
 ) -> Option<TopologyCommand> {
-    let (id, source) = (task.id, leader(reports, task.from));
+    let id = task.id;
+    let source = leader(reports, task.from);
     let received = leader(reports, task.to).is_some_and(|target| target.last_incoming_migration == Some(id));
     let progress = source.and_then(|source| source.migration.as_ref()).filter(|progress| progress.id == id);
     let aborted = match (progress, source) {

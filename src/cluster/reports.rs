@@ -132,8 +132,9 @@ mod tests {
         outgoing_voters: &[u32],
         learners: &[u32],
     ) -> WorkerReport {
-        let (voters, outgoing_voters, learners) =
-            (voters.to_vec(), outgoing_voters.to_vec(), learners.to_vec());
+        let voters = voters.to_vec();
+        let outgoing_voters = outgoing_voters.to_vec();
+        let learners = learners.to_vec();
         WorkerReport { index, applied, voters, outgoing_voters, learners, ..WorkerReport::default() }
     }
 

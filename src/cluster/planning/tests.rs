@@ -146,7 +146,8 @@ fn migration_is_started_switched_and_finished() {
     assert_eq!(cluster.commands()[0], TopologyCommand::MigrationDone { id: 1, aborted: false });
     // If the masters missed the final report, they infer the outcome from the source's slots.
     let source = cluster.leaders.get_mut(&0).unwrap();
-    (source.migration, source.last_outgoing_migration) = (None, 1);
+    source.migration = None;
+    source.last_outgoing_migration = 1;
     source.slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
     assert_eq!(cluster.commands()[0], TopologyCommand::MigrationDone { id: 1, aborted: false });
     cluster.round();
@@ -164,7 +165,8 @@ fn aborted_migration_leaves_slots_with_the_source() {
     let done = TopologyCommand::MigrationDone { id: 1, aborted: true };
     assert_eq!(cluster.commands(), std::slice::from_ref(&done));
     let source = cluster.leaders.get_mut(&0).unwrap();
-    (source.migration, source.last_outgoing_migration) = (None, 1);
+    source.migration = None;
+    source.last_outgoing_migration = 1;
     assert_eq!(cluster.commands(), std::slice::from_ref(&done), "the source declined the migration");
     // The target's claim to own the slots takes precedence.
     cluster.leaders.get_mut(&1).unwrap().last_incoming_migration = Some(1);
@@ -219,7 +221,8 @@ fn reducing_replication_requires_accept_fewer_copies() {
     let mut cluster = TestCluster::new(2);
     cluster.leaders.get_mut(&0).unwrap().voters = vec![0, 5, 6];
     let report = cluster.leaders.get_mut(&0).unwrap();
-    (report.keys, report.bytes) = (Some(1000), Some(4000));
+    report.keys = Some(1000);
+    report.bytes = Some(4000);
     assert_eq!(cluster.settle(), 0);
     let current = placement(&cluster.topology, &cluster.reports());
     assert_eq!(current.waiting_groups[&1], "group 1 needs 2 more members before it receives slots");

@@ -212,7 +212,8 @@ mod tests {
             TopologyCommand::StartMigration { from, to, slots }
         };
         let finish = |id| TopologyCommand::MigrationDone { id, aborted: false };
-        let (mut source, mut history) = (DeltaSource::default(), vec![latest.clone()]);
+        let mut source = DeltaSource::default();
+        let mut history = vec![latest.clone()];
         source.observe(latest.clone());
         // The last migration merges the ranges that the second one split.
         for command in [

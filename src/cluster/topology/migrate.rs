@@ -54,7 +54,8 @@ impl Topology {
     pub(super) fn migration_switched(&mut self, id: u64) -> CommandResult {
         self.check_migration(id)?;
         if let Some(task) = self.migrations.get_mut(&id).filter(|task| !task.switched) {
-            (task.switched, task.cancelled) = (true, false);
+            task.switched = true;
+            task.cancelled = false;
             self.slots.assign(&task.slots, task.to);
             self.epoch += 1;
         }

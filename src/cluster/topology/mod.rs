@@ -613,7 +613,8 @@ impl Topology {
         }
         for group in groups.values_mut() {
             if let [only] = group.members.as_mut_slice() {
-                (group.leader, only.voter) = (Some(only.index), true);
+                group.leader = Some(only.index);
+                only.voter = true;
             }
         }
         ClusterView {

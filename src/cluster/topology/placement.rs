@@ -20,7 +20,8 @@ impl Topology {
     pub(super) fn place(&self, location: &Location) -> Option<Place> {
         let replicas = self.settings.replicas as usize;
         let unnamed = self.active_groups().filter(|group| self.group(*group).name.is_none());
-        let (mut undersized, mut improvable) = (Vec::new(), Vec::new());
+        let mut undersized = Vec::new();
+        let mut improvable = Vec::new();
         // In one pass, because `members` scans all workers.
         let mut staying: BTreeMap<u32, Vec<(u32, &NodeEntry)>> = BTreeMap::new();
         for (index, entry) in &self.workers {

@@ -308,7 +308,8 @@ impl Topology {
             self.remove_worker(other, reason.to_owned());
         }
         if let Some(worker) = self.workers.get_mut(&member) {
-            (worker.dead, worker.displaced) = (false, false);
+            worker.dead = false;
+            worker.displaced = false;
             if worker.quarantine.take().is_some() {
                 // This copy of the directory is the current one from now on.
                 worker.start_count = 0;

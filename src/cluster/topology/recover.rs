@@ -91,8 +91,10 @@ pub fn recover(replies: &[RecoveryReport], step: u64) -> Result<RecoveredTopolog
                 format!("two processes claim to be worker {index}, one of them at {address} ({data})");
             return conflict(detail, "stop the process that runs on a copy of the data directory");
         }
-        (entry.address, entry.data) = (address.clone(), data.clone());
-        (entry.start_count, entry.run_id) = (report.start_count, *run_id);
+        entry.address = address.clone();
+        entry.data = data.clone();
+        entry.start_count = report.start_count;
+        entry.run_id = *run_id;
         entry.quarantine = entry.quarantine.or(report.quarantine());
     }
     let reports = collect_reports(&topology, replies.iter().map(|reply| (&reply.report, true)));

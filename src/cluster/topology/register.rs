@@ -369,7 +369,8 @@ impl Topology {
         group: u32,
         request: &RegisterRequest,
     ) -> Result<(), TopologyReply> {
-        let (known, reported) = (self.group(group).incarnation, request.group_incarnation);
+        let known = self.group(group).incarnation;
+        let reported = request.group_incarnation;
         if reported <= known {
             return Ok(());
         }

@@ -257,8 +257,8 @@ fn lost_worker_is_replaced_while_the_group_has_a_quorum() {
 fn empty_worker_replaces_its_predecessor_only_if_the_group_has_a_quorum() {
     let mut topology = group_of(3);
     let empty = |uuid| RegisterRequest { data: "/data/a".into(), ..clone(uuid, 3001, 0) };
-    let (majority, minority) =
-        (group_health(&[0, 1, 2], &[(1, 9), (2, 9)]), group_health(&[0, 1, 2], &[(1, 9)]));
+    let majority = group_health(&[0, 1, 2], &[(1, 9), (2, 9)]);
+    let minority = group_health(&[0, 1, 2], &[(1, 9)]);
     assert_rejected(join(&mut topology, empty("d"), &[1], &minority), "no quorum without it");
     assert_rejected(join(&mut topology, empty("d"), &[0, 1, 2], &majority), "worker 0 is alive");
     assert_eq!(join(&mut topology, empty("d"), &[1, 2], &majority), Ok((3, 0, 0, false)));

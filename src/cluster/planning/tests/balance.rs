@@ -120,7 +120,8 @@ fn draining_group_is_emptied_if_a_target_is_eligible() {
 fn planner_skips_groups_with_an_active_migration() {
     let table = table(&[(8192, 0)], 1);
     let mut groups = candidates(&[1, 1, 1, 1]);
-    (groups[0].busy, groups[2].busy) = (true, true);
+    groups[0].busy = true;
+    groups[2].busy = true;
     let plan = balance_slots(&table, &groups, false);
     assert_eq!(shares(&plan), [4096; 4]);
     assert_eq!(plan.migrations.len(), 1);
@@ -175,7 +176,8 @@ proptest! {
         let counts = || remaining.iter().map(|group| balanced.count(*group));
         prop_assert!(counts().max().unwrap() - counts().min().unwrap() <= 1);
         // The optimal assignment gives the leftover slots to the groups that already own the most.
-        let (base, mut extra) = (16384 / remaining.len() as u32, 16384 % remaining.len() as u32);
+        let base = 16384 / remaining.len() as u32;
+        let mut extra = 16384 % remaining.len() as u32;
         let mut owned: Vec<u32> = remaining.iter().map(|group| u32::from(table.count(*group))).collect();
         owned.sort_unstable_by_key(|owned| Reverse(*owned));
         let kept: u32 = owned.iter().map(|owned| {

@@ -10,7 +10,9 @@ fn span(first: u16, last: u16) -> SlotSet {
 }
 
 fn entry(name: &str, group: u32) -> NodeEntry {
-    let (uuid, address, data) = (format!("u{name}"), format!("{name}:1"), format!("/{name}"));
+    let uuid = format!("u{name}");
+    let address = format!("{name}:1");
+    let data = format!("/{name}");
     NodeEntry { uuid, group, address, data, start_count: 3, run_id: 70, ..NodeEntry::default() }
 }
 
@@ -65,7 +67,8 @@ fn assert_fails(reports: &[RecoveryReport], expected: &str) {
 fn recovery_starts_from_the_newest_topology() {
     let before = topology();
     let mut old = report_from(&before, 3);
-    (old.topology.epoch, old.topology.next_worker_index) = (3, 1);
+    old.topology.epoch = 3;
+    old.topology.next_worker_index = 1;
     let RecoveredTopology { topology, notes, .. } = recover(&[report_from(&before, 0), old], 7).unwrap();
     assert_eq!((topology.incarnation, topology.epoch, topology.next_worker_index), (8, 1040, 20));
     assert_eq!((&topology.slots, topology.next_migration_id), (&before.slots, 1 + MIGRATION_ID_GAP));
@@ -117,11 +120,14 @@ fn only_current_leaders_are_checked_against_the_slot_table() {
 
 #[test]
 fn recovery_preserves_migration_progress() {
-    let (slots, mut before) = (span(0, 99), topology());
+    let slots = span(0, 99);
+    let mut before = topology();
     let task =
         MigrationTask { id: 4, slots: slots.clone(), from: 0, to: 3, cancelled: false, switched: false };
-    (before.migrations, before.next_migration_id) = (BTreeMap::from([(4, task)]), 5);
-    let (mut source, mut target) = (report_from(&before, 0), report_from(&before, 3));
+    before.migrations = BTreeMap::from([(4, task)]);
+    before.next_migration_id = 5;
+    let mut source = report_from(&before, 0);
+    let mut target = report_from(&before, 3);
     let owner = |reports: &[RecoveryReport]| {
         let topology = recover(reports, 1).unwrap().topology;
         (topology.slots.owner(5), topology.migrations.get(&4).map(|task| task.switched))
@@ -135,7 +141,8 @@ fn recovery_preserves_migration_progress() {
     assert_eq!(owner(&[target.clone()]), (Some(3), Some(true)));
     // The source has released the slots, and the target does not respond.
     source.report.slots = source.report.slots.difference(&slots);
-    let (phase, aborted) = (MigrationPhase::Release, false);
+    let phase = MigrationPhase::Release;
+    let aborted = false;
     source.report.migration = Some(MigrationProgress {
         id: 4,
         phase,
@@ -148,7 +155,8 @@ fn recovery_preserves_migration_progress() {
     });
     assert_eq!(owner(&[source.clone()]), (Some(3), Some(true)));
     // The migration has finished.
-    (source.report.last_outgoing_migration, source.report.migration, target.report.last_incoming_migration) =
-        (4, None, None);
+    source.report.last_outgoing_migration = 4;
+    source.report.migration = None;
+    target.report.last_incoming_migration = None;
     assert_eq!(both(&source, &target), (Some(3), None));
 }
