@@ -204,7 +204,8 @@ impl<W: Write> ArchiveWriter<W> {
     pub fn begin_entry(&mut self, entry: &ArchiveEntry, value_crc: u32) -> io::Result<()> {
         self.index.keys += u64::from(entry.completes_key());
         let suffix = entry.part.map(|part| format!("%part-{:06}.json", part.number)).unwrap_or_default();
-        let (name, part) = (file_name(&entry.key, &suffix), entry.part_text());
+        let name = file_name(&entry.key, &suffix);
+        let part = entry.part_text();
         let (content_type, encoding) =
             entry.content_type.split_once('\n').unwrap_or((&entry.content_type, ""));
         let expires = entry.expires_at_ms.map(|at| at.to_string()).unwrap_or_default();
@@ -325,14 +326,16 @@ pub fn read_entries(
         io::ErrorKind::InvalidData => read_error(error),
         _ => corrupt_archive(&format!("it is truncated or not a tar file: {error}")),
     };
-    let (crc, allowance) = (Cell::new(0), Cell::new(MAX_HEADER_BYTES));
+    let crc = Cell::new(0);
+    let allowance = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance });
     let mut found = ArchiveIndex::default();
     // While a collection is incomplete, this holds its key and the next expected part number.
     let mut unfinished: Option<(Vec<u8>, u64)> = None;
     for entry in archive.entries().map_err(tar_error)? {
         let mut entry = entry.map_err(tar_error)?;
-        let (path, size) = (entry.path_bytes().into_owned(), entry.size());
+        let path = entry.path_bytes().into_owned();
+        let size = entry.size();
         let name = text::escape(&path[..path.len().min(MAX_FILE_NAME_LEN)]);
         // A sparse entry could expand to an arbitrary size before its checksum is verified.
         if entry.header().entry_type() != EntryType::Regular {
@@ -358,9 +361,11 @@ pub fn read_entries(
         }
         // Limit further reads to this value plus the headers of the next entry.
         allowance.set(size + MAX_HEADER_BYTES);
-        let (mut metadata, mut checksum) = (ArchiveEntry { size, ..ArchiveEntry::default() }, String::new());
+        let mut metadata = ArchiveEntry { size, ..ArchiveEntry::default() };
+        let mut checksum = String::new();
         let bad_metadata = || corrupt_archive(&format!("the metadata of {name} is malformed"));
-        let (mut key, mut encoding) = (String::from_utf8_lossy(&path).into_owned(), String::new());
+        let mut key = String::from_utf8_lossy(&path).into_owned();
+        let mut encoding = String::new();
         for record in entry.pax_extensions().map_err(tar_error)?.into_iter().flatten() {
             let record = record.map_err(tar_error)?;
             let text = record.value().map_err(|_| bad_metadata())?.to_owned();

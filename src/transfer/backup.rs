@@ -229,10 +229,11 @@ impl Backup<'_> {
         to.format.begin(&mut to.out, &origin).and_then(|()| to.out.flush()).map_err(write_error)?;
         let only_slot =
             self.database.and_then(database_slot).map(|slot| SlotSpan { first: slot, last: slot });
-        let (mut missing, mut snapshots) =
-            (only_slot.map_or_else(SlotSet::all, |span| SlotSet::from_spans([span])), 0);
+        let mut missing = only_slot.map_or_else(SlotSet::all, |span| SlotSet::from_spans([span]));
+        let mut snapshots = 0;
         while !missing.is_empty() {
-            let (checkpoint, before) = (to.format.checkpoint(), to.totals);
+            let checkpoint = to.format.checkpoint();
+            let before = to.totals;
             to.out.get_mut().begin_group().map_err(write_error)?;
             let (group, snapshot) = self.take_snapshot(&missing)?;
             snapshots += 1;
@@ -243,7 +244,8 @@ impl Backup<'_> {
             match written {
                 Ok(slots) => {
                     flushed.and_then(|()| output.drain_spool().map_err(write_error))?;
-                    (missing, snapshots) = (missing.difference(&slots), 0);
+                    missing = missing.difference(&slots);
+                    snapshots = 0;
                 }
                 Err(error) if !is_transient(&error) || snapshots == MAX_SNAPSHOTS => return Err(error),
                 Err(error) => {
@@ -298,7 +300,8 @@ impl Backup<'_> {
         if slots.is_empty() {
             return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
         }
-        let (bar, now) = ((self.progress)(&format!("group {group}"), snapshot.bytes), wall_clock_ms());
+        let bar = (self.progress)(&format!("group {group}"), snapshot.bytes);
+        let now = wall_clock_ms();
         let mut check = ValueCheck::default();
         let databases = match self.database {
             Some(database) => database..database + 1,
@@ -415,7 +418,8 @@ impl Format for Archive {
         fragment: ExportedFragment,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()> {
-        let (mut archive, is_last) = (ArchiveWriter { writer: out, index: self.index }, fragment.is_last);
+        let mut archive = ArchiveWriter { writer: out, index: self.index };
+        let is_last = fragment.is_last;
         self.value.write(fragment, expires_at_ms, &mut archive)?;
         self.index = archive.index;
         if is_last {

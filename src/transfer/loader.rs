@@ -211,7 +211,8 @@ impl<'a> Loader<'a> {
         if value.info.key_type == KeyType::String && value.omission.is_none() {
             self.write_string(&mut value)?;
         }
-        let (key, weight) = (value.info.key.clone(), value.weight);
+        let key = value.info.key.clone();
+        let weight = value.weight;
         match value.staging.clone() {
             _ if value.omission.is_some() => {}
             // Writing it would only delete the existing key.
@@ -291,7 +292,8 @@ impl<'a> Loader<'a> {
     fn stage(&mut self, value: &mut Incoming) -> Result<()> {
         self.probe_large(value)?;
         if value.omission.is_some() {
-            (value.steps, value.weight) = (Vec::new(), 0);
+            value.steps = Vec::new();
+            value.weight = 0;
             return Ok(());
         }
         let staging = value.staging.clone().unwrap_or_else(|| staging_key(&value.info.key));
@@ -361,7 +363,8 @@ impl<'a> Loader<'a> {
     fn remove_existing(&mut self, keys: &mut Vec<SmallKey>) -> Result<()> {
         if self.if_absent && !keys.is_empty() {
             let stored: Vec<&[u8]> = keys.iter().map(|small| &small.key[..]).collect();
-            let (mut exists, before) = (self.probe(&stored)?.into_iter(), keys.len());
+            let mut exists = self.probe(&stored)?.into_iter();
+            let before = keys.len();
             keys.retain(|_| exists.next() != Some(true));
             self.existing += (before - keys.len()) as u64;
         }
@@ -470,7 +473,8 @@ fn weight(item: &Item, key: &[u8]) -> usize {
 /// Returns an unused key in the same slot and database as `key`. It starts with `key`, so that a token
 /// restricted to a key prefix is allowed to write it.
 fn staging_key(key: &[u8]) -> Vec<u8> {
-    let (stem, target) = (&key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)], slot(key));
+    let stem = &key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)];
+    let target = slot(key);
     let mut number = getrandom::u64().unwrap_or_else(|_| wall_clock_ms());
     loop {
         // Unless the stem has a hash tag, one in 16384 candidates hashes to the target slot.

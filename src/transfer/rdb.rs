@@ -97,7 +97,8 @@ pub fn import(
         error => error.into(),
     })?;
     let mut spool = tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES);
-    let (mut imported, mut is_finished) = (Imported::default(), false);
+    let mut imported = Imported::default();
+    let mut is_finished = false;
     while !is_finished {
         let mut problems = Vec::new();
         proceed()?;
@@ -173,7 +174,8 @@ fn copy_value(
         (_, Some(_)) => Err(format!("only databases 0 to {} exist", DATABASE_COUNT - 1)),
         (_, None) => Err("its name is too long".to_owned()),
     };
-    let (mut value, mut omitted) = (None, Vec::new());
+    let mut value = None;
+    let mut omitted = Vec::new();
     let read = file.read_value::<Error>(header, spool, &mut |part| {
         let fragment = match (part, &key) {
             (_, Err(_)) => None,
@@ -267,7 +269,8 @@ impl Format for RdbFile {
             writer.begin_key(out, split_database(&info.key), value_type, expires_at_ms)?;
             self.encoder.begin(&mut writer.through(out), value_type, length)?;
         }
-        let (out, now) = (&mut writer.through(out), wall_clock_ms());
+        let out = &mut writer.through(out);
+        let now = wall_clock_ms();
         match fragment {
             Fragment::Bytes(bytes) => out.write_all(&bytes),
             Fragment::Items(items) => {

@@ -102,8 +102,10 @@ pub fn restore(
         archive.origin.as_ref().map_or_else(|| "backup of an unknown cluster".to_owned(), Origin::to_string);
     let mut loader = Loader::new(client, &options.purpose(&source))?;
     loader.if_absent = options.if_absent;
-    let (mut incoming, mut restored) = (None, Restored::default());
-    let (mut sent, mut last) = (0, Vec::new());
+    let mut incoming = None;
+    let mut restored = Restored::default();
+    let mut sent = 0;
+    let mut last = Vec::new();
     let mut report_rejections = |loader: &mut Loader<'_>| {
         restored.rejected += loader.rejections.drain(..).inspect(&report).count() as u64;
     };
@@ -127,7 +129,8 @@ pub fn restore(
         if let Some(value) = incoming.take_if(|_| entry.completes_key()) {
             loader.finish(value, entry.expires_at_ms)?;
             report_rejections(&mut loader);
-            (sent, last) = (sent + 1, entry.key.clone());
+            sent += 1;
+            last = entry.key.clone();
         }
         Ok(())
     });

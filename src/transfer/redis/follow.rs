@@ -125,7 +125,8 @@ impl Follower<'_> {
             }
             download(&self.import, &mut link).map(|file| (file, link))
         })?;
-        let (replication_id, offset) = (link.replication_id.clone(), link.offset);
+        let replication_id = link.replication_id.clone();
+        let offset = link.offset;
         let spool = Spool::start(self.source, link)?;
         let snapshot = Input::new(file)?;
         (self.import.report)(&format!("copying a snapshot of {}", format_bytes(snapshot.length)));
@@ -141,7 +142,8 @@ impl Follower<'_> {
         }) {
             Err(error) if error.code() == ErrorCode::Conflict && spool.is_superseded() => {}
             imported => {
-                let (keys, seconds) = (pluralize(imported?.keys, "key"), started.elapsed().as_secs_f64());
+                let keys = pluralize(imported?.keys, "key");
+                let seconds = started.elapsed().as_secs_f64();
                 (import.report)(&format!("copied {keys} in {seconds:.1}s"));
             }
         }
