@@ -27,7 +27,8 @@ pub fn main() -> ExitCode {
             return ExitCode::from(exit_code(ErrorCode::Usage));
         }
     };
-    let (log_format, json_output) = (cli.log_format(), cli.wants_json());
+    let log_format = cli.log_format();
+    let json_output = cli.wants_json();
     logging::init(log_format);
     crate::system::configure_allocator();
     let code = match cli.run() {

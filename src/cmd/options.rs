@@ -224,7 +224,8 @@ impl NodeArgs {
     }
 
     fn transaction_limits(&self) -> Result<TransactionLimits> {
-        let (min, max) = (TransactionLimits::MIN_BYTES, TransactionLimits::MAX_BYTES);
+        let min = TransactionLimits::MIN_BYTES;
+        let max = TransactionLimits::MAX_BYTES;
         let default = || (memory_limit() as u64 / 16).clamp(min, TransactionLimits::default().bytes);
         let bytes = self.max_transaction_size.map_or_else(default, |bytes| bytes as u64);
         let usage = |detail| Err(Error::new(ErrorCode::Usage, detail));
@@ -267,7 +268,8 @@ fn default_data_dir(role: &str, port: u16) -> Option<PathBuf> {
 ///
 /// As in Docker and the JVM, a single-letter unit is binary: `m` and `MiB` are 2^20 bytes, and `MB` is 10^6.
 pub fn parse_size(text: &str) -> Result<usize, String> {
-    let (text, config) = (text.trim(), parse_size::Config::new());
+    let text = text.trim();
+    let config = parse_size::Config::new();
     let config = if text.ends_with(['b', 'B']) { config.with_decimal() } else { config.with_binary() };
     let bytes = config.parse_size(text).ok().and_then(|bytes| usize::try_from(bytes).ok());
     bytes.ok_or_else(|| "expected a size such as 1000, 64MiB or 8m".to_owned())

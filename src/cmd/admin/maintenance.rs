@@ -323,7 +323,8 @@ mod tests {
     #[test]
     fn selects_the_only_master_or_the_given_address() {
         let list = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let (one, three) = (list("a:1"), list("127.0.0.1:3000 b:1 c:1"));
+        let one = list("a:1");
+        let three = list("127.0.0.1:3000 b:1 c:1");
         assert_eq!(select_master(&list("w:1"), &one).unwrap(), "a:1");
         assert_eq!(select_master(&list("3000"), &three).unwrap(), "127.0.0.1:3000");
         assert_eq!(select_master(&list("mapped:1"), &three).unwrap(), "mapped:1");

@@ -58,7 +58,8 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
         let auto = self.auto.map(|auto| auto == "on");
-        let (dry_run, accept_fewer_copies) = (self.dry_run, self.accept_fewer_copies);
+        let dry_run = self.dry_run;
+        let accept_fewer_copies = self.accept_fewer_copies;
         let request = RebalanceRequest { dry_run, accept_fewer_copies, auto };
         let plan = client.rebalance(request)?;
         if auto == Some(false) {
@@ -162,7 +163,8 @@ fn leaderless_note(group: &u32) -> String {
 fn describe(plan: &Plan) -> String {
     let mut lines: Vec<String> = plan.running.iter().map(progress::format_migration).collect();
     lines.extend(plan.migrations.iter().map(|PlannedMigration { from, to, slots, keys, bytes }| {
-        let (slots, keys) = (text::pluralize(slots.count().into(), "slot"), text::pluralize(*keys, "key"));
+        let slots = text::pluralize(slots.count().into(), "slot");
+        let keys = text::pluralize(*keys, "key");
         format!("{slots} from group {from} to {to}: about {keys}, {}", text::format_bytes(*bytes))
     }));
     lines.extend(plan.waiting_groups.values().cloned());

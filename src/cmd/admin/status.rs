@@ -313,7 +313,8 @@ pub fn render(status: &MasterStatus) -> String {
             out += &format!("group {group} is draining: its slots are moving to other groups\n");
         }
         if let Some(reason) = waiting_reason {
-            let (master, member) = (&status.address, members.first().unwrap_or(group));
+            let master = &status.address;
+            let member = members.first().unwrap_or(group);
             let command = match name {
                 Some(name) => format!("catstore server --group {name}, with the same --peers"),
                 None => format!("catstore worker PORT --master {master} --clone {member}"),
@@ -414,7 +415,8 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
 
 /// Formats the table of separate masters, advice for those that are not serving, and their fault tolerance.
 fn masters(status: &MasterStatus) -> String {
-    let (masters, voters) = (&status.masters, &status.voters);
+    let masters = &status.masters;
+    let voters = &status.voters;
     let row = |MasterStatusEntry {
                    index, address, state, role, software_version, data, ..
                }: &MasterStatusEntry| {
@@ -478,8 +480,8 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let is_deposed =
         |report: &WorkerReport| report.role == "leader" && leader.is_some_and(|leader| leader != *index);
     let live_report = live_report.filter(|report| !is_deposed(report));
-    let (role, lag) =
-        (or_dash(live_report.map(role)), or_dash(live_report.and_then(|report| lag(status, report))));
+    let role = or_dash(live_report.map(role));
+    let lag = or_dash(live_report.and_then(|report| lag(status, report)));
     let software_version = or_dash(report.map(|report| &report.software_version));
     if worker.entry.server {
         let free = or_dash(worker.live_report().and_then(|report| report.free_bytes).map(text::format_bytes));
@@ -737,7 +739,8 @@ mod tests {
         let mut worker = worker(1, "follower", true);
         assert_eq!(worker_notes(&worker), "");
         let report = worker.report.as_mut().unwrap();
-        (report.repaired_values, report.unrecoverable_values) = (1, 2);
+        report.repaired_values = 1;
+        report.unrecoverable_values = 2;
         assert_eq!(
             worker_notes(&worker),
             "worker 1 repaired 1 corrupt value from other replicas\n\

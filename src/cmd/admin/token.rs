@@ -155,8 +155,8 @@ fn issue_certificate(file: &Path, name: &str, shared: &[String]) -> Result<()> {
         CertificateParams::new([&[name, "localhost", "127.0.0.1"].map(str::to_owned), shared].concat())
             .map_err(certificate_error)?;
     // Apple platforms reject server certificates that are valid for more than 825 days.
-    let (mut params, node_key) =
-        (with_validity(params, name, 800), KeyPair::generate().map_err(certificate_error)?);
+    let mut params = with_validity(params, name, 800);
+    let node_key = KeyPair::generate().map_err(certificate_error)?;
     params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
     let certificate =

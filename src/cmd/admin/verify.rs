@@ -74,7 +74,8 @@ fn verify_workers(client: &Client, named: Option<&str>) -> Result<Report> {
     }
     let bars = MultiProgress::new();
     let results = parallel_map(&workers, |index| verify_worker(client, *index, &bars));
-    let (mut documents, mut text) = (Vec::new(), String::new());
+    let mut documents = Vec::new();
+    let mut text = String::new();
     for (index, result) in workers.iter().zip(&results) {
         let (mut document, summary) = match result {
             Ok(verification) => (json!(verification), describe(&verification.stats, &view)),
@@ -88,8 +89,8 @@ fn verify_workers(client: &Client, named: Option<&str>) -> Result<Report> {
         text += &format!("{}: {summary}\n", member::label(&view, *index));
     }
     // Report the most specific finding. A worker that stopped explains why the others differ from it.
-    let (finished, failures) =
-        (results.iter().flatten(), results.iter().filter_map(|result| result.clone().err()));
+    let finished = results.iter().flatten();
+    let failures = results.iter().filter_map(|result| result.clone().err());
     let mut errors = (failures.clone().filter(|error| error.code() == ErrorCode::Corrupt))
         .chain(finished.clone().filter_map(|verification| check_agreement(verification).err()))
         .chain(finished.filter_map(|verification| check_intact(&verification.stats, HINT).err()))
@@ -245,7 +246,8 @@ fn check_intact(stats: &VerificationStats, hint: &str) -> Result<()> {
         return Ok(());
     }
     let names = stats.unrecoverable_keys.iter().take(MAX_KEYS_IN_ERROR).map(|key| text::escape(&key.0));
-    let (keys, names) = (text::pluralize(stats.unrecoverable, "key"), names.collect::<Vec<_>>().join(", "));
+    let keys = text::pluralize(stats.unrecoverable, "key");
+    let names = names.collect::<Vec<_>>().join(", ");
     let (verb, more) = if stats.unrecoverable == 1 { ("is", "") } else { ("are", " …") };
     let detail = format!("{keys} {verb} corrupt and could not be repaired: {names}{more}");
     let reason = stats.repair_error.as_deref().unwrap_or("no replica has an intact copy");

@@ -119,12 +119,14 @@ impl Args {
     /// Prints a text value with a trailing newline. Binary and very large values are rejected.
     fn print_to_terminal(&self, client: &Client) -> Result<ValueMetadata> {
         let mut download = self.download(client, ResumePoint::default())?;
-        let (metadata, mut value) = (download.metadata().clone(), Vec::new());
+        let metadata = download.metadata().clone();
+        let mut value = Vec::new();
         if metadata.size <= MAX_BUFFERED_BYTES {
             download.copy_to(&mut value)?;
         }
         if metadata.size > MAX_BUFFERED_BYTES || !text::is_text(&value) {
-            let (key, size) = (text::escape(arg_bytes(&self.key)), text::format_bytes(metadata.size));
+            let key = text::escape(arg_bytes(&self.key));
+            let size = text::format_bytes(metadata.size);
             return Err(Error::new(
                 ErrorCode::Usage,
                 format!("the value of {key} is binary or too large for a terminal ({size})"),

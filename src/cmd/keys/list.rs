@@ -72,7 +72,8 @@ fn table(keys: &[ListedKey]) -> String {
     let row = |ListedKey { key, key_type, size, version, content_type, .. }: &ListedKey| {
         let has_content_type = *key_type == KeyType::String && !content_type.is_empty();
         let content_type = if has_content_type { content_type.as_str() } else { "-" };
-        let (key, content_type) = (text::escape(&key.0), text::escape(content_type.as_bytes()));
+        let key = text::escape(&key.0);
+        let content_type = text::escape(content_type.as_bytes());
         format!("{key}\t{}\t{version}\t{key_type}\t{content_type}", text::format_bytes(*size))
     };
     text::format_table("KEY\tSIZE\tVERSION\tTYPE\tCONTENT TYPE", &[1, 2], keys.iter().map(row))
@@ -81,7 +82,8 @@ fn table(keys: &[ListedKey]) -> String {
 /// Streams the keys as one JSON document, in bounded memory. If more keys remain, `after` holds the last key
 /// listed. An error that occurs after output has begun is reported in the `problem` field.
 fn write_json(keys: &mut impl Iterator<Item = Result<ListedKey>>, limit: usize) -> Result<()> {
-    let (mut text, mut last) = ("{\"keys\":[".to_owned(), None);
+    let mut text = "{\"keys\":[".to_owned();
+    let mut last = None;
     for listed in keys.take(limit) {
         match listed {
             Ok(listed) => {

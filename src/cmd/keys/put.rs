@@ -233,7 +233,8 @@ impl Destination<'_> {
             0 => String::new(),
             voters => format!(", durable on at least {} of {voters} voters", voters / 2 + 1),
         };
-        let (key, size) = (text::escape(self.key), text::format_bytes(length));
+        let key = text::escape(self.key);
+        let size = text::format_bytes(length);
         output::eprint_if_terminal(format!("{key}: {size}, version {}{durability}", stored.version));
         Ok(())
     }

@@ -47,8 +47,8 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let Args { prefix, prefix_option, key, since, initial, values, progress, json, database, client } =
             self;
-        let (client, options) =
-            (client.connect_to(database)?, WatchOptions { since, initial, values, progress });
+        let client = client.connect_to(database)?;
+        let options = WatchOptions { since, initial, values, progress };
         let watch = match key {
             Some(key) => client.watch_key(arg_bytes(&key), options),
             None => client.watch_with(arg_bytes(&prefix_option.unwrap_or(prefix)), options),

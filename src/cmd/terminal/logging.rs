@@ -73,14 +73,17 @@ pub fn init(node_format: Option<LogFormat>) {
     let mut builder = env_logger::Builder::new();
     builder.filter_module(crate::audit::TARGET, log::LevelFilter::Info).parse_env(env);
     builder.format(move |out, record| {
-        let (level, target, message) = (record.level(), record.target(), record.args().to_string());
+        let level = record.level();
+        let target = record.target();
+        let message = record.args().to_string();
         // Messages may quote client input, which must not be able to control a terminal or forge a line.
         match node_format {
             None => writeln!(out, "catstore: {}", text::sanitize(&message)),
             Some(LogFormat::Json) => out.write_all(json_line(level, target, &message, None).as_bytes()),
             Some(LogFormat::Text) => {
                 let now = OffsetDateTime::now_utc().truncate_to_second().format(&Rfc3339).unwrap_or_default();
-                let (style, message) = (out.default_level_style(level), text::sanitize(&message));
+                let style = out.default_level_style(level);
+                let message = text::sanitize(&message);
                 writeln!(out, "{erase}[{now} {style}{level:<5}{style:#} {target}] {message}")
             }
         }

@@ -90,7 +90,8 @@ pub fn eprint_line(text: impl fmt::Display) {
 ///
 /// [`ErrorCode::Usage`] if there is no terminal, and [`ErrorCode::Conflict`] if the user declines.
 pub fn confirm(command: &str, question: &str) -> Result<()> {
-    let (input, mut output) = (io::stdin(), io::stderr());
+    let input = io::stdin();
+    let mut output = io::stderr();
     if !input.is_terminal() || !output.is_terminal() {
         let detail = format!("{command} requires confirmation, but there is no terminal");
         return Err(Error::new(ErrorCode::Usage, detail).hint("pass --yes"));

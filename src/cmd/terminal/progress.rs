@@ -52,7 +52,8 @@ pub fn format_migration(status: &MigrationStatus) -> String {
             MigrationPhase::Done => "done".to_owned(),
         },
     };
-    let (slots, suffix) = (slots.count(), if *cancelled { ", cancelled" } else { "" });
+    let slots = slots.count();
+    let suffix = if *cancelled { ", cancelled" } else { "" };
     format!(
         "migration {id}: group {from} to {to}, {}: {progress}{suffix}",
         text::pluralize(slots.into(), "slot")

@@ -24,7 +24,8 @@ pub fn shutdown_flag() -> Result<Arc<AtomicBool>> {
 /// Removes the file or the directory at `path` when a termination signal arrives. The signal is then re-raised, so that a
 /// calling shell sees it and stops its loop or script.
 pub fn remove_on_signal(path: &Path) -> Result<()> {
-    let (path, mut signals) = (path.to_owned(), Signals::new(termination_signals()).map_err(handler_error)?);
+    let path = path.to_owned();
+    let mut signals = Signals::new(termination_signals()).map_err(handler_error)?;
     let watcher = move || {
         if let Some(signal) = signals.forever().next() {
             // The file may already have been renamed.

@@ -136,7 +136,8 @@ impl Keys<'_> {
             let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(write_error("standard output"))?;
             return self.write(format, stdout.into(), false, "standard output").map(drop);
         };
-        let (name, target) = (path.display().to_string(), std::path::absolute(path));
+        let name = path.display().to_string();
+        let target = std::path::absolute(path);
         let target = target.and_then(|target| match std::fs::metadata(&target) {
             Ok(existing) if !existing.is_file() => Err(io::Error::other("not a regular file")),
             _ => Ok(target),
@@ -163,7 +164,8 @@ impl Keys<'_> {
             progress: progress::bytes_bar,
         };
         let (file, totals) = backup.write(format, file, can_truncate)?;
-        let (keys, bytes) = (text::pluralize(totals.keys, "key"), text::format_bytes(totals.bytes));
+        let keys = text::pluralize(totals.keys, "key");
+        let bytes = text::format_bytes(totals.bytes);
         output::eprint_if_terminal(format!("{name}: {keys}, {bytes}"));
         Ok(file)
     }
