@@ -260,7 +260,8 @@ impl Tenant {
             Role::Write if prefix.is_empty() => Tenant(Tenant::WRITERS.0 | excluded),
             Role::Read if prefix.is_empty() => Tenant(Tenant::READERS.0 | excluded),
             role => {
-                let (mut hasher, mut hash) = (blake3::Hasher::new(), [0; 8]);
+                let mut hasher = blake3::Hasher::new();
+                let mut hash = [0; 8];
                 hasher.update(&[u8::from(role == Role::Write)]).update(prefix);
                 hasher.finalize_xof().fill(&mut hash);
                 Tenant((u64::from_be_bytes(hash) ^ excluded) | Tenant::RESTRICTED_BIT)

@@ -85,7 +85,8 @@ impl Connected {
 
     /// Returns the letters with which `CLIENT LIST` describes the state.
     pub fn flags(&self) -> String {
-        let (is_subscriber, is_queuing) = (self.is_subscriber(), self.progress.lock().queued.is_some());
+        let is_subscriber = self.is_subscriber();
+        let is_queuing = self.progress.lock().queued.is_some();
         let Settings { is_monitor, is_blocked, redirect, .. } = *self.settings.lock();
         let flags =
             "OPxbt".chars().zip([is_monitor, is_subscriber, is_queuing, is_blocked, redirect.is_some()]);

@@ -85,8 +85,8 @@ impl Log {
 
     fn add_slow(&self, execution: Execution<'_>, commands: &dyn Commands, threshold_us: u64) {
         let Phases { queue_us, evaluation_us, fsync_us, replication_us } = execution.phases();
-        let (is_expensive, longest_wait) =
-            (evaluation_us >= threshold_us, queue_us.max(fsync_us).max(replication_us));
+        let is_expensive = evaluation_us >= threshold_us;
+        let longest_wait = queue_us.max(fsync_us).max(replication_us);
         let cause = match longest_wait {
             _ if evaluation_us >= longest_wait.min(threshold_us.max(DEFAULT_THRESHOLD_US)) => {
                 Cause::Evaluation
@@ -129,10 +129,12 @@ impl Log {
     }
 
     fn add(&self, execution: Execution<'_>, mut summary: Summary, cause: Cause, error: Option<String>) {
-        let (Execution { count: pipelined, duration_us, cost }, phases) = (execution, execution.phases());
+        let Execution { count: pipelined, duration_us, cost } = execution;
+        let phases = execution.phases();
         // The figures are those of the whole pipeline, which may have used other keys.
         summary.audience.is_confined &= pipelined == 1;
-        let (time, rows) = (wall_clock_ms(), cost.work.rows);
+        let time = wall_clock_ms();
+        let rows = cost.work.rows;
         let Lists { lists, next_id, .. } = &mut *self.lists.lock();
         let list = lists.entry((summary.audience.sender.tenant(), cause)).or_default();
         list.push_back(Arc::new(Logged {

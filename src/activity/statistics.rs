@@ -136,10 +136,8 @@ impl Statistics {
 
     /// Adds up the Redis commands, and the HTTP requests for keys.
     pub(super) fn total(&self) -> RequestStats {
-        let (mut total, all) = (
-            RequestStats::default(),
-            self.routes.values().chain(self.commands.iter().map(|(_, stats)| stats)),
-        );
+        let mut total = RequestStats::default();
+        let all = self.routes.values().chain(self.commands.iter().map(|(_, stats)| stats));
         all.filter(|stats| !stats.is_operational).for_each(|stats| total.merge(stats));
         total
     }

@@ -60,7 +60,8 @@ impl Window {
     /// Counts a random sample. Returns its weight, and the distance to the next.
     fn advance(&mut self) -> (u64, u64) {
         let weight = self.interval;
-        (self.taken, self.weight) = (self.taken + 1, self.weight + weight);
+        self.taken += 1;
+        self.weight += weight;
         self.interval <<= u32::from(self.taken.is_multiple_of(SAMPLES_PER_TICK));
         // A constant distance would miss some commands of a client that repeats a sequence.
         (weight, 1 + RandomState::new().hash_one(()) % (2 * self.interval - 1))
@@ -97,7 +98,8 @@ impl Samples {
 
     #[cold]
     fn take(&self, execution: Execution<'_>, commands: &dyn Commands, mut index: usize) {
-        let (all, (slowest_us, fingerprint)) = (execution.phases(), execution.cost.slowest);
+        let all = execution.phases();
+        let (slowest_us, fingerprint) = execution.cost.slowest;
         // A command waits while the others of its pipeline are evaluated.
         let with_evaluation = |evaluation_us: u64| Phases {
             evaluation_us,
@@ -122,7 +124,9 @@ impl Samples {
 
     pub(super) fn tick(&self) {
         let window = &mut *self.window.lock();
-        (window.interval, window.taken, window.weight) = ((window.weight / SAMPLES_PER_TICK).max(1), 0, 0);
+        window.interval = (window.weight / SAMPLES_PER_TICK).max(1);
+        window.taken = 0;
+        window.weight = 0;
         self.countdown.fetch_min(2 * window.interval as i64 - 2, Relaxed);
         window.start =
             Instant::now().checked_sub(WINDOW).map_or(window.start, |start| start.max(window.start));
@@ -137,7 +141,8 @@ impl Samples {
         };
         let mut top = Top::default();
         for sample in samples.iter().filter(|sample| sample.summary.audience.includes(viewer)) {
-            let (summary, requests) = (&sample.summary, sample.weight as f64 / seconds);
+            let summary = &sample.summary;
+            let requests = sample.weight as f64 / seconds;
             let phases =
                 sample.phases.to_array().map(|time_us| (time_us as f64 * requests).round() as u64).into();
             let load = Load { requests, phases };
@@ -211,11 +216,13 @@ fn hot_key(top: &Top) -> Option<String> {
     let [TopRow { subject: Subject::Key { db, key }, load }, others @ ..] = &top.keys[..] else {
         return None;
     };
-    let (rate, share) = (load.requests, (load.requests / top.total.requests).min(1.0));
+    let rate = load.requests;
+    let share = (load.requests / top.total.requests).min(1.0);
     let stands_out =
         share >= HOT_KEY_SHARE || others.iter().all(|other| rate >= HOT_KEY_FACTOR * other.load.requests);
     (rate >= HOT_KEY_RATE && stands_out).then(|| {
-        let (key, percent) = (printable(&key.0), 100.0 * share);
+        let key = printable(&key.0);
+        let percent = 100.0 * share;
         format!("hot key: {key} in database {db} gets {rate:.0} requests a second, {percent:.0}% of all")
     })
 }

@@ -31,7 +31,8 @@ pub fn wall_clock_ms() -> u64 {
 /// Returns [`now_ms`] and [`wall_clock_ms`] as of the same moment, even if the thread is preempted between them.
 pub fn read_both() -> (u64, u64) {
     loop {
-        let (now, wall_clock) = (now_ms(), wall_clock_ms());
+        let now = now_ms();
+        let wall_clock = wall_clock_ms();
         if now_ms() == now {
             return (now, wall_clock);
         }

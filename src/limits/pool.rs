@@ -158,7 +158,8 @@ impl Pool {
             self.held.fetch_sub(amount, Relaxed);
             let mut position = 0;
             while let Some((tenant, queue)) = waiting.get_mut(position) {
-                let (tenant, is_abandoned) = (*tenant, queue[0].1.is_closed());
+                let tenant = *tenant;
+                let is_abandoned = queue[0].1.is_closed();
                 if !is_abandoned && !self.fits(held, tenant, queue[0].0) {
                     position += 1;
                     continue;
@@ -176,7 +177,8 @@ impl Pool {
 
     /// Returns the error for a request that has not got `amount`.
     pub fn exhausted(&self, amount: usize) -> Error {
-        let (holders, is_full) = (self.holders, self.held() + amount > self.limit());
+        let holders = self.holders;
+        let is_full = self.held() + amount > self.limit();
         let detail = match (self.capacity, is_full) {
             (Capacity::Bytes(_), true) => format!("{holders} hold too much of this node's memory"),
             (Capacity::Bytes(_), false) => {
