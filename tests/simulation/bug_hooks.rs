@@ -27,7 +27,8 @@ use std::sync::Arc;
 
 /// Returns a log's last index, hard state and membership.
 pub fn log_metadata(log: &dyn RaftLog) -> (u64, LogWrite) {
-    let (hard_state, membership) = (Some(log.hard_state()), Some(log.membership()));
+    let hard_state = Some(log.hard_state());
+    let membership = Some(log.membership());
     (log.last_index(), LogWrite { hard_state, membership, ..LogWrite::default() })
 }
 
@@ -102,7 +103,8 @@ pub fn apply_part_early<M: StateMachine>(
     member: &Member<M, SegmentLog, MemoryGenerations>,
     config: &M::Config,
 ) -> Option<()> {
-    let (commit, state) = (member.core().commit(), member.state());
+    let commit = member.core().commit();
+    let state = member.state();
     let entry = member.core().log().entries(commit, commit + 1, u64::MAX).ok()?.pop()?;
     Part::of(&entry).filter(|part| !part.is_last() && member.has_applied_committed())?;
     let mut machine = M::load(&*state, config).ok()?;
@@ -168,7 +170,8 @@ impl World {
     pub fn expire_imported(&self, import: &mut Import) {
         let target = self.workers.leader(import.to).filter(|_| self.sys.bug == Bug::ExpireImported);
         let Some((_, target)) = target else { return };
-        let (view, published) = (&target.live.view, &target.live.published);
+        let view = &target.live.view;
+        let published = &target.live.published;
         let mut deleted = Vec::new();
         // A failed scan only means that the bug is not triggered this time.
         let _ = view.scan(RECORDS.0, RECORDS.1, &mut |row, value| {

@@ -143,8 +143,8 @@ impl Mirror {
     /// a different group.
     pub fn apply_change(&mut self, history: &ChangeHistory, event: &KeyChange) -> Result<bool, String> {
         let seen = self.seen(&event.key);
-        let (previous, expected) =
-            (history.nth_change(&event.key, seen), history.nth_change(&event.key, seen + 1));
+        let previous = history.nth_change(&event.key, seen);
+        let expected = history.nth_change(&event.key, seen + 1);
         self.apply(event, expected)?;
         self.seen.insert(event.key.to_vec(), seen + 1);
         let had_ttl = previous.and_then(Committed::stored).is_some_and(|meta| meta.expires.is_some());

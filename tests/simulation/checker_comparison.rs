@@ -64,7 +64,8 @@ fn random_history(random: &mut SeededRng) -> Vec<Op> {
 #[test]
 fn checker_agrees_with_reference_on_random_histories() {
     let mut random = SeededRng::new(7);
-    let (mut valid, mut invalid) = (0, 0);
+    let mut valid = 0;
+    let mut invalid = 0;
     for _ in 0..30_000 {
         let ops = random_history(&mut random);
         let theirs = reference_verdict(&ops);

@@ -220,7 +220,8 @@ impl Client {
 
     /// Checks that the client completed a transaction recently and has replayed all of its requests.
     pub fn check_liveness(&self, now: u64) -> Result<(), String> {
-        let (idle_ms, pending) = ((now - self.last_completed) / MS, self.replays.len());
+        let idle_ms = (now - self.last_completed) / MS;
+        let pending = self.replays.len();
         match idle_ms > 10_000 || pending > 0 {
             true => Err(format!(
                 "client {} last completed an operation {idle_ms} ms ago; {pending} replays are pending",
@@ -252,12 +253,14 @@ impl Client {
         history: &mut History,
         workers: &Nodes<Instrumented>,
     ) -> Task {
-        let (in_burst, is_read_only) = (self.is_in_burst(sys), self.read_only_until > sys.now);
+        let in_burst = self.is_in_burst(sys);
+        let is_read_only = self.read_only_until > sys.now;
         let replay = self.replays.pop().or_else(|| self.replayable.take_if(|_| sys.one_in(20)));
         if let Some((transaction, outcome)) = replay {
             return Task::new(transaction, Purpose::Replay(outcome));
         }
-        let (group, versions) = (sys.pick(&workers.groups()), self.versions);
+        let group = sys.pick(&workers.groups());
+        let versions = self.versions;
         let mut generator = Generator::new(sys, history, &versions);
         let write = match generator.sys.between(0, 599) {
             400.. if is_read_only => return Task::single(generator.collection_read()),
@@ -284,7 +287,8 @@ impl Client {
                 return Task::new(watch, Purpose::Watch(generator.multi()));
             }
             190..=234 => {
-                let (mut transactions, with_ids) = (generator.pipeline(6), sys.one_in(5));
+                let mut transactions = generator.pipeline(6);
+                let with_ids = sys.one_in(5);
                 for write in
                     transactions.iter_mut().filter(|transaction| with_ids && !transaction.is_read_only())
                 {
@@ -359,7 +363,8 @@ impl Client {
         (options.group, options.stale) = (group, matches!(purpose, Purpose::StaleRead));
         if sys.one_in(2) {
             let mut bytes = || sys.between(1, 2 * LARGE_VALUE_SIZE) as usize;
-            let (request_bytes, reply_bytes) = (bytes(), bytes());
+            let request_bytes = bytes();
+            let reply_bytes = bytes();
             options.limits =
                 PortionLimits { transactions: sys.between(1, 4) as usize, request_bytes, reply_bytes };
         }
@@ -383,7 +388,9 @@ impl Client {
         };
         let dispatcher = if let Purpose::Block = purpose {
             if dispatched[0].commands[0].block_timeout_ms() == Some(0) || sys.one_in(10) {
-                let (number, id, delay) = (self.number, pipeline.id, sys.between(0, SECOND));
+                let number = self.number;
+                let id = pipeline.id;
+                let delay = sys.between(0, SECOND);
                 sys.after(delay, move |world| world.interrupt(number, id));
             }
             Dispatcher::blocking(caller, dispatched.remove(0), options)
@@ -437,7 +444,9 @@ impl Client {
         let Some(running) = &mut self.running else { return };
         let Attempt { id, group, destination, mut request, relay, timeout, max_silence } = attempt;
         self.last_attempt += 1;
-        let (client, attempt, pipeline) = (self.number, self.last_attempt, &mut running.pipeline);
+        let client = self.number;
+        let attempt = self.last_attempt;
+        let pipeline = &mut running.pipeline;
         running.attempts.insert(attempt, id);
         pipeline.spans_groups |= *running.first_group.get_or_insert(group) != group;
         let is_blocking = request.as_blocking().is_some();

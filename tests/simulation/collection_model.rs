@@ -141,8 +141,10 @@ impl Collections {
 
     /// Changes the value of a key, and deletes the key if the value becomes empty.
     pub fn edit<T>(&mut self, key: &Key, change: impl FnOnce(&mut Contents) -> T) -> T {
-        let (mut contents, stored) = (self.get(key).clone(), self.slot_mut(key));
-        let (result, expires) = (change(&mut contents), stored.as_ref().and_then(|stored| stored.expires));
+        let mut contents = self.get(key).clone();
+        let stored = self.slot_mut(key);
+        let result = change(&mut contents);
+        let expires = stored.as_ref().and_then(|stored| stored.expires);
         let digest = foldhash::quality::FixedState::default().hash_one(&contents);
         *stored = (contents != ABSENT).then(|| Stored { digest, expires, contents: Arc::new(contents) });
         result
@@ -217,7 +219,8 @@ impl Collections {
                 length
             }
             KeyCommand::Restore(restore) => {
-                let ((body, version), mut list) = (rdb::verify_payload(&restore.payload)?, VecDeque::new());
+                let (body, version) = rdb::verify_payload(&restore.payload)?;
+                let mut list = VecDeque::new();
                 let mut collect = |part| {
                     if let rdb::Part::Item(Item::Value(value)) = part {
                         list.push_back(value.0.into());
@@ -434,7 +437,8 @@ impl Collections {
                 let Some(number) = stream.entries().find(|number| *number >= group.next) else {
                     return ensure(*reply == Reply::NilArray);
                 };
-                let (entries, mut group) = (Reply::Array(vec![stream.entry(number)]), group.clone());
+                let entries = Reply::Array(vec![stream.entry(number)]);
+                let mut group = group.clone();
                 group.next = number + 1;
                 group.pending.insert(number);
                 self.edit(key, |stream| stream.group = Some(group));

@@ -44,7 +44,8 @@ impl Generator<'_> {
     fn collection_keys(&mut self) -> (Kind, Key, Key) {
         use Kind::{Blocks, Hash, HyperLogLog, List, Queue, Set, SortedSet, Stream};
         let kinds = [Queue, Queue, List, Hash, Set, SortedSet, Stream, Stream, Blocks, HyperLogLog];
-        let (kind, slot) = (kinds[self.sys.random.up_to(kinds.len() - 1)], self.slot());
+        let kind = kinds[self.sys.random.up_to(kinds.len() - 1)];
+        let slot = self.slot();
         (kind, collection(slot, kind), collection((slot + 1) % COLLECTION_SLOTS, kind))
     }
 
@@ -77,7 +78,9 @@ impl Generator<'_> {
     /// Returns a command that reads either a whole collection or a part that is small enough for any budget.
     pub fn collection_read(&mut self) -> Command {
         let (kind, key, _) = self.collection_keys();
-        let (key, is_whole, member) = (text(&key), self.sys.one_in(2), self.member());
+        let key = text(&key);
+        let is_whole = self.sys.one_in(2);
+        let member = self.member();
         parse(&match (kind, is_whole) {
             (Kind::Queue | Kind::List, true) => format!("LRANGE {key} 0 -1"),
             (Kind::Queue | Kind::List, false) => format!("LRANGE {key} -3 -1"),
@@ -142,7 +145,8 @@ impl Generator<'_> {
             let source = text(if self.sys.one_in(2) { &key } else { other });
             return parse(&format!("SORT {source} ALPHA STORE {}", text(&key)));
         }
-        let (elements, mut encoder) = (self.elements(Kind::List), rdb::Encoder::new(Cursor::new(Vec::new())));
+        let elements = self.elements(Kind::List);
+        let mut encoder = rdb::Encoder::new(Cursor::new(Vec::new()));
         let value_type = rdb::type_of(KeyType::List, None);
         let mut payload = vec![value_type];
         encoder
@@ -176,7 +180,8 @@ impl Generator<'_> {
     }
 
     fn change(&mut self, kind: Kind, key: &str, other: &str) -> String {
-        let (member, number) = (self.member(), self.sys.between(0, 8));
+        let member = self.member();
+        let number = self.sys.between(0, 8);
         match (kind, self.sys.one_in(2)) {
             (Kind::Queue, _) | (Kind::List, true) => format!("LPOP {key}"),
             (Kind::List, false) => format!("LTRIM {key} 1 {}", number * number),
@@ -201,7 +206,8 @@ impl Generator<'_> {
             _ => self.sys.between(1, 1200),
         });
         let slot = self.slot();
-        let (queue, list) = (collection(slot, Kind::Queue), collection(slot, Kind::List));
+        let queue = collection(slot, Kind::Queue);
+        let list = collection(slot, Kind::List);
         match self.sys.between(0, 9) {
             choice @ 0..=3 => {
                 let other = (choice == 0).then(|| collection((slot + 1) % COLLECTION_SLOTS, Kind::Queue));
@@ -233,7 +239,8 @@ impl Generator<'_> {
 
     /// Returns a script that accesses several keys, which are usually in the same slot.
     pub fn script(&mut self) -> Command {
-        let (slot, argument): (usize, Blob) = (self.slot(), self.value());
+        let slot: usize = self.slot();
+        let argument: Blob = self.value();
         let string = if self.sys.one_in(4) { self.key() } else { keys::key(slot) };
         let keys = [collection(slot, Kind::Queue), collection(slot, Kind::Hash), string];
         match self.sys.between(0, 3) {

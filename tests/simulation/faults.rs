@@ -74,15 +74,20 @@ impl World {
                 self.sys.net.isolate(Endpoint::Worker(leader), &all_nodes, until);
             }
             MessageLoss | Delays | Duplicates => {
-                let (rate, max_delay) = (self.sys.between(20, 300), self.sys.between(20, 1500) * MS);
+                let rate = self.sys.between(20, 300);
+                let max_delay = self.sys.between(20, 1500) * MS;
                 match fault {
                     MessageLoss => self.sys.net.loss_rate = rate,
                     Duplicates => self.sys.net.duplicate_rate = rate,
-                    _ => (self.sys.net.delay_rate, self.sys.net.max_delay) = (rate, max_delay),
+                    _ => {
+                        self.sys.net.delay_rate = rate;
+                        self.sys.net.max_delay = max_delay;
+                    }
                 }
                 let heal = |world: &mut World| {
-                    (world.sys.net.loss_rate, world.sys.net.duplicate_rate, world.sys.net.delay_rate) =
-                        (0, 0, 0);
+                    world.sys.net.loss_rate = 0;
+                    world.sys.net.duplicate_rate = 0;
+                    world.sys.net.delay_rate = 0;
                 };
                 self.sys.after(until - self.sys.now, heal);
             }
@@ -193,7 +198,8 @@ impl World {
                 let Some(topology) = self.topology() else { return };
                 let groups = self.workers.groups().into_iter();
                 let draining = groups.into_iter().find(|group| topology.group(*group).draining);
-                let (group, undo) = (draining.unwrap_or(group), draining.is_some());
+                let group = draining.unwrap_or(group);
+                let undo = draining.is_some();
                 self.submit_task(Task::Command(TopologyCommand::DrainGroup { group, undo }));
             }
             CreateGroup => {
@@ -307,7 +313,8 @@ impl World {
     /// phase.
     fn fail_during_migration(&mut self) {
         let phase = PHASES[self.sys.random.up_to(PHASES.len() - 1)];
-        let (victim_kind, failure_kind) = (self.sys.between(0, 4), self.sys.between(0, 2));
+        let victim_kind = self.sys.between(0, 4);
+        let failure_kind = self.sys.between(0, 2);
         let trigger = move |world: &mut World| {
             let source_and_target = |id: &u64| {
                 let (node, process) = world.workers.process(*id)?;

@@ -52,7 +52,8 @@ impl World {
             check_membership(&self.workers, group, &desired_membership(&topology.view(), group))?;
             let Some((_, process)) = self.workers.leader(group) else { continue };
             let published = process.member.machine().publish();
-            let (version, acknowledged) = (published.counters.version, self.sys.acknowledged(group));
+            let version = published.counters.version;
+            let acknowledged = self.sys.acknowledged(group);
             if version < acknowledged {
                 return Err(format!(
                     "group {group}: final version is {version}, but {acknowledged} was acknowledged"
@@ -109,9 +110,14 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
     if published.migrations.active_id().is_some() || published.migrations.needs_purge() {
         return Err(format!("a migration is not finished: {:?}", published.migrations));
     }
-    let (mut records, mut bytes, mut expiring, mut expiries, mut sessions, mut unreferenced) =
-        (0, 0, 0, 0, 0, 0);
-    let (mut needed, mut chunks) = (BTreeMap::new(), BTreeMap::<_, u64>::new());
+    let mut records = 0;
+    let mut bytes = 0;
+    let mut expiring = 0;
+    let mut expiries = 0;
+    let mut sessions = 0;
+    let mut unreferenced = 0;
+    let mut needed = BTreeMap::new();
+    let mut chunks = BTreeMap::<_, u64>::new();
     let mut unexpected = Vec::new();
     let (from, to) = keys::ALL;
     let scanned = process.member.state().scan(from, to, &mut |row, value| {

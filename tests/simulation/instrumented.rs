@@ -131,7 +131,8 @@ impl TaggedRequest {
             if let [Command::Resolve(_)] = transaction.commands[..] {
                 return None;
             }
-            let (pipeline, mut outcome) = (self.pipeline?, result.clone().ok()?);
+            let pipeline = self.pipeline?;
+            let mut outcome = result.clone().ok()?;
             outcome.for_each_pin(&mut |pin, _| *pin = kv::Pin::default());
             Some((pipeline, Transaction { wait: None, ..transaction.clone() }, outcome))
         };
@@ -244,7 +245,8 @@ impl StateMachine for Instrumented {
         let id = payload.bytes.last_chunk::<8>().copied();
         let bytes = payload.bytes.slice(..payload.bytes.len().saturating_sub(NOT_LAST.len()));
         let mut applied = self.keyspace.apply(state, at, &Payload { bytes, pointer: payload.pointer })?;
-        let (mut journal, mut effect) = (journal.lock(), applied.effect.clone());
+        let mut journal = journal.lock();
+        let mut effect = applied.effect.clone();
         if let (Effect::Write(all), Effect::Write(rows)) = (&mut effect, &mut applied.effect) {
             bug_hooks::tamper_with_rows(*bug, state, rows);
             if id == Some(NOT_LAST) {
@@ -296,8 +298,9 @@ impl StateMachine for Instrumented {
     }
 
     fn fork(&mut self) -> Instrumented {
-        let (keyspace, config, parked) =
-            (self.keyspace.fork(), self.config.clone(), std::mem::take(&mut self.parked));
+        let keyspace = self.keyspace.fork();
+        let config = self.config.clone();
+        let parked = std::mem::take(&mut self.parked);
         Instrumented {
             keyspace,
             config,
@@ -379,7 +382,8 @@ impl Evaluator<Instrumented> for Batch<'_> {
         if tagged.request.as_blocking().is_some() && self.evaluated.is_empty() {
             self.unfrozen = None;
         }
-        let (batch, first) = (self.unfrozen.as_mut().unwrap_or(&mut self.normal), callers.responses.len());
+        let batch = self.unfrozen.as_mut().unwrap_or(&mut self.normal);
+        let first = callers.responses.len();
         let is_evaluated = batch.evaluate_or_park(ticket, &tagged.request, effort, callers);
         let responses = &callers.responses[first..];
         match (responses.iter().find(|(other, _)| Some(*other) == ticket), ticket) {

@@ -125,7 +125,8 @@ impl KeyState {
             return ensure(!self.exists() && version.is_none());
         };
         ensure(if stored.is_version_known { version == self.version } else { version >= self.version })?;
-        (stored.is_version_known, self.version) = (true, version);
+        stored.is_version_known = true;
+        self.version = version;
         Some(())
     }
 
@@ -385,7 +386,8 @@ impl Model {
     fn check_page(&mut self, query: &ListQuery, page: &Page) -> Check {
         ensure(page.entries.is_sorted_by(|first, second| first.key < second.key))?;
         (0..KEY_COUNT).try_for_each(|number| {
-            let (key, state) = (keys::key(number).into_blob(), &mut self.strings[number]);
+            let key = keys::key(number).into_blob();
+            let state = &mut self.strings[number];
             let entry = page.entries.iter().find(|entry| entry.key == key);
             let is_covered = page.slots.contains(keys::slot(number))
                 && query.after.as_ref().is_none_or(|after| key > *after)

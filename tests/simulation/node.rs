@@ -335,7 +335,8 @@ impl<M: SimMachine> Node<M> {
     ) {
         let Some(process) = &mut self.process else { return };
         process.next_ticket += 1;
-        let (ticket, deadline) = (process.next_ticket, self.clock.ms(sys.now).saturating_add(timeout_ms));
+        let ticket = process.next_ticket;
+        let deadline = self.clock.ms(sys.now).saturating_add(timeout_ms);
         process.callers.insert(ticket, caller);
         self.job(sys, move |process, now| {
             let class = M::classify(&request);
@@ -392,10 +393,12 @@ impl<M: SimMachine> Node<M> {
             sent: Vec::new(),
             background_syncs: (!sys.one_in(8)).then(Vec::new),
         };
-        let (now, wall_ms) = (self.clock.ms(sys.now), self.clock.wall_ms(sys.now));
+        let now = self.clock.ms(sys.now);
+        let wall_ms = self.clock.wall_ms(sys.now);
         let before = bug_hooks::log_metadata(process.member.core().log());
         // The clock of a long transaction is from an earlier round.
-        let (last_index, is_long) = (process.member.core().last_index(), process.member.is_busy());
+        let last_index = process.member.core().last_index();
+        let is_long = process.member.is_busy();
         let done = catch_crash(|| process.round(now, wall_ms, &mut recorder));
         let core = process.member.core();
         if sys.has_exact_clocks && self.group != envelope::MASTERS && core.is_leader() && !is_long {
@@ -416,7 +419,8 @@ impl<M: SimMachine> Node<M> {
         }
         // This round's messages leave on time even if the node is paused now, so status updates that
         // precede them must not be deferred either.
-        let (id, generation) = (self.id, self.generation);
+        let id = self.id;
+        let generation = self.generation;
         for (at, status) in recorder.published {
             sys.after(at, move |world| {
                 let (nodes, sys) = M::nodes(world);
@@ -531,7 +535,8 @@ impl<M: SimMachine> Node<M> {
         let endpoint = self.endpoint();
         sys.changed.push(endpoint);
         let Some(process) = &mut self.process else { return };
-        (process.busy, process.live) = (false, snapshot);
+        process.busy = false;
+        process.live = snapshot;
         let status = process.member.status();
         if status.role == RaftRole::Leader || outputs.responses.iter().any(|(_, response)| response.is_ok()) {
             sys.journal.lock().expose(self.group, process.applied);
@@ -632,7 +637,8 @@ impl<M: SimMachine> Node<M> {
     fn flush(&mut self, sys: &mut System, FlushTask { state, index }: FlushTask) {
         sys.count("state flushed");
         let Some(process) = &mut self.process else { return };
-        let (rows, is_applying) = (process.member.state(), process.member.is_applying());
+        let rows = process.member.state();
+        let is_applying = process.member.is_applying();
         let options = gc::GcOptions {
             first_segment: process.member.core().log().first_segment(),
             install_count: rows.value_log().install_count(),
@@ -660,7 +666,8 @@ impl<M: SimMachine> Node<M> {
     fn send(&self, sys: &mut System, offset: u64, to: u64, header: &Header, messages: Vec<Message>) {
         let Some(process) = &self.process else { return };
         let mut encoded = Vec::new();
-        let (mut voted, mut sent_a_part) = (false, false);
+        let mut voted = false;
+        let mut sent_a_part = false;
         for message in messages {
             sent_a_part |= message.entries.last().and_then(Part::of).is_some_and(|part| !part.is_last());
             voted |= message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject;
@@ -677,7 +684,8 @@ impl<M: SimMachine> Node<M> {
             self.after(sys, delay, move |node, sys| node.job(sys, report_unreachable));
         }
         for delay in delays {
-            let (bytes, bug) = (bytes.clone(), sys.bug);
+            let bytes = bytes.clone();
+            let bug = sys.bug;
             let deliver = move |process: &mut Process<M>, now| process.receive(bug, now, &bytes);
             at::<M>(sys, to, offset + delay, move |node, sys| node.job(sys, deliver));
         }
@@ -729,7 +737,8 @@ impl<M: SimMachine> Node<M> {
                 sys.count("power lost");
                 self.disk.crash(sys.random.next_u64());
                 // A reboot resets the monotonic clock.
-                (self.clock.base_ms, self.clock.since) = (sys.between(20_000, 60_000), sys.now);
+                self.clock.base_ms = sys.between(20_000, 60_000);
+                self.clock.since = sys.now;
                 return;
             }
             StopKind::Close => {

@@ -53,7 +53,9 @@ pub struct Operator {
 
 impl Operator {
     pub fn new(dead_after: u64) -> Operator {
-        let (tasks, heartbeats, last_seen) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let tasks = BTreeMap::new();
+        let heartbeats = BTreeMap::new();
+        let last_seen = BTreeMap::new();
         Operator { tasks, last_task_id: 0, heartbeats, last_seen, dead_after, loss_pending: false }
     }
 
@@ -114,9 +116,11 @@ impl World {
         let Some(task) = self.operator.tasks.get(&task_id).cloned() else { return };
         self.sys.after(700 * MS, move |world| world.send_task(task_id));
         let Some((master, process)) = self.masters.leader(MASTERS) else { return };
-        let (master, topology) = (master.id, process.member.machine().publish());
+        let master = master.id;
+        let topology = process.member.machine().publish();
         let uuid = format!("n{task_id}");
-        let (address, data) = (format!("{uuid}:1"), format!("/{uuid}"));
+        let address = format!("{uuid}:1");
+        let data = format!("/{uuid}");
         let request = RegisterRequest { uuid, run_id: 1, address, data, ..RegisterRequest::default() };
         let is_replacement = matches!(task, Task::Join { replace: Some(_), .. });
         let command = match task {
@@ -223,7 +227,8 @@ impl World {
         let (nodes, sys) = M::nodes(self);
         if let Some(node) = nodes.0.get_mut(&victim) {
             node.stop(sys, StopKind::PowerLoss);
-            (node.removed, node.abandoned) = (true, true);
+            node.removed = true;
+            node.abandoned = true;
         }
         sys.after(7 * SECOND, move |world| world.confirm_loss::<M>(victim, 8));
     }
@@ -244,7 +249,8 @@ impl World {
         }
         let Some(node) = nodes.0.get_mut(&id) else { return };
         if !can_lose {
-            (node.removed, node.abandoned) = (false, false);
+            node.removed = false;
+            node.abandoned = false;
             node.start(sys);
         }
         let group = node.group;
@@ -290,10 +296,11 @@ impl World {
     fn on_heartbeat(&mut self, master: u64, worker: u64) {
         let now = self.sys.now;
         let Some((_, process)) = responsive_node(&self.masters, now, master) else { return };
-        let (topology, is_leader) =
-            (process.member.machine().publish(), process.status.role == RaftRole::Leader);
+        let topology = process.member.machine().publish();
+        let is_leader = process.status.role == RaftRole::Leader;
         let Some(report) = self.worker_report(worker) else { return };
-        let (index, group) = (report.index, report.group);
+        let index = report.index;
+        let group = report.group;
         self.operator.heartbeats.insert((master, index), (now, report));
         let view = topology.view();
         // A removed member keeps running until its group has dropped it, unless the group was dissolved.
@@ -319,7 +326,8 @@ impl World {
             } else {
                 0
             };
-            let (desired, assignments) = (desired.clone(), assignments.clone());
+            let desired = desired.clone();
+            let assignments = assignments.clone();
             self.sys.after(delay + extra_delay, move |world| {
                 world.drivers.entry(worker).or_default().assignments = assignments;
                 if let Some(node) = world.workers.0.get_mut(&worker) {
@@ -336,7 +344,8 @@ impl World {
     fn worker_report(&self, id: u64) -> Option<WorkerReport> {
         let (node, process) = self.workers.process(id)?;
         let core = process.member.core();
-        let (membership, published) = (core.membership(), &process.live.published);
+        let membership = core.membership();
+        let published = &process.live.published;
         let indices = |ids: &[u64]| ids.iter().filter_map(|id| index_of(*id)).collect();
         Some(WorkerReport {
             cluster: "c".into(),
@@ -374,7 +383,9 @@ impl World {
             |(sender, Run { starts, id: run }, entries): (&Sender, Run, &BTreeMap<u32, NodeEntry>)| {
                 let index = index_of(sender.id);
                 let entry = entries.get(&index?).filter(|entry| entry.removal_reason.is_none())?;
-                let (uuid, address, data) = (entry.uuid.clone(), entry.address.clone(), entry.data.clone());
+                let uuid = entry.uuid.clone();
+                let address = entry.address.clone();
+                let data = entry.data.clone();
                 let cluster = Some(sender.cluster.clone());
                 let defaults = RegisterRequest::default();
                 let request = RegisterRequest {
@@ -387,7 +398,8 @@ impl World {
                     index,
                     ..defaults
                 };
-                let (alive, health) = (Vec::new(), GroupHealth::default());
+                let alive = Vec::new();
+                let health = GroupHealth::default();
                 ((entry.start_count, entry.run_id) != (starts, run)).then_some(match sender.group {
                     MASTERS => TopologyCommand::RegisterMaster { request, alive },
                     _ => TopologyCommand::RegisterWorker { request, alive, health },
@@ -406,8 +418,8 @@ impl World {
                 self.operator.last_seen.retain(|(observer, ..), _| *observer != master);
                 continue;
             }
-            let (topology, active) =
-                (process.member.machine().publish(), process.member.core().active(node.clock.ms(now)));
+            let topology = process.member.machine().publish();
+            let active = process.member.core().active(node.clock.ms(now));
             let workers = topology.workers.iter().map(|(index, entry)| (true, *index, entry));
             let masters = topology.master_nodes.iter().map(|(index, entry)| (false, *index, entry));
             let mut commands = Vec::new();

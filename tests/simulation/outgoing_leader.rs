@@ -34,7 +34,8 @@ impl World {
         } else {
             self.inject_fault(Fault::ReplaceLiveWorker, group);
         }
-        let (mut stage, end) = (Stage::AwaitingJoint, self.sys.now + 20 * SECOND);
+        let mut stage = Stage::AwaitingJoint;
+        let end = self.sys.now + 20 * SECOND;
         self.triggers.push(Box::new(move |world| {
             stage = world.next_stage(group, stage).unwrap_or(stage);
             world.sys.now > end
@@ -73,7 +74,8 @@ impl World {
             }
             Stage::Replicating(outgoing, former) => {
                 let core = |id: u64| self.workers.process(id).map(|(_, process)| process.member.core());
-                let (first, log) = (core(former)?.commit() + 1, core(outgoing)?.log());
+                let first = core(former)?.commit() + 1;
+                let log = core(outgoing)?.log();
                 let entries = log.entries(first, u64::MAX, u64::MAX).unwrap_or_default();
                 entries.iter().find(|entry| entry.get_entry_type() == EntryType::EntryConfChangeV2)?;
                 self.start_burst(outgoing);

@@ -203,7 +203,8 @@ fn invariants_hold_under_random_faults() {
     let first = env_number("SEED").unwrap_or(since_epoch().as_nanos() as u64 % 1_000_000_000);
     let seeds = env_number("SEEDS").unwrap_or(if env_number("SEED").is_some() { 1 } else { 24 });
     println!("seeds {first} to {}", first + seeds - 1);
-    let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let counts = Mutex::new(BTreeMap::new());
+    let failed = Mutex::new(Vec::new());
     on_all_cores(first..first + seeds, |seed| {
         if !failed.lock().expect("lock poisoned").is_empty() {
             return;
@@ -214,8 +215,8 @@ fn invariants_hold_under_random_faults() {
         }
         failed.lock().expect("lock poisoned").extend(result.failure.map(|reason| (seed, reason)));
     });
-    let (counts, failed) =
-        (counts.into_inner().expect("lock poisoned"), failed.into_inner().expect("lock poisoned"));
+    let counts = counts.into_inner().expect("lock poisoned");
+    let failed = failed.into_inner().expect("lock poisoned");
     println!("{counts:#?}");
     if let Some((seed, reason)) = failed.first() {
         let records = records();

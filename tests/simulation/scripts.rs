@@ -40,7 +40,8 @@ static SCRIPTS: LazyLock<[Script; 3]> = LazyLock::new(|| {
 
 impl Program {
     pub fn command(self, keys: &[Key], argument: Blob) -> Command {
-        let (script, names) = (SCRIPTS[self as usize].clone(), keys.iter().cloned().map(Key::into_blob));
+        let script = SCRIPTS[self as usize].clone();
+        let names = keys.iter().cloned().map(Key::into_blob);
         Command::Script(Box::new(ScriptCommand::new(script, 0, names.collect(), vec![argument], false)))
     }
 }
@@ -59,8 +60,8 @@ pub fn check(model: &mut Model, command: &Command, reply: &Reply) -> Check {
         model.set_string(&keys[1], values[0].clone());
         return ensure(returned == values.map(to_reply));
     }
-    let (queued, fields) =
-        (model.collections.get(&keys[0]).list.len(), model.collections.get(&keys[1]).members.len());
+    let queued = model.collections.get(&keys[0]).list.len();
+    let fields = model.collections.get(&keys[1]).members.len();
     let string = to_reply(model.string(&keys[2]));
     ensure(returned == [Reply::Integer(queued as i64), Reply::Integer(fields as i64), string])?;
     if let Program::Enqueue = program {

@@ -133,7 +133,8 @@ fn search(history: &[Operation], tolerance: ExpiryTolerance, prefers_expiry: boo
         hasher: Default::default(),
     };
     let mut levels = vec![search.level(Model::default(), None, 0, Vec::new(), 0)];
-    let (mut seen, mut deepest) = (HashSet::default(), (0, Model::default(), Vec::new()));
+    let mut seen = HashSet::default();
+    let mut deepest = (0, Model::default(), Vec::new());
     for _ in 0..MAX_STEPS {
         let depth = levels.len();
         let Some(level) = levels.last_mut() else { break };
@@ -255,7 +256,8 @@ mod tests {
         reply: Reply,
         times: (u64, u64),
     ) -> Operation {
-        let (transaction, outcome) = (Transaction::single(command), Outcome::Executed([reply].into()));
+        let transaction = Transaction::single(command);
+        let outcome = Outcome::Executed([reply].into());
         Operation {
             transaction,
             outcome,

@@ -39,12 +39,14 @@ impl<M: SimMachine> Node<M> {
 
     /// Requests a chunk, identified by snapshot ID and chunk number, and retries until it arrives.
     fn request_chunk(&mut self, sys: &mut System, chunk: (u64, u64), attempts_left: u64) {
-        let (id, endpoint) = (self.id, self.endpoint());
+        let id = self.id;
+        let endpoint = self.endpoint();
         let Some(transfer) = self.transfer_awaiting(chunk) else { return };
         if attempts_left == 0 {
             return self.end_transfer(sys, false);
         }
-        let (from, after) = (transfer.from, transfer.after.clone());
+        let from = transfer.from;
+        let after = transfer.after.clone();
         for delay in sys.send(endpoint, M::endpoint(from)) {
             let after = after.clone();
             at::<M>(sys, from, delay, move |source, sys| source.serve_chunk(sys, id, chunk, &after));

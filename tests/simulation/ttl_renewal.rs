@@ -26,8 +26,8 @@ impl World {
             return;
         };
         let name = [&base[..], format!("-renewed-{}", self.sys.now).as_bytes()].concat();
-        let (key, ttl) =
-            (Key::from_stored(name.into()).expect("the key has a valid length"), self.sys.between(200, 1500));
+        let key = Key::from_stored(name.into()).expect("the key has a valid length");
+        let ttl = self.sys.between(200, 1500);
         let upload = Upload::new(
             &mut self.sys,
             Set { ttl: Ttl::from_millis(Some(ttl)), ..Set::new(key.clone(), VALUE.into()) },
@@ -45,7 +45,8 @@ impl World {
     /// Checks that no chunked value served by worker `id` is missing a chunk.
     pub fn check_chunks(&mut self, id: u64) {
         let Some((_, process)) = self.workers.process(id) else { return };
-        let (state, published) = (process.member.state(), process.member.machine().publish());
+        let state = process.member.state();
+        let published = process.member.machine().publish();
         let mut rows = Vec::new();
         // Reads fail only after an injected disk fault, which ends the process.
         let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {

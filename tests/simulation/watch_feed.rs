@@ -66,7 +66,8 @@ impl Feed<'_> {
     }
 
     fn can_reach(&self, id: u64) -> bool {
-        let (now, member) = (self.sys.now, Endpoint::Worker(id));
+        let now = self.sys.now;
+        let member = Endpoint::Worker(id);
         let is_responsive = self.workers.process(id).is_some_and(|(node, _)| node.paused_until <= now);
         is_responsive
             && !self.sys.net.is_cut(self.reader, member, now)
@@ -93,8 +94,8 @@ impl Feed<'_> {
         if !self.can_reach(node.id) || (process.lease <= now && !self.is_final) {
             return Ok(None);
         }
-        let (mut snapshot, request) =
-            (process.keyspace_snapshot(), Request::single(Caller::admin(), Transaction::single(command)));
+        let mut snapshot = process.keyspace_snapshot();
+        let request = Request::single(Caller::admin(), Transaction::single(command));
         // Use the default budgets, because most seeds choose budgets too small for a page with a large value.
         snapshot.published.config = Arc::default();
         let clock = process.group_clock(now);
@@ -117,10 +118,12 @@ impl Feed<'_> {
 
     fn answer(&mut self, id: u64, mut query: Query) -> Result<ReadOutcome> {
         let node = self.workers.0.get_mut(&id).expect("the member exists");
-        let (bug, member) = (self.sys.bug, &mut node.process.as_mut().expect("member is up").member);
+        let bug = self.sys.bug;
+        let member = &mut node.process.as_mut().expect("member is up").member;
         let current = member.snapshot()?;
-        let (view, state, published) =
-            (current.view.clone(), current.state.clone(), current.published.clone());
+        let view = current.view.clone();
+        let state = current.state.clone();
+        let published = current.published.clone();
         let log = member.core().log();
         match bug {
             Bug::WatchSkipsTruncated => {
@@ -154,7 +157,9 @@ impl Feed<'_> {
     /// Checks that member `id` has not discarded any entry before the end of the retention period.
     fn check_retention(&mut self, id: u64) -> Result<(), String> {
         let Some((node, process)) = self.workers.process(id) else { return Ok(()) };
-        let (log, now, journal) = (process.member.core().log(), self.sys.now, &mut *self.sys.journal.lock());
+        let log = process.member.core().log();
+        let now = self.sys.now;
+        let journal = &mut *self.sys.journal.lock();
         // The member's clock may run fast.
         let until = now + self.sys.history.millis * MS * 9 / 10;
         let index = journal.changes.group(node.group).applied;
@@ -223,7 +228,8 @@ fn tamper_with_batch(sys: &System, group: u32, query: &Query, batch: &mut Record
 
 /// Combines the pages of all groups. Returns `None` unless they cover every slot exactly once.
 pub fn merge_pages(replies: impl Iterator<Item = Reply>) -> Option<Page> {
-    let (mut merged, mut covered) = (Page::default(), SlotSet::default());
+    let mut merged = Page::default();
+    let mut covered = SlotSet::default();
     for reply in replies {
         let Reply::Page(page) = reply else { panic!("expected a page: {reply:?}") };
         if covered.overlaps(&page.slots) {

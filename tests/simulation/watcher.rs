@@ -102,7 +102,8 @@ impl World {
     }
 
     fn run_watcher(&mut self, number: usize) {
-        let (watcher, sys) = (&mut self.watchers[number], &mut self.sys);
+        let watcher = &mut self.watchers[number];
+        let sys = &mut self.sys;
         let pause = watcher.inject_faults(sys, &self.workers).and_then(|pause| {
             watcher.step(sys, &mut self.workers, false)?;
             Ok(pause)
@@ -206,8 +207,10 @@ impl Watcher {
     }
 
     fn start_over(&mut self) {
-        (self.phase, self.gather, self.awaited, self.cursors) =
-            (Phase::Starting(None), None, None, [None, None]);
+        self.phase = Phase::Starting(None);
+        self.gather = None;
+        self.awaited = None;
+        self.cursors = [None, None];
         self.in_flight.clear();
         self.truncated.clear();
     }
@@ -216,7 +219,8 @@ impl Watcher {
     /// longer advances, so delays are ignored.
     fn step(&mut self, sys: &mut System, workers: &mut Nodes<Instrumented>, is_final: bool) -> Checked {
         let mut feed = Feed { sys, workers, reader: Endpoint::Worker(self.node), is_final };
-        let (mut events, is_listing) = (Vec::new(), matches!(self.phase, Phase::Listing(..)));
+        let mut events = Vec::new();
+        let is_listing = matches!(self.phase, Phase::Listing(..));
         self.phase = match std::mem::replace(&mut self.phase, Phase::Starting(None)) {
             Phase::Starting(earlier) => self.start(&mut feed, earlier)?,
             Phase::Listing(merge, mut listing) => match listing.query() {
@@ -364,7 +368,8 @@ impl Watcher {
         while let Some(arrived) = self.in_flight.first_entry().filter(|entry| entry.key().0 <= now) {
             let ((_, group), batch) = arrived.remove_entry();
             let reads = |merge: &Merge| merge.needs().iter().any(|(needed, _)| *needed == group);
-            let (was_read, known) = (reads(merge), events.len());
+            let was_read = reads(merge);
+            let known = events.len();
             let last_clear = feed.sys.journal.lock().changes.group(group).last_clear;
             let may_clear = batch.records.iter().any(|(position, _)| position.index <= last_clear);
             merge.on_batch(group, batch, events);

@@ -146,7 +146,9 @@ impl Process<Instrumented> {
 impl Node<Instrumented> {
     /// Handles a client's request. If the process is down, the request times out or the connection is refused.
     pub fn serve(&mut self, sys: &mut System, mut incoming: Incoming) {
-        let (endpoint, caller, request) = (self.endpoint(), incoming.caller, &incoming.tagged.request);
+        let endpoint = self.endpoint();
+        let caller = incoming.caller;
+        let request = &incoming.tagged.request;
         let Some(process) = &self.process else {
             if sys.one_in(2) {
                 let refused = Error::new(ErrorCode::Unreachable, "connection refused");
@@ -183,11 +185,13 @@ impl Node<Instrumented> {
     /// Relays a request to the leader, or rejects it with a leader hint.
     fn redirect(&self, sys: &mut System, mut incoming: Incoming) {
         let Some(process) = &self.process else { return };
-        let (endpoint, leader) = (self.endpoint(), process.status.leader);
+        let endpoint = self.endpoint();
+        let leader = process.status.leader;
         match &mut incoming.caller {
             Caller::Client { relay, .. } if incoming.relay && leader != 0 => {
                 sys.count("request relayed");
-                (*relay, incoming.relay) = (Some(endpoint), false);
+                *relay = Some(endpoint);
+                incoming.relay = false;
                 if let Some(delay) = sys.send(endpoint, Endpoint::Worker(leader)).first() {
                     at::<Instrumented>(sys, leader, *delay, |node, sys| node.serve(sys, incoming));
                 }
@@ -204,8 +208,10 @@ impl Node<Instrumented> {
     /// Serves the reads at the start of a request from the published snapshot.
     fn read(&mut self, sys: &mut System, mut incoming: Incoming) {
         let Some(process) = &self.process else { return };
-        let (mut snapshot, request) = (process.keyspace_snapshot(), &incoming.tagged.request);
-        let (version, min_version) = (snapshot.published.counters.version, incoming.min_version);
+        let mut snapshot = process.keyspace_snapshot();
+        let request = &incoming.tagged.request;
+        let version = snapshot.published.counters.version;
+        let min_version = incoming.min_version;
         if version < min_version {
             return sys.fail(format!(
                 "worker {} reads at version {version}, but version {min_version} was acknowledged",
@@ -257,7 +263,8 @@ impl Node<Instrumented> {
     fn reply_before_commit(&self, sys: &System, request: &kv::Request) -> Option<kv::Response> {
         let process = self.process.as_ref().filter(|_| sys.bug == Bug::ReplyBeforeCommit)?;
         let mut keyspace = Keyspace::load(&*process.member.state(), &sys.keyspace_config).ok()?;
-        let (time, term) = (keyspace.time(), process.status.term);
+        let time = keyspace.time();
+        let term = process.status.term;
         let context = BatchContext::at(term, time);
         let mut batch = keyspace.begin_batch(&*process.live.view, context);
         let response = batch.evaluate(request, Effort::Long);

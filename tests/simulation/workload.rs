@@ -115,8 +115,10 @@ impl<'a> Generator<'a> {
             }
             16 => KeyCommand::Persist(key(number)).into(),
             kind @ 17..=20 => {
-                let (keys, replace) = (self.keys(2), !self.sys.one_in(3));
-                let (from, to) = (keys[0].clone(), keys[1].clone());
+                let keys = self.keys(2);
+                let replace = !self.sys.one_in(3);
+                let from = keys[0].clone();
+                let to = keys[1].clone();
                 if kind < 19 {
                     KeyCommand::Rename { from, to, replace }
                 } else {
@@ -173,7 +175,8 @@ impl<'a> Generator<'a> {
 
     pub fn list(&mut self) -> Command {
         let after = self.sys.one_in(2).then(|| self.key().into_blob());
-        let (limit, values) = (self.sys.between(1, 16) as usize, self.sys.one_in(2));
+        let limit = self.sys.between(1, 16) as usize;
+        let values = self.sys.one_in(2);
         KeyspaceCommand::List(ListQuery { prefix: Blob::default(), after, limit, values }).into()
     }
 }

@@ -250,7 +250,8 @@ impl World {
         let serves = |published: &Published| -> Vec<u16> {
             keys::slots().into_iter().filter(|slot| published.check_serves(*slot).is_ok()).collect()
         };
-        let (own_slots, index) = (serves(&process.live.published), process.live.published.counters.index);
+        let own_slots = serves(&process.live.published);
+        let index = process.live.published.counters.index;
         let reads = |node: &Node<Instrumented>| {
             let process =
                 node.process.as_ref().filter(|process| process.lease > node.clock.ms(self.sys.now))?;
@@ -321,7 +322,8 @@ impl World {
 fn recover_nodes<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>) {
     for node in nodes.0.values_mut().filter(|node| !node.removed) {
         node.disk.crash_at(u64::MAX);
-        (node.paused_until, node.slow_disk) = (0, (0, 0));
+        node.paused_until = 0;
+        node.slow_disk = (0, 0);
         let delay = sys.between(0, 2000) * MS;
         at(sys, node.id, delay, Node::<M>::start);
     }
