@@ -6,7 +6,8 @@ use libfuzzer_sys::fuzz_target;
 use std::io::Cursor;
 
 fn read_file(bytes: &[u8]) -> Result<(), DecodeError> {
-    let (mut file, mut spool) = (FileReader::new(bytes)?, Cursor::new(Vec::new()));
+    let mut file = FileReader::new(bytes)?;
+    let mut spool = Cursor::new(Vec::new());
     while let Some(record) = file.next_record()? {
         if let Record::Key(header) = record {
             file.read_value::<DecodeError>(&header, &mut spool, &mut |_| Ok(()))?;
@@ -19,6 +20,9 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = read_file(bytes);
     // Mutated inputs rarely have a valid checksum, so the trailer is left out. The versions are of Redis and Valkey.
     for version in [12, 80] {
-        let _ = read_payload::<DecodeError>(bytes, version, 1 << 20, &mut Cursor::new(Vec::new()), &mut |_| Ok(()));
+        let _ =
+            read_payload::<DecodeError>(bytes, version, 1 << 20, &mut Cursor::new(Vec::new()), &mut |_| {
+                Ok(())
+            });
     }
 });

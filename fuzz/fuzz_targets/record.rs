@@ -7,7 +7,8 @@ use libfuzzer_sys::fuzz_target;
 fuzz_target!(|bytes: &[u8]| {
     // Mutated inputs rarely have a valid checksum, so decode without verifying it and check it separately.
     let Ok(record) = Record::decode_unverified(bytes.to_vec()) else { return };
-    let (meta, value) = (&record.meta, record.value());
+    let meta = &record.meta;
+    let value = record.value();
     // Chunked and indirect records refer to data that is stored elsewhere.
     let has_value = !meta.indirect && meta.chunks.is_none();
     assert_eq!(record.verify_checksum().is_ok(), !has_value || checksum(value) == meta.checksum);

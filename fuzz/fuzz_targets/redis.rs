@@ -6,7 +6,8 @@ use libfuzzer_sys::fuzz_target;
 
 /// Parses `bytes` in chunks. Returns the requests, and whether parsing ended with a protocol error.
 fn parse(bytes: &[u8], chunk_size: usize) -> (Vec<Arguments>, bool) {
-    let (mut parser, mut requests) = (Parser::default(), Vec::new());
+    let mut parser = Parser::default();
+    let mut requests = Vec::new();
     parser.is_offloaded = true;
     for chunk in bytes.chunks(chunk_size) {
         parser.buffer.extend_from_slice(chunk);

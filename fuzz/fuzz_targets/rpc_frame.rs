@@ -10,8 +10,9 @@ const MAX_BODY_BYTES: usize = 16 << 20;
 
 fuzz_target!(|input: &[u8]| {
     let Some((&read_size, stream)) = input.split_first() else { return };
-    let (mut decoder, mut buffer, mut encoded) =
-        (FrameDecoder::new(MAX_BODY_BYTES), BytesMut::new(), Vec::new());
+    let mut decoder = FrameDecoder::new(MAX_BODY_BYTES);
+    let mut buffer = BytesMut::new();
+    let mut encoded = Vec::new();
     for read in stream.chunks(1 + usize::from(read_size).pow(2)) {
         buffer.extend_from_slice(read);
         loop {

@@ -25,7 +25,8 @@ fn run(script: Script) {
     config.scripts =
         ScriptConfig { handler: Some(execute_script_call), real_time: true, isolates_compiler: true };
     config.long = kv::Limits { time_us: 100_000, ..config.strict };
-    let (mut keyspace, view) = (Keyspace::load(&**STATE, &config).unwrap(), STATE.view().unwrap());
+    let mut keyspace = Keyspace::load(&**STATE, &config).unwrap();
+    let view = STATE.view().unwrap();
     let command = ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into()], false);
     let request = Request::single(Caller::admin(), Transaction::single(Command::Script(Box::new(command))));
     let time = GroupTime { clock: 1, wall_offset: 0 };

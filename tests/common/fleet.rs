@@ -101,7 +101,8 @@ impl Fleet {
     }
 
     fn spawn_worker(&self, source: usize) -> Node {
-        let (source, masters) = (source.to_string(), self.master_list());
+        let source = source.to_string();
+        let masters = self.master_list();
         let mut args = vec!["--master", masters.as_str()];
         if !self.members.is_empty() {
             args.extend(["--clone", &source]);

@@ -115,8 +115,11 @@ impl History {
                 503 => return None,
                 status => panic!("{status} for {key}: {}", reply.text()),
             };
-            let (request, response, returned) = (Request::Get, Response::Found(found), self.now());
-            let (client, attempts) = (usize::MAX, 1);
+            let request = Request::Get;
+            let response = Response::Found(found);
+            let returned = self.now();
+            let client = usize::MAX;
+            let attempts = 1;
             Some(Event { key: key.to_owned(), client, request, response, invoked, returned, port, attempts })
         })
     }

@@ -119,7 +119,8 @@ pub fn sleep_ms(milliseconds: u64) {
 
 /// Writes 100 values of `size` bytes under each of `tags` hash tags, in one batch per tag.
 pub fn fill(node: &Node, tags: usize, size: usize) {
-    let (mut session, value) = (Session::new(node.port), "x".repeat(size));
+    let mut session = Session::new(node.port);
+    let value = "x".repeat(size);
     for tag in 0..tags {
         let key = |index: usize| format!("{{tag{tag}}}extra/{tag:05}{index:02}");
         let put = |index: usize| serde_json::json!({"op": "put", "key": key(index), "value": value});

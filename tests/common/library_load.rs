@@ -32,7 +32,8 @@ impl LibraryLoad {
         let client = Arc::new(client.expect("connect the client"));
         let threads = (0..3)
             .map(|number| {
-                let (client, stop) = (client.clone(), stop.clone());
+                let client = client.clone();
+                let stop = stop.clone();
                 std::thread::spawn(move || run_client(number, &client, &stop))
             })
             .collect();

@@ -98,7 +98,8 @@ struct Level {
 impl Search {
     fn run(mut self) -> Verdict {
         let mut linearized = vec![0u64; self.ops.len().div_ceil(64)];
-        let (mut first, mut hash) = (0, 0);
+        let mut first = 0;
+        let mut hash = 0;
         let mut levels = vec![Level { state: None, chosen: usize::MAX, next: 0 }];
         loop {
             first = self.first_pending(&linearized, first);

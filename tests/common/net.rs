@@ -116,7 +116,8 @@ impl Shared {
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(POLL_INTERVAL))?;
         }
-        let (caller_out, callee_out) = (caller.try_clone()?, callee.try_clone()?);
+        let caller_out = caller.try_clone()?;
+        let callee_out = callee.try_clone()?;
         let reverse = {
             let shared = self.clone();
             std::thread::spawn(move || shared.pump(callee, caller_out, to, from))

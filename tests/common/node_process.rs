@@ -139,7 +139,8 @@ impl Node {
         PID_BY_PORT.lock().expect("lock the PID table").insert(spec.port, child.id());
         let stdout = CapturedPipe::from(child.stdout.take().expect("stdout"));
         let stderr = CapturedPipe::from(child.stderr.take().expect("stderr"));
-        let (port, data) = (spec.port, spec.data.clone());
+        let port = spec.port;
+        let data = spec.data.clone();
         Node { port, data, spec, ready_line: String::new(), child, stdout, stderr, check_on_drop: true }
     }
 

@@ -188,7 +188,8 @@ impl Connection<'_> {
             Ok(reply) => return Ok(reply),
             Err(error) => (error.to_string(), true),
         };
-        let (port, waited) = (self.port, started.elapsed());
+        let port = self.port;
+        let waited = started.elapsed();
         self.shared.errors.lock().push(format!("{commands:?} on port {port} after {waited:.1?}: {error}"));
         Err(is_unknown)
     }

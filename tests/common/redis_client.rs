@@ -123,7 +123,8 @@ pub fn encode_command(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
 /// Starts `program`, which is a build of Redis or Valkey, and waits until it has loaded its data. Returns its process and
 /// its port.
 pub fn start_redis_server(env: &TestEnv, program: &str, options: &[&str]) -> (ChildGuard, u16) {
-    let (port, mut command) = (free_port(), env.command(program));
+    let port = free_port();
+    let mut command = env.command(program);
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]).args(options);
     let process =
         command.stdout(Stdio::null()).spawn().expect("the server is installed; run scripts/setup test");

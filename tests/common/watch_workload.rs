@@ -58,11 +58,13 @@ impl WatchWorkload {
         let shared = Arc::new(Shared { ports: ports.to_vec(), stop, http_writes, redis_writes });
         let mut seeds = Rng::from_env();
         let spawn_http = |writer| {
-            let (shared, rng) = (Arc::clone(&shared), Rng::new(seeds.next_u64()));
+            let shared = Arc::clone(&shared);
+            let rng = Rng::new(seeds.next_u64());
             std::thread::spawn(move || write_http(writer, &shared, rng))
         };
         let http_writers = (0..HTTP_WRITERS).map(spawn_http).collect();
-        let (for_redis, rng) = (Arc::clone(&shared), Rng::new(seeds.next_u64()));
+        let for_redis = Arc::clone(&shared);
+        let rng = Rng::new(seeds.next_u64());
         let redis_writer = std::thread::spawn(move || write_redis(&for_redis, rng));
         WatchWorkload { shared, http_writers, redis_writer, watchers: vec![first] }
     }
@@ -143,7 +145,8 @@ impl WatchWorkload {
 
 /// Returns the version of every key with `prefix`.
 pub fn list_versions(port: u16, prefix: &str) -> BTreeMap<String, u64> {
-    let (mut versions, mut after) = (BTreeMap::new(), String::new());
+    let mut versions = BTreeMap::new();
+    let mut after = String::new();
     loop {
         let page = wait_until("a page of keys is listed", || {
             let reply =
@@ -162,7 +165,8 @@ pub fn list_versions(port: u16, prefix: &str) -> BTreeMap<String, u64> {
 fn write_http(writer: usize, shared: &Shared, mut rng: Rng) -> Changes {
     let mut changes = Changes::new();
     for count in (0..).take_while(|_| !shared.stop.load(Relaxed)) {
-        let (id, key) = (format!("watch-{writer}-{count}"), format!("{PREFIX}{writer}/{}", rng.below(KEYS)));
+        let id = format!("watch-{writer}-{count}");
+        let key = format!("{PREFIX}{writer}/{}", rng.below(KEYS));
         let exists = matches!(changes.get(&key).and_then(|changes| changes.last()), Some(Change::Put(_)));
         let kind = rng.below(8);
         let mut send = |method: &str, path: &str, body: &[u8]| {

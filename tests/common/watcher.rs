@@ -194,7 +194,8 @@ impl Watcher {
     /// `events_per_stream` events.
     pub fn start(ports: &[u16], query: &str, events_per_stream: usize) -> Watcher {
         let state = Arc::new(Mutex::new(WatcherState { ports: ports.to_vec(), ..WatcherState::default() }));
-        let (shared, query) = (Arc::clone(&state), format!("{query}&initial=true"));
+        let shared = Arc::clone(&state);
+        let query = format!("{query}&initial=true");
         let thread = std::thread::spawn(move || {
             for attempt in (0..).take_while(|_| !shared.lock().is_stopped) {
                 if Watcher::follow(&shared, attempt, &query, events_per_stream).is_err() {
@@ -207,7 +208,8 @@ impl Watcher {
 
     fn follow(shared: &Mutex<WatcherState>, attempt: usize, query: &str, events: usize) -> io::Result<()> {
         let mut state = shared.lock();
-        let (port, cursor) = (state.ports[attempt % state.ports.len()], state.received.cursor.clone());
+        let port = state.ports[attempt % state.ports.len()];
+        let cursor = state.received.cursor.clone();
         if state.is_stopped {
             return Ok(());
         }

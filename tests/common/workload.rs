@@ -135,7 +135,8 @@ impl Workload {
     /// Waits until `count` more writes and `count` more reads have completed.
     #[track_caller]
     pub fn wait_for_progress(&self, count: u64) {
-        let (writes, reads) = (self.writes() + count, self.reads() + count);
+        let writes = self.writes() + count;
+        let reads = self.reads() + count;
         wait_until("reads and writes make progress", || {
             assert!(!self.threads.iter().any(JoinHandle::is_finished), "a client thread exited");
             (self.writes() >= writes && self.reads() >= reads).then_some(())
@@ -399,7 +400,8 @@ impl Client {
             Some(seen) => drop(self.last_seen.insert(key.clone(), seen)),
             None => drop(self.last_seen.remove(&key)),
         }
-        let (client, request) = (self.number, operation.request);
+        let client = self.number;
+        let request = operation.request;
         self.events.push(Event { key, client, request, response, invoked, returned, port, attempts });
     }
 

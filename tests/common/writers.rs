@@ -242,7 +242,8 @@ impl Load {
         let threads = writers
             .into_iter()
             .map(|mut writer| {
-                let (stop, total_acked) = (Arc::clone(&stop), Arc::clone(&total_acked));
+                let stop = Arc::clone(&stop);
+                let total_acked = Arc::clone(&total_acked);
                 std::thread::spawn(move || {
                     writer.run(&stop, &total_acked);
                     writer

@@ -90,7 +90,8 @@ fn qualify_runs_every_long_suite() {
 
 #[test]
 fn operations_guide_lists_every_metric() {
-    let (source, guide) = (read("src/node/monitoring/metrics.rs"), read("docs/operations/monitor.md"));
+    let source = read("src/node/monitoring/metrics.rs");
+    let guide = read("docs/operations/monitor.md");
     let (source, _tests) = source.split_once("#[cfg(test)]").unwrap();
     // The encoder appends `_total` to the names of counters.
     let documented = names_after(&guide, "| `catstore_");

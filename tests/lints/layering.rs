@@ -169,7 +169,8 @@ fn checker_detects_violations() {
 /// A test file without a `mod` declaration would be skipped silently.
 #[test]
 fn every_process_test_file_is_declared() {
-    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../processes"), Vec::new());
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../processes");
+    let mut files = Vec::new();
     collect_sources(&root, &root, &mut files);
     for (name, _) in files.iter().filter(|(name, _)| name != "main.rs") {
         let module = module_of(name);

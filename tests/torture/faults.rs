@@ -37,7 +37,9 @@ pub struct FaultInjector {
 
 impl FaultInjector {
     pub fn new(rng: Rng) -> FaultInjector {
-        let (active, starting, counts) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let active = Vec::new();
+        let starting = Vec::new();
+        let counts = BTreeMap::new();
         FaultInjector { rng, active, starting, next: Instant::now(), counts }
     }
 

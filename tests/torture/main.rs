@@ -73,7 +73,8 @@ fn recover(injector: &mut FaultInjector, fleet: &mut Fleet, clients: &Workload) 
     fleet.wait_for_catch_up();
     fleet.wait_for_writes(&fleet.ports());
     clients.wait_for_progress(100);
-    let (writes, reads) = (clients.writes(), clients.reads());
+    let writes = clients.writes();
+    let reads = clients.reads();
     println!("{writes} writes and {reads} reads so far; faults: {:?}", injector.counts);
 }
 

@@ -63,8 +63,8 @@ impl Connection {
     }
 
     fn receive(&mut self) -> Frame {
-        let (mut decoder, mut buffer) =
-            (FrameDecoder::new(Channel::Control.max_reply_bytes()), [0; 16 << 10]);
+        let mut decoder = FrameDecoder::new(Channel::Control.max_reply_bytes());
+        let mut buffer = [0; 16 << 10];
         loop {
             match decoder.decode(&mut self.input).expect("a valid frame") {
                 Some(frame) if frame.kind == Kind::KeepAlive => {}
@@ -178,8 +178,8 @@ impl Simulation {
             report.keeping_up.clone_from(&report.voters);
             report.slots = view.slots.slots_of(report.group);
             if let Some(task) = view.migrations.iter().find(|task| task.from == report.group) {
-                (report.slots, report.last_outgoing_migration) =
-                    (report.slots.difference(&task.slots), task.id);
+                report.slots = report.slots.difference(&task.slots);
+                report.last_outgoing_migration = task.id;
             }
         }
     }
@@ -198,12 +198,14 @@ impl Simulation {
 
     /// Runs `work`, and prints the master's load during that time.
     fn measure(&self, master: &Node, phase: &str, work: impl FnOnce()) {
-        let (start, cpu, bytes) = (Instant::now(), cpu_seconds(master.pid()), self.reply_bytes.load(SeqCst));
+        let start = Instant::now();
+        let cpu = cpu_seconds(master.pid());
+        let bytes = self.reply_bytes.load(SeqCst);
         self.latencies.lock().clear();
         work();
         let seconds = start.elapsed().as_secs_f64();
-        let (cpu, sent) =
-            (cpu_seconds(master.pid()) - cpu, (self.reply_bytes.load(SeqCst) - bytes) as f64 / MIB);
+        let cpu = cpu_seconds(master.pid()) - cpu;
+        let sent = (self.reply_bytes.load(SeqCst) - bytes) as f64 / MIB;
         println!(
             "{phase}: {seconds:.1} s, CPU {cpu:.1} s ({:.0}%), RSS {:.0} MiB, heartbeat replies {sent:.1} MiB \
              ({:.2} MiB/s), {}",
@@ -226,12 +228,14 @@ fn master_manages_many_groups() {
     connection.send(Kind::Call, Method::Announce as u8, 1, &());
     let Announcement { instance_id, .. } =
         codec::decode(&connection.receive().body).expect("an announcement");
-    let (simulation, port) = (&Simulation { instance_id, ..Simulation::default() }, master.port);
+    let simulation = &Simulation { instance_id, ..Simulation::default() };
+    let port = master.port;
     simulation.is_balanced(&master, 1);
 
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&simulation.stop);
-        let (mut groups, mut registration_time) = (0, Duration::ZERO);
+        let mut groups = 0;
+        let mut registration_time = Duration::ZERO;
         while groups < total {
             let first = groups * REPLICAS;
             groups = (2 * groups).clamp(1, total);
@@ -265,10 +269,8 @@ fn master_manages_many_groups() {
             let reply =
                 Connection::open(port).call(Method::Register, &extra).expect("register one more worker");
             let topology = serde_json::from_slice::<RegisterReply>(&reply).expect("a registration").topology;
-            let (bytes, ranges) = (
-                serde_json::to_vec(&topology).expect("encode the topology").len(),
-                topology.slots.ranges().len(),
-            );
+            let bytes = serde_json::to_vec(&topology).expect("encode the topology").len();
+            let ranges = topology.slots.ranges().len();
             println!("topology: {} KiB, {ranges} slot ranges", bytes >> 10);
             sleep_ms(2000);
         });

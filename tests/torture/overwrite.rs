@@ -74,9 +74,12 @@ fn disk_use_is_bounded_while_data_is_overwritten() {
     let mut rng = Rng::from_env();
     let values = Values { pool: rng.bytes(size + (16 << 20)), size };
     let cluster = Cluster::start();
-    let (worker, all_keys) = (&cluster.server, (0..count).collect::<Vec<_>>());
-    let (mut last_pass, mut peak) = (vec![0; count], 0);
-    let (stop, recent_peak) = (AtomicBool::new(false), AtomicU64::new(0));
+    let worker = &cluster.server;
+    let all_keys = (0..count).collect::<Vec<_>>();
+    let mut last_pass = vec![0; count];
+    let mut peak = 0;
+    let stop = AtomicBool::new(false);
+    let recent_peak = AtomicU64::new(0);
     let describe = |bytes: u64| format!("{:.0} MiB ({:.2}x)", bytes as f64 / MIB, bytes as f64 / data_bytes);
 
     std::thread::scope(|scope| {
@@ -98,8 +101,8 @@ fn disk_use_is_bounded_while_data_is_overwritten() {
             keys.iter().for_each(|key| last_pass[*key] = pass);
             let start = Instant::now();
             values.for_pipelines(worker.port, &keys, |redis, keys| values.write(redis, keys, pass));
-            let (rate, now) =
-                (data_bytes / MIB / start.elapsed().as_secs_f64(), allocated_bytes(&worker.data));
+            let rate = data_bytes / MIB / start.elapsed().as_secs_f64();
+            let now = allocated_bytes(&worker.data);
             let pass_peak = recent_peak.swap(0, SeqCst).max(now);
             println!("pass {pass}: {rate:.0} MiB/s, peak {}, now {}", describe(pass_peak), describe(now));
             peak = peak.max(pass_peak);

@@ -40,7 +40,8 @@ impl RedisWorkload {
     pub fn start(ports: &[u16]) -> RedisWorkload {
         let shared = Arc::new(Shared::default());
         let spawn = |client| {
-            let (shared, ports) = (Arc::clone(&shared), ports.to_vec());
+            let shared = Arc::clone(&shared);
+            let ports = ports.to_vec();
             std::thread::spawn(move || run(client, &shared, &ports))
         };
         RedisWorkload { clients: (0..CLIENTS).map(spawn).collect(), shared }
@@ -80,8 +81,10 @@ fn run(client: usize, shared: &Shared, ports: &[u16]) {
 /// Sends one pipeline: an increment of the client's own pair, a read of that pair, and a read of another.
 fn step(redis: &mut Redis, own: usize, other: usize, shared: &Shared) -> io::Result<()> {
     sleep_ms(10);
-    let (own_bounds, other_bounds) = (&shared.pairs[own], &shared.pairs[other]);
-    let (own_floor, other_floor) = (own_bounds.seen.load(SeqCst), other_bounds.seen.load(SeqCst));
+    let own_bounds = &shared.pairs[own];
+    let other_bounds = &shared.pairs[other];
+    let own_floor = own_bounds.seen.load(SeqCst);
+    let other_floor = other_bounds.seen.load(SeqCst);
     let pipeline = [
         encode_command(&["MULTI"]),
         encode_command(&["INCR", &key(own, 0)]),

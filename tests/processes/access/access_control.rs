@@ -113,7 +113,8 @@ fn cross_origin_and_prefetch_writes_are_forbidden() {
 fn put_file_is_confined_to_the_files_directory() {
     let env = TestEnv::new();
     let master = env.master();
-    let (files, secret) = (env.path("files"), env.path("secret"));
+    let files = env.path("files");
+    let secret = env.path("secret");
     fs::create_dir_all(files.join("sub")).unwrap();
     for (path, content) in
         [(files.join("sub/open"), "open"), (files.join(".dot"), "hidden"), (secret.clone(), "secret")]
@@ -126,12 +127,14 @@ fn put_file_is_confined_to_the_files_directory() {
     symlink("/dev/zero", files.join("zero")).unwrap();
     // The data directory is deliberately inside the `--files` directory.
     symlink("data", files.join("alias")).unwrap();
-    let (port, files_dir) = (master.port.to_string(), files.display().to_string());
+    let port = master.port.to_string();
+    let files_dir = files.display().to_string();
     let args = ["--master", &port, "--files", &files_dir];
     let worker = env.node_spec("worker", free_port(), &args).data(&files.join("data")).spawn();
     worker.get("/put_file/F/sub/open").assert_status(200);
     worker.request("DELETE", "/kv/F", &[], None).assert_status(204);
-    let (outside, etc) = (secret.display().to_string(), "/etc/passwd");
+    let outside = secret.display().to_string();
+    let etc = "/etc/passwd";
     for path in [
         ".dot",
         "out",

@@ -15,7 +15,8 @@ const MIB: usize = 1 << 20;
 /// 2xx reply.
 fn flood(node: &Node, count: usize, send: impl Fn(&mut Session, usize) -> Reply + Sync) -> usize {
     const CONNECTIONS: usize = 64;
-    let (port, send) = (node.port, &send);
+    let port = node.port;
+    let send = &send;
     std::thread::scope(|scope| {
         let run = |first| {
             scope.spawn(move || {
@@ -82,7 +83,8 @@ fn upload_is_invisible_to_other_tenants() {
 #[test]
 fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
     let cluster = TenantCluster::start(1);
-    let (gateway, worker) = (cluster.gateway(), &cluster.servers[0]);
+    let gateway = cluster.gateway();
+    let worker = &cluster.servers[0];
     let session = |number: usize| format!("{:032x}", number + 1);
     // Write enough keys that some of them are migrated.
     let write_all = |node| -> Vec<u64> {

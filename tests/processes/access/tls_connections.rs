@@ -105,7 +105,8 @@ fn tokens_certificates_and_ca_rotate_under_load() {
     let env = TestEnv::new();
     let mut nodes = start_cluster(&env, 3);
     let read = |name: &str| fs::read_to_string(env.path("cwd").join(name)).expect("read the file");
-    let (old_token, old_ca) = (read("catstore-token").trim().to_owned(), read("catstore-ca.pem"));
+    let old_token = read("catstore-token").trim().to_owned();
+    let old_ca = read("catstore-ca.pem");
     let replace = |name: &str, text: &str| {
         fs::write(env.path("next"), text).expect("write the file");
         fs::rename(env.path("next"), env.path("cwd").join(name)).expect("rename the file");
@@ -115,9 +116,13 @@ fn tokens_certificates_and_ca_rotate_under_load() {
         wait_until("all nodes have reloaded the file", || nodes.iter().all(has_reloaded).then_some(()));
     };
     // curl does not retry. Each round opens new connections to all nodes, most of which forward the requests.
-    let (token, channel) = (Mutex::new(old_token.clone()), std::sync::mpsc::sync_channel(0));
+    let token = Mutex::new(old_token.clone());
+    let channel = std::sync::mpsc::sync_channel(0);
     std::thread::scope(|scope| {
-        let ((round_tx, round_rx), token, nodes, env) = (channel, &token, &nodes, &env);
+        let (round_tx, round_rx) = channel;
+        let token = &token;
+        let nodes = &nodes;
+        let env = &env;
         scope.spawn(move || {
             while round_tx.try_send(()) != Err(std::sync::mpsc::TrySendError::Disconnected(())) {
                 let urls: String =

@@ -76,7 +76,9 @@ fn check_databases(cluster: &Cluster) {
 
 fn check_file_commands(cluster: &Cluster) {
     let cwd = cluster.env.path("cwd");
-    let (source, copy, part) = (cwd.join("film"), cwd.join("copy"), cwd.join(".copy.catstore-part"));
+    let source = cwd.join("film");
+    let copy = cwd.join("copy");
+    let part = cwd.join(".copy.catstore-part");
     let bytes: Vec<u8> = (0..3_000_000u32).flat_map(u32::to_le_bytes).collect();
     fs::write(&source, &bytes).unwrap();
     cluster.run(&["put-file", "film", "film"]).assert_exit(0);

@@ -30,8 +30,10 @@ fn files_of_all_sizes_round_trip_through_every_node() {
     let env = &group.env;
     for (name, node) in group.nodes() {
         for size in [1, INITIAL_READ_SIZE, INITIAL_READ_SIZE + 1, CHUNK_SIZE, 3 * CHUNK_SIZE + 5] {
-            let (sent, received) = (random_file(env, "sent", size), env.path("got"));
-            let (sent_path, received_path) = (sent.display().to_string(), received.display().to_string());
+            let sent = random_file(env, "sent", size);
+            let received = env.path("got");
+            let sent_path = sent.display().to_string();
+            let received_path = received.display().to_string();
             let sent = std::fs::read(&sent).unwrap();
             let url = format!("http://127.0.0.1:{}/kv/film", node.port);
             for method in ["length", "chunks", "command"] {
@@ -75,7 +77,8 @@ fn files_of_all_sizes_round_trip_through_every_node() {
 fn interrupted_put_file_resumes() {
     // With a single worker, the byte counter includes no traffic from other replicas.
     let group = Group::start(1, &[]);
-    let (env, node) = (&group.env, &group.servers[0]);
+    let env = &group.env;
+    let node = &group.servers[0];
     let sent = random_file(env, "long", 96 * CHUNK_SIZE + 3);
     let sent_path = sent.display().to_string();
     // An upload resumes at the first missing chunk. Chunks arrive out of order within a window of 16, so once 26 are

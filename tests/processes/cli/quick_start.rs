@@ -13,7 +13,8 @@ fn user_command(env: &TestEnv, port: u16, args: &[&str]) -> NodeSpec {
 }
 
 fn start_nodes(env: &TestEnv, master_port: u16, worker_port: u16, cwd: &Path) -> (Node, Node) {
-    let (master_arg, worker_arg) = (master_port.to_string(), worker_port.to_string());
+    let master_arg = master_port.to_string();
+    let worker_arg = worker_port.to_string();
     let master = user_command(env, master_port, &["master", &master_arg]).cwd(cwd).spawn();
     let worker = ["worker", &worker_arg, "--master", &master_arg, "--clone", "0"];
     let worker = user_command(env, worker_port, &worker).cwd(cwd).spawn();
@@ -23,7 +24,8 @@ fn start_nodes(env: &TestEnv, master_port: u16, worker_port: u16, cwd: &Path) ->
 #[test]
 fn quick_start_works_and_data_survives_a_restart() {
     let env = TestEnv::new();
-    let (master_port, worker_port) = (free_port(), free_port());
+    let master_port = free_port();
+    let worker_port = free_port();
     let (mut worker, mut master) = start_nodes(&env, master_port, worker_port, &env.path("cwd"));
 
     let data_dir = |role: &str, port: u16| env.path("data").join(format!("catstore/{role}-{port}"));
@@ -90,7 +92,9 @@ fn legacy_commands_work_as_typed() {
     let cwd = env.path("cwd");
     std::fs::copy(project.join("examples/cat.jpg"), cwd.join("cat.jpg")).expect("examples/cat.jpg");
 
-    let (master_port, worker_port, clone_port) = (free_port(), free_port(), free_port());
+    let master_port = free_port();
+    let worker_port = free_port();
+    let clone_port = free_port();
     let master = user_command(&env, master_port, &["master", &master_port.to_string()]).spawn();
     let worker = user_command(&env, worker_port, &["worker", &worker_port.to_string()])
         .env("MASTER", &master_port.to_string())

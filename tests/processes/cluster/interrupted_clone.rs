@@ -32,8 +32,10 @@ fn clone_completes_after_both_sides_are_killed() {
     for (number, value) in values.iter().enumerate() {
         fleet.members[0].put(format!("early/{number}"), value);
     }
-    let (port, net) = (free_port(), fleet.net.as_ref().expect("the fleet has proxies"));
-    let (masters, address) = (fleet.master_list(), net.add_proxy(port));
+    let port = free_port();
+    let net = fleet.net.as_ref().expect("the fleet has proxies");
+    let masters = fleet.master_list();
+    let address = net.add_proxy(port);
     net.set(fleet.members[0].port, port, LinkState::Slow);
     let args = ["--master", &masters, "--clone", "0", "--advertise", &address];
     let spec = fleet.env.node_spec("worker", port, &args);

@@ -10,7 +10,8 @@ fn cluster_with_three_voters() -> (SplitCluster, Node, Node) {
     let cluster = SplitCluster::start();
     cluster.worker.put("A", "happy");
     let clone = || cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
-    let (second, third) = (clone(), clone());
+    let second = clone();
+    let third = clone();
     wait_for_voters(&cluster, json!([0, 1, 2]));
     (cluster, second, third)
 }
@@ -91,7 +92,8 @@ fn lost_master_can_be_replaced() {
     let cluster = SplitCluster::start();
     let first = cluster.master.port.to_string();
     let join = || cluster.env.start("master", &["--join", &first]);
-    let (second, mut third) = (join(), join());
+    let second = join();
+    let mut third = join();
     let masters = |status: &serde_json::Value| -> Vec<u64> {
         let masters = status["masters"].as_array().cloned().unwrap_or_default();
         masters.iter().filter_map(|master| master["index"].as_u64()).collect()
@@ -136,7 +138,8 @@ fn lost_master_can_be_replaced() {
 
 #[test]
 fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
-    let (env, ports) = (TestEnv::new(), [free_port(), free_port(), free_port()]);
+    let env = TestEnv::new();
+    let ports = [free_port(), free_port(), free_port()];
     let list = ports.map(|port| port.to_string()).join(",");
     let spec = |role, port, args| env.node_spec(role, port, args).env("CATSTORE_MASTER", &list);
     // Masters that start at the same time create one cluster.

@@ -133,7 +133,8 @@ fn invalid_peer_frames_close_only_their_connection() {
             Peer::open(node, &[PREAMBLE, &opening, &forged].concat()).assert_closed();
         }
 
-        let (mut oversized, mut unknown_kind) = ([0; HEADER_BYTES], [0; HEADER_BYTES]);
+        let mut oversized = [0; HEADER_BYTES];
+        let mut unknown_kind = [0; HEADER_BYTES];
         oversized[..5].copy_from_slice(&[0xff, 0xff, 0xff, 0xff, Kind::Call as u8]);
         unknown_kind[4] = 0xff;
         for malformed in [&oversized[..], &unknown_kind, &frame(Kind::Reply, 0, 1, Vec::new())] {

@@ -22,7 +22,8 @@ fn cluster_version(node: &Node) -> u64 {
 /// Adds element number `count` to a key of each type through `node`, and checks that all earlier elements are still
 /// present.
 fn extend_collections(node: &Node, count: i64) {
-    let (mut redis, value) = (Redis::connect(node.port).expect("connect"), "x".repeat(1000));
+    let mut redis = Redis::connect(node.port).expect("connect");
+    let value = "x".repeat(1000);
     let reply = redis.transaction(&[
         format!("HSET {{c}}hash {count} {value}"),
         format!("RPUSH {{c}}list {value}"),
@@ -51,7 +52,8 @@ fn extend_collections(node: &Node, count: i64) {
 
 #[test]
 fn cluster_keeps_serving_during_a_rolling_upgrade() {
-    let (env, port) = (TestEnv::new(), free_port());
+    let env = TestEnv::new();
+    let port = free_port();
     let [previous_bin, next_bin] = programs();
     let seed = port.to_string();
     let start = |role, port, args: &[&str]| {
@@ -60,9 +62,11 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
     let mut nodes: Vec<Node> = vec![start("master", port, &[])];
     nodes.extend((0..3).map(|_| start("worker", free_port(), &["--master", &seed, "--clone", "0"])));
     nodes.push(start("master", free_port(), &["--join", &seed]));
-    let (client, large_value) = (Client::connect(&seed).expect("connect"), Rng::from_env().bytes(3 << 20));
+    let client = Client::connect(&seed).expect("connect");
+    let large_value = Rng::from_env().bytes(3 << 20);
     client.put("large", &large_value).expect("the write succeeds");
-    let (mut version, mut count) = (None, 0);
+    let mut version = None;
+    let mut count = 0;
     std::thread::scope(|scope| {
         let upgrading = scope.spawn(|| {
             let mut counts = 1..;

@@ -53,7 +53,8 @@ fn wipe(server: &mut Node) {
 
 #[test]
 fn cluster_forms_once_although_its_servers_are_killed_at_random() {
-    let (peers, mut rng) = (Peers::new(), Rng::from_env());
+    let peers = Peers::new();
+    let mut rng = Rng::from_env();
     let mut servers = peers.ports.map(|port| peers.spec(port, &[]).launch());
     for _ in 0..4 {
         // The servers create the cluster after they have all listened for 0.6 s.
@@ -82,7 +83,8 @@ fn servers_wait_for_every_peer_before_they_create_a_cluster() {
 fn no_write_is_lost_while_each_server_in_turn_loses_its_directory() {
     let peers = Peers::new();
     let mut servers = peers.start();
-    let (stop, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    let stop = AtomicBool::new(false);
+    let acknowledged = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for (number, port) in peers.ports.iter().cycle().enumerate().take_while(|_| !stop.load(Relaxed)) {
@@ -268,7 +270,8 @@ fn server_replaces_a_damaged_master_and_keeps_its_worker() {
 
 #[test]
 fn bad_input_is_rejected() {
-    let (peers, port) = (Peers::new(), free_port());
+    let peers = Peers::new();
+    let port = free_port();
     let assert_rejected = |spec: NodeSpec, expected: &str| {
         let output = spec.expect_failure();
         assert!(output.stderr.contains(expected), "{}", output.stderr);
@@ -327,7 +330,8 @@ fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
 
 #[test]
 fn sentinel_names_the_leader_and_announces_its_loss() {
-    let (peers, sentinel_ports) = (Peers::new(), [free_port(), free_port(), free_port()]);
+    let peers = Peers::new();
+    let sentinel_ports = [free_port(), free_port(), free_port()];
     let launch = |index: usize| {
         peers.spec(peers.ports[index], &["--sentinel-port", &sentinel_ports[index].to_string()]).launch()
     };

@@ -69,7 +69,8 @@ fn status_reports_failed_nodes_with_restart_commands() {
 #[test]
 fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
     // This master stays in the state that a restarting one passes through, because nobody answers at `--join`.
-    let (env, port) = (TestEnv::new(), free_port());
+    let env = TestEnv::new();
+    let port = free_port();
     let spec = env.node_spec("master", port, &["--join", &free_port().to_string()]);
     let _master = ChildGuard(spec.command().stderr(Stdio::null()).spawn().unwrap());
     let mut redis = wait_until("the master listens", || Redis::connect(port).ok());
@@ -107,7 +108,8 @@ fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
     master.restart();
     let status = wait_until("the worker is reported down", || {
         let status = master.get("/master").json();
-        let (group, alive) = (&status["groups"][1], &status["workers"][1]["alive"]);
+        let group = &status["groups"][1];
+        let alive = &status["workers"][1]["alive"];
         assert!(group["leader"].is_null() && group["keys"].is_null() && alive != true, "{status}");
         (status["warming_up"] == false || alive == false).then_some(status)
     });

@@ -24,7 +24,8 @@ fn wrong_data_directory_is_rejected_and_left_unchanged() {
     let mut cluster = SplitCluster::start();
     cluster.worker.put("A", "happy");
     let env = &cluster.env;
-    let (port, data) = (cluster.master.port.to_string(), cluster.worker.data.clone());
+    let port = cluster.master.port.to_string();
+    let data = cluster.worker.data.clone();
     let id = cluster.master.get("/master").json()["cluster"].as_str().unwrap().to_owned();
     let letters = env.path("letters");
     std::fs::create_dir(&letters)

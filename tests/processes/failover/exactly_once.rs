@@ -41,7 +41,8 @@ fn every_write_is_executed_once_while_the_worker_is_killed() {
     let client = Client::builder(&seeds).timeout(Duration::from_secs(120)).connect().unwrap();
     let shared = Shared { stop: AtomicBool::new(false), acked: AtomicU64::new(0) };
     let counts: Vec<u64> = std::thread::scope(|scope| {
-        let (client, shared) = (&client, &shared);
+        let client = &client;
+        let shared = &shared;
         let writers: Vec<_> = (0..WRITERS)
             .map(|number| scope.spawn(move || write_chain(client, &format!("chain {number}"), shared)))
             .collect();

@@ -33,7 +33,8 @@ fn minority_rejects_requests_and_loses_no_writes() {
         workload.wait_for_progress(50);
         fleet.members[0].put("A", "happy");
         fleet.wait_for_catch_up();
-        let (leader, followers) = (fleet.leader(), fleet.followers(fleet.leader()));
+        let leader = fleet.leader();
+        let followers = fleet.followers(fleet.leader());
         let (survivor, lost) = match leader_survives {
             true => (leader, followers),
             false => (followers[0], vec![leader, followers[1]]),

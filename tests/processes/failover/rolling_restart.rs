@@ -29,7 +29,8 @@ fn assert_no_failed_requests(members: usize, request_id_percent: u64, disruption
     let library = LibraryLoad::start(&fleet.ports());
     for (round, (disrupt, restore)) in disruptions.into_iter().enumerate() {
         for index in 0..members {
-            let (port, was_leader) = (fleet.members[index].port, fleet.leader() == index);
+            let port = fleet.members[index].port;
+            let was_leader = fleet.leader() == index;
             let remaining: Vec<u16> = fleet.ports().into_iter().filter(|other| *other != port).collect();
             workload.set_ports(&remaining);
             workload.wait_for_progress(30);

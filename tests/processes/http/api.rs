@@ -279,7 +279,8 @@ fn list_all(node: &Node, limit: usize) -> Vec<Vec<u8>> {
         Some(text) => base64::engine::general_purpose::STANDARD.decode(text).expect("base64"),
         None => value.as_str().expect("text").as_bytes().to_vec(),
     };
-    let (mut keys, mut after) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut after = String::new();
     loop {
         let page = node.get(&format!("/kv?limit={limit}{after}")).assert_status(200).json();
         keys.extend(page["keys"].as_array().expect("keys").iter().map(|entry| bytes(&entry["key"])));
@@ -355,7 +356,8 @@ fn check_stale_reads(mixed: &MixedCluster) {
 fn max_value_applies_to_every_write_path() {
     let mixed = MixedCluster::start(&["--max-value", "1000"]);
     let files = mixed.cluster.env.path("cwd");
-    let (fits, too_large) = ("v".repeat(1000), "v".repeat(1001));
+    let fits = "v".repeat(1000);
+    let too_large = "v".repeat(1001);
     std::fs::write(files.join("fits 🐈"), &fits).unwrap();
     std::fs::write(files.join("over"), &too_large).unwrap();
     let file = format!("/put_file/F/{}", percent_encode("fits 🐈"));

@@ -35,7 +35,8 @@ fn collections_are_read_in_pages() {
     }
 
     for key in ["large-hash", "large-list", "large-set", "large-zset", "large-stream"] {
-        let (mut items, mut query) = (Vec::new(), String::new());
+        let mut items = Vec::new();
+        let mut query = String::new();
         loop {
             let page = node.get(&format!("/kv/{key}?limit=700{query}")).assert_status(200).json();
             assert!(page["items"].as_array().unwrap().len() <= 700);

@@ -41,7 +41,8 @@ fn large_batches_do_not_share_a_log_entry() {
     let cluster = Cluster::start();
     let put = |number| json!({"op": "put", "key": format!("{{t}}{number}"), "value": "v".repeat(5000)});
     let operations: Vec<Value> = (0..1000).map(put).collect();
-    let (port, body) = (cluster.server.port, json!({"ops": operations}).to_string());
+    let port = cluster.server.port;
+    let body = json!({"ops": operations}).to_string();
     let last_index = || worker_status(&cluster.server)["last_index"].as_u64().unwrap();
     let before = last_index();
     std::thread::scope(|scope| {
@@ -61,7 +62,9 @@ fn receiving_worker_and_leader_both_enforce_max_value() {
     let follower = env.join(&leader, &["--max-value", "1000"]);
     let group = Group::of(vec![leader, follower], env);
     assert_eq!(group.wait_stable(), 0);
-    let (leader, follower, gateway) = (&group.servers[0], &group.servers[1], group.gateway());
+    let leader = &group.servers[0];
+    let follower = &group.servers[1];
+    let gateway = group.gateway();
 
     let value = "v".repeat(1001);
     for reply in [

@@ -77,7 +77,8 @@ fn request_for_another_cluster_is_rejected() {
     let server = &cluster.server;
     let gateway = cluster.gateway();
     let id = gateway.get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
-    let (own, other) = (("Catstore-Cluster", id.as_str()), ("Catstore-Cluster", "other"));
+    let own = ("Catstore-Cluster", id.as_str());
+    let other = ("Catstore-Cluster", "other");
     for node in [server, gateway] {
         for headers in [&[other][..], &[own, other]] {
             for path in ["/put/A/x", "/kv/A", "/health"] {

@@ -43,7 +43,8 @@ fn upload_is_atomic_when_a_replica_is_killed() {
         let key = round % 3;
         let victim = rng.below(3) as usize;
         let gateway = (victim + 1 + rng.below(2) as usize) % 3;
-        let (port, delay) = (group.servers[gateway].port, rng.below(250));
+        let port = group.servers[gateway].port;
+        let delay = rng.below(250);
         let upload =
             std::thread::spawn(move || put(port, &format!("key {key}"), &value(round, 1 + round % 4)));
         sleep_ms(delay);

@@ -108,7 +108,8 @@ fn take_all_permits(node: &Node, token: Token) -> Vec<Redis> {
 #[test]
 fn forwarded_requests_leave_permits_for_other_clients() {
     let cluster = start_with_few_permits();
-    let (worker, gateway) = (&cluster.servers[0], cluster.gateway());
+    let worker = &cluster.servers[0];
+    let gateway = cluster.gateway();
     ADMIN.put(worker, "/kv/big", &vec![b'x'; 30 * MIB]).assert_status(201);
     let direct = take_all_permits(worker, READER);
     let download = |_| {

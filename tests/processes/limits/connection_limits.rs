@@ -94,7 +94,8 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
     const ATTACKERS: usize = 2 * CLIENT_PERMITS;
     let Cluster { server, .. } = &start(&WITH_TOKENS);
     let mut idle = log_in(server, "modest-token").unwrap();
-    let (done, evictions) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let done = AtomicBool::new(false);
+    let evictions = AtomicUsize::new(0);
     let attack = |prefix: &str| {
         while let Some(mut stream) = connect(server.port).ok().filter(|_| !done.load(Relaxed)) {
             let _ = stream.write_all(prefix.as_bytes());

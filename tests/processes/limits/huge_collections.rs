@@ -136,7 +136,8 @@ fn replies_larger_than_memory() {
     let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
     cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(512 << 20).to_string()));
     let target = Target::start(Some(&cgroups));
-    let (mut redis, value) = (target.connect(), "v".repeat(1024));
+    let mut redis = target.connect();
+    let value = "v".repeat(1024);
     for (write, read, scalars) in
         [("HSET", "HGETALL $key", 2 * ELEMENTS), ("RPUSH", "LRANGE $key 0 -1", ELEMENTS)]
     {
@@ -162,7 +163,8 @@ fn rdb_round_trip_in_bounded_memory() {
     let Some(cgroups) = (0..4).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
     cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(512 << 20).to_string()));
     let count = std::env::var("CATSTORE_TEST_MEMBERS").map_or(DEFAULT_MEMBERS, |text| text.parse().unwrap());
-    let (target, dir) = (Target::start(Some(&cgroups)), tempfile::tempdir().unwrap());
+    let target = Target::start(Some(&cgroups));
+    let dir = tempfile::tempdir().unwrap();
     let mut redis = target.connect();
     redis.call(&["FLUSHALL"]);
     for start in (1..=count).step_by(PIPELINE_MEMBERS) {
@@ -170,7 +172,8 @@ fn rdb_round_trip_in_bounded_memory() {
         redis.pipeline(&load_many("RPUSH", &numbers, |number| format!("{number:060}")));
     }
     let run = |subcommand: &str, file: &str| {
-        let (mut command, started) = (target.group.env.command("sh"), Instant::now());
+        let mut command = target.group.env.command("sh");
+        let started = Instant::now();
         command.args(["-c", r#"echo $$ >"$0" && exec "$@""#]).arg(cgroups[3].procs_file()).arg(binary());
         command.args([subcommand, "--master", &target.group.addresses()]).arg(dir.path().join(file));
         assert!(command.status().unwrap().success(), "{subcommand}");
@@ -212,7 +215,8 @@ fn disk_usage(node: &Node) -> u64 {
 /// directly precede the huge collection in the index, so a scan that continues past the end of either one reaches
 /// the rows of the huge collection.
 fn run_bystander(port: u16, stop: &AtomicBool) -> Duration {
-    let (mut redis, mut slowest) = (Redis::connect(port).unwrap(), Duration::ZERO);
+    let mut redis = Redis::connect(port).unwrap();
+    let mut slowest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed) {
         let started = Instant::now();
         for command in ["INCR visits", "GET visits", "HRANDFIELD {k}hash 30", "SPOP {k}set 30", &fill_set()] {
@@ -237,7 +241,8 @@ fn fill_set() -> String {
 /// Runs a command without keeping its reply. Returns the number of scalars in the reply, or the error.
 fn count_scalars(redis: &mut Redis, command: &str) -> Result<usize, String> {
     redis.send(&encode_command(&command.split(' ').collect::<Vec<_>>())).unwrap();
-    let (mut remaining, mut scalars) = (1, 0);
+    let mut remaining = 1;
+    let mut scalars = 0;
     while remaining > 0 {
         let line = read_line(&mut redis.0).unwrap();
         match (line.split_at(1), line[1..].parse::<usize>()) {
@@ -289,15 +294,19 @@ impl Target {
 
     /// Runs one phase of a test concurrently with the bystander, and prints its duration.
     fn phase(&self, name: &str, action: impl FnOnce()) {
-        let (stop, started, port) = (AtomicBool::new(false), Instant::now(), self.follower().port);
+        let stop = AtomicBool::new(false);
+        let started = Instant::now();
+        let port = self.follower().port;
         let term = worker_status(self.leader())["term"].clone();
         let slowest = std::thread::scope(|scope| {
-            let (bystander, guard) = (scope.spawn(|| run_bystander(port, &stop)), StopOnDrop(&stop));
+            let bystander = scope.spawn(|| run_bystander(port, &stop));
+            let guard = StopOnDrop(&stop);
             action();
             drop(guard);
             bystander.join().unwrap()
         });
-        let (elapsed, disk) = (started.elapsed(), disk_usage(self.leader()) >> 20);
+        let elapsed = started.elapsed();
+        let disk = disk_usage(self.leader()) >> 20;
         let memory =
             self.group.servers.iter().map(|worker| peak_rss_bytes(worker.pid()) >> 20).max().unwrap();
         println!(
@@ -313,7 +322,8 @@ fn check(load: fn(&[usize]) -> Vec<String>, commands: &str) {
     let count = std::env::var("CATSTORE_TEST_MEMBERS").map_or(DEFAULT_MEMBERS, |text| text.parse().unwrap());
     assert!(count >= 1_000_000, "the collection must be large enough that the commands do not empty it");
     let target = Target::start(None);
-    let (worker, mut redis) = (target.leader(), target.connect());
+    let worker = target.leader();
+    let mut redis = target.connect();
     target.phase("load", || {
         for start in (1..=count).step_by(PIPELINE_MEMBERS) {
             let numbers: Vec<_> = (start..=count).take(PIPELINE_MEMBERS).collect();

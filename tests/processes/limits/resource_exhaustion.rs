@@ -58,7 +58,8 @@ fn worker_recovers_from_file_descriptor_exhaustion() {
     cluster.server.stop();
     cluster.server.restart();
     let pid = Pid::from_raw(cluster.server.pid() as i32);
-    let (mut reader, mut writer) = (Session::new(cluster.server.port), Session::new(cluster.server.port));
+    let mut reader = Session::new(cluster.server.port);
+    let mut writer = Session::new(cluster.server.port);
     for session in [&mut reader, &mut writer] {
         session.request("GET", "/health", &[], None).assert_status(200);
     }

@@ -87,10 +87,12 @@ fn elements(value: &Value) -> &[Value] {
 /// Returns for each command a request with a large reply, if there is one, and the size of the reply. The
 /// request restores the key that it may change.
 fn large_commands(node: &Node) -> Vec<(Vec<u8>, usize)> {
-    let (mut redis, mut found) = (WRITER.connect(node), Vec::new());
+    let mut redis = WRITER.connect(node);
+    let mut found = Vec::new();
     for row in elements(&redis.call(&["COMMAND"])) {
         let [name, _, flags, ..] = elements(row) else { panic!("{row:?}") };
-        let (name, flags) = (name.text(), flags.text());
+        let name = name.text();
+        let flags = flags.text();
         let ends_the_probe = ["flush", "subscribe", "multi", "exec", "discard", "watch", "monitor"];
         if flags.contains("no_auth") || ends_the_probe.iter().any(|part| name.contains(part)) {
             continue;
@@ -120,7 +122,8 @@ fn large_commands(node: &Node) -> Vec<(Vec<u8>, usize)> {
 
 /// Like [`large_commands`], for the endpoints that only read.
 fn large_endpoints(node: &Node) -> Vec<(Vec<u8>, usize)> {
-    let (document, bearer) = (WRITER.get(node, "/openapi.json").json(), WRITER.bearer());
+    let document = WRITER.get(node, "/openapi.json").json();
+    let bearer = WRITER.bearer();
     let mut paths = vec!["/kv?values=true".to_owned()];
     for (template, methods) in document["paths"].as_object().unwrap() {
         let changes_or_streams =
@@ -158,7 +161,8 @@ fn no_command_or_endpoint_escapes_the_limit_on_replies() {
             .pipeline(&FIXTURES.map(|(_, line)| line.replace('#', &letter.repeat(60_000))));
         assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))));
     }
-    let (commands, endpoints) = (large_commands(server), large_endpoints(server));
+    let commands = large_commands(server);
+    let endpoints = large_endpoints(server);
     assert!(commands.len() > 40 && endpoints.len() > 8, "{} and {}", commands.len(), endpoints.len());
     let repeated = |(request, size): &(Vec<u8>, usize)| request.repeat(BYTES_PER_CLIENT / size);
     let redis = |request: &(Vec<u8>, usize)| {
@@ -196,9 +200,11 @@ fn no_node_is_killed_at_1_gib() {
         insist(ports[0], ADMIN, &["RPUSH", "t/list", &large]);
     }
 
-    let (requests, mut clients) = (redis_requests(), Vec::new());
+    let requests = redis_requests();
+    let mut clients = Vec::new();
     for number in 0..CLIENTS_PER_FEATURE {
-        let (port, token) = (ports[number % 2], [ADMIN, WRITER, PREFIX_WRITER][number % 3]);
+        let port = ports[number % 2];
+        let token = [ADMIN, WRITER, PREFIX_WRITER][number % 3];
         for request in &requests {
             clients.push(send_without_reading(
                 port,

@@ -14,7 +14,8 @@ fn paused_target_does_not_shorten_ttls() {
     let target = env.join_new_group(&source, &[]);
     let mut redis = Redis::connect(source.port).unwrap();
     // Keys are copied in order, so the filler keys come last. Only one hash tag's slot is migrated.
-    let (tags, filler) = (["{a}", "{b}"], "v".repeat(512 << 10));
+    let tags = ["{a}", "{b}"];
+    let filler = "v".repeat(512 << 10);
     let began = Instant::now();
     for tag in tags {
         assert_eq!(redis.query(&format!("SET {tag}key 1 PX {TTL_MS}")).unwrap(), Value::ok());

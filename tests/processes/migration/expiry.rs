@@ -17,7 +17,8 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     let target = env.join_new_group(&source, &[]);
     let mut redis = Redis::connect(source.port).unwrap();
     let mut rng = Rng::new(1);
-    let (chunked, filler) = (rng.bytes((1 << 20) + 1000), rng.bytes(512 << 10));
+    let chunked = rng.bytes((1 << 20) + 1000);
+    let filler = rng.bytes(512 << 10);
     let keys = |name: &str| TAGS.map(|tag| format!("{{{tag}}}{name}"));
     let mut run_for_each_tag = |command: &str, name: &str, argument: &[u8]| {
         keys(name).map(|key| {

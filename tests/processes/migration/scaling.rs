@@ -42,7 +42,8 @@ fn draining_the_only_voter_loses_no_writes() {
         (drain(&fleet, &["drain", "0", "--dry-run"]).code == 0).then_some(())
     });
     // Slow the link, so that the learner still lacks most of the value when the drain starts.
-    let (voter, learner) = (fleet.members[0].port, fleet.members[1].port);
+    let voter = fleet.members[0].port;
+    let learner = fleet.members[1].port;
     fleet.net.as_ref().unwrap().set(voter, learner, LinkState::Slow);
     let large_value = Rng::new(7).bytes(8 << 20);
     fleet.members[0].put("film", &large_value);

@@ -24,7 +24,8 @@ fn blocked_clients(node: &Node) -> usize {
 
 /// Sends a blocking command on a new connection, and waits until it has reached the leader.
 fn block(node: &Node, command: &str) -> Redis {
-    let (mut client, before) = (connect(node), blocked_clients(node));
+    let mut client = connect(node);
+    let before = blocked_clients(node);
     let command = encode_command(&command.split(' ').collect::<Vec<_>>());
     client.send(&[encode_command(&["INCR", "{q}earlier"]), command].concat()).unwrap();
     assert!(
@@ -40,7 +41,8 @@ fn block(node: &Node, command: &str) -> Redis {
 fn push_through_any_node_serves_waiters_in_order() {
     let group = Group::start(3, &[]);
     let leader = group.wait_stable();
-    let (follower, leader) = (&group.servers[(leader + 1) % 3], &group.servers[leader]);
+    let follower = &group.servers[(leader + 1) % 3];
+    let leader = &group.servers[leader];
     let mut producer = connect(follower);
 
     let gone = [group.gateway(), follower, leader].map(|node| block(node, "BLPOP queue 0"));
@@ -112,9 +114,12 @@ fn failover_is_invisible_to_a_waiting_client() {
 fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     const JOBS_PER_PUSH: usize = 20;
     let mut group = Group::start(3, &[]);
-    let (port, stop, padding) = (group.gateway().port, AtomicBool::new(false), "x".repeat(2000));
+    let port = group.gateway().port;
+    let stop = AtomicBool::new(false);
+    let padding = "x".repeat(2000);
     let consume = || {
-        let (mut client, mut jobs) = (Redis::connect(port).unwrap(), Vec::new());
+        let mut client = Redis::connect(port).unwrap();
+        let mut jobs = Vec::new();
         loop {
             let was_stopped = stop.load(Ordering::Relaxed);
             match client.query("BLPOP queue 3").unwrap() {
@@ -125,7 +130,8 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
         }
     };
     let produce = || {
-        let (mut client, mut acknowledged) = (Redis::connect(port).unwrap(), Vec::new());
+        let mut client = Redis::connect(port).unwrap();
+        let mut acknowledged = Vec::new();
         for round in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
             let jobs: Vec<String> = (0..JOBS_PER_PUSH).map(|job| format!("{round}.{job}{padding}")).collect();
             if let Value::Integer(_) = client.query(&format!("RPUSH queue {}", jobs.join(" "))).unwrap() {
@@ -136,7 +142,8 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
         acknowledged
     };
     let (acknowledged, popped) = std::thread::scope(|scope| {
-        let (producer, consumers) = (scope.spawn(produce), [(); 8].map(|()| scope.spawn(consume)));
+        let producer = scope.spawn(produce);
+        let consumers = [(); 8].map(|()| scope.spawn(consume));
         for _ in 0..4 {
             // Let each leader serve the clients. Back-to-back elections are one long outage to them, and a blocking
             // command fails if an outage lasts much longer than its timeout.
@@ -218,7 +225,8 @@ fn pause_holds_writes_back_until_it_ends() {
 fn read_token_waits_for_large_entries_but_not_on_countless_streams() {
     use catstore_harness::tenants::{READER, TenantCluster, WRITER};
     let cluster = TenantCluster::start(1);
-    let (mut reader, value) = (READER.connect(&cluster.servers[0]), "v".repeat(3 << 20));
+    let mut reader = READER.connect(&cluster.servers[0]);
+    let value = "v".repeat(3 << 20);
     reader.send(&encode_command(&["XREAD", "BLOCK", "0", "STREAMS", "stream", "0"])).unwrap();
     WRITER.connect(&cluster.servers[0]).call(&["XADD", "stream", "1-1", "f", &value]);
     assert!(reader.read().unwrap().text() == format!("stream 1-1 f {value}"));

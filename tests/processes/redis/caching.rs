@@ -65,7 +65,8 @@ impl Cache {
 
 /// Races writes with cached reads for as long as `is_done` says, and then expects every cache to catch up.
 fn churn(writer: &Node, caches: &mut [Cache], mut is_done: impl FnMut(u64) -> bool) {
-    let (mut writer, mut rng) = (connect(writer, &[]), Rng::from_env());
+    let mut writer = connect(writer, &[]);
+    let mut rng = Rng::from_env();
     let start = Instant::now();
     for _ in (0..).take_while(|step| !is_done(*step)) {
         assert!(start.elapsed() < WAIT_TIMEOUT, "timed out");
@@ -171,7 +172,8 @@ fn slow_patterns_delay_only_the_notifications_of_their_tenant() {
 #[test]
 fn token_with_a_prefix_hears_only_of_its_own_keys() {
     let cluster = TenantCluster::start(1);
-    let (node, log_in) = (&cluster.servers[0], format!("AUTH {}", PREFIX_READER.secret));
+    let node = &cluster.servers[0];
+    let log_in = format!("AUTH {}", PREFIX_READER.secret);
     let mut admin =
         connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KEA"]);
     let mut by_event = connect(node, &[&log_in, "SUBSCRIBE __keyevent@0__:set"]);
@@ -202,8 +204,8 @@ fn token_with_a_prefix_hears_only_of_its_own_keys() {
 #[test]
 fn reads_that_block_or_follow_client_caching_in_a_transaction_are_invalidated() {
     let cluster = Cluster::start();
-    let (mut writer, mut cache) =
-        (connect(cluster.gateway(), &["XADD stream 1 f v"]), Cache::connect(&cluster.server));
+    let mut writer = connect(cluster.gateway(), &["XADD stream 1 f v"]);
+    let mut cache = Cache::connect(&cluster.server);
     cache.reader.query("XREAD BLOCK 10 STREAMS stream 0").unwrap();
     writer.query("XADD stream 2 f v").unwrap();
     assert_eq!(next_payload(&mut cache.invalidations), Value::Array(vec![bulk("stream")]));

@@ -281,12 +281,14 @@ impl Client {
 fn compare_random_commands(protocol: &str) {
     const SUBSCRIBER: usize = 2;
     let Some(servers) = Servers::start() else { return };
-    let (worker, gateway) = (servers.cluster.server.port, servers.cluster.gateway().port);
+    let worker = servers.cluster.server.port;
+    let gateway = servers.cluster.gateway().port;
     // The commands of two clients are interleaved, so that each client modifies keys that the other is watching.
     // One of them connects through the gateway, which forwards its commands.
     let mut clients = [worker, gateway, worker].map(|port| servers.connect(port, protocol));
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
-    let (mut rng, mut history) = (Rng::from_env(), VecDeque::new());
+    let mut rng = Rng::from_env();
+    let mut history = VecDeque::new();
     for step in 1..=steps {
         let client = rng.below(2) as usize;
         let (client, pipeline) = match step % 100 {

@@ -196,7 +196,8 @@ fn cluster_clients_are_not_sent_to_a_dead_primary() {
 #[test]
 fn abandoned_scans_do_not_evict_another_clients_cursor() {
     let cluster = Cluster::start();
-    let (mut job, mut flood) = (connect(&cluster.server), connect(&cluster.server));
+    let mut job = connect(&cluster.server);
+    let mut flood = connect(&cluster.server);
     fill(&mut job, "job", 30, &["x"]);
     // Cursors that point to long keys fill the cursor table quickly.
     fill(&mut job, &"z".repeat(4000), 2, &["x"]);
@@ -208,7 +209,8 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
     for node in [cluster.gateway(), &cluster.server] {
         assert!(cursor.parse::<u64>().unwrap() < 1 << 53);
         let (next, count) = scan(&mut connect(node), &cursor, "MATCH job*");
-        (cursor, found) = (next, found + count);
+        cursor = next;
+        found += count;
     }
     assert_eq!((&cursor[..], found), ("0", 30));
 }
@@ -225,7 +227,8 @@ fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
         assert_eq!(call(&mut redis, &["AUTH", &format!("{token:-<16}")]), ok());
         redis
     };
-    let (mut app, mut guest) = (login(&server, "app"), login(&server, "guest"));
+    let mut app = login(&server, "app");
+    let mut guest = login(&server, "guest");
     fill(&mut app, "app/", 15, &["x"]);
     let (cursor, _) = scan(&mut app, "0", "COUNT 10");
     for node in [&server, &gateway] {
@@ -275,7 +278,8 @@ fn expensive_arguments_are_rejected() {
     let cluster = Cluster::start();
     let mut redis = connect(&cluster.server);
     fill(&mut redis, &"a".repeat(4000), 20, &["x"]);
-    let (long, backtracking) = ("*".repeat(100_000), format!("*{}b", "a".repeat(2000)));
+    let long = "*".repeat(100_000);
+    let backtracking = format!("*{}b", "a".repeat(2000));
     for (command, error) in [
         (vec!["KEYS", &long], "exceeds 8192 bytes"),
         (vec!["KEYS", &backtracking], "too expensive"),

@@ -20,7 +20,8 @@ fn start_limited(env: &TestEnv) -> [Node; 2] {
 
 #[test]
 fn oversized_requests_are_rejected_before_they_reach_the_log() {
-    let (env, value) = (TestEnv::new(), "v".repeat(MIB));
+    let env = TestEnv::new();
+    let value = "v".repeat(MIB);
     let nodes = start_limited(&env);
     for node in &nodes {
         let mut client = Redis::connect(node.port).unwrap();
@@ -54,7 +55,8 @@ fn limit_aborts_the_whole_script_or_transaction() {
     let env = TestEnv::new();
     let server = env.server(&["--max-value", "1MiB"]);
     let mut client = Redis::connect(server.port).unwrap();
-    let (name, value) = ("n".repeat(5000), "v".repeat(2 * MIB));
+    let name = "n".repeat(5000);
+    let value = "v".repeat(2 * MIB);
     for command in [
         format!("SET {name} 1"),
         format!("RPUSH list {value}"),
@@ -73,7 +75,8 @@ fn limit_aborts_the_whole_script_or_transaction() {
 fn large_elements_and_messages_pass_through_a_follower() {
     let env = TestEnv::new();
     let [leader, follower] = start_limited(&env);
-    let (mut client, large) = (Redis::connect(follower.port).unwrap(), "x".repeat(13 * MIB));
+    let mut client = Redis::connect(follower.port).unwrap();
+    let large = "x".repeat(13 * MIB);
     let elements = ["a", &large, "b", &large];
     elements.iter().for_each(|element| drop(client.call(&["RPUSH", "list", element])));
     let expected = Value::Array(elements.map(|element| Value::Bulk(element.into())).into());

@@ -91,15 +91,20 @@ fn run_with_leader_kills(
     steps: u64,
     work: impl Fn(usize, &mut Client) -> bool + Sync,
 ) -> u64 {
-    let (ports, start) = (fleet.ports(), Instant::now());
-    let (done, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let ports = fleet.ports();
+    let start = Instant::now();
+    let done = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let wait_for_progress = |description: &str| {
         let goal = done.load(Ordering::Relaxed) + steps / 2;
         wait_until(description, || (done.load(Ordering::Relaxed) >= goal).then_some(()));
     };
     std::thread::scope(|scope| {
         for number in 0..clients {
-            let (mut client, work, done, stop) = (Client::new(&ports, number), &work, &done, &stop);
+            let mut client = Client::new(&ports, number);
+            let work = &work;
+            let done = &done;
+            let stop = &stop;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) && start.elapsed() < MAX_RUN_TIME {
                     if work(number, &mut client) {

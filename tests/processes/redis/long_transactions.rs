@@ -38,7 +38,8 @@ fn read_round(port: u16, tag: &str) -> Option<u64> {
 
 /// Rewrites and reads the keys of `tags` through all `ports`, while `faults` runs. It can wait for more rounds.
 fn under_load(ports: &[u16], tags: &[&str], faults: impl FnOnce(&dyn Fn())) {
-    let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let rounds = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for tag in tags {
             let running = || ports.iter().cycle().take_while(|_| !stop.load(Relaxed));
@@ -70,7 +71,8 @@ fn under_load(ports: &[u16], tags: &[&str], faults: impl FnOnce(&dyn Fn())) {
 #[test]
 fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
     let _turn = catstore_harness::heavy_test();
-    let (mut group, mut rng) = (Group::start(3, &[]), Rng::from_env());
+    let mut group = Group::start(3, &[]);
+    let mut rng = Rng::from_env();
     let ports: Vec<_> = group.servers.iter().map(|worker| worker.port).collect();
     let watcher = Watcher::start(&ports, "prefix=a", 7);
     watcher.wait_until_synced();
@@ -105,7 +107,8 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
 fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
     // These tags are in different halves of the slots, so one of them migrates.
     let _turn = catstore_harness::heavy_test();
-    let (mut cluster, tags) = (ShardedCluster::start(&[]), ["{a}", "{b}"]);
+    let mut cluster = ShardedCluster::start(&[]);
+    let tags = ["{a}", "{b}"];
     under_load(&cluster.ports(), &tags, |wait_for_a_round| {
         wait_for_a_round();
         cluster.add_group();
@@ -137,10 +140,12 @@ fn endless_script_is_stopped_at_the_limit_of_its_token() {
         assert_eq!(redis.call(&["AUTH", secret]), Value::ok());
         redis
     };
-    let (terms, stop) = (cluster.terms(), AtomicBool::new(false));
+    let terms = cluster.terms();
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let bystander = scope.spawn(|| {
-            let (mut redis, key) = (connect(BYSTANDER.secret), format!("{}visits", BYSTANDER.prefix));
+            let mut redis = connect(BYSTANDER.secret);
+            let key = format!("{}visits", BYSTANDER.prefix);
             while !stop.load(Relaxed) {
                 assert!(matches!(redis.call(&["INCR", &key]), Value::Integer(_)));
                 assert!(matches!(redis.call(&["GET", &key]), Value::Bulk(_)));
@@ -148,7 +153,8 @@ fn endless_script_is_stopped_at_the_limit_of_its_token() {
             }
         });
         let replies = [WRITER, PREFIX_WRITER].map(|token| {
-            let (mut redis, key) = (connect(token.secret), format!("{}key", token.prefix));
+            let mut redis = connect(token.secret);
+            let key = format!("{}key", token.prefix);
             let script = "redis.call('set', KEYS[1], 1) while true do end";
             [redis.call(&["EVAL", script, "1", &key]), redis.call(&["GET", &key])]
         });

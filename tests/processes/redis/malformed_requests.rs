@@ -13,7 +13,8 @@ const MEMORY_LIMIT: u64 = 500 << 20;
 /// Asserts that another client is served promptly, that no stray key was stored, and that memory is bounded.
 #[track_caller]
 fn assert_unaffected(scenario: &str, node: &Node) {
-    let (mut other, start) = (Redis::connect(node.port).unwrap(), Instant::now());
+    let mut other = Redis::connect(node.port).unwrap();
+    let start = Instant::now();
     assert_eq!(other.query("SET other happy").unwrap(), Value::Simple("OK".into()), "{scenario}");
     assert_eq!(other.query("GET other").unwrap(), Value::Bulk(b"happy".into()), "{scenario}");
     assert_eq!(other.query("DBSIZE").unwrap(), Value::Integer(1), "{scenario}");

@@ -127,7 +127,8 @@ fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
 fn slow_subscriber_is_disconnected() {
     let cluster = Cluster::start();
     let [mut slow, mut fast] = [(); 2].map(|()| subscribe(&cluster.server, "SUBSCRIBE news"));
-    let (mut publisher, payload) = (connect(cluster.gateway()), "x".repeat(1 << 20));
+    let mut publisher = connect(cluster.gateway());
+    let payload = "x".repeat(1 << 20);
     for _ in 0..64 {
         publisher.call(&["PUBLISH", "news", &payload]);
         assert!(next_payload(&mut fast) == bulk(&payload));

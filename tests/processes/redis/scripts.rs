@@ -26,7 +26,8 @@ const RECURSIVE_TYPE: &str = "type A = A | A @native local function f(x: A) end"
 fn expanding_script() -> String {
     let uses: Vec<String> = (0..300).map(|number| format!("c..'{number}'")).collect();
     let calls: String = (0..20_000).map(|number| format!("f('{number}') ")).collect();
-    let (long, uses) = ("x".repeat(4080), uses.join(" and "));
+    let long = "x".repeat(4080);
+    let uses = uses.join(" and ");
     format!(
         "@native local function n() end local a = '{long}' \
          local function f(b) local c = a .. b local _ = {uses} end {calls}"
@@ -65,8 +66,8 @@ fn scripts_are_routed_by_their_keys_or_their_database() {
         wait_until("the node knows both groups", || (slot_counts(node.port).0.len() == 2).then_some(()));
         let mut redis = connect(node);
         for tag in 0..20 {
-            let (script, key) =
-                ("return redis.call('set', KEYS[1] .. ':undeclared', 1)", format!("{{{tag}}}"));
+            let script = "return redis.call('set', KEYS[1] .. ':undeclared', 1)";
+            let key = format!("{{{tag}}}");
             assert_eq!(redis.call(&["EVAL", script, "2", &key, ""]), Value::ok());
         }
         redis.call(&["EVAL", spread, "0"]).assert_error("CROSSSLOT");
@@ -196,12 +197,14 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
         assert_eq!(redis.call(&["AUTH", token.secret]), Value::ok());
         redis
     };
-    let (terms, stopped, until) =
-        (cluster.terms(), AtomicUsize::new(0), Instant::now() + Duration::from_secs(6));
+    let terms = cluster.terms();
+    let stopped = AtomicUsize::new(0);
+    let until = Instant::now() + Duration::from_secs(6);
     std::thread::scope(|scope| {
         let restricted = [(PREFIX_WRITER, "EVAL"), (READER, "EVAL_RO")].repeat(20);
         for (token, command) in restricted.into_iter().chain([(WRITER, "EVAL"); 2]) {
-            let (mut redis, stopped) = (log_in(token), &stopped);
+            let mut redis = log_in(token);
+            let stopped = &stopped;
             scope.spawn(move || {
                 while Instant::now() < until {
                     let Value::Error(error) = redis.call(&[command, "while true do end", "0"]) else {
@@ -212,7 +215,8 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
             });
         }
         for _ in 0..8 {
-            let (mut redis, source) = (log_in(PREFIX_READER), expanding_script());
+            let mut redis = log_in(PREFIX_READER);
+            let source = expanding_script();
             scope.spawn(move || {
                 while Instant::now() < until {
                     assert!(matches!(redis.call(&["EVAL_RO", &source, "0"]), Value::Error(_)));
@@ -226,15 +230,16 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
             }
         });
         // Commands are served even for a token whose scripts are looping.
-        let (large, script) = ("x".repeat(100_000), "return redis.call('set', 'b/k', 1)");
+        let large = "x".repeat(100_000);
+        let script = "return redis.call('set', 'b/k', 1)";
         for (token, command) in [
             (WRITER, vec!["SET", "k", "1"]),
             (WRITER, vec!["SET", "k", &large]),
             (BYSTANDER, vec!["EVAL", script, "0"]),
             (BYSTANDER, vec!["EVAL_RO", "return {ok = 'OK'}", "0"]),
         ] {
-            let (mut redis, command) =
-                (log_in(token), command.into_iter().map(String::from).collect::<Vec<_>>());
+            let mut redis = log_in(token);
+            let command = command.into_iter().map(String::from).collect::<Vec<_>>();
             scope.spawn(move || {
                 let mut latencies = Vec::new();
                 while Instant::now() < until {
@@ -258,7 +263,8 @@ fn the_cache_evicts_the_least_recently_used_script() {
         Value::Bulk(digest) => String::from_utf8(digest).unwrap(),
         reply => panic!("{reply:?}"),
     };
-    let (unused, used) = (load("return 'unused'"), load("return 'used'"));
+    let unused = load("return 'unused'");
+    let used = load("return 'used'");
     for number in 0..50 {
         load(&format!("return {number} --{}", "-".repeat(200_000)));
         load("return 'used'");

@@ -56,7 +56,8 @@ fn each_handshake_shows_a_topology_that_redis_could_have() {
 
 /// Sends the handshake of a .NET client, each command on its own. Returns the connection, and whether it leads to a master.
 fn connect_dotnet(port: u16, id: usize) -> Option<(Redis, bool)> {
-    let (mut redis, handshake) = (Redis::connect(port).ok()?, format!("{DOTNET};ECHO {id:016}"));
+    let mut redis = Redis::connect(port).ok()?;
+    let handshake = format!("{DOTNET};ECHO {id:016}");
     for command in handshake.split(';') {
         redis.send(&encode_command(&command.split(' ').collect::<Vec<_>>())).ok()?;
     }

@@ -13,7 +13,8 @@ fn bulk(text: &str) -> Value {
 fn multi_key_reads_never_see_part_of_a_write() {
     let cluster = Cluster::start();
     let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
-    let (port, stop) = (cluster.server.port, AtomicBool::new(false));
+    let port = cluster.server.port;
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut writer = Redis::connect(port).unwrap();

@@ -86,7 +86,8 @@ fn killed_master_keeps_its_topology() {
     let mut master = env.start("master", &["--no-rebalance"]);
     let mut workers = Vec::new();
     let topology = |master: &Node| -> Vec<Value> {
-        let (status, view) = (master.get("/master").assert_status(200).json(), master.get("/cluster").json());
+        let status = master.get("/master").assert_status(200).json();
+        let view = master.get("/cluster").json();
         let workers = status["workers"].as_array().expect("workers").iter();
         let identities =
             workers.flat_map(|worker| ["index", "uuid", "group"].map(|name| worker[name].clone()));

@@ -13,7 +13,8 @@ const TRIALS: u64 = 32;
 
 /// Writes values to both the tables and the log, stops the worker, and returns the expected contents.
 fn populate_and_stop(cluster: &mut SplitCluster) -> BTreeMap<String, Vec<u8>> {
-    let (mut expected, mut rng) = (BTreeMap::new(), Rng::new(7));
+    let mut expected = BTreeMap::new();
+    let mut rng = Rng::new(7);
     for round in 0..3 {
         for number in 0..40 {
             let key = format!("key {}", (round * 25 + number) % 100);
@@ -40,7 +41,8 @@ fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> String {
     let mut bytes = fs::read(file).unwrap();
     // Log segments are preallocated, so only corrupt the part that has been written.
     let written = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1) as u64;
-    let (offset, bit) = (rng.below(written) as usize, rng.below(8));
+    let offset = rng.below(written) as usize;
+    let bit = rng.below(8);
     let truncate = rng.below(4) == 0;
     match truncate {
         true => bytes.truncate(offset),
@@ -107,7 +109,8 @@ fn corruption_never_yields_a_wrong_value() {
     let expected = populate_and_stop(&mut cluster);
     // Stop the master, which would reject every copy after the first as stale.
     cluster.master.stop();
-    let (cluster, seed) = (&cluster, Rng::from_env().next_u64());
+    let cluster = &cluster;
+    let seed = Rng::from_env().next_u64();
     let run_trial = |trial: u64| {
         let dir = cluster.env.path(format!("corrupt {trial}"));
         copy_dir(&cluster.worker.data, &dir);

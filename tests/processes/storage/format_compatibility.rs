@@ -87,7 +87,8 @@ fn large_value() -> Vec<u8> {
 
 /// Starts a master and a worker that use the `master` and `worker` data directories in `env`.
 fn start(env: &TestEnv, program: &str) -> [Node; 2] {
-    let (tokens, master_port) = (env.path("tokens").display().to_string(), free_port());
+    let tokens = env.path("tokens").display().to_string();
+    let master_port = free_port();
     std::fs::write(&tokens, format!("admin {ADMIN_TOKEN}\nwrite {WRITE_TOKEN}\n")).unwrap();
     let spawn = |role, port, args: &[&str]| {
         let spec = env.node_spec(role, port, args).data(&env.path(role)).env("CATSTORE_TOKEN_FILE", &tokens);
@@ -141,7 +142,8 @@ fn write_keys(node: &Node, prefix: &str) {
     }
     let [hash, set] = ["hash", "set"].map(|name| format!("{prefix}{{large}}{name}"));
     show(&redis.call(&["EVAL", SCRIPT, "2", &hash, &set]));
-    let (value, headers) = (large_value(), [("Content-Type", "image/png")]);
+    let value = large_value();
+    let headers = [("Content-Type", "image/png")];
     http(node, "PUT", &format!("/kv/{prefix}%7Blarge%7Dold"), &headers, Some(&value)).assert_status(201);
     // The new key shares the value of the old one.
     show(&redis.query(&format!("RENAME {prefix}{{large}}old {prefix}{{large}}value")).unwrap());
@@ -169,7 +171,8 @@ fn check_keys(node: &Node, prefix: &str) {
 }
 
 fn create_archive(archive: &str) {
-    let (env, program) = (TestEnv::new(), std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(binary().into()));
+    let env = TestEnv::new();
+    let program = std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(binary().into());
     let mut nodes = start(&env, &program);
     write_keys(&nodes[1], PREFIXES[0]);
     // A clean shutdown flushes the state.

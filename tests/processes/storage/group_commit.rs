@@ -15,7 +15,8 @@ fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
         cluster.server.put("A", number.to_string());
         assert!(fsyncs() > before, "write {number} was acknowledged without an fsync");
     }
-    let (before, port) = (fsyncs(), cluster.server.port);
+    let before = fsyncs();
+    let port = cluster.server.port;
     std::thread::scope(|scope| {
         for writer in 0..32 {
             scope.spawn(move || {

@@ -32,7 +32,8 @@ fn list_latency_recovers_after_mass_deletion() {
         }
     }
     wait_until("listing a deleted prefix is about as fast as listing an unused one", || {
-        let (deleted, unused) = (list_latency(&mut session, "%7Bold%7D"), list_latency(&mut session, "~~"));
+        let deleted = list_latency(&mut session, "%7Bold%7D");
+        let unused = list_latency(&mut session, "~~");
         (deleted < 8 * unused + Duration::from_millis(5)).then_some(())
     });
 }

@@ -11,7 +11,8 @@ fn shared_value_is_counted_and_relocated_once() {
     let cluster = Cluster::start_with(&["--watch-history", "2s"]);
     let worker = &cluster.server;
     let mut redis = Redis::connect(worker.port).unwrap();
-    let (shared, garbage) = ("s".repeat(MIB), "g".repeat(MIB));
+    let shared = "s".repeat(MIB);
+    let garbage = "g".repeat(MIB);
     assert_eq!(redis.call(&["SET", "shared", &shared]), Value::ok());
     let copies: Vec<String> = (0..500).map(|number| format!("COPY shared copy{number}")).collect();
     assert_eq!(redis.transaction(&copies), Value::Array(vec![Value::Integer(1); 500]));

@@ -22,7 +22,8 @@ fn size(node: &Node, directory: &str) -> u64 {
 /// Runs `command KEY arguments...` for `count` keys. The keys are long, so that even a small number of
 /// them produces a large index.
 fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
-    let (mut redis, mut rng) = (Redis::connect(node.port).unwrap(), Rng::new(1));
+    let mut redis = Redis::connect(node.port).unwrap();
+    let mut rng = Rng::new(1);
     for _ in 0..count / 500 {
         let encode = |_| encode_command(&[&[command.as_bytes(), &rng.bytes(200)], arguments].concat());
         let pipeline: Vec<u8> = (0..500).flat_map(encode).collect();
@@ -39,7 +40,8 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 fn followers_reclaim_deleted_values_of_all_sizes() {
     let mut group = Group::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();
-    let (node, chunked) = (&group.servers[leader], Rng::new(2).bytes(12 << 20));
+    let node = &group.servers[leader];
+    let chunked = Rng::new(2).bytes(12 << 20);
     node.put("kept", &chunked[..1000]);
     node.put("chunked", &chunked);
     run_on_keys(node, 30_000, "SET", &[&[b'v'; 250]]);

@@ -17,7 +17,8 @@ const KEYS: usize = 2000;
 
 /// Atomically writes the same value to pairs of keys until `stop` is set.
 fn write_pairs(port: u16, stop: &AtomicBool) {
-    let (mut session, mut number) = (Session::new(port), 0);
+    let mut session = Session::new(port);
+    let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
         number += 1;
         let key = |suffix: &str| format!("{{pair{}}}{suffix}", number % 50);
@@ -107,7 +108,8 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
     std::fs::write(&input_file, &large_value).unwrap();
     group.run(&["put-file", "film", &input_file.display().to_string()]).assert_exit(0);
     group.gateway().put("A", "happy");
-    let (leader, streamed) = (group.wait_stable(), group.env.path("streamed.tar"));
+    let leader = group.wait_stable();
+    let streamed = group.env.path("streamed.tar");
     let backups = targets.iter().map(|target| {
         let mut command = group.env.command(binary());
         command.arg("backup").arg(target).env("CATSTORE_MASTER", group.addresses());
@@ -218,7 +220,8 @@ fn backup_is_a_consistent_snapshot_of_collections() {
     let mut redis = Redis::connect(cluster.server.port).unwrap();
     let elements: Vec<String> = (0..3000).map(|n| format!("{n:01000}")).collect();
     elements.chunks(100).for_each(|chunk| drop(redis.query(&format!("RPUSH a {}", chunk.join(" ")))));
-    let (archive, stop) = (cluster.env.path("all.tar").display().to_string(), AtomicBool::new(false));
+    let archive = cluster.env.path("all.tar").display().to_string();
+    let stop = AtomicBool::new(false);
     let backup = std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
@@ -241,7 +244,8 @@ fn backup_is_a_consistent_snapshot_of_collections() {
 fn keys_with_extreme_expiry_times_and_counters_are_restored() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
-    let (max, elements) = (i64::MAX, "x ".repeat(3000));
+    let max = i64::MAX;
+    let elements = "x ".repeat(3000);
     cluster
         .server
         .request("PUT", "/kv/typed", &[("Content-Type", "text/css")], Some(b"x"))
@@ -265,7 +269,8 @@ fn keys_with_extreme_expiry_times_and_counters_are_restored() {
 #[test]
 fn key_that_cannot_be_restored_is_left_as_it_was() {
     let source = Cluster::start();
-    let (mut redis, too_long) = (Redis::connect(source.server.port).unwrap(), "x".repeat(5000));
+    let mut redis = Redis::connect(source.server.port).unwrap();
+    let too_long = "x".repeat(5000);
     let commands = ["SET string", "RPUSH list a", "HSET hash a b c", "XADD stream * f"].map(str::to_owned);
     let commands = commands.into_iter().chain([format!("RPUSH large {}a", "a ".repeat(3000))]);
     redis.pipeline(&commands.map(|command| format!("{command} {too_long}")).collect::<Vec<_>>());

@@ -196,10 +196,14 @@ fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
     let follow = || repository.follow(&masters, &[]);
     let mut archiver = follow();
     repository.catch_up();
-    let (stop, pause, begun) = (AtomicBool::new(false), RwLock::new(()), now());
+    let stop = AtomicBool::new(false);
+    let pause = RwLock::new(());
+    let begun = now();
     let (lanes, files, flush, third) = std::thread::scope(|scope| {
         let stopper = StopOnDrop(&stop);
-        let (stop, pause, gateway) = (&stop, &pause, &gateway);
+        let stop = &stop;
+        let pause = &pause;
+        let gateway = &gateway;
         let lanes: [_; LANES] = std::array::from_fn(|lane| {
             let mut client = Redis::connect(gateway.port).unwrap();
             let step = move |n| assert!(matches!(client.transaction(&transaction(lane, n)), Value::Array(_)));
@@ -308,7 +312,8 @@ fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
 
 #[test]
 fn repository_alone_restores_a_larger_cluster_that_keeps_applications_out() {
-    let (cluster, env) = (Cluster::start(), TestEnv::new());
+    let cluster = Cluster::start();
+    let env = TestEnv::new();
     let mut source = Redis::connect(cluster.server.port).unwrap();
     let keys = [create_samples(&mut source), vec!["file"]].concat();
     let repository = Repository::any(&env);
@@ -356,7 +361,8 @@ fn mistakes_and_damage_get_a_clear_error_and_change_nothing() {
     wait_until("the slots are balanced", || {
         (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let (address, other) = (cluster.server.address(), cluster.env.server(&[]));
+    let address = cluster.server.address();
+    let other = cluster.env.server(&[]);
     let repository = Repository::directory(&cluster.env);
     let mut archiver = repository.follow(&address, &[]);
     archiver.wait_for(&["a chain starts", "a chain starts"]);

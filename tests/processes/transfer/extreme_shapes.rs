@@ -55,7 +55,8 @@ fn length(rng: &mut Rng) -> usize {
 
 /// Adds to `key` an item with a name and a value of these lengths. `command` selects the data type.
 fn add_item(redis: &mut Redis, rng: &mut Rng, (command, key): (&str, &str), (name, value): (usize, usize)) {
-    let (name, value) = (string(rng, name), string(rng, value));
+    let name = string(rng, name);
+    let value = string(rng, value);
     match command {
         "HSET" => run(redis, &format!("HSET {key}"), &[&name, &value]),
         "XADD" => run(redis, &format!("XADD {key} *"), &[&name, &value]),
@@ -75,7 +76,8 @@ fn build(redis: &mut Redis, rng: &mut Rng) -> (Vec<&'static str>, Vec<&'static s
         }
     }
     // It is close to the limit of 64 MiB.
-    let (command, name) = (COMMANDS[rng.below(5) as usize], length(rng));
+    let command = COMMANDS[rng.below(5) as usize];
+    let name = length(rng);
     add_item(redis, rng, (command, "huge"), (name, 63 * MIB - name));
     add_item(redis, rng, (command, "huge"), (1, 1));
 
@@ -111,10 +113,12 @@ fn assert_transfers(env: &TestEnv, source: &LimitedServer, target: &LimitedServe
 #[test]
 fn keys_of_extreme_shapes_survive_every_transfer() {
     let _turn = catstore_harness::heavy_test();
-    let (env, mut rng) = (TestEnv::new(), Rng::from_env());
+    let env = TestEnv::new();
+    let mut rng = Rng::from_env();
     let [source, target] = [(); 2].map(|()| LimitedServer::start(&env, 1024 * MIB, &[]));
     let (small, large) = build(&mut source.connect(), &mut rng);
-    let (mut from, mut to) = (source.connect(), target.connect());
+    let mut from = source.connect();
+    let mut to = target.connect();
     for key in &small {
         let Value::Bulk(payload) = run(&mut from, &format!("DUMP {key}"), &[]) else { panic!("{key}") };
         run(&mut to, &format!("RESTORE {key} 0"), &[&payload]);
@@ -126,7 +130,8 @@ fn keys_of_extreme_shapes_survive_every_transfer() {
 #[test]
 #[ignore = "takes gigabytes; use `make test-huge-collections`"]
 fn hash_value_of_100_mib_survives_a_migration_and_every_transfer() {
-    let (env, value) = (TestEnv::new(), Rng::from_env().bytes(100 * MIB));
+    let env = TestEnv::new();
+    let value = Rng::from_env().bytes(100 * MIB);
     let [first, target] = [(); 2].map(|()| LimitedServer::start(&env, 4096 * MIB, &[]));
     run(&mut first.connect(), "HSET hash field", &[&value]);
     let source =

@@ -73,11 +73,13 @@ fn dumps_are_restored_in_both_directions() {
             "{key}"
         );
     }
-    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
     for program in servers_to_test() {
         let [(_first, mut source), (_second, mut back)] =
             [(); 2].map(|()| start_server(&cluster.env, &program, &dir.path().join("none.rdb")));
-        let (keys, mut target) = (create_samples(&mut source), Redis::connect(cluster.server.port).unwrap());
+        let keys = create_samples(&mut source);
+        let mut target = Redis::connect(cluster.server.port).unwrap();
         for key in &keys {
             copy(&mut source, &mut target, key);
             // Valkey has a format of its own for field TTLs.
@@ -95,13 +97,12 @@ fn dumps_are_restored_in_both_directions() {
 /// The samples have a key of every type, and a hash with a field that expires.
 #[test]
 fn damaged_file_changes_nothing() {
-    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
     let mut target = Redis::connect(cluster.server.port).unwrap();
     for sample in ["redis-8", "valkey-9"] {
-        let (path, damaged) = (
-            format!("{}/tests/golden/{sample}.rdb", env!("CARGO_MANIFEST_DIR")),
-            dir.path().join("damaged.rdb"),
-        );
+        let path = format!("{}/tests/golden/{sample}.rdb", env!("CARGO_MANIFEST_DIR"));
+        let damaged = dir.path().join("damaged.rdb");
         let bytes = std::fs::read(&path).unwrap();
         let (last, rest) = bytes.split_last().unwrap();
         target.query("FLUSHALL").unwrap();
@@ -129,7 +130,8 @@ fn damaged_file_changes_nothing() {
 
 #[test]
 fn set_that_repeats_a_member_is_rejected() {
-    let (cluster, file) = (Cluster::start(), tempfile::NamedTempFile::new().unwrap());
+    let cluster = Cluster::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
     // A checksum of zero is not verified.
     let parts: [&[u8]; 5] =
         [b"REDIS0010", b"\x02\x03bad\x02\x01x\x01x", b"\x02\x04good\x02\x01x\x01y", b"\xff", &[0; 8]];

@@ -66,8 +66,8 @@ fn imports_every_type_into_two_groups() {
 fn reports_keys_that_cannot_be_imported() {
     let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let (_server, address, mut source) = start_redis(&cluster.env);
-    let (too_long, small): (String, Vec<String>) =
-        ("x".repeat(17 << 20), (0..2000).map(|n| n.to_string()).collect());
+    let too_long: String = "x".repeat(17 << 20);
+    let small: Vec<String> = (0..2000).map(|n| n.to_string()).collect();
     source.pipeline(&["SELECT 2", "SET good 1", "HSET fine a b"]);
     source.call(&["SET", &too_long[..5000], "long name"]);
     source.call(&["SADD", "bad-set", "a", &too_long]);

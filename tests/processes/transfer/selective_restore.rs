@@ -74,12 +74,14 @@ fn deleted_sessions_return_and_no_other_key_changes() {
 
 #[test]
 fn if_absent_restores_every_type_once() {
-    let (source, target) = (Cluster::start(), Cluster::start());
+    let source = Cluster::start();
+    let target = Cluster::start();
     let [mut original, mut copy] =
         [&source, &target].map(|cluster| Redis::connect(cluster.server.port).unwrap());
     let keys = create_samples(&mut original);
     source.server.put("film", vec![7; 2 << 20]);
-    let (archive, count) = (source.run(&["backup"]).assert_exit(0).stdout, keys.len() + 1);
+    let archive = source.run(&["backup"]).assert_exit(0).stdout;
+    let count = keys.len() + 1;
     for summary in [format!("restored {count} keys"), format!("restored 0 keys; skipped {count} existing")] {
         let output = target.env.run_with_input(&target.server, &["restore", "--if-absent"], &archive);
         assert_eq!(output.assert_exit(0).text(), format!("standard input: {summary}\n"));
@@ -101,7 +103,8 @@ fn key_that_is_created_while_its_backup_is_staged_is_kept() {
     command.args(["restore", "--if-absent", "--master", &cluster.server.address()]);
     let ChildGuard(restore) =
         &mut ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-    let (mut input, (start, end)) = (restore.stdin.take().unwrap(), archive.split_at(archive.len() * 3 / 4));
+    let mut input = restore.stdin.take().unwrap();
+    let (start, end) = archive.split_at(archive.len() * 3 / 4);
     input.write_all(start).unwrap();
     wait_until("the staging key exists", || (redis.query("DBSIZE").ok()? == Value::Integer(1)).then_some(()));
     assert_eq!(redis.query("RPUSH queue newer").unwrap(), Value::Integer(1));

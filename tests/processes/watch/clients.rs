@@ -91,7 +91,8 @@ fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
 #[test]
 fn watchers_leave_nodes_that_are_cut_off() {
     let fleet = Fleet::split(1, 3, Links::Proxied);
-    let (leader, net) = (fleet.leader(), fleet.net.as_ref().unwrap());
+    let leader = fleet.leader();
+    let net = fleet.net.as_ref().unwrap();
     let majority: Vec<u16> = fleet.followers(leader).iter().map(|index| fleet.members[*index].port).collect();
     // The client starts on the master. The first worker, which it tries next, normally leads and is cut off too.
     let minority = [fleet.masters[0].port, fleet.members[leader].port];
@@ -173,7 +174,8 @@ fn config_reload_example_follows_changes_and_resets() {
     let Cluster { server, .. } = &Cluster::start();
     server.put("config/color", "red").assert_status(201);
     server.put("config/size", "1").assert_status(201);
-    let (client, (sender, configs)) = (Client::connect(&server.address()).unwrap(), mpsc::channel());
+    let client = Client::connect(&server.address()).unwrap();
+    let (sender, configs) = mpsc::channel();
     let follower = thread::spawn(move || {
         config::follow(&client, "config/", |config| {
             sender.send(config.values().cloned().collect::<Vec<_>>().join(" ")).unwrap();
@@ -195,7 +197,9 @@ fn config_reload_example_follows_changes_and_resets() {
 fn leader_election_example_fences_a_leader_that_stops_renewing() {
     let Cluster { server, .. } = &Cluster::start();
     let connect = || Client::connect(&server.address()).unwrap();
-    let (alice, bob, (sender, elected)) = (connect(), connect(), mpsc::channel());
+    let alice = connect();
+    let bob = connect();
+    let (sender, elected) = mpsc::channel();
     let mut leadership = election::Leadership::campaign(&alice, "leader", "alice", WAIT_TIMEOUT).unwrap();
     thread::spawn(move || {
         let leadership = election::Leadership::campaign(&bob, "leader", "bob", WAIT_TIMEOUT).unwrap();

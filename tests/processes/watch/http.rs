@@ -110,7 +110,8 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
 fn forged_cursor_is_rejected_and_the_secret_is_never_exposed() {
     let env = TestEnv::new();
     let master = &env.master();
-    let (worker, second) = (&env.worker(master), env.worker(master));
+    let worker = &env.worker(master);
+    let second = env.worker(master);
     wait_until("both groups own slots", || (env.status(master)["groups"][1]["slots"] == 8192).then_some(()));
     let cursor = EventStream::open(master.port, "prefix=").read().unwrap().id.unwrap();
     let bytes = URL_SAFE_NO_PAD.decode(&cursor).unwrap();
@@ -163,11 +164,13 @@ fn token_sees_only_its_prefix_and_only_while_it_is_valid() {
     for query in ["prefix=b/", "key=t", "key=b/1"] {
         PREFIX_READER.get(gateway, &format!("/watch?{query}")).assert_problem(403, "forbidden");
     }
-    let (mut unrestricted, mut admin) = (open(READER, ""), open(ADMIN, "prefix=b/"));
+    let mut unrestricted = open(READER, "");
+    let mut admin = open(ADMIN, "prefix=b/");
     let since = format!("since={}", unrestricted.read().unwrap().id.unwrap());
     put(&["b/1", "t", "t/1"]);
     // A cursor obtained with another token grants no additional access.
-    let (mut resumed, mut listed) = (open(PREFIX_READER, &since), open(PREFIX_READER, "initial=true"));
+    let mut resumed = open(PREFIX_READER, &since);
+    let mut listed = open(PREFIX_READER, "initial=true");
     assert_eq!(resumed.next_event().key(), Some("t/1"));
     assert_eq!(listed.next_event().key(), Some("t/1"));
     assert_eq!(listed.next_event().name, "synced");

@@ -13,7 +13,8 @@ const DEADLINE: Duration = Duration::from_secs(9);
 #[test]
 fn synced_event_does_not_wait_for_the_progress_timer_while_other_keys_change() {
     let cluster = Cluster::start();
-    let (gateway, worker) = (cluster.gateway().port, cluster.server.port);
+    let gateway = cluster.gateway().port;
+    let worker = cluster.server.port;
     // Keeps the feed running.
     let _idle = EventStream::open(gateway, "prefix=idle");
     let watchers = thread::spawn(move || {
@@ -76,7 +77,8 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
 fn cursor_of_an_idle_watch_keeps_up_with_writes_to_other_keys() {
     let cluster = Cluster::start();
     let mut stream = EventStream::open(cluster.gateway().port, "prefix=config/");
-    let (first, start) = (stream.read().unwrap(), Instant::now());
+    let first = stream.read().unwrap();
+    let start = Instant::now();
     // The history holds 256 MiB, and the timer alone would allow one progress event every ten seconds.
     cluster.server.put("config/a", "x");
     assert_eq!(stream.read().unwrap().name, "put");

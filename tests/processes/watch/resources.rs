@@ -9,7 +9,8 @@ const QUERY: &str = "prefix=hot&values=true";
 
 /// Overwrites `key` with `count` values of `size` bytes, and returns their versions.
 fn overwrite(node: &Node, key: &str, count: usize, size: usize) -> Vec<u64> {
-    let (mut session, value) = (Session::new(node.port), vec![b'v'; size]);
+    let mut session = Session::new(node.port);
+    let value = vec![b'v'; size];
     let mut put = |number| {
         let reply = session.request("PUT", &format!("/kv/{key}"), &[], Some(&value));
         assert!(reply.status < 300, "write {number} was rejected: {}", reply.text());
@@ -21,7 +22,8 @@ fn overwrite(node: &Node, key: &str, count: usize, size: usize) -> Vec<u64> {
 /// Reads a stream that has fallen behind, resuming it if the node has closed it, and asserts that no change is
 /// skipped. Returns whether all `versions` were delivered with their values, which are available only in the log.
 fn catches_up(node: &Node, mut stream: EventStream, versions: &[u64]) -> bool {
-    let (mut remaining, mut cursor) = (versions, None::<String>);
+    let mut remaining = versions;
+    let mut cursor = None::<String>;
     while let Some((expected, rest)) = remaining.split_first() {
         let Ok(event) = stream.read() else {
             let cursor = cursor.take().expect("a stream starts with a cursor");

@@ -53,7 +53,8 @@ impl<'a> Client<'a> {
 
     /// Executes a command at most once, and records its latency. Returns `None` if the outcome is unknown.
     pub fn call(&mut self, command: &[impl AsRef<[u8]>]) -> Option<Value> {
-        let (start, edges) = (Instant::now(), self.load.failover_edges.load(SeqCst));
+        let start = Instant::now();
+        let edges = self.load.failover_edges.load(SeqCst);
         let reply = self.call_untimed(command);
         let overlaps_failover = edges % 2 == 1 || self.load.failover_edges.load(SeqCst) != edges;
         let timing = Timing { latency: start.elapsed(), is_unknown: reply.is_none(), overlaps_failover };
@@ -70,7 +71,8 @@ impl<'a> Client<'a> {
     /// Like [`Client::call`], but does not record the latency. Use this for blocking commands, whose latency
     /// depends on other clients.
     pub fn call_untimed(&mut self, command: &[impl AsRef<[u8]>]) -> Option<Value> {
-        let (start, request) = (Instant::now(), encode_command(command));
+        let start = Instant::now();
+        let request = encode_command(command);
         loop {
             let kept = self.connection.take().filter(|(_, opened)| opened.elapsed() < CONNECTION_LIFETIME);
             let port = self.load.ports[self.rng.below(self.load.ports.len() as u64) as usize];

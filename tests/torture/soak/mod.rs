@@ -123,9 +123,12 @@ fn run_load(
             }
         });
 
-        let (start, kill_interval) = (Instant::now(), KILL_INTERVAL.min(duration / 4));
-        let (mut kills, mut reported_at, mut reported_requests, mut reported_cpu) =
-            (0, start, 0, total_cpu(fleet));
+        let start = Instant::now();
+        let kill_interval = KILL_INTERVAL.min(duration / 4);
+        let mut kills = 0;
+        let mut reported_at = start;
+        let mut reported_requests = 0;
+        let mut reported_cpu = total_cpu(fleet);
         loop {
             sleep_ms(200);
             assert!(!clients.iter().any(|client| client.is_finished()), "a client found an anomaly");
@@ -141,8 +144,9 @@ fn run_load(
                     (cpu - reported_cpu) / reported_at.elapsed().as_secs_f64(),
                     monitor.lock().describe()
                 );
-                (reported_at, reported_requests, reported_cpu) =
-                    (Instant::now(), reported_requests + recent.len(), cpu);
+                reported_at = Instant::now();
+                reported_requests += recent.len();
+                reported_cpu = cpu;
             }
             if is_over {
                 break;

@@ -73,7 +73,8 @@ impl Monitor {
 
     pub fn sample(&mut self) {
         for node in &mut self.nodes {
-            let (pid, at) = (pid_for_port(node.port).expect("the node was started"), self.start.elapsed());
+            let pid = pid_for_port(node.port).expect("the node was started");
+            let at = self.start.elapsed();
             let Some(values) = node.measure(pid) else { continue };
             node.samples.push((at, values));
             let values = values.map(|value| format!("{value:.1}")).join(",");
@@ -107,8 +108,8 @@ impl Monitor {
                     values.sort_by(f64::total_cmp);
                     values.get(values.len() * PERCENTILE / 100).copied().unwrap_or(f64::NAN)
                 });
-                let (name, limit) =
-                    (format!("{} {}", node.name, resource.name), middle * resource.factor + resource.slack);
+                let name = format!("{} {}", node.name, resource.name);
+                let limit = middle * resource.factor + resource.slack;
                 println!("{name}: {middle:.0} in the middle, {end:.0} at the end, limit {limit:.0}");
                 if end.partial_cmp(&limit).is_none_or(|order| order.is_gt()) {
                     growing.push(name);

@@ -47,7 +47,8 @@ pub fn overwrite_values(
         let length = sizes.start + (stamp >> 32) as usize % sizes.len();
         [&stamp.to_le_bytes(), &pool[stamp as usize % sizes.end..][..length]].concat()
     };
-    let (mut current, mut unknown) = (BTreeMap::new(), BTreeSet::new());
+    let mut current = BTreeMap::new();
+    let mut unknown = BTreeSet::new();
     let check = |client: &mut Client, key: u64, expected: Option<u64>, unknown: &mut BTreeSet<_>| {
         let found = match client.call_until_known(&["GET", &format!("{prefix}{key}")]) {
             Value::Nil => None,
@@ -66,7 +67,8 @@ pub fn overwrite_values(
     while client.pace(rate) {
         // Some keys are rarely overwritten, so that GC has to relocate their values.
         let limit = client.rng.below(keys) + 1;
-        let (key, stamp) = (client.rng.below(limit), client.rng.next_u64());
+        let key = client.rng.below(limit);
+        let stamp = client.rng.next_u64();
         let found = check(&mut client, key, current.get(&key).copied(), &mut unknown);
         current.extend(found.map(|stamp| (key, stamp)));
         if client.call(&[&b"SET"[..], format!("{prefix}{key}").as_bytes(), &value(stamp)]).is_some() {
@@ -85,7 +87,9 @@ pub fn overwrite_values(
 
 /// Creates keys with a TTL, and checks that each exists shortly before it expires, and is gone shortly after.
 pub fn expire_keys(mut client: Client, rate: f64, prefix: &str) -> String {
-    let (mut live, mut expiring, mut expired) = (VecDeque::new(), VecDeque::new(), 0);
+    let mut live = VecDeque::new();
+    let mut expiring = VecDeque::new();
+    let mut expired = 0;
     let mut names = (0..).map(|number: u64| format!("{prefix}{number}"));
     while let Some(key) = names.next().filter(|_| client.pace(rate)) {
         let sent = Instant::now();
@@ -111,7 +115,9 @@ pub fn expire_keys(mut client: Client, rate: f64, prefix: &str) -> String {
 
 /// Increments a pair of counters with a script.
 pub fn run_scripts(mut client: Client, rate: f64) -> String {
-    let (mut count, mut unknown, mut is_running) = (0, 0, true);
+    let mut count = 0;
+    let mut unknown = 0;
+    let mut is_running = true;
     loop {
         is_running = is_running && client.pace(rate);
         let Some(reply) = client.call(&["EVAL", SCRIPT, "2", "counter/string", "counter/hash"]) else {
@@ -122,7 +128,8 @@ pub fn run_scripts(mut client: Client, rate: f64) -> String {
         assert_eq!(first, second, "half of a script took effect");
         let extra = first - (count + 1);
         assert!((0..=unknown).contains(&extra), "{first} follows {count} with {unknown} unknown outcomes");
-        (count, unknown) = (first, unknown - extra);
+        count = first;
+        unknown -= extra;
         if !is_running {
             return format!("scripts: {count} increments");
         }

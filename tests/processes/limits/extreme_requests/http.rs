@@ -131,7 +131,8 @@ fn put(rng: &mut Rng) -> Request {
 }
 
 fn get(rng: &mut Rng) -> Request {
-    let (path, query) = (pick(rng, &["kv", "get"]), pick(rng, &["", "", "?consistency=stale"]));
+    let path = pick(rng, &["kv", "get"]);
+    let query = pick(rng, &["", "", "?consistency=stale"]);
     Request::new(
         pick(rng, &["GET", "GET", "HEAD"]),
         format!("/{path}/{}{query}", percent_encode(key(rng))),
@@ -152,7 +153,10 @@ fn upload(rng: &mut Rng) -> Request {
 fn batch(rng: &mut Rng) -> Request {
     let count = pick(rng, &[1, 8, 2000, MAX_OPERATIONS, MAX_OPERATIONS, MAX_OPERATIONS + 1]);
     let bytes_each = (pick(rng, &[0, 0, MAX_BATCH, 2 * MAX_BATCH]) / count).saturating_sub(100);
-    let (kind, is_distinct, ttl, base) = (rng.below(4), rng.below(2) == 0, ttl(rng), rng.below(8));
+    let kind = rng.below(4);
+    let is_distinct = rng.below(2) == 0;
+    let ttl = ttl(rng);
+    let base = rng.below(8);
     let operation = |number: usize| {
         let key = format!("t/{{t}}{}", if is_distinct { number } else { base as usize });
         let long_key = || key.clone() + &"k".repeat(bytes_each.min(MAX_KEY - key.len()));
@@ -182,7 +186,8 @@ fn malformed_batch(rng: &mut Rng) -> Request {
 }
 
 fn list(rng: &mut Rng) -> Request {
-    let (limit, values) = (extreme(rng, 10_000), rng.below(3) > 0);
+    let limit = extreme(rng, 10_000);
+    let values = rng.below(3) > 0;
     let bound = format!("&{}={}", pick(rng, &["prefix", "after"]), percent_encode(key(rng)));
     let more = pick(rng, &["", "", "&consistency=stale", "&prefix=t/absent", &bound]);
     Request::new("GET", format!("/kv?limit={limit}&values={values}{more}"), None)

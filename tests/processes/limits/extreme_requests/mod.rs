@@ -44,9 +44,11 @@ fn extreme(rng: &mut Rng, limit: usize) -> usize {
 
 /// Attacks random nodes until `end`; returns the number of attacks.
 fn attack(mut rng: Rng, ports: &[u16], token: Token, end: Instant) -> usize {
-    let (mut stalled, mut count) = (VecDeque::new(), 0);
+    let mut stalled = VecDeque::new();
+    let mut count = 0;
     while Instant::now() < end {
-        let (send, port) = (pick(&mut rng, ATTACKS), pick(&mut rng, ports));
+        let send = pick(&mut rng, ATTACKS);
+        let port = pick(&mut rng, ports);
         stalled.extend(send(&mut rng, port, token));
         if stalled.len() > MAX_STALLED {
             stalled.pop_front();
@@ -63,9 +65,11 @@ fn run_bystander(mut rng: Rng, ports: &[u16], end: Instant) -> usize {
     clients.iter_mut().for_each(|client| assert_eq!(client.call(&["AUTH", BYSTANDER.secret]), Value::ok()));
     let mut round = 0;
     while Instant::now() < end {
-        let (key, id) = (format!("b/{round}"), round.to_string());
+        let key = format!("b/{round}");
+        let id = round.to_string();
         let size = pick(&mut rng, &[10, 10, 10, 1000, 200_000, 1_500_000]);
-        let (path, value) = (format!("/kv/{key}"), rng.bytes(size));
+        let path = format!("/kv/{key}");
+        let value = rng.bytes(size);
         let writer = &mut sessions[round % ports.len()];
         BYSTANDER
             .request(writer, "PUT", &path, &[("Catstore-Request-Id", &id)], Some(&value))

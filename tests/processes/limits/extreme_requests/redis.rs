@@ -64,7 +64,8 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
     if name.starts_with("flush") {
         return None;
     }
-    let (mut bytes, mut commands) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut commands = 0;
     let wanted = pick(rng, &[1, 1, 20, 1000, MAX_KEYS]);
     while commands < wanted && bytes.len() < MAX_TRANSACTION / 2 {
         bytes.extend(command(rng, &name, pattern, wanted > 20));
@@ -109,7 +110,8 @@ fn command(rng: &mut Rng, name: &str, pattern: &str, is_small: bool) -> Vec<u8> 
     let kinds: Vec<&str> = pattern.split_whitespace().filter(|kind| *kind != "...").collect();
     let repeats = if pattern.ends_with("...") && !is_small { extreme(rng, MAX_KEYS) } else { 1 };
     let is_small = is_small || repeats > 100 && rng.below(4) > 0;
-    let (mut args, mut size) = (vec![name.as_bytes().to_vec()], 0);
+    let mut args = vec![name.as_bytes().to_vec()];
+    let mut size = 0;
     for _ in 0..repeats {
         for kind in &kinds {
             let arg = argument(rng, kind, is_small);
