@@ -20,14 +20,16 @@
 
 mod affinity;
 mod config;
-mod founding;
 mod lifecycle;
 mod master;
 mod monitoring;
 mod peers;
 mod server;
 mod service;
+mod shared;
+mod start;
 mod storage;
+mod supervisor;
 mod worker;
 
 pub use affinity::Affinity;
@@ -55,12 +57,12 @@ use crate::replica::{self, Replica, ReplicaStats};
 use crate::router::{self, Router, WorkerIdentity};
 use crate::store::data_dir::{DataDir, set_aside};
 use crate::store::identity::NodeKind;
-use founding::Founding;
 use master::Master;
 use parking_lot::{Mutex, RwLock};
 use peers::Peers;
 use serde::{Deserialize, Serialize};
 use server::Server;
+use shared::founding::Founding;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -124,7 +126,7 @@ fn finish(node: &Node, exit: Exit) -> Result<Exit> {
 /// cluster, or the cluster rejects the data in it.
 pub fn run_server(options: &ServerOptions, listen: Listen, handler: kv::ScriptHandler) -> Result<Exit> {
     let node = Node::new_worker(&options.worker, handler, Some(Server::new(options.clone())?))?;
-    finish(&node, lifecycle::run(&options.worker.node, &node, listen, server::start::start)?)
+    finish(&node, lifecycle::run(&options.worker.node, &node, listen, start::start)?)
 }
 
 /// A reason for the main thread to shut the node down.

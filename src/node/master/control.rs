@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::config::MasterOptions;
 use crate::node::peers::endpoints::Identification;
-use crate::node::peers::registration::is_rejection;
+use crate::node::shared::registration::is_rejection;
 use crate::node::storage::topology::TopologyMachine;
 use crate::parallel::parallel_map;
 use crate::replica::{Leader, Replica};

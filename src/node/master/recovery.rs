@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::node::config::MasterOptions;
 use crate::node::peers::Peers;
 use crate::node::peers::endpoints::Identification;
-use crate::node::peers::registration::{check_not_a_copy, union};
+use crate::node::shared::registration::{check_not_a_copy, union};
 use crate::node::storage::bootstrap::has_stores;
 use crate::parallel::parallel_map;
 use crate::store::identity::NodeKind;

@@ -19,7 +19,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
 use crate::node::Node;
 use crate::node::config::address;
-use crate::node::peers::registration::{instance_id, is_served_elsewhere};
+use crate::node::shared::registration::{instance_id, is_served_elsewhere};
 use crate::node::storage::Handle;
 use crate::node::storage::topology::TopologyMachine;
 use crate::replica::Leader;

@@ -1,8 +1,6 @@
 //! Calls to other nodes, and the addresses of the other members of this node's Raft group.
 
 pub(super) mod endpoints;
-pub(super) mod known_addresses;
-pub(super) mod registration;
 
 use super::config::NodeOptions;
 use crate::clock::Instant;

@@ -3,6 +3,7 @@
 mod admin;
 mod archive;
 
+use super::Node;
 use super::master::requests;
 use super::monitoring::health;
 use super::monitoring::reports::own_part;
@@ -11,9 +12,9 @@ use super::peers::endpoints::{
     RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
     SnapshotChunkRequest,
 };
+use super::shared::founding;
 use super::storage::has_current_state;
 use super::worker::{migration, verify};
-use super::{Node, founding};
 use crate::clock::Instant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};

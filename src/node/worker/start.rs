@@ -13,8 +13,8 @@ use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::WorkerOptions;
 use crate::node::config::address::check_same_scope;
-use crate::node::peers::known_addresses;
-use crate::node::peers::registration::{
+use crate::node::shared::known_addresses;
+use crate::node::shared::registration::{
     Waiter, check_not_a_copy, is_rejection, register, register_new, register_request,
 };
 use crate::node::storage::Lifecycle as _;

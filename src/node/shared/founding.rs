@@ -4,12 +4,12 @@
 //! Members that are not among the peers make themselves known too: a worker keeps reconnecting to the addresses that it
 //! was given, and the handshake says who it is.
 
-use super::Node;
-use super::config::address::{host_of, is_loopback};
-use super::peers::registration::{Waiter, instance_id, union};
+use super::registration::{Waiter, instance_id, union};
 use crate::clock::Instant;
 use crate::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::Node;
+use crate::node::config::address::{host_of, is_loopback};
 use crate::parallel::parallel_map;
 use crate::rpc::Peer;
 use parking_lot::Mutex;

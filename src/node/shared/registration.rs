@@ -1,11 +1,11 @@
 //! Registration with the master leader, and detection of copied data directories. All functions block.
 
-use super::endpoints::Identification;
 use crate::api::{Location, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address;
+use crate::node::peers::endpoints::Identification;
 use crate::node::{Node, NodeInfo};
 use crate::parallel::parallel_map;
 use crate::stderr;

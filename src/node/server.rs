@@ -2,17 +2,6 @@
 //!
 //! Each of these *halves* is a [`Node`] with its own identity, store and peers. The listener serves the worker, which
 //! passes on the requests that are meant for the master; see [`Node::half`].
-//!
-//! [`start`] finds the server's name and its cluster with the help of [`discovery`], and [`name`] checks that the directory
-//! belongs to them. [`master_half`] runs the master on
-//! a thread of its own, so that nothing that happens to the master stops the worker.
-
-mod discovery;
-mod master_half;
-mod name;
-pub mod start;
-
-pub use master_half::recover_masters;
 
 use super::Node;
 use super::config::ServerOptions;
@@ -29,8 +18,8 @@ pub struct Server {
     /// Replaced if the cluster rejects the master.
     pub(super) master: Arc<RwLock<Arc<Node>>>,
     /// The topology with which the master must start anew, until it has done so.
-    recovered: Mutex<Option<RecoveredTopology>>,
-    is_ready: AtomicBool,
+    pub(super) recovered: Mutex<Option<RecoveredTopology>>,
+    pub(super) is_ready: AtomicBool,
 }
 
 impl Server {
@@ -57,7 +46,7 @@ impl Server {
             .hint("its log says what it is waiting for"))
     }
 
-    fn probation(&self) -> Probation {
+    pub fn probation(&self) -> Probation {
         if self.options.peers.len() > 1 { Probation::among_others() } else { Probation::default() }
     }
 }

@@ -3,14 +3,14 @@
 //! A master holds nothing that the others lack. If it was excluded by a recovery, or its directory is stale or corrupt,
 //! the server sets the directory aside and joins with a new one, while its worker keeps serving.
 
-use super::Server;
-use super::discovery::join;
+use super::start::discovery::join;
 use crate::api::Quarantine;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::master::recovery::rebuild_topology;
 use crate::node::master::start::{initialize_recovered, serve};
 use crate::node::monitoring::health;
-use crate::node::peers::registration::{is_rejection, union};
+use crate::node::server::Server;
+use crate::node::shared::registration::{is_rejection, union};
 use crate::node::{Event, Node};
 use crate::parallel::parallel_map;
 use crate::store::data_dir::{DataDir, set_aside};

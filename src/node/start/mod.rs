@@ -1,17 +1,18 @@
 //! Server startup. It waits for as long as it takes, and fails only on input that waiting cannot correct.
 
-use super::Server;
-use super::discovery::{check_peers_agree, find_cluster, find_own_address, join};
-use super::master_half::{self, Opened};
-use super::name::Record;
+pub mod discovery;
+mod name;
+
+use super::supervisor::{self, Opened};
 use crate::clock::Instant;
 use crate::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership, raft_id};
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::ServerOptions;
-use crate::node::founding::{Found, Wanted};
-use crate::node::peers::known_addresses;
-use crate::node::peers::registration::{Waiter, union};
+use crate::node::server::Server;
+use crate::node::shared::founding::{Found, Wanted};
+use crate::node::shared::known_addresses;
+use crate::node::shared::registration::{Waiter, union};
 use crate::node::storage::bootstrap::{
     bootstrap_master, is_creating_cluster, move_worker_to_copy, read_topology,
 };
@@ -21,6 +22,8 @@ use crate::replica::{Probation, ReplicaStats};
 use crate::store::data_dir::DataDir;
 use crate::store::identity::{self, NodeKind};
 use crate::system::random_u64;
+use discovery::{check_peers_agree, find_cluster, find_own_address, join};
+use name::Record;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,7 +77,7 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     let (cluster, opened) = match cluster {
         Some(cluster) => {
             node.founding.set_cluster(cluster.clone(), None);
-            let mut opened = master_dir.and_then(|dir| master_half::begin(node, server, dir));
+            let mut opened = master_dir.and_then(|dir| supervisor::begin(node, server, dir));
             if let Some(Opened { dir, .. }) =
                 opened.as_mut().ok().filter(|opened| is_creating_cluster(&opened.dir))
             {
@@ -196,8 +199,8 @@ fn create_or_join(
     };
     let found = find_cluster(node, server, &wanted)?;
     let mut opened = match empty_dir {
-        Some(dir) => master_half::begin(node, server, dir)?,
-        None => master_half::begin_anew(node, server)?,
+        Some(dir) => supervisor::begin(node, server, dir)?,
+        None => supervisor::begin_anew(node, server)?,
     };
     let cluster = match found {
         Found::Nothing(cluster) => {
@@ -233,7 +236,7 @@ fn spawn_master(node: &Arc<Node>, opened: Result<Opened>) -> Result<()> {
         node.server
             .iter()
             .zip([opened])
-            .for_each(|(server, opened)| master_half::supervise(&node, server, opened))
+            .for_each(|(server, opened)| supervisor::supervise(&node, server, opened))
     };
     spawn_thread("master-half", run).map(drop)
 }

@@ -1,14 +1,14 @@
 //! How a server finds itself among its peers, and then its cluster. All functions block.
 
-use super::Server;
 use crate::api::is_name_of;
 use crate::cluster::founding::{Answer, DirectoryState, members};
 use crate::cluster::messages::RegisterRequest;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
 use crate::node::config::address::{self, host_of};
-use crate::node::founding::{ANSWER_TIMEOUT, Found, Wanted, ask, is_own, search};
-use crate::node::peers::registration::{Waiter, is_rejection, register, register_request, union};
+use crate::node::server::Server;
+use crate::node::shared::founding::{ANSWER_TIMEOUT, Found, Wanted, ask, is_own, search};
+use crate::node::shared::registration::{Waiter, is_rejection, register, register_request, union};
 use crate::node::storage::bootstrap::join_master;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;

@@ -3,13 +3,13 @@
 //! A server records its name and its peers. Under others it may be a copy, so it contacts none of the members that it
 //! remembers until an option has said what happened, and one of its present peers has vouched for the cluster.
 
-use super::Server;
 use crate::api::is_name_of;
 use crate::cluster::founding::members;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
-use crate::node::founding::ask;
-use crate::node::peers::registration::{Waiter, check_not_a_copy};
+use crate::node::server::Server;
+use crate::node::shared::founding::ask;
+use crate::node::shared::registration::{Waiter, check_not_a_copy};
 use crate::store::{read_checksummed, write_checksummed};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
