@@ -45,11 +45,12 @@ thread_local! {
 #[derive(Clone)]
 pub struct Client {
     shared: Arc<Shared>,
+    /// Handles with the same ID share their connections.
+    id: u64,
     sends_cluster: bool,
 }
 
 struct Shared {
-    id: u64,
     tls: Option<TlsConnector>,
     token: Box<dyn Fn() -> Option<String> + Send + Sync>,
     identity: Mutex<Identity>,
@@ -124,7 +125,6 @@ impl Client {
         token: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Result<Client> {
         let shared = Shared {
-            id: NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed),
             tls: ca_bundle.map(|bundle| bundle.client_config().into()),
             token: Box::new(token),
             identity: Mutex::default(),
@@ -133,12 +133,18 @@ impl Client {
             background: Background::start("rpc")?,
             raft: Background::start("rpc-raft")?,
         };
-        Ok(Client { shared: Arc::new(shared), sends_cluster: true })
+        let id = NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed);
+        Ok(Client { shared: Arc::new(shared), id, sends_cluster: true })
     }
 
     /// Returns a handle that does not send the cluster ID, and so can reach a node of any cluster.
     pub fn without_cluster(&self) -> Client {
-        Client { shared: Arc::clone(&self.shared), sends_cluster: false }
+        Client { sends_cluster: false, ..self.clone() }
+    }
+
+    /// Returns a handle with the same threads and identity, but with connections of its own.
+    pub fn with_own_connections(&self) -> Client {
+        Client { id: NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed), ..self.clone() }
     }
 
     /// Runs `task` on the thread of the channels that are shared, other than those of Raft.
@@ -273,7 +279,7 @@ impl Client {
 
     /// Returns the current connection to `address`, opening one if necessary.
     fn connection(&self, placement: Placement, address: &str, channel: Channel) -> Arc<Connection> {
-        let key = PoolKey { client: self.shared.id, channel, sends_cluster: self.sends_cluster };
+        let key = PoolKey { client: self.id, channel, sends_cluster: self.sends_cluster };
         let generation = self.shared.generation.load(Ordering::Acquire);
         let find_or_open = |pool: &mut Pool| {
             let entry = pool.get(address).and_then(|entries| entries.iter().find(|entry| entry.key == key));
