@@ -206,9 +206,15 @@ pub fn has_formed(topology: &Topology, reports: &BTreeMap<u32, GroupReports>, ma
     let has_worker = |address: &String| {
         topology.workers.values().any(|worker| worker.address == *address && worker.removal_reason.is_none())
     };
+    let is_separate = |address: &String| {
+        topology.master_nodes.values().any(|master| master.address == *address && !master.server)
+    };
     // A copy has workers from the start, so their number says nothing.
     let have_joined = match topology.origin {
-        Some(_) => topology.masters.len() >= founders && topology.masters.iter().all(has_worker),
+        Some(_) => {
+            topology.masters.len() >= founders
+                && topology.masters.iter().all(|master| has_worker(master) || is_separate(master))
+        }
         None => sizes.values().sum::<usize>() >= founders,
     };
     have_joined && master_voters >= founders.min(3) && sizes.iter().all(is_complete)

@@ -70,6 +70,17 @@ pub struct NodeArgs {
     /// Address at which other nodes and clients reach this node
     #[arg(long, value_name = "ADDR", env = "CATSTORE_ADVERTISE")]
     pub advertise: Option<String>,
+    /// Join only this cluster, and never create one, so that machines which boot without their volumes wait.
+    /// `catstore status` shows the ID
+    #[arg(long, value_name = "ID", env = "CATSTORE_CLUSTER_ID", value_parser = parse_cluster_id)]
+    cluster_id: Option<String>,
+    /// Start a new cluster from the volumes or snapshots of this one. Give it to every node. It has no effect once the
+    /// new cluster exists
+    #[arg(long, value_name = "ID", env = "CATSTORE_FROM_CLUSTER", value_parser = parse_cluster_id)]
+    from_cluster: Option<String>,
+    /// The previous name of this node, if only this node has a new one
+    #[arg(long, value_name = "NAME", env = "CATSTORE_RENAMED_FROM")]
+    renamed_from: Option<String>,
     /// Failure domain, such as a rack or an availability zone. Voters are spread over zones, and then over hosts
     #[arg(long, value_name = "NAME", env = "CATSTORE_ZONE", value_parser = parse_name)]
     pub zone: Option<String>,
@@ -178,9 +189,20 @@ pub fn masters_or_default(addresses: &[String]) -> Vec<String> {
     if explicit.is_empty() { vec![DEFAULT_MASTER.to_owned()] } else { explicit }
 }
 
+fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
+    if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err("expected the 32 hexadecimal digits that `catstore status` shows");
+    }
+    Ok(text.to_ascii_lowercase())
+}
+
 impl NodeArgs {
-    /// Builds the server options. `role` and `port` determine the default data directory.
+    /// Builds the options of a node that has no role yet. `role` and `port` determine the default data directory.
     pub fn node_options(&self, role: &str, port: u16) -> Result<NodeOptions> {
+        if self.cluster_id.is_some() && self.cluster_id == self.from_cluster {
+            return Err(Error::new(ErrorCode::Usage, "--from-cluster creates a cluster with a new ID")
+                .hint("omit --cluster-id until it exists"));
+        }
         let explicit = self.data.clone().filter(|path| !path.as_os_str().is_empty());
         let data = explicit.or_else(|| default_data_dir(role, port)).ok_or_else(|| {
             Error::new(
@@ -220,6 +242,12 @@ impl NodeArgs {
             server_group: None,
             awaits_restore: false,
             sentinel: None,
+            peers: Vec::new(),
+            cluster_id: self.cluster_id.clone(),
+            from_cluster: self.from_cluster.clone(),
+            renamed_from: self.renamed_from.clone(),
+            master: None,
+            worker: None,
         })
     }
 

@@ -173,7 +173,7 @@ async fn ask_group(
     let others = members.filter(|member| Some(member.index) != node.index() && member.alive != Some(false));
     let deadline = Instant::now() + PEER_TIMEOUT;
     join_all(others.map(async |member| {
-        let claims = node.peers.client().call::<Claims>(&member.address, &clients, deadline).await;
+        let claims = node.shared.peers.client().call::<Claims>(&member.address, &clients, deadline).await;
         (member, claims.ok().filter(|claims| claims.len() == clients.len()))
     }))
     .await

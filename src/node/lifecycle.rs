@@ -7,19 +7,22 @@
 //! Shutdown takes at most five seconds: transfer leadership, stop accepting connections, finish the accepted
 //! requests, and close the store.
 
+use super::Node;
 use super::config::NodeOptions;
 use super::config::address::host_of;
 use super::monitoring::health;
-use super::server::Server;
-use super::worker::awaits_orders;
-use super::{Event, Node, spawn_thread};
+use super::shared::{Event, Exit, spawn_thread};
+use super::start::start;
+use super::storage::Lifecycle;
+use super::worker::verify;
 use crate::api::Quarantine;
 use crate::backoff::Backoff;
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
-use crate::store::data_dir::quarantine;
+use crate::store::data_dir::{quarantine, set_aside};
 use crate::store::disk::sync_latencies;
+use crate::store::identity::NodeKind;
 use crate::{stderr, system};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -45,18 +48,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ROUTER_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Binds the node's port and serves it on background threads.
-pub type Listen = fn(&NodeOptions, &Arc<Node>) -> Result<Box<dyn Listener>>;
-
-/// What the process does after a node has stopped without an error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exit {
-    /// It exits.
-    Done,
-    /// It executes its command line again, because the worker has given up its place and needs a new one.
-    StartAgain,
-    /// Likewise, but the worker's directory is kept under another name.
-    SetAside,
-}
+pub type Listen = fn(&Arc<Node>) -> Result<Box<dyn Listener>>;
 
 /// A running network listener.
 pub trait Listener {
@@ -73,20 +65,20 @@ pub trait Listener {
     fn stop(self: Box<Self>);
 }
 
-/// Runs `node` until it stops. `start` receives the bound port and returns the line to print once the node
-/// is ready.
-pub(super) fn run(
-    options: &NodeOptions,
-    node: &Arc<Node>,
-    listen: Listen,
-    start: impl FnOnce(&Arc<Node>, u16) -> Result<String> + Send + 'static,
-) -> Result<Exit> {
+/// Runs a node until SIGINT or SIGTERM. Prints the ready line on standard output.
+///
+/// # Errors
+///
+/// Fails if the options are invalid, the port or the data directory is unusable, the directory belongs to another name or
+/// cluster, or the cluster rejects the node. A new worker also fails if no master is reachable.
+pub fn run(options: NodeOptions, listen: Listen, handler: crate::kv::ScriptHandler) -> Result<Exit> {
+    let node = &Node::new(options, handler)?;
     raise_open_file_limit();
     stderr::init_non_blocking()
         .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;
     handle_signals(node)?;
     spawn_thread("pauses", clock::watch_pauses)?;
-    let listener = listen(options, node)?;
+    let listener = listen(node)?;
     health::start_probes(node)?;
     super::affinity::start_checks(node)?;
     let (starting, port) = (Arc::clone(node), listener.port());
@@ -96,7 +88,7 @@ pub(super) fn run(
             let mut out = io::stdout().lock();
             let _ = writeln!(out, "{line}").and_then(|()| out.flush());
         }
-        Err(error) => starting.fail(error),
+        Err(error) => starting.shared.fail(error),
     })?;
     let outcome = supervise(node, &*listener);
     if let (Some(reason), Some(info)) = (outcome.as_ref().err().and_then(Quarantine::of), node.info())
@@ -105,7 +97,15 @@ pub(super) fn run(
         log::error!("do not start this node again with its data directory: {error}");
     }
     shut_down(node, listener);
-    outcome
+
+    // A worker that starts again must not find its replica.
+    let exit = outcome?;
+    match (exit, node.info()) {
+        (Exit::StartAgain, _) => node.worker()?.store.discard()?,
+        (Exit::SetAside, Some(info)) => set_aside(&info.data)?,
+        (Exit::SetAside | Exit::Done, _) => {}
+    }
+    Ok(exit)
 }
 
 /// Does periodic housekeeping until the node must stop.
@@ -116,7 +116,7 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
     let mut was_stalled = false;
     let mut observer = health::Observer::default();
     loop {
-        match node.next_event(POLL_INTERVAL) {
+        match node.shared.next_event(POLL_INTERVAL) {
             Some(Event::Fatal(error)) => return Err(error),
             Some(Event::Stop(exit)) => {
                 log::info!("stopping");
@@ -133,8 +133,10 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
         if let Some(worker) =
             node.as_worker().filter(|worker| worker.assignment().is_some() && Instant::now() >= next_contact)
         {
-            next_contact = Instant::now() + node.founding.contact_interval();
-            worker.configured_masters().iter().for_each(|address| node.peers.keep_in_contact(address));
+            next_contact = Instant::now() + node.shared.founding.contact_interval();
+            for address in worker.configured_masters() {
+                node.shared.peers.keep_in_contact(&address);
+            }
         }
         if Instant::now() >= next_router_tick {
             next_router_tick = Instant::now() + ROUTER_TICK_INTERVAL;
@@ -148,7 +150,7 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
                 system::resident_bytes,
             );
         }
-        if let Some(tokens) = &node.tokens {
+        if let Some(tokens) = &node.options().tokens {
             let before = tokens.get();
             tokens.reload();
             if !Arc::ptr_eq(&before, &tokens.get()) {
@@ -156,12 +158,14 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             }
         }
         // A new certificate cannot be checked before the node knows its own address.
-        if !node.address().is_empty() {
-            node.tls.iter().for_each(|tls| tls.reload(host_of(node.address())));
+        if let Some(tls) = &node.options().tls
+            && !node.address().is_empty()
+        {
+            tls.reload(host_of(node.address()));
         }
         if Instant::now() > next_warning && !node.address().is_empty() {
             next_warning += Duration::from_secs(3600);
-            if let Err(error) = node.check_certificate(node.address(), 30) {
+            if let Err(error) = node.shared.check_certificate(node.address(), 30) {
                 log::warn!("in 30 days, {error}");
             }
         }
@@ -173,32 +177,42 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             (true, false) => log::info!("the store is no longer stalled"),
             _ => {}
         }
-        if let Some(failure) = node.store().poll_failure() {
-            log::error!("the store stopped: {failure}");
-            if failure.code() == ErrorCode::Corrupt {
-                node.as_worker().into_iter().for_each(super::worker::verify::linger);
-                return Err(failure);
-            }
-            if Quarantine::of(&failure).is_some() && !awaits_orders(node, &failure) {
-                return Err(failure);
-            }
-        }
+        check_roles(node)?;
     }
+}
+
+/// Fails if the node cannot continue, because of its main store or because it is a master that has been rejected.
+fn check_roles(node: &Node) -> Result<()> {
+    if let Some(rejection) = node.roles.sole_master().and_then(|master| master.take_rejection()) {
+        return Err(rejection);
+    }
+    let Some(failure) = node.store().poll_failure() else { return Ok(()) };
+    log::error!("the store stopped: {failure}");
+    if failure.code() == ErrorCode::Corrupt {
+        if let Some(worker) = node.as_worker() {
+            verify::linger(worker);
+        }
+        return Err(failure);
+    }
+    let awaits_orders = node.as_worker().is_some_and(|worker| worker.awaits_orders(&failure));
+    if Quarantine::of(&failure).is_some() && !awaits_orders {
+        return Err(failure);
+    }
+    Ok(())
 }
 
 fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     // The node still accepts connections: its group needs them, and new requests go to the next leader.
-    let halves: Vec<_> =
-        [Arc::clone(node)].into_iter().chain(node.server.as_ref().map(Server::master)).collect();
-    parallel_map(&halves, |half| {
-        transfer_leadership(half, TRANSFER_TIMEOUT);
+    let stores = node.roles.stores();
+    parallel_map(&stores, |store| {
+        transfer_leadership(node, &**store, TRANSFER_TIMEOUT);
         Ok(())
     });
     // Stop accepting before closing connections, because a client whose connection is closed reconnects
     // immediately.
     listener.stop_accepting();
-    halves.iter().for_each(|half| _ = half.stopping.send_replace(true));
+    node.shared.stopping.send_replace(true);
     let mut idle_polls = 0;
     wait_until((Instant::now() + DRAIN_TIMEOUT).min(deadline - CLOSE_RESERVE), || {
         let connections = [&node.metrics.connections, &node.draining_connections];
@@ -208,9 +222,9 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
     });
     listener.stop();
     let closing = spawn_thread("close", move || {
-        for half in halves {
-            match half.store().close() {
-                Ok(()) => log::info!("closed the {}", half.kind().as_str()),
+        for store in stores {
+            match store.close() {
+                Ok(()) => log::info!("closed the {}", store.kind().as_str()),
                 Err(error) => log::debug!("cannot close the store: {error}"),
             }
         }
@@ -222,9 +236,9 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
 
 /// Transfers leadership if possible, and waits for the requests that this node accepted as the leader. Blocks
 /// for up to `timeout`.
-pub(super) fn transfer_leadership(node: &Node, timeout: Duration) {
+pub(super) fn transfer_leadership(node: &Node, store: &dyn Lifecycle, timeout: Duration) {
     let deadline = Instant::now() + timeout;
-    if !node.store().transfer_leadership(timeout) {
+    if !store.transfer_leadership(timeout) && store.kind() == NodeKind::Worker {
         wait_until(deadline, || node.router.stats().submitting == 0);
     }
 }
@@ -239,12 +253,13 @@ pub fn wait_until(deadline: Instant, done: impl FnMut() -> bool) -> bool {
 fn handle_signals(node: &Node) -> Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])
         .map_err(|error| Error::new(ErrorCode::Io, "cannot install the signal handlers").cause(error))?;
-    let events = node.events.clone();
+    let shared = Arc::clone(&node.shared);
     let listen = move || {
         for (count, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
-            if count > 0 || events.send(Event::Stop(Exit::Done)).is_err() {
+            if count > 0 {
                 std::process::exit(130);
             }
+            shared.request_stop(Exit::Done);
         }
     };
     spawn_thread("signals", listen).map(drop)

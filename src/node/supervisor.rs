@@ -3,49 +3,25 @@
 //! A master holds nothing that the others lack. If it was excluded by a recovery, or its directory is stale or corrupt,
 //! the server sets the directory aside and joins with a new one, while its worker keeps serving.
 
-use super::start::discovery::join;
+use super::Node;
+use super::master::Master;
+use super::master::recovery::rebuild_topology;
+use super::master::start::{begin_anew, initialize_recovered, join_patiently, serve};
+use super::shared::Shared;
+use super::shared::registration::{is_rejection, union};
+use super::storage::Lifecycle as _;
 use crate::api::Quarantine;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::master::recovery::rebuild_topology;
-use crate::node::master::start::{initialize_recovered, serve};
-use crate::node::monitoring::health;
-use crate::node::server::Server;
-use crate::node::shared::registration::{is_rejection, union};
-use crate::node::{Event, Node};
 use crate::parallel::parallel_map;
-use crate::store::data_dir::{DataDir, set_aside};
+use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
-use crate::system::random_u64;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Covers a round of heartbeats that waits for a silent master, and the next one.
 const RECOVERY_LISTENING_TIME: Duration = Duration::from_secs(3);
-
-/// The open directory of a master, whose start has been counted.
-pub struct Opened {
-    pub dir: DataDir,
-    pub run_id: u64,
-}
-
-/// Counts the start of the current master half with the directory `dir`.
-pub fn begin(node: &Node, server: &Server, mut dir: DataDir) -> Result<Opened> {
-    let (master, instance_id) = (server.master(), random_u64()?);
-    master.set_info(node.address(), &dir, instance_id);
-    let run_id = dir.record_start(instance_id)?;
-    master.master()?.store.run_id.store(run_id, Ordering::Relaxed);
-    Ok(Opened { dir, run_id })
-}
-
-/// Sets the directory of the master aside, and opens an empty one. The master must not be running.
-pub fn begin_anew(node: &Node, server: &Server) -> Result<Opened> {
-    let path = &server.options.master.node.data;
-    set_aside(path)?;
-    begin(node, server, DataDir::open(path, NodeKind::Master)?)
-}
 
 /// Rebuilds the topology from the workers, and returns the findings. Unless this is a dry run, the master of the server
 /// `node` then starts anew with that topology, as the only one. Blocks.
@@ -54,39 +30,39 @@ pub fn begin_anew(node: &Node, server: &Server) -> Result<Opened> {
 ///
 /// [`ErrorCode::Conflict`] if the masters have a quorum, or the reports are inconsistent.
 pub fn recover_masters(node: &Node, dry_run: bool) -> Result<Vec<String>> {
-    let server = node.server.as_ref().ok_or_else(|| {
-        Error::new(ErrorCode::Conflict, "this node is not a server").hint("start a master with --recover")
-    })?;
+    if !node.shared.is_server() {
+        return Err(Error::new(ErrorCode::Conflict, "this node is not a server")
+            .hint("start a master with --recover"));
+    }
     let (index, group) = node.index().zip(node.group()).ok_or_else(|| {
         Error::new(ErrorCode::Conflict, "this server has not opened a replica")
             .hint("promote one that has its data")
     })?;
     // This server may have missed that others have joined, but they contact their peers.
     std::thread::sleep(RECOVERY_LISTENING_TIME.saturating_sub(node.started_at.elapsed()));
-    let others = union(&server.options.peers, &node.founding.recent_contacts());
-    let recovered = rebuild_topology(&node.peers, &[node.address().to_owned()], &others)?;
+    let others = union(&node.options().peers, &node.shared.founding.recent_contacts());
+    let recovered = rebuild_topology(&node.shared.peers, &[node.address().to_owned()], &others)?;
     recovered.check_survivor(index, group)?;
     let notes = recovered.notes.clone();
     if !dry_run {
-        let mut pending = server.recovered.lock();
+        let mut pending = node.roles.recovered.lock();
         *pending = Some(recovered);
-        server.master().stopping.send_replace(true);
+        node.master()?.retire();
     }
     Ok(notes)
 }
 
-/// Runs the master until the server stops.
-pub fn supervise(node: &Node, server: &Server, mut opened: Result<Opened>) {
+/// Runs `master` in `dir`, and then its successors, until the server stops. `dir` is an error if it is damaged.
+pub fn supervise(node: &Node, mut master: Arc<Master>, mut dir: Result<DataDir>) {
     loop {
-        let master = server.master();
-        let (is_replaceable, error) = match opened.and_then(|opened| start(node, server, &master, opened)) {
+        let (is_replaceable, error) = match dir.and_then(|dir| start(&node.shared, &master, dir)) {
             Ok(()) => {
-                let error = wait_for_failure(node, server, &master);
+                let error = wait_for_failure(&node.shared, &master);
                 (is_rejection(&error), error)
             }
             Err(error) => {
                 // A call to a replica that has failed says only that it has stopped.
-                let error = master.store().poll_failure().unwrap_or(error);
+                let error = master.store.poll_failure().unwrap_or(error);
                 (is_rejection(&error) || error.code() == ErrorCode::Corrupt, error)
             }
         };
@@ -94,79 +70,68 @@ pub fn supervise(node: &Node, server: &Server, mut opened: Result<Opened>) {
             return;
         }
         log::warn!("this server's master has stopped, but its worker continues: {}", error.detail());
-        master.stopping.send_replace(true);
+        master.retire();
         if let Some(reason) = Quarantine::of(&error) {
-            master.store().quarantine(reason);
-        } else if let Err(error) = master.store().close() {
+            master.store.quarantine(reason);
+        } else if let Err(error) = master.store.close() {
             log::debug!("cannot close the master: {error}");
         }
-        opened = replace(node, server, is_replaceable);
+        dir = replace(node, &mut master, is_replaceable);
     }
 }
 
-/// Waits until the master may start anew, and returns its new directory.
-fn replace(node: &Node, server: &Server, is_replaceable: bool) -> Result<Opened> {
+/// Waits until a new master may start, puts it in the place of `master`, and returns its directory.
+fn replace(node: &Node, master: &mut Arc<Master>, is_replaceable: bool) -> Result<DataDir> {
+    let roles = &node.roles;
     if is_replaceable {
         // The old one would keep answering from its last topology.
-        *server.master.write() = Node::new_master(&server.options.master)?;
+        *master = roles.replace_master(master);
     }
-    while server.recovered.lock().is_none() && !(is_replaceable && is_dispensable(node)) {
+    while roles.recovered.lock().is_none() && !(is_replaceable && is_dispensable(node)) {
         if node.is_stopping() {
             return Err(Error::new(ErrorCode::Closed, "this server is stopping"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    let mut pending = server.recovered.lock();
+    // Under the lock, so that a recovery either is taken here or retires the new master.
+    let mut pending = roles.recovered.lock();
     let recovered = pending.take();
-    *server.master.write() = Node::new_master(&server.options.master)?;
+    *master = roles.replace_master(master);
     drop(pending);
-    let mut opened = begin_anew(node, server)?;
+    let mut dir = begin_anew(master)?;
     match recovered {
-        Some(recovered) => initialize_recovered(
-            &server.master(),
-            &mut opened.dir,
-            &recovered,
-            opened.run_id,
-            server.options.master.node.cache,
-        )?,
+        Some(recovered) => initialize_recovered(master, &mut dir, &recovered)?,
         None => log::info!("joining the masters again, with a new directory"),
     }
-    Ok(opened)
+    Ok(dir)
 }
 
-fn start(node: &Node, server: &Server, master: &Arc<Node>, Opened { mut dir, run_id }: Opened) -> Result<()> {
-    let options = &server.options.master;
+fn start(shared: &Shared, master: &Arc<Master>, mut dir: DataDir) -> Result<()> {
     if !dir.is_bootstrapped() {
-        join(
-            node,
-            master,
-            &mut dir,
-            run_id,
-            &node.founding.cluster().unwrap_or_default(),
-            options.node.cache,
-        )?;
+        join_patiently(master, &mut dir, &shared.founding.cluster().unwrap_or_default())?;
     }
-    health::start_disk_probe(master)?;
-    serve(master, options, dir, run_id, server.probation())
+    serve(master, dir)
 }
 
 /// Returns why `master` must stop.
-fn wait_for_failure(node: &Node, server: &Server, master: &Node) -> Error {
-    let mut lacks_peers = server.options.peers.is_empty() && server.options.cluster_id.is_none();
+fn wait_for_failure(shared: &Shared, master: &Master) -> Error {
+    let mut must_warn = shared.options.peers.is_empty() && shared.options.cluster_id.is_none();
     while !master.is_stopping() {
-        if node.view().masters.len() > 1 && std::mem::take(&mut lacks_peers) {
+        if must_warn && shared.view().masters.len() > 1 {
+            must_warn = false;
             log::warn!(
                 "this server has no --peers, although it is not alone; add the option before the next start, or it \
                  may create a second cluster if it loses its disk"
             );
         }
-        if let Some(Event::Fatal(error)) = master.next_event(POLL_INTERVAL) {
+        std::thread::sleep(POLL_INTERVAL);
+        if let Some(error) = master.take_rejection() {
             return error;
         }
-        if node.topology_version().0 > master.topology_version().0.max(1) {
+        if shared.routes.version().0 > master.topology().version().0 {
             return Error::new(ErrorCode::Conflict, "it was excluded by master recovery");
         }
-        if let Some(failure) = master.store().poll_failure() {
+        if let Some(failure) = master.store.poll_failure() {
             return failure;
         }
     }
@@ -176,10 +141,11 @@ fn wait_for_failure(node: &Node, server: &Server, master: &Node) -> Error {
 /// Returns whether the other masters have a leader, and have accepted the worker. If they reject the worker too, the
 /// whole directory is at fault.
 fn is_dispensable(node: &Node) -> bool {
-    let have_leader = || {
-        let identify = |address: &String| node.peers.identify(NodeKind::Master, address, IDENTIFY_TIMEOUT);
-        let mut replies = parallel_map(&node.view().masters, identify).into_iter().flatten();
-        replies.any(|reply| reply.has_leader && Some(&*reply.view.cluster) == node.peers.cluster())
-    };
-    node.as_worker().is_some_and(|worker| worker.heartbeat.is_registered()) && have_leader()
+    if !node.as_worker().is_some_and(|worker| worker.heartbeat.is_registered()) {
+        return false;
+    }
+    let peers = &node.shared.peers;
+    let identify = |address: &String| peers.identify(NodeKind::Master, address, IDENTIFY_TIMEOUT);
+    let mut replies = parallel_map(&node.view().masters, identify).into_iter().flatten();
+    replies.any(|reply| reply.has_leader && Some(&*reply.view.cluster) == peers.cluster())
 }

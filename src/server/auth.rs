@@ -33,7 +33,7 @@ pub fn login(
 ///
 /// [`ErrorCode::Unauthorized`] if the node requires a token and the header has no valid one.
 pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Option<&[u8]>) -> Result<Caller> {
-    if node.tokens.is_none() {
+    if node.options().tokens.is_none() {
         return Ok(Caller::admin());
     }
     // This is not logged as a failed login, because every browser starts without credentials.
@@ -50,7 +50,7 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
 /// Describes the client of `connection` for the audit trail, by its token and its address.
 pub fn describe_client(node: &Node, connection: &OpenConnection) -> String {
     let token = connection.with_token(|token| match node.authenticate(token) {
-        _ if node.tokens.is_none() => "a client".to_owned(),
+        _ if node.options().tokens.is_none() => "a client".to_owned(),
         caller => {
             let fingerprint: String =
                 Sha1::digest(token)[..4].iter().map(|byte| format!("{byte:02x}")).collect();

@@ -83,7 +83,8 @@ const TLS_HANDSHAKE: u8 = 22;
 /// # Errors
 ///
 /// [`ErrorCode::Io`] if the port cannot be bound or a thread cannot be started.
-pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
+pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
+    let options = node.options();
     let NodeOptions { host, port, .. } = options;
     let failed_on = |port: u16| {
         move |error: io::Error| {
@@ -100,7 +101,8 @@ pub fn listen(options: &NodeOptions, node: &Arc<Node>) -> Result<Box<dyn node::L
     let default_threads = || system::cpu_count() - 1;
     let threads = options.threads.unwrap_or_else(default_threads).max(1);
     let permits = client_permits(getrlimit(Resource::Nofile).current, system::memory_limit());
-    let admission = Arc::new(Admission::new(permits, node.tokens.is_some().then_some(AUTH_TIMEOUT)));
+    let admission =
+        Arc::new(Admission::new(permits, node.options().tokens.is_some().then_some(AUTH_TIMEOUT)));
     let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command, parse_replicated));
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
     let sentinel_admission = Arc::new(Admission::new(permits / 10, None));
@@ -424,7 +426,7 @@ async fn negotiate(
     let count = tcp.peek(&mut first).await?;
     connection.charge(BUFFER_OVERHEAD);
     let protocol = detect(&first[..count]);
-    let reason = match (&node.tls, first[0] == TLS_HANDSHAKE) {
+    let reason = match (&node.options().tls, first[0] == TLS_HANDSHAKE) {
         (None, false) => return Ok((Box::pin(tcp), protocol)),
         (Some(tls), true) => {
             let mut stream = timeout(HEAD_TIMEOUT, tls.accept(tcp)).await??;
@@ -462,7 +464,7 @@ fn detect(first: &[u8]) -> Protocol {
 /// Closes HTTP connections that have been idle for [`IDLE_TIMEOUT`]. At shutdown, closes every connection that has no
 /// request in flight. Only the read side is closed, so requests that have already arrived are still answered.
 async fn close_idle_connections(node: Arc<Node>, connections: Rc<IdleTracked>) {
-    let mut stopping = node.stopping.subscribe();
+    let mut stopping = node.stopping();
     loop {
         let is_stopping = timeout(IDLE_TIMEOUT, stopping.wait_for(|stopping| *stopping)).await.is_ok();
         if is_stopping {

@@ -8,8 +8,7 @@ use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::node::{
-    Exit, MasterOptions, NodeOptions, SentinelOptions, ServerOptions, WorkerOptions, address,
-    recover_topology, run_master, run_server, run_worker,
+    self, Exit, MasterOptions, NodeOptions, SentinelOptions, WorkerOptions, address, recover_topology,
 };
 use crate::server::{SCRIPT_HANDLER, listen};
 use crate::stderr;
@@ -26,8 +25,6 @@ const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
 /// memtables and the files that they overlap before it deletes anything.
 const MASTER_DISK_RESERVE: u64 = 192 << 20;
 const MAX_DEFAULT_RESERVE: u64 = 1 << 30;
-/// The row cache of a server's master, which stores only the topology.
-const MASTER_HALF_CACHE: usize = 8 << 20;
 
 /// Arguments of `catstore server`.
 #[derive(Debug, clap::Args)]
@@ -48,17 +45,6 @@ pub struct ServerArgs {
     /// If no replica of this server's group remains, restart the group with no data
     #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", value_parser = BoolishValueParser::new())]
     accept_data_loss: bool,
-    /// Join only this cluster, and never create one, so that machines which boot without their volumes wait.
-    /// `catstore status` shows the ID
-    #[arg(long, value_name = "ID", env = "CATSTORE_CLUSTER_ID", value_parser = parse_cluster_id)]
-    cluster_id: Option<String>,
-    /// Start a new cluster from the volumes or snapshots of this one. Give it to every server. It has no effect once the
-    /// new cluster exists
-    #[arg(long, value_name = "ID", env = "CATSTORE_FROM_CLUSTER", value_parser = parse_cluster_id)]
-    from_cluster: Option<String>,
-    /// The previous name of this server, if only this server has a new one
-    #[arg(long, value_name = "NAME", env = "CATSTORE_RENAMED_FROM")]
-    renamed_from: Option<String>,
     #[command(flatten)]
     store: StoreArgs,
     #[command(flatten)]
@@ -192,13 +178,6 @@ fn parse_index(text: &str) -> Result<Index, ParseIntError> {
     if text.trim().is_empty() { Ok(None) } else { text.trim().parse().map(Some) }
 }
 
-fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
-    let is_valid = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid
-        .then(|| text.to_ascii_lowercase())
-        .ok_or("expected the 32 hexadecimal digits that `catstore status` shows")
-}
-
 fn parse_legacy_clone(text: &str) -> Result<Index> {
     parse_index(text).map_err(|error| {
         Error::new(ErrorCode::Usage, format!("invalid worker index {text:?} in $CLONE")).cause(error)
@@ -245,47 +224,31 @@ impl ServerArgs {
     pub fn run(self) -> Result<()> {
         let options = self.options()?;
         demo::exit_with_parent();
-        finish(run_server(&options, listen, SCRIPT_HANDLER)?)
+        run(options)
     }
 
-    fn options(mut self) -> Result<ServerOptions> {
+    fn options(mut self) -> Result<NodeOptions> {
         let peers = parse_peers(&self.peers, self.port)?;
-        if self.cluster_id.is_some() && self.cluster_id == self.from_cluster {
-            return Err(Error::new(ErrorCode::Usage, "--from-cluster creates a cluster with a new ID")
-                .hint("omit --cluster-id until it exists"));
-        }
         if peers.iter().any(|peer| !is_local(peer)) {
             self.node.host.get_or_insert_with(|| "0.0.0.0".to_owned());
         }
-        let mut node =
-            NodeOptions { server_group: Some(self.group), ..self.node.node_options("server", self.port)? };
-        node.awaits_restore = self.settings.await_restore;
+        let mut node = self.node.node_options("server", self.port)?;
+        node.server_group = Some(self.group);
         node.allow_hosts.extend(peers.iter().cloned());
-        let data = node.data.clone();
-        let master = NodeOptions { data: data.join("master"), cache: MASTER_HALF_CACHE, ..node.clone() };
-        let worker = self.store.options(NodeOptions { data: data.join("worker"), ..node })?;
-        Ok(ServerOptions {
-            data,
-            peers,
-            cluster_id: self.cluster_id,
-            from_cluster: self.from_cluster,
-            renamed_from: self.renamed_from,
-            master: MasterOptions {
-                reserve: worker.reserve.min(MASTER_DISK_RESERVE),
-                ..self.settings.options(master)?
-            },
-            worker: WorkerOptions {
-                replace: self.replace,
-                accept_data_loss: self.accept_data_loss,
-                ..worker
-            },
-        })
+        node.peers = peers;
+        let worker = self.store.add_worker(&mut node)?;
+        worker.replace = self.replace;
+        worker.accept_data_loss = self.accept_data_loss;
+        let reserve = worker.reserve;
+        let master = self.settings.add_master(&mut node)?;
+        master.reserve = reserve.min(MASTER_DISK_RESERVE);
+        Ok(node)
     }
 }
 
 impl SettingsArgs {
-    /// Returns the options of a master that creates a cluster.
-    fn options(self, node: NodeOptions) -> Result<MasterOptions> {
+    /// Gives `node` a master with these settings, and returns its options.
+    fn add_master(self, node: &mut NodeOptions) -> Result<&mut MasterOptions> {
         let usage = |detail: &str| Err(Error::new(ErrorCode::Usage, detail));
         if self.dead_after.is_some_and(|after| after < MIN_DEAD_AFTER) {
             return usage(&format!("--dead-after must be at least {MIN_DEAD_AFTER:?}"));
@@ -295,36 +258,33 @@ impl SettingsArgs {
                 "--move-rate must be at least 1; use --no-rebalance to disable automatic migrations",
             );
         }
-        Ok(MasterOptions {
+        node.awaits_restore = self.await_restore;
+        let master = MasterOptions {
             reserve: default_reserve(&node.data).min(MASTER_DISK_RESERVE),
-            node: NodeOptions { awaits_restore: self.await_restore, ..node },
-            join: Vec::new(),
             known_nodes: Vec::new(),
             replace: None,
-            recover: Vec::new(),
             recovered: None,
             replicas: self.replicas,
             dead_after: self.dead_after,
             rebalance: self.no_rebalance.then_some(false),
             move_rate: self.move_rate.map(|rate| rate as u64),
             split_transactions: self.cross_group_multi.map(|mode| mode == "split"),
-        })
+        };
+        Ok(node.master.insert(master))
     }
 }
 
 impl StoreArgs {
-    /// Returns the options of a worker that names no masters and no group.
-    fn options(self, node: NodeOptions) -> Result<WorkerOptions> {
+    /// Gives `node` a worker that names no group, and returns its options.
+    fn add_worker(self, node: &mut NodeOptions) -> Result<&mut WorkerOptions> {
         if self.max_value as u64 > MAX_VALUE_SIZE {
             let detail =
                 format!("--max-value {} exceeds the limit of {MAX_VALUE_SIZE} bytes", self.max_value);
             return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
         }
-        let sentinel = self.sentinel_port.map(|port| SentinelOptions { port, names: self.sentinel_name });
-        Ok(WorkerOptions {
+        node.sentinel = self.sentinel_port.map(|port| SentinelOptions { port, names: self.sentinel_name });
+        let worker = WorkerOptions {
             reserve: self.reserve.map_or_else(|| default_reserve(&node.data), |reserve| reserve as u64),
-            node: NodeOptions { sentinel, ..node },
-            masters: Vec::new(),
             clone: None,
             replace: None,
             accept_data_loss: false,
@@ -332,42 +292,43 @@ impl StoreArgs {
             max_value: self.max_value as u64,
             watch_history: self.watch_history,
             quorum_reads: self.reads == "quorum",
-        })
+        };
+        Ok(node.worker.insert(worker))
     }
 }
 
 impl MasterArgs {
     /// Runs the master until a signal stops it.
     pub fn run(self) -> Result<()> {
+        let mut node = self.node.node_options("master", self.port)?;
+        node.peers = self.join;
+        let for_recovery = node.clone();
+        let master = self.settings.add_master(&mut node)?;
         // Client commands read the same variable, and accept `https://` in it.
         let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
-        let mut options = MasterOptions {
-            known_nodes: known.filter(|text| !text.is_empty()).map(parse_address).collect::<Result<_>>()?,
-            join: self.join,
-            replace: self.replace,
-            recover: self.recover,
-            ..self.settings.options(self.node.node_options("master", self.port)?)?
-        };
-        options.known_nodes.sort_unstable();
-        options.known_nodes.dedup();
-        if !options.recover.is_empty() {
-            let recovered = recover_topology(&options)?;
-            recovered.notes.iter().for_each(output::eprint_line);
+        master.known_nodes =
+            known.filter(|text| !text.is_empty()).map(parse_address).collect::<Result<_>>()?;
+        master.replace = self.replace;
+        if !self.recover.is_empty() {
+            let recovered = recover_topology(&for_recovery, &self.recover)?;
+            for note in &recovered.notes {
+                output::eprint_line(note);
+            }
             if !self.yes {
                 output::confirm(
                     "--recover",
                     "Start with this topology and permanently fence the previous masters?",
                 )?;
             }
-            options.recovered = Some(recovered);
+            master.recovered = Some(recovered);
         }
-        run_master(options, listen)
+        run(node)
     }
 }
 
-/// Runs the same command line again in this process, if `exit` asks for it.
-fn finish(exit: Exit) -> Result<()> {
-    match exit {
+/// Runs a node, and then the same command line again in this process, if the node asks for it.
+fn run(options: NodeOptions) -> Result<()> {
+    match node::run(options, listen, SCRIPT_HANDLER)? {
         Exit::Done => Ok(()),
         Exit::StartAgain | Exit::SetAside => {
             stderr::flush();
@@ -386,26 +347,24 @@ impl WorkerArgs {
             self.clone = Some(parse_legacy_clone(&legacy_clone)?);
         }
         let options = self.options(std::env::var("MASTER").ok())?;
-        finish(run_worker(options, listen, SCRIPT_HANDLER)?)
+        run(options)
     }
 
-    /// Builds the server options. `legacy_master` is the value of `$MASTER`.
-    fn options(self, legacy_master: Option<String>) -> Result<WorkerOptions> {
+    /// Builds the options of the node. `legacy_master` is the value of `$MASTER`.
+    fn options(self, legacy_master: Option<String>) -> Result<NodeOptions> {
         let mut masters = self.master.clone();
         masters.retain(|text| !text.trim().is_empty());
         if masters.is_empty() {
             masters.extend(legacy_master.iter().flat_map(|list| list.split(',')).map(str::to_owned));
         }
-        Ok(WorkerOptions {
-            masters: masters_or_default(&masters)
-                .iter()
-                .map(|text| parse_address(text))
-                .collect::<Result<_>>()?,
-            clone: self.clone.flatten(),
-            replace: self.replace,
-            accept_data_loss: self.accept_data_loss,
-            ..self.store.options(self.node.node_options("worker", self.port)?)?
-        })
+        let mut node = self.node.node_options("worker", self.port)?;
+        node.peers =
+            masters_or_default(&masters).iter().map(|text| parse_address(text)).collect::<Result<_>>()?;
+        let worker = self.store.add_worker(&mut node)?;
+        worker.clone = self.clone.flatten();
+        worker.replace = self.replace;
+        worker.accept_data_loss = self.accept_data_loss;
+        Ok(node)
     }
 }
 
@@ -415,7 +374,7 @@ mod tests {
     use crate::cmd::{Cli, CliCommand};
     use clap::Parser;
 
-    fn options(line: &str, legacy_master: Option<&str>) -> Result<WorkerOptions> {
+    fn options(line: &str, legacy_master: Option<&str>) -> Result<NodeOptions> {
         let argv = ["catstore", "worker"].into_iter().chain(line.split(' '));
         let CliCommand::Worker(args) = Cli::try_parse_from(argv).unwrap().command else {
             panic!("not a worker")
@@ -425,7 +384,7 @@ mod tests {
 
     #[test]
     fn master_option_overrides_legacy_variable_and_default() {
-        let masters = |line, legacy| options(line, legacy).unwrap().masters;
+        let masters = |line, legacy| options(line, legacy).unwrap().peers;
         assert_eq!(masters("3001 --data /x", None), ["127.0.0.1:3000"]);
         assert_eq!(masters("3001 --data /x", Some("3005,b:1")), ["127.0.0.1:3005", "b:1"]);
         assert_eq!(masters("3001 --data /x --master 3006,c:2", Some("3005")), ["127.0.0.1:3006", "c:2"]);
@@ -450,10 +409,11 @@ mod tests {
     #[test]
     fn worker_options_are_validated_and_converted() {
         assert_eq!(options("3001 --data /x --max-value 65t", None).unwrap_err().code(), ErrorCode::Usage);
-        let worker = options("3001 --data x --max-value 1m --clone 0 --cache 1m --threads 2", None).unwrap();
-        assert_eq!((worker.max_value, worker.clone, worker.node.cache), (1 << 20, Some(0), 1 << 20));
-        assert!(worker.node.data.is_absolute() && !worker.quorum_reads);
-        assert!(options("3001 --data /x --reads quorum", None).unwrap().quorum_reads);
+        let node = options("3001 --data x --max-value 1m --clone 0 --cache 1m --threads 2", None).unwrap();
+        let worker = node.worker.unwrap();
+        assert_eq!((worker.max_value, worker.clone, node.cache), (1 << 20, Some(0), 1 << 20));
+        assert!(node.data.is_absolute() && !worker.quorum_reads);
+        assert!(options("3001 --data /x --reads quorum", None).unwrap().worker.unwrap().quorum_reads);
         assert_eq!((parse_index(""), parse_index(" 3 ")), (Ok(None), Ok(Some(3))));
         assert!(parse_index("-1").is_err());
     }

@@ -7,6 +7,7 @@ pub mod tokens;
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
+use crate::store::identity::NodeKind;
 use address::is_loopback;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -15,14 +16,44 @@ use std::time::Duration;
 use tls::NodeTls;
 use tokens::TokenFile;
 
-/// The options that masters and workers have in common.
+/// The row cache of a server's master, which stores only the topology.
+const SERVER_MASTER_CACHE: usize = 8 << 20;
+
+/// The subcommand that a node runs, which selects its roles.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    Server,
+    Master,
+    Worker,
+}
+
+impl Mode {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Mode::Server => "server",
+            Mode::Master => "master",
+            Mode::Worker => "worker",
+        }
+    }
+
+    /// Returns the option that gives [`NodeOptions::peers`].
+    pub fn peers_option(self) -> &'static str {
+        match self {
+            Mode::Server => "--peers",
+            Mode::Master => "--join",
+            Mode::Worker => "--master",
+        }
+    }
+}
+
+/// The options of a node. It has at least one role, and is a server if it has both.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
     /// The address to listen on: a host name or an IP literal; `127.0.0.1` by default.
     pub host: String,
     /// The port to listen on; 0 selects a free port.
     pub port: u16,
-    /// The data directory.
+    /// The data directory. That of a server contains one for each role.
     pub data: PathBuf,
     /// The address (`host` or `host:port`) at which other nodes and clients reach this node.
     pub advertise: Option<String>,
@@ -47,12 +78,23 @@ pub struct NodeOptions {
     pub command_timeout: Duration,
     /// The node's failure domain.
     pub zone: Option<String>,
-    /// The name of the group, if the node is one half of a server.
+    /// The name of the group of a server.
     pub server_group: Option<String>,
     /// If set, a worker answers Sentinel commands.
     pub sentinel: Option<SentinelOptions>,
     /// Whether a cluster that this node creates keeps applications out until it has been restored.
     pub awaits_restore: bool,
+    /// The nodes through which this one finds its cluster, as `host:port`: the `--peers` of a server, which are sorted,
+    /// the `--join` of a master, or the `--master` of a worker.
+    pub peers: Vec<String>,
+    /// If set, the node joins only this cluster, and creates none.
+    pub cluster_id: Option<String>,
+    /// If the directory belongs to this cluster, or is empty, the node takes part in a copy of it.
+    pub from_cluster: Option<String>,
+    /// If the directory belongs to a node of this name, it passes to this node.
+    pub renamed_from: Option<String>,
+    pub master: Option<MasterOptions>,
+    pub worker: Option<WorkerOptions>,
 }
 
 /// How a worker answers the discovery commands of Redis Sentinel.
@@ -64,42 +106,17 @@ pub struct SentinelOptions {
     pub names: Vec<String>,
 }
 
-/// The options of a server.
-#[derive(Debug, Clone)]
-pub struct ServerOptions {
-    /// The directory that contains those of the two halves.
-    pub data: PathBuf,
-    /// The servers that create the cluster, as `host:port`, sorted.
-    pub peers: Vec<String>,
-    /// If set, the server joins only this cluster, and creates none.
-    pub cluster_id: Option<String>,
-    /// If the directory belongs to this cluster, or is empty, the server takes part in a copy of it.
-    pub from_cluster: Option<String>,
-    /// If the directory belongs to a server of this name, it passes to this server.
-    pub renamed_from: Option<String>,
-    /// The options of the master half.
-    pub master: MasterOptions,
-    /// The options of the worker half, which the listener uses too.
-    pub worker: WorkerOptions,
-}
-
 /// The options of a master.
 #[derive(Debug, Clone)]
 pub struct MasterOptions {
-    /// The options common to all nodes.
-    pub node: NodeOptions,
     /// The free disk space, in bytes, below which changes are rejected.
     pub reserve: u64,
-    /// The masters to join, as `host:port`. They have no effect on an initialized data directory.
-    pub join: Vec<String>,
-    /// Nodes, as `host:port`, that a master with an empty data directory and no `join` asks before it creates a
-    /// cluster. Sorted.
+    /// Nodes, as `host:port`, that a master with an empty data directory and no peers asks before it creates a
+    /// cluster.
     pub known_nodes: Vec<String>,
     /// The index of a lost master to replace.
     pub replace: Option<u32>,
-    /// The workers to rebuild a lost topology from, as `host:port`.
-    pub recover: Vec<String>,
-    /// The rebuilt topology, once the operator has confirmed it.
+    /// A topology that was rebuilt from the workers, once the operator has confirmed it.
     pub recovered: Option<RecoveredTopology>,
     /// The target group size. For this and the following cluster settings, `None` keeps the current value.
     pub replicas: Option<u32>,
@@ -116,10 +133,6 @@ pub struct MasterOptions {
 /// The options of a worker.
 #[derive(Debug, Clone)]
 pub struct WorkerOptions {
-    /// The options common to all nodes.
-    pub node: NodeOptions,
-    /// The masters, as `host:port`.
-    pub masters: Vec<String>,
     /// The index of an existing worker. If set, this worker joins that worker's group.
     pub clone: Option<u32>,
     /// The index or the name of a lost worker to replace.
@@ -140,6 +153,37 @@ pub struct WorkerOptions {
 }
 
 impl NodeOptions {
+    pub fn mode(&self) -> Mode {
+        match (&self.master, &self.worker) {
+            (Some(_), Some(_)) => Mode::Server,
+            (Some(_), None) => Mode::Master,
+            (None, _) => Mode::Worker,
+        }
+    }
+
+    /// Returns the data directory of the role `kind`.
+    pub fn data_of(&self, kind: NodeKind) -> PathBuf {
+        match self.mode() {
+            Mode::Server => self.data.join(kind.as_str()),
+            Mode::Master | Mode::Worker => self.data.clone(),
+        }
+    }
+
+    /// Returns the size of the master's row cache, in bytes.
+    pub fn master_cache(&self) -> usize {
+        if self.worker.is_some() { SERVER_MASTER_CACHE } else { self.cache }
+    }
+
+    /// Returns the nodes that must agree on a new cluster if this node is one of them, sorted.
+    pub fn founders(&self) -> Vec<String> {
+        let Some(master) = &self.master else { return Vec::new() };
+        let mut founders =
+            if self.peers.is_empty() { master.known_nodes.clone() } else { self.peers.clone() };
+        founders.sort_unstable();
+        founders.dedup();
+        founders
+    }
+
     /// Validates the options.
     ///
     /// # Errors
@@ -218,6 +262,12 @@ mod tests {
             server_group: None,
             awaits_restore: false,
             sentinel: None,
+            peers: Vec::new(),
+            cluster_id: None,
+            from_cluster: None,
+            renamed_from: None,
+            master: None,
+            worker: None,
         }
     }
 

@@ -14,17 +14,17 @@ use crate::cluster::overview::is_settled;
 use crate::cluster::planning;
 use crate::cluster::topology::{Settings, Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::Node;
 use crate::node::config::MasterOptions;
 use crate::node::peers::endpoints::Identification;
 use crate::node::shared::registration::is_rejection;
+use crate::node::storage::Lifecycle as _;
+use crate::node::storage::bootstrap::save_topology;
 use crate::node::storage::topology::TopologyMachine;
 use crate::parallel::parallel_map;
 use crate::replica::{Leader, Replica};
 use crate::store::identity::NodeKind;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the applied topology is loaded.
@@ -37,9 +37,9 @@ const PEER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The state of the background loop.
 pub struct ControlLoop {
-    node: Arc<Node>,
     request: RegisterRequest,
-    options: MasterOptions,
+    /// The version of the topology in the cache file.
+    cached_version: (u64, u64),
     settings_applied: bool,
     /// Whether the leader has accepted this process's registration.
     registered: bool,
@@ -49,11 +49,10 @@ pub struct ControlLoop {
 }
 
 impl ControlLoop {
-    pub fn new(node: Arc<Node>, request: RegisterRequest, options: MasterOptions) -> ControlLoop {
+    pub fn new(request: RegisterRequest) -> ControlLoop {
         ControlLoop {
-            node,
             request,
-            options,
+            cached_version: (0, 0),
             settings_applied: false,
             registered: false,
             workers_seen: BTreeMap::new(),
@@ -61,23 +60,37 @@ impl ControlLoop {
         }
     }
 
-    /// Runs until the node stops.
-    pub fn run(mut self) {
-        let node = Arc::clone(&self.node);
-        let Ok(master) = node.master() else { return };
+    /// Runs until `master` stops or is rejected.
+    pub fn run(mut self, master: &Master) {
         let mut next = Instant::now();
-        while !node.is_stopping() {
-            master.refresh(&node);
+        while !master.is_stopping() {
+            master.refresh();
+            self.cache_topology(master);
             if Instant::now() >= next {
                 let is_forming = master.topology().forming.is_some();
                 next = Instant::now() + if is_forming { Duration::ZERO } else { ROUND_INTERVAL };
                 match self.round(master) {
-                    Err(error) if is_rejection(&error) => return node.fail(error),
+                    Err(error) if is_rejection(&error) => {
+                        *master.own_rejection.lock() = Some(error);
+                        return;
+                    }
                     Err(error) => log::debug!("master control loop: {error}"),
                     Ok(()) => {}
                 }
             }
             std::thread::sleep(REFRESH_INTERVAL);
+        }
+    }
+
+    /// Caches a changed topology, which the next start needs before it may open the store. In a server, the worker does this.
+    fn cache_topology(&mut self, master: &Master) {
+        let topology = master.topology();
+        if !master.shared.is_server()
+            && topology.version() != self.cached_version
+            && let Some(info) = master.store.info()
+        {
+            save_topology(&info.data, &topology);
+            self.cached_version = topology.version();
         }
     }
 
@@ -103,21 +116,23 @@ impl ControlLoop {
 
     /// Registers with the leader among the masters that match `filter`.
     ///
-    /// If all masters restarted at new addresses, the topology is outdated, so this also tries the `--join`
+    /// If other masters have moved too, the topology is outdated, so this also tries the `--join`
     /// addresses and any master addresses reported by the nodes that respond.
     fn register_with(&self, master: &Master, filter: impl Fn(u32) -> bool) -> Result<()> {
-        let mut addresses = master.addresses(&self.node, filter);
-        addresses.extend(self.options.join.iter().cloned());
+        let mut addresses = master.addresses(filter);
+        if !master.shared.is_server() {
+            addresses.extend(master.shared.options.peers.iter().cloned());
+        }
         let discovered = Mutex::new(Vec::new());
         let attempt = |address: &str| {
-            let peers = &self.node.peers;
+            let peers = &master.shared.peers;
             let result = peers.register(NodeKind::Master, address, &self.request, PEER_TIMEOUT);
             let is_unreachable = result.as_ref().is_err_and(|error| error.code() == ErrorCode::Unreachable);
             if !is_unreachable
                 && let Ok(Identification { view, info: Some(info), .. }) =
                     peers.identify(NodeKind::Master, address, PEER_TIMEOUT)
             {
-                master.record_address(&self.node, &info.uuid, address);
+                master.record_address(&info.uuid, address);
                 discovered.lock().extend(view.masters);
             }
             result
@@ -147,16 +162,19 @@ impl ControlLoop {
         };
         let claimant = master.claimant.lock().take();
         if claimant.is_some() {
-            // A copy of a server never contacts its original, but a copy of a separate worker does.
-            check_with_workers(&self.node, master, claimant.filter(|_| self.node.server_group.is_some()))?;
+            check_with_workers(master, claimant)?;
         }
         if replica.start_count() != self.request.start_count {
             // The store was closed and reopened.
             self.request.start_count = replica.start_count();
             self.registered = false;
         }
-        let format = replica.raise_format(self.node.view().supported_version)?.unwrap_or(self.request.format);
-        self.registered &= std::mem::replace(&mut self.request.format, format) == format;
+        let format =
+            replica.raise_format(master.topology().supported_version)?.unwrap_or(self.request.format);
+        if format != self.request.format {
+            self.request.format = format;
+            self.registered = false;
+        }
         if !self.registered {
             self.register(master, &replica)?;
         }
@@ -176,7 +194,7 @@ impl ControlLoop {
         let before = master.topology();
         if before.can_advance_version()
             && replica.stats().outgoing.is_empty()
-            && is_settled(&master.status(&self.node))
+            && is_settled(&master.status(&[]))
         {
             self.submit(master, replica, TopologyCommand::AdvanceVersion)?;
             let version = master.topology().cluster_version;
@@ -223,7 +241,7 @@ impl ControlLoop {
     fn apply_settings(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
         let current = master.topology().settings;
         let MasterOptions { replicas, dead_after, rebalance, move_rate, split_transactions, .. } =
-            self.options;
+            master.options;
         let desired = Settings {
             replicas: replicas.unwrap_or(current.replicas),
             dead_after_ms: dead_after.map_or(current.dead_after_ms, |after| after.as_millis() as u64),
@@ -270,7 +288,7 @@ impl ControlLoop {
         commands: &[TopologyCommand],
     ) -> Vec<Result<TopologyReply>> {
         let replies = replica.submit_all_blocking(commands.iter().cloned(), Instant::now() + COMMAND_TIMEOUT);
-        master.refresh(&self.node);
+        master.refresh();
         replies.into_iter().map(|reply| reply?).collect()
     }
 
@@ -281,7 +299,7 @@ impl ControlLoop {
         command: TopologyCommand,
     ) -> Result<TopologyReply> {
         let reply = replica.submit_blocking(command, Instant::now() + COMMAND_TIMEOUT);
-        master.refresh(&self.node);
+        master.refresh();
         reply?
     }
 }

@@ -10,14 +10,14 @@ pub mod recovery;
 pub mod requests;
 pub mod start;
 
-use super::config::address;
-use super::config::shell_quote;
+use super::config::{MasterOptions, address, shell_quote};
+use super::peers::transport::Transport;
+use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
-use super::{Node, SOFTWARE_VERSION};
 use crate::api::{
-    ClusterView, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Quarantine, WorkerReport,
-    WorkerStatus,
+    ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Quarantine,
+    WorkerReport, WorkerStatus,
 };
 use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
@@ -29,8 +29,9 @@ use crate::cluster::topology::{
     DeltaSource, GroupHealth, REMOVAL_REASON_DRAINED, REMOVAL_REASON_EXCLUDED, Topology, TopologyReply,
 };
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::{Leader, Replica, ReplicaStats};
+use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
+use crate::store::identity::NodeKind;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -50,7 +51,13 @@ const LIVENESS_REUSE: Duration = Duration::from_millis(200);
 
 /// The state that only a master has.
 pub struct Master {
-    pub store: Store<TopologyMachine>,
+    shared: Arc<Shared>,
+    pub options: MasterOptions,
+    pub store: Arc<Store<TopologyMachine>>,
+    /// Set when a server stops this master in order to replace it.
+    is_retired: AtomicBool,
+    /// Why the cluster has rejected this master, until the node has acted on that.
+    own_rejection: Mutex<Option<Error>>,
     topology: Mutex<Arc<Topology>>,
     /// Serializes [`Master::refresh`], so that a slow call cannot replace a newer topology with an older one.
     refreshing: Mutex<()>,
@@ -91,9 +98,21 @@ impl LastHeartbeat {
 }
 
 impl Master {
-    pub fn new(store: Store<TopologyMachine>) -> Master {
-        Master {
-            store,
+    pub fn new(shared: &Arc<Shared>, options: &MasterOptions) -> Arc<Master> {
+        let transport = Arc::new(Transport::new(NodeKind::Master, &shared.peers));
+        let replica = ReplicaOptions {
+            cache: shared.options.master_cache(),
+            transport: transport.clone(),
+            quorum_reads: false,
+            reserve: options.reserve,
+            history: HistoryLimits::NONE,
+        };
+        Arc::new(Master {
+            shared: Arc::clone(shared),
+            options: options.clone(),
+            store: Store::new(transport, replica, |_| ()),
+            is_retired: AtomicBool::new(false),
+            own_rejection: Mutex::default(),
             topology: Mutex::default(),
             refreshing: Mutex::default(),
             deltas: Mutex::default(),
@@ -103,14 +122,31 @@ impl Master {
             has_started: AtomicBool::new(false),
             claimant: Mutex::default(),
             index: OnceLock::new(),
-        }
+        })
+    }
+
+    /// Ends the threads of this master, but not those of its node.
+    pub fn retire(&self) {
+        // A refresh in progress must not publish its topology after the successor has started.
+        let _refreshing = self.refreshing.lock();
+        self.is_retired.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed) || self.shared.is_stopping()
+    }
+
+    /// Returns why the cluster has rejected this master, if it has. The error is returned only once.
+    pub fn take_rejection(&self) -> Option<Error> {
+        self.own_rejection.lock().take()
     }
 
     /// Loads the latest applied topology, and updates the routes and the addresses of the other masters.
-    pub fn refresh(&self, node: &Node) {
+    pub fn refresh(&self) {
         let _refreshing = self.refreshing.lock();
         let applied = self.store.replica().and_then(|replica| applied_topology(&replica));
-        let (Ok(topology), before) = (applied, self.topology()) else { return };
+        let Ok(topology) = applied else { return };
+        let before = self.topology();
         // A joining master has no topology yet.
         if topology.epoch == 0 || Arc::ptr_eq(&before, &topology) {
             return;
@@ -118,27 +154,36 @@ impl Master {
         if before.epoch != topology.epoch {
             let masters = topology.master_nodes.iter();
             let addresses = masters.map(|(index, master)| (raft_id(*index), master.address.clone()));
-            node.peers.set_members(addresses.collect(), HashSet::new());
-            node.update_view(&topology);
+            self.store.transport().set_members(addresses.collect(), HashSet::new());
+            if !self.shared.is_server() {
+                self.shared.routes.update(&topology);
+            }
         }
-        self.store.replica().iter().for_each(|replica| replica.set_registered_runs(&topology.master_nodes));
+        if !self.is_retired.load(Ordering::Relaxed) {
+            self.shared.routes.set_local_topology(Arc::clone(&topology));
+        }
+        if let Ok(replica) = self.store.replica() {
+            replica.set_registered_runs(&topology.master_nodes);
+        }
         self.deltas.lock().observe(Topology::clone(&topology));
         *self.topology.lock() = topology;
     }
 
     /// Records that the master with the data directory `uuid` responded at `address`.
-    fn record_address(&self, node: &Node, uuid: &str, address: &str) {
+    fn record_address(&self, uuid: &str, address: &str) {
         let topology = self.topology();
         if let Some((index, _)) = topology.master_nodes.iter().find(|(_, master)| master.uuid == uuid) {
-            node.peers.record_address(raft_id(*index), address);
+            self.store.transport().record_address(raft_id(*index), address);
         }
     }
 
     /// Returns the addresses of the masters whose index matches `filter`.
-    fn addresses(&self, node: &Node, filter: impl Fn(u32) -> bool) -> Vec<String> {
+    fn addresses(&self, filter: impl Fn(u32) -> bool) -> Vec<String> {
         let topology = self.topology();
         let indices = topology.master_indices().filter(|index| filter(*index));
-        indices.filter_map(|index| Some(node.peers.address(raft_id(index)).ok()?.to_string())).collect()
+        indices
+            .filter_map(|index| Some(self.store.transport().address(raft_id(index)).ok()?.to_string()))
+            .collect()
     }
 
     /// Fails with `StaleMaster` if this master is the leader and a worker claims a newer topology.
@@ -332,8 +377,8 @@ impl Master {
         (self.check_warmed_up().is_ok() && is_connected).then_some(false)
     }
 
-    /// Returns the current [`Liveness`], and updates the leaders in this node's routes.
-    fn liveness(&self, node: &Node) -> Arc<Liveness> {
+    /// Returns the current [`Liveness`], and updates the leaders in the routes, unless a worker does that.
+    fn liveness(&self) -> Arc<Liveness> {
         let mut cached = self.liveness.lock();
         let may_reuse = self.topology().workers.len() > MAX_WORKERS_WITHOUT_REUSE;
         if let Some(recent) =
@@ -348,7 +393,9 @@ impl Master {
         let voters: BTreeSet<u32> =
             members.filter(|member| member.voter).map(|member| member.index).collect();
         let leaders = view.leaders();
-        node.update_leaders(&leaders);
+        if !self.shared.is_server() {
+            self.shared.routes.update_leaders(&leaders);
+        }
         (&leaders, &voters, &alive).hash(&mut hasher);
         let liveness = Liveness { leaders, voters, alive, tag: hasher.finish(), computed_at: Instant::now() };
         Arc::clone(cached.insert(Arc::new(liveness)))
@@ -400,11 +447,13 @@ impl Master {
         }
     }
 
-    /// Returns the document for `/master`.
-    pub fn status(&self, node: &Node) -> MasterStatus {
+    /// Returns the document for `/master`. `own_failures` are failing requests that no worker reports.
+    pub fn status(&self, own_failures: &[FailingRequests]) -> MasterStatus {
         let topology = self.topology();
         let mut stats = self.store.stats().unwrap_or_default();
-        stats.leader.take_if(|_| !self.has_quorum());
+        if !self.has_quorum() {
+            stats.leader = None;
+        }
         let reports = self.group_reports();
         let placement = planning::placement(&topology, &reports);
         // In this order, so that a client that waits for the end of the warm-up learns which workers are down.
@@ -421,7 +470,7 @@ impl Master {
         let locations =
             voting.filter(|master| master.removal_reason.is_none()).map(|master| &master.location);
         let mut groups = group_statuses(&topology, &workers, &placement.waiting_groups);
-        add_outcomes(&mut groups, &workers, &node.router.failing_requests());
+        add_outcomes(&mut groups, &workers, own_failures);
         MasterStatus {
             critical_domains: critical_domains(locations.collect(), stats.voters.len()),
             forming: topology.forming.is_some(),
@@ -430,8 +479,8 @@ impl Master {
             cluster: topology.cluster.clone(),
             epoch: topology.epoch,
             state: self.store.state().to_owned(),
-            address: node.address().to_owned(),
-            data: node.data_dir(),
+            address: self.shared.address().to_owned(),
+            data: self.store.data_dir(),
             software_version: SOFTWARE_VERSION.to_owned(),
             groups,
             migrations: planning::active_migrations(&topology, &reports),

@@ -9,11 +9,11 @@ use crate::clock::{Instant, wall_clock_ms};
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::topology::{RecoveredTopology, Topology, recover};
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::Node;
-use crate::node::config::MasterOptions;
+use crate::node::config::NodeOptions;
 use crate::node::peers::Peers;
 use crate::node::peers::endpoints::Identification;
 use crate::node::shared::registration::{check_not_a_copy, union};
+use crate::node::storage::Lifecycle as _;
 use crate::node::storage::bootstrap::has_stores;
 use crate::parallel::parallel_map;
 use crate::store::identity::NodeKind;
@@ -26,17 +26,27 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a request during the staleness check, which delays startup and the control loop.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Rebuilds the topology from the workers in `options.recover` and all other workers known to them. Does not modify
+/// Rebuilds the topology from `workers` and all other workers known to them. Does not modify
 /// any state.
 ///
 /// # Errors
 ///
 /// Returns [`ErrorCode::Conflict`] if the data directory has a topology, a master of the cluster is running,
 /// or the reports are inconsistent, and [`ErrorCode::Unreachable`] if a listed worker does not respond.
-pub fn recover_topology(options: &MasterOptions) -> Result<RecoveredTopology> {
-    options.node.check()?;
-    check_empty(options, has_stores(&options.node.data)?)?;
-    rebuild_topology(&Peers::new(NodeKind::Master, &options.node)?, &options.recover, &[])
+pub fn recover_topology(options: &NodeOptions, workers: &[String]) -> Result<RecoveredTopology> {
+    options.check()?;
+    check_empty(options, has_stores(&options.data)?)?;
+    let recovered = rebuild_topology(&Peers::new(options)?, workers, &[])?;
+    let cluster = &recovered.topology.cluster;
+    if options.cluster_id.as_ref().is_some_and(|pinned| pinned != cluster)
+        || options.from_cluster.as_ref() == Some(cluster)
+    {
+        let detail = format!("the workers belong to cluster {cluster}, which this master must not join");
+        return Err(
+            Error::new(ErrorCode::Conflict, detail).hint("correct --recover, --cluster-id or --from-cluster")
+        );
+    }
+    Ok(recovered)
 }
 
 /// Like [`recover_topology`], starting from `workers`, and from those `candidates` that respond. The masters of servers
@@ -51,17 +61,17 @@ pub fn rebuild_topology(
     let masters: Vec<&String> = masters.into_iter().collect();
     let replies = parallel_map(&masters, |master| peers.identify(NodeKind::Master, master, REPORT_TIMEOUT));
     for (master, reply) in masters.iter().zip(replies) {
-        let Ok(Identification { view, kind: NodeKind::Master, is_half, has_leader, .. }) = reply else {
+        let Ok(Identification { view, kind: NodeKind::Master, is_server, has_leader, .. }) = reply else {
             continue;
         };
         if reports.iter().any(|reply| reply.report.cluster != view.cluster) {
             continue;
         }
-        if is_half && has_leader {
+        if is_server && has_leader {
             let detail = format!("the masters need no recovery: the one at {master} has a quorum");
             return Err(Error::new(ErrorCode::Conflict, detail).hint("see `catstore status`"));
         }
-        if !is_half {
+        if !is_server {
             return Err(Error::new(ErrorCode::Conflict, format!("the master at {master} is running")).hint(
                 "join it with --join; if a majority of the masters is permanently lost, stop the remaining \
                  ones before recovering",
@@ -74,11 +84,11 @@ pub fn rebuild_topology(
 }
 
 /// Rejects an initialized data directory: a stored topology is never replaced by a reconstructed one.
-pub fn check_empty(options: &MasterOptions, has_stores: bool) -> Result<()> {
+pub fn check_empty(options: &NodeOptions, has_stores: bool) -> Result<()> {
     if !has_stores {
         return Ok(());
     }
-    let data = options.node.data.display();
+    let data = options.data.display();
     Err(Error::new(
         ErrorCode::Conflict,
         format!("cannot recover into {data}: it already contains a topology"),
@@ -126,10 +136,11 @@ fn worker_addresses(topology: &Topology) -> Vec<String> {
 /// Workers only receive committed topologies, so a leader with an older topology must be running on a stale copy of
 /// its data directory and would miss nodes that have since joined or been removed. A follower may simply be
 /// lagging.
-pub fn check_with_workers(node: &Node, master: &Master, claimant: Option<String>) -> Result<()> {
+pub fn check_with_workers(master: &Master, claimant: Option<String>) -> Result<()> {
     let topology = master.topology();
     let addresses = union(&worker_addresses(&topology), claimant.as_slice());
-    let reports = parallel_map(&addresses, |address| node.peers.recovery_report(address, CHECK_TIMEOUT));
+    let reports =
+        parallel_map(&addresses, |address| master.shared.peers.recovery_report(address, CHECK_TIMEOUT));
     let reports = reports.into_iter().flatten().map(|reply| reply.topology);
     let reports: Vec<Topology> = reports.filter(|other| other.cluster == topology.cluster).collect();
     // The leader may have replicated a change to others before applying it.
@@ -155,10 +166,13 @@ pub fn check_with_workers(node: &Node, master: &Master, claimant: Option<String>
              address to --recover",
         ));
     }
+    let Some(info) = master.store.info() else { return Ok(()) };
     let mut masters: BTreeSet<String> = reports.into_iter().flat_map(|other| other.masters).collect();
-    masters.extend(master.addresses(node, |index| Some(&index) == master.index.get()));
+    masters.extend(master.addresses(|index| Some(&index) == master.index.get()));
     let masters: Vec<String> = masters.into_iter().collect();
-    parallel_map(&masters, |address| check_not_a_copy(node, address)).into_iter().collect()
+    parallel_map(&masters, |address| check_not_a_copy(&master.shared, NodeKind::Master, &info.uuid, address))
+        .into_iter()
+        .collect()
 }
 
 /// Returns the topology with all committed changes, or `None` unless this master is the leader. Blocks.

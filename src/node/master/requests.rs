@@ -17,9 +17,8 @@ use crate::cluster::topology::{
 };
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
-use crate::node::Node;
 use crate::node::config::address;
-use crate::node::shared::registration::{instance_id, is_served_elsewhere};
+use crate::node::shared::registration::is_served_elsewhere;
 use crate::node::storage::Handle;
 use crate::node::storage::topology::TopologyMachine;
 use crate::replica::Leader;
@@ -33,7 +32,6 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle for changing the topology, available only while this master is the leader.
 struct LeadingMaster<'a> {
-    node: &'a Node,
     master: &'a Master,
     replica: Handle<TopologyMachine>,
     deadline: Instant,
@@ -41,20 +39,19 @@ struct LeadingMaster<'a> {
 
 impl<'a> LeadingMaster<'a> {
     /// Fails with `NotLeader` or `NoQuorum` unless this master is the leader, and with `Starting` during startup.
-    fn new(node: &'a Node, deadline: Instant) -> Result<LeadingMaster<'a>> {
-        let master = node.master()?;
+    fn new(master: &'a Master, deadline: Instant) -> Result<LeadingMaster<'a>> {
         let replica = master.store.replica()?;
         match replica.leader() {
-            Leader::Local => {
-                master.check_started().map(|()| LeadingMaster { node, master, replica, deadline })
-            }
+            Leader::Local => master.check_started().map(|()| LeadingMaster { master, replica, deadline }),
             Leader::Remote(leader) => {
                 let error = Error::new(
                     ErrorCode::NotLeader,
                     format!("this master is not the leader; master {leader} is"),
                 );
                 Err(match master.topology().master_nodes.get(&leader) {
-                    Some(entry) => error.hint(format!("send the request to {}", node.url(&entry.address))),
+                    Some(entry) => {
+                        error.hint(format!("send the request to {}", master.shared.url(&entry.address)))
+                    }
                     None => error,
                 })
             }
@@ -64,8 +61,8 @@ impl<'a> LeadingMaster<'a> {
     }
 
     /// Like [`Self::new`], but also requires that every live worker has had time to report.
-    fn warmed_up(node: &'a Node, deadline: Instant) -> Result<LeadingMaster<'a>> {
-        let leader = LeadingMaster::new(node, deadline)?;
+    fn warmed_up(master: &'a Master, deadline: Instant) -> Result<LeadingMaster<'a>> {
+        let leader = LeadingMaster::new(master, deadline)?;
         leader.master.check_warmed_up()?;
         Ok(leader)
     }
@@ -73,7 +70,7 @@ impl<'a> LeadingMaster<'a> {
     /// Submits a command, and makes its result visible on this node.
     async fn submit(&self, command: TopologyCommand) -> Result<TopologyReply> {
         let reply = self.replica.submit(command, self.deadline).await??;
-        self.master.refresh(self.node);
+        self.master.refresh();
         Ok(reply)
     }
 
@@ -97,16 +94,16 @@ impl<'a> LeadingMaster<'a> {
 
 /// Registers a new or restarted node.
 pub async fn register(
-    node: &Arc<Node>,
+    master: &Master,
     role: NodeKind,
     mut request: RegisterRequest,
     deadline: Instant,
 ) -> Result<RegisterReply> {
-    let (master, is_master) = (node.master()?, role == NodeKind::Master);
-    let leader = LeadingMaster::new(node, deadline)?;
+    let is_master = role == NodeKind::Master;
+    let leader = LeadingMaster::new(master, deadline)?;
     let topology = master.topology();
     if let Some(cluster) = request.cluster.as_ref().filter(|cluster| **cluster != topology.cluster) {
-        return Err(cluster_mismatch(node, &request.data, &request.address, cluster, &topology.cluster));
+        return Err(cluster_mismatch(master, &request.data, &request.address, cluster, &topology.cluster));
     }
     master.check_not_stale(&request.address, request.topology_version)?;
     if !is_master {
@@ -118,10 +115,10 @@ pub async fn register(
     let has_its_address =
         |entry: &NodeEntry| entry.address == request.address && entry.removal_reason.is_none();
     if request.server_group.is_some() || nodes.values().any(has_its_address) {
-        check_address_leads_to_sender(node, &request).await?;
+        check_address_leads_to_sender(master, &request).await?;
     }
     let mut alive = if is_master { leader.live_masters() } else { master.live_workers() };
-    let departed = departed_node(node, role, nodes, &alive, &request).await?;
+    let departed = departed_node(master, role, nodes, &alive, &request).await?;
     alive.retain(|index| Some(*index) != departed);
     let RegisterRequest { run_id, address, quarantine, .. } = request.clone();
     let is_server = request.server_group.is_some();
@@ -175,13 +172,13 @@ pub async fn register(
 
 /// Fails with `NotReady` unless the sender of `request` answers at its address. Otherwise it may have the settings or the
 /// disk of a member that is only restarting.
-async fn check_address_leads_to_sender(node: &Arc<Node>, request: &RegisterRequest) -> Result<()> {
-    if request.instance_id == instance_id() {
+async fn check_address_leads_to_sender(master: &Master, request: &RegisterRequest) -> Result<()> {
+    if request.instance_id == master.shared.instance_id {
         return Ok(());
     }
-    let node = Arc::clone(node);
+    let shared = Arc::clone(&master.shared);
     let address = request.address.clone();
-    let problem = match blocking(move || node.peers.announcement(&address, IDENTIFY_TIMEOUT)).await {
+    let problem = match blocking(move || shared.peers.announcement(&address, IDENTIFY_TIMEOUT)).await {
         Ok(announcement) if announcement.instance_id == request.instance_id => return Ok(()),
         Ok(_) => "another process answers there".to_owned(),
         Err(error) => error.to_string(),
@@ -196,13 +193,15 @@ async fn check_address_leads_to_sender(node: &Arc<Node>, request: &RegisterReque
 /// Returns the node, if any, that is in `alive` because it was heard recently, but whose process has given way to
 /// the one that sent `request`.
 async fn departed_node(
-    node: &Arc<Node>,
+    master: &Master,
     role: NodeKind,
     nodes: &BTreeMap<u32, NodeEntry>,
     alive: &[u32],
     request: &RegisterRequest,
 ) -> Result<Option<u32>> {
-    let (node, uuid) = (Arc::clone(node), request.uuid.clone());
+    let shared = Arc::clone(&master.shared);
+    let uuid = request.uuid.clone();
+    let sender = request.instance_id;
     let known = nodes.iter().find(|(_, entry)| entry.uuid == uuid);
     let is_replaced = |entry: &NodeEntry| entry.address == request.address && entry.removal_reason.is_none();
     let previous = known.or_else(|| nodes.iter().find(|(_, entry)| is_replaced(entry)));
@@ -212,7 +211,10 @@ async fn departed_node(
         Some(_) if !has_moved => false,
         // The node has restarted at a new address, unless its data directory is still served at the previous one.
         Some(_) => {
-            blocking(move || Ok(!is_served_elsewhere(&node, role, &uuid, &address, IDENTIFY_TIMEOUT))).await?
+            blocking(move || {
+                Ok(!is_served_elsewhere(&shared, role, &uuid, sender, &address, IDENTIFY_TIMEOUT))
+            })
+            .await?
         }
         // A new node has taken over the address, and answers there.
         None => true,
@@ -229,8 +231,7 @@ fn check_worker(master: &Master, request: &RegisterRequest) -> Result<()> {
 }
 
 /// Records a heartbeat. Every master records heartbeats, but only the leader's reply is authoritative.
-pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatReply> {
-    let master = node.master()?;
+pub fn heartbeat(master: &Master, request: HeartbeatRequest) -> Result<HeartbeatReply> {
     let topology = master.topology();
     if topology.cluster.is_empty() {
         return Err(Error::new(
@@ -240,7 +241,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
     }
     if request.report.cluster != topology.cluster {
         let WorkerReport { data, address, cluster, .. } = &request.report;
-        return Err(cluster_mismatch(node, data, address, cluster, &topology.cluster));
+        return Err(cluster_mismatch(master, data, address, cluster, &topology.cluster));
     }
     master.check_not_stale(&request.report.address, request.topology_version)?;
     let index = request.report.index;
@@ -260,7 +261,7 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
         master.record_heartbeat(index, entry.run_id, Some(request.report));
     }
     let is_leader = master.is_leader();
-    let liveness = master.liveness(node);
+    let liveness = master.liveness();
     let (leaders, voters, alive) = match request.liveness_tag == Some(liveness.tag) {
         true => Default::default(),
         false => (liveness.leaders.clone(), liveness.voters.clone(), liveness.alive.clone()),
@@ -286,10 +287,10 @@ pub fn heartbeat(node: &Node, request: HeartbeatRequest) -> Result<HeartbeatRepl
 }
 
 /// Restarts a group from one worker's replica. Without `accept_data_loss`, this is a dry run.
-pub async fn promote(node: &Node, request: PromoteRequest, deadline: Instant) -> Result<PromoteReply> {
+pub async fn promote(master: &Master, request: PromoteRequest, deadline: Instant) -> Result<PromoteReply> {
     let PromoteRequest { index, accept_data_loss } = request;
-    let leader = LeadingMaster::new(node, deadline)?;
-    let (master, topology) = (leader.master, leader.master.topology());
+    let leader = LeadingMaster::new(master, deadline)?;
+    let topology = master.topology();
     let group = worker(&topology, index)?.group;
     let entry = topology.group(group);
     let before = Some(entry.incarnation).filter(|_| entry.promoted == Some(index));
@@ -317,9 +318,9 @@ pub async fn promote(node: &Node, request: PromoteRequest, deadline: Instant) ->
 
 /// Returns the error for a data directory that belongs to another cluster. The code is not `Conflict`, so that a
 /// worker does not exit when another cluster's master takes over one of the worker's cached master addresses.
-fn cluster_mismatch(node: &Node, data: &str, worker: &str, theirs: &str, ours: &str) -> Error {
+fn cluster_mismatch(master: &Master, data: &str, worker: &str, theirs: &str, ours: &str) -> Error {
     let detail = format!("{data} belongs to cluster {theirs}, but this master belongs to cluster {ours}");
-    let port = address::split(node.address()).1.unwrap_or_default();
+    let port = address::split(master.shared.address()).1.unwrap_or_default();
     Error::new(ErrorCode::ClusterMismatch, detail).hint(format!(
         "point --master at the node's own cluster; if this master has lost its data directory, stop it, \
          start the worker, and run: catstore master {port} --recover {worker} --data EMPTY_DIR"
@@ -328,11 +329,11 @@ fn cluster_mismatch(node: &Node, data: &str, worker: &str, theirs: &str, ours: &
 
 /// Changes the settings, and returns the version of the topology that has them.
 pub async fn change_settings(
-    node: &Node,
+    master: &Master,
     change: impl FnOnce(&mut Settings),
     deadline: Instant,
 ) -> Result<(u64, u64)> {
-    let leader = LeadingMaster::new(node, deadline)?;
+    let leader = LeadingMaster::new(master, deadline)?;
     let current = leader.master.topology().settings;
     let mut settings = current;
     change(&mut settings);
@@ -343,8 +344,8 @@ pub async fn change_settings(
 }
 
 /// Starts or cancels a rebalance, and returns the plan.
-pub async fn rebalance(node: &Node, request: RebalanceRequest, deadline: Instant) -> Result<Plan> {
-    let leader = LeadingMaster::warmed_up(node, deadline)?;
+pub async fn rebalance(master: &Master, request: RebalanceRequest, deadline: Instant) -> Result<Plan> {
+    let leader = LeadingMaster::warmed_up(master, deadline)?;
     let options = RebalanceOptions { accept_fewer_copies: request.accept_fewer_copies };
     if !request.dry_run {
         let settings = leader.master.topology().settings;
@@ -377,8 +378,8 @@ async fn cancel_rebalance(leader: &LeadingMaster<'_>) -> Result<()> {
 }
 
 /// Starts draining a group or a worker, or reports the progress.
-pub async fn drain(node: &Node, request: DrainRequest, deadline: Instant) -> Result<DrainReply> {
-    let leader = LeadingMaster::warmed_up(node, deadline)?;
+pub async fn drain(master: &Master, request: DrainRequest, deadline: Instant) -> Result<DrainReply> {
+    let leader = LeadingMaster::warmed_up(master, deadline)?;
     match (request.group, request.index) {
         (Some(group), None) => drain_group(&leader, group, request).await,
         (None, Some(index)) if !request.undo => drain_member(&leader, index, request).await,

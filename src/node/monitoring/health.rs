@@ -18,6 +18,7 @@ use crate::node::worker::awaits_slots;
 use crate::node::{Node, spawn_thread};
 use crate::replica::{Leader, ReplicaStats};
 use crate::router::NO_QUORUM_HINT;
+use crate::store::identity::NodeKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;
@@ -38,9 +39,12 @@ pub fn check(node: &Node) -> Result<()> {
     if node.is_stopping() {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
-    node.state.check_formed()?;
+    node.shared.routes.check_formed()?;
     node.check_open()?;
-    node.check_server_ready()?;
+    if node.shared.is_server() && !node.has_started.load(Ordering::Relaxed) {
+        return Err(Error::new(ErrorCode::Starting, "this server is starting")
+            .hint("its log says what it is waiting for"));
+    }
     node.store().check_health()?;
     if !node.is_worker() {
         node.check_routes()?;
@@ -130,20 +134,20 @@ impl Observer {
 
 /// Starts the threads that probe the disk and the upstream nodes until the node stops.
 pub fn start_probes(node: &Arc<Node>) -> Result<()> {
-    start_disk_probe(node)?;
+    for store in node.roles.stores() {
+        let node = Arc::clone(node);
+        let kind = store.kind();
+        spawn_thread("disk-probe", move || probe_disk(&node, kind))?;
+    }
     let node = Arc::clone(node);
     spawn_thread("upstream-probe", move || probe_upstream(&node)).map(drop)
 }
 
-/// Starts the thread that probes the disk until the node stops.
-pub fn start_disk_probe(node: &Arc<Node>) -> Result<()> {
-    let node = Arc::clone(node);
-    spawn_thread("disk-probe", move || probe_disk(&node)).map(drop)
-}
-
-fn probe_disk(node: &Node) {
+fn probe_disk(node: &Node, kind: NodeKind) {
     while !node.is_stopping() {
-        node.store().probe_disk();
+        if let Some(store) = node.roles.store(kind) {
+            store.probe_disk();
+        }
         sleep(DISK_PROBE_INTERVAL);
     }
 }

@@ -11,7 +11,6 @@ use crate::latency::Latencies;
 use crate::limits::{Pool, pools};
 use crate::node::{Node, NodeStats};
 use crate::store::disk::sync_latencies;
-use crate::store::identity::NodeKind;
 use crate::system::resident_bytes;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
@@ -94,12 +93,8 @@ impl Scrape {
         let (snapshot, lag_ms) = node.replica().and_then(|replica| replica.stale_snapshot()).ok().unzip();
         let router = node.router.stats();
         let statistics = node.activity.statistics.lock().clone();
-        let half = node.half(NodeKind::Master);
-        let status = half
-            .master()
-            .ok()
-            .filter(|master| master.check_started().is_ok())
-            .map(|master| master.status(&half));
+        let master = node.roles.master().filter(|master| master.check_started().is_ok());
+        let status = master.map(|master| node.cluster_status(&master));
         let disk = node.info().and_then(|info| rustix::fs::statvfs(&info.data).ok());
         Scrape {
             statistics,
@@ -108,7 +103,7 @@ impl Scrape {
             is_ready: node.check_health().is_ok(),
             disk: disk.map(|disk| (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)),
             disk_reserve: node.store().disk_reserve(),
-            certificate_expiry: node.tls.as_ref().and_then(|tls| tls.expiry()),
+            certificate_expiry: node.options().tls.as_ref().and_then(|tls| tls.expiry()),
             groups: status.iter().flat_map(count_groups).collect(),
             master_voters_down: status.filter(|status| status.role == "leader").map(|status| {
                 let down = status.masters.iter().filter(|master| master.keeps_up == Some(false));

@@ -47,14 +47,11 @@ impl Node {
         let addresses: BTreeSet<String> = view.masters.iter().chain(workers).cloned().collect();
         let fetch = async |address: String| {
             let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
-            let part = match address == self.address() {
-                true => own_part(self, request.clone()).await,
-                false => self
-                    .peers
-                    .client()
-                    .call::<Report>(&address, request, deadline)
-                    .await
-                    .map_err(CallError::into_error),
+            let part = if address == self.address() {
+                own_part(self, request.clone()).await
+            } else {
+                let reply = self.shared.peers.client().call::<Report>(&address, request, deadline).await;
+                reply.map_err(CallError::into_error)
             };
             part.map_err(|_| address)
         };

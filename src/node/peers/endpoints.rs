@@ -9,11 +9,11 @@ use crate::cluster::messages::{
 use crate::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
-use crate::node::NodeInfo;
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
 use crate::store::identity::NodeKind;
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 
 /// Declares an endpoint for the [`Method`] of the same name.
 macro_rules! endpoints {
@@ -53,7 +53,7 @@ endpoints! {
     Heartbeat on Control: Json<HeartbeatRequest> => Json<HeartbeatReply>;
     /// Fetches a worker's status and cached topology.
     Recovery on Control: () => Json<RecoveryReport>;
-    /// Identifies the node that is listening at an address. A server answers with its half of the given kind.
+    /// Identifies the node that is listening at an address. A server answers for its role of the given kind.
     Identify on Control: NodeKind => Json<Identification>;
     /// Tells a starting server whether a node belongs to a cluster.
     Announce on Control: () => Announcement;
@@ -134,15 +134,30 @@ pub enum DigestResponse {
     IsIntact(bool),
 }
 
+/// Identifies an open data directory. Only `uuid` and `instance_id` are sent to other nodes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DirectoryInfo {
+    /// The path of the directory.
+    #[serde(skip)]
+    pub data: PathBuf,
+    /// The [file system](crate::system::volume_id) of the directory.
+    #[serde(skip)]
+    pub volume: Option<String>,
+    /// A copy of the directory has the same UUID.
+    pub uuid: String,
+    /// A random ID of the process that has opened it.
+    pub instance_id: u64,
+}
+
 /// A node's routes and identity.
 #[derive(Serialize, Deserialize)]
 pub struct Identification {
     pub view: ClusterView,
     /// `None` until the node has opened its data directory.
-    pub info: Option<NodeInfo>,
+    pub info: Option<DirectoryInfo>,
     pub kind: NodeKind,
-    /// Whether the node is one half of a server.
-    pub is_half: bool,
+    /// Whether the node has both roles.
+    pub is_server: bool,
     /// Whether the node is a master that is in contact with a quorum.
     pub has_leader: bool,
 }

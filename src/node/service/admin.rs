@@ -12,14 +12,15 @@ use crate::limits::blocking;
 use crate::node::master::requests;
 use crate::node::monitoring::{health, metrics};
 use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
+use crate::node::shared::{SOFTWARE_VERSION, not_leader_error, starting_error};
+use crate::node::storage::Lifecycle;
 use crate::node::storage::bootstrap::read_topology;
 use crate::node::supervisor::recover_masters;
 use crate::node::worker::{Worker, verify};
-use crate::node::{Node, NodeInfo, NodeRole, SOFTWARE_VERSION, lifecycle, not_leader_error, starting_error};
+use crate::node::{DirectoryInfo, Node, lifecycle};
 use crate::replica::Leader;
 use crate::router::{DEFAULT_TIMEOUT, no_leader};
 use crate::rpc::{CallError, Json};
-use crate::store::identity::NodeKind;
 use crate::system::random_u64;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -49,33 +50,6 @@ impl AdminRequest {
             | AdminRequest::History { .. }
             | AdminRequest::VerificationStatus { .. } => Role::Read,
             _ => Role::Admin,
-        }
-    }
-
-    /// Returns the half of the server `node` that handles this request.
-    fn recipient(&self, node: &Node) -> NodeKind {
-        match self {
-            AdminRequest::MasterStatus { .. }
-            | AdminRequest::Close { index: None }
-            | AdminRequest::Promote(_)
-            | AdminRequest::Rebalance(_)
-            | AdminRequest::SetNotifications(_)
-            | AdminRequest::FinishRestore
-            | AdminRequest::Drain(_) => NodeKind::Master,
-            AdminRequest::Cluster if node.check_routes().is_err() => NodeKind::Master,
-            AdminRequest::WorkerStatus { .. }
-            | AdminRequest::Close { index: Some(_) }
-            | AdminRequest::Recover(_)
-            | AdminRequest::Cluster
-            | AdminRequest::Health
-            | AdminRequest::Metrics
-            | AdminRequest::History { .. }
-            | AdminRequest::StartVerification { .. }
-            | AdminRequest::VerificationStatus { .. }
-            | AdminRequest::BeginBackup { .. }
-            | AdminRequest::ReadBackup { .. }
-            | AdminRequest::Archive(_)
-            | AdminRequest::EndBackup { .. } => NodeKind::Worker,
         }
     }
 }
@@ -114,10 +88,7 @@ impl Node {
             (_, AdminRequest::BeginBackup { group }) => {
                 begin_backup_on_leader(self, group, Instant::now() + client_timeout).await
             }
-            (Some(target), request) => {
-                let half = self.half(AdminRequest::Cluster.recipient(self));
-                relay(&half, target, administrator, request, deadline).await
-            }
+            (Some(target), request) => relay(self, target, administrator, request, deadline).await,
             (None, request) => execute(self, administrator, request, deadline).await,
         }
     }
@@ -168,9 +139,8 @@ async fn relay(
     request: AdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
-    node.check_routes()?;
     // The call has this node's authority, so it must never go to an address chosen by the client.
-    let view = node.current_view();
+    let view = describe_cluster(node)?.view;
     let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
     if !view.masters.iter().chain(workers).any(|address| address == target) {
         let detail = "the cluster has no node at the address in Catstore-Node";
@@ -178,7 +148,7 @@ async fn relay(
     }
     let is_change = request.required_role() == Role::Admin;
     let request = Json(RelayedAdminRequest { administrator, request });
-    node.peers.client().call::<Admin>(target, &request, deadline).await.map_err(|error| match error {
+    node.shared.peers.client().call::<Admin>(target, &request, deadline).await.map_err(|error| match error {
         CallError::NoReply(cause) if is_change => {
             let detail = format!("{target} did not reply; the request may have been executed");
             Error::new(ErrorCode::UnknownOutcome, detail).cause(cause)
@@ -193,20 +163,19 @@ async fn execute(
     request: AdminRequest,
     deadline: Instant,
 ) -> Result<AdminResponse> {
-    let node = &*node.half(request.recipient(node));
     match request {
         AdminRequest::WorkerStatus { index } => worker_status(node, administrator, index).await,
-        AdminRequest::MasterStatus { reopen } => master_status(node, administrator.filter(|_| reopen)).await,
-        AdminRequest::Close { index } => close(node, index).await,
-        AdminRequest::Cluster => {
-            node.check_routes()?;
-            json(&ClusterDocument { view: node.current_view(), info: node.info() })
+        AdminRequest::MasterStatus { reopen } => {
+            let reopener = if reopen { administrator } else { None };
+            master_status(node, reopener).await
         }
+        AdminRequest::Close { index } => close(node, index).await,
+        AdminRequest::Cluster => json(&describe_cluster(node)?),
         AdminRequest::Health => {
             health::check(node)?;
             json(&serde_json::json!({
                 "ok": true,
-                "role": if node.server.is_some() { "server" } else { node.kind().as_str() },
+                "role": node.options().mode().as_str(),
                 "state": node.store_state(),
                 "address": node.address(),
                 "software_version": SOFTWARE_VERSION,
@@ -221,24 +190,33 @@ async fn execute(
             json(&BTreeMap::from([("points", points)]))
         }
         AdminRequest::StartVerification { index } => {
-            json(&verify::start(node, expect_worker(node, Some(index))?, index)?)
+            json(&verify::start(expect_worker(node, Some(index))?, index)?)
         }
         AdminRequest::VerificationStatus { index } => {
             json(&verify::status(expect_worker(node, Some(index))?, index)?)
         }
-        AdminRequest::Promote(request) => json(&requests::promote(node, request, deadline).await?),
+        AdminRequest::Promote(request) => {
+            json(&requests::promote(&*node.master()?, request, deadline).await?)
+        }
         AdminRequest::Recover(request) => {
             let node = Arc::clone(node);
             json(&blocking(move || recover_masters(&node, request.dry_run)).await?)
         }
-        AdminRequest::Rebalance(request) => json(&requests::rebalance(node, request, deadline).await?),
-        AdminRequest::Drain(request) => json(&requests::drain(node, request, deadline).await?),
-        AdminRequest::SetNotifications(flags) => {
-            json(&requests::change_settings(node, |settings| settings.notify_flags = flags, deadline).await?)
+        AdminRequest::Rebalance(request) => {
+            json(&requests::rebalance(&*node.master()?, request, deadline).await?)
         }
+        AdminRequest::Drain(request) => json(&requests::drain(&*node.master()?, request, deadline).await?),
+        AdminRequest::SetNotifications(flags) => json(
+            &requests::change_settings(&*node.master()?, |settings| settings.notify_flags = flags, deadline)
+                .await?,
+        ),
         AdminRequest::FinishRestore => {
-            let version =
-                requests::change_settings(node, |settings| settings.awaits_restore = false, deadline).await?;
+            let version = requests::change_settings(
+                &*node.master()?,
+                |settings| settings.awaits_restore = false,
+                deadline,
+            )
+            .await?;
             node.router.spread_settings(version).await;
             Ok(AdminResponse::NoContent)
         }
@@ -263,19 +241,29 @@ async fn execute(
 }
 
 #[derive(Serialize)]
-struct ClusterDocument<'a> {
+struct ClusterDocument {
     #[serde(flatten)]
     view: ClusterView,
     #[serde(flatten)]
-    info: Option<&'a NodeInfo>,
+    info: Option<DirectoryInfo>,
+}
+
+fn describe_cluster(node: &Node) -> Result<ClusterDocument> {
+    let Err(error) = node.check_routes() else {
+        return Ok(ClusterDocument { view: node.current_view(), info: node.info().cloned() });
+    };
+    // The worker of a server may be waiting for a command that its master has to serve.
+    let master = node.roles.master().ok_or(error)?;
+    master.check_started()?;
+    Ok(ClusterDocument { view: master.view(), info: master.store.info().cloned() })
 }
 
 #[derive(Serialize)]
-struct WorkerDocument<'a> {
+struct WorkerDocument {
     #[serde(flatten)]
     report: WorkerReport,
     error: Option<String>,
-    masters: &'a [String],
+    masters: Vec<String>,
     heartbeat: serde_json::Value,
 }
 
@@ -286,9 +274,12 @@ async fn worker_status(
 ) -> Result<AdminResponse> {
     let worker = expect_worker(node, index)?;
     worker.assignment().ok_or_else(starting_error)?;
-    reopen(node, administrator).await?;
+    if let Some(who) = administrator {
+        let worker = Arc::clone(worker);
+        reopen(worker.store.clone(), who, move || worker.heartbeat.wake()).await?;
+    }
     pretty_json(&WorkerDocument {
-        report: worker.report(node),
+        report: worker.report(&node.router),
         error: health::check(node).err().map(|error| error.to_string()),
         masters: worker.configured_masters(),
         heartbeat: worker.heartbeat.describe(),
@@ -298,26 +289,29 @@ async fn worker_status(
 async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Result<AdminResponse> {
     let master = node.master()?;
     master.check_started()?;
-    reopen(node, administrator).await?;
-    pretty_json(&master.status(node))
+    if let Some(who) = administrator {
+        let master = Arc::clone(&master);
+        reopen(master.store.clone(), who, move || {
+            master.restart_warm_up();
+            master.refresh();
+        })
+        .await?;
+    }
+    pretty_json(&node.cluster_status(&master))
 }
 
-/// Reopens a closed store if the caller is an administrator. A store that is starting or has failed is not an
-/// error, so that the node can still describe itself.
-async fn reopen(node: &Arc<Node>, administrator: Option<String>) -> Result<()> {
-    let Some(who) = administrator else { return Ok(()) };
-    let node = Arc::clone(node);
+/// Reopens a closed store for the administrator `who`, and then calls `resume`. A store that is starting or has failed is
+/// not an error, so that the node can still describe itself.
+async fn reopen(
+    store: Arc<dyn Lifecycle>,
+    who: String,
+    resume: impl FnOnce() + Send + 'static,
+) -> Result<()> {
     blocking(move || {
-        match node.store().open() {
+        match store.open() {
             Ok(true) => {
-                crate::audit::record(who, format_args!("reopened this {}", node.kind().as_str()));
-                match &node.state.role {
-                    NodeRole::Worker(worker) => worker.heartbeat.wake(),
-                    NodeRole::Master(master) => {
-                        master.restart_warm_up();
-                        master.refresh(&node);
-                    }
-                }
+                crate::audit::record(who, format_args!("reopened this {}", store.kind().as_str()));
+                resume();
             }
             Ok(false) => {}
             Err(error) if matches!(error.code(), ErrorCode::Closed | ErrorCode::DataDirInUse) => {
@@ -331,21 +325,22 @@ async fn reopen(node: &Arc<Node>, administrator: Option<String>) -> Result<()> {
 }
 
 async fn close(node: &Arc<Node>, index: Option<u32>) -> Result<AdminResponse> {
-    let message = match index {
-        Some(index) => {
-            expect_worker(node, Some(index))?;
-            format!("worker {index} is closed; request /worker/{index} to reopen it")
-        }
-        None if node.is_worker() => {
+    let store: Arc<dyn Lifecycle> = match (index, node.roles.master()) {
+        (Some(_), _) => expect_worker(node, index)?.store.clone(),
+        (None, Some(master)) => master.store.clone(),
+        (None, None) => {
             let detail = "/close without an index closes a master, but this node is a worker";
             return Err(Error::new(ErrorCode::BadRequest, detail).hint("close a worker with /close/IDX"));
         }
+    };
+    let message = match index {
+        Some(index) => format!("worker {index} is closed; request /worker/{index} to reopen it"),
         None => "the master is closed; request /master to reopen it".to_owned(),
     };
     let node = Arc::clone(node);
     blocking(move || {
-        lifecycle::transfer_leadership(&node, TRANSFER_TIMEOUT);
-        node.store().close()?;
+        lifecycle::transfer_leadership(&node, &*store, TRANSFER_TIMEOUT);
+        store.close()?;
         log::info!("{message}");
         if let Some(worker) = node.as_worker() {
             worker.heartbeat.wake();
@@ -375,7 +370,7 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
         }
         for peer in node.router.members_by_preference(group) {
             let attempt_deadline = deadline.min(Instant::now() + BACKUP_ATTEMPT_TIMEOUT);
-            match node.peers.client().call::<Admin>(&peer.address, &request, attempt_deadline).await {
+            match node.shared.peers.client().call::<Admin>(&peer.address, &request, attempt_deadline).await {
                 Ok(response) => return Ok(response),
                 Err(CallError::Remote(error)) if is_final(&error) => return Err(error),
                 Err(_) => {}
@@ -388,8 +383,10 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
 
 /// Starts a backup on this node. Fails with `NotLeader` unless it is the leader of `group`.
 async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<AdminResponse> {
-    let replica = node.replica().ok().filter(|_| node.group() == Some(group));
-    let replica = replica.filter(|replica| replica.leader() == Leader::Local).ok_or_else(not_leader_error)?;
+    let replica = node.replica().map_err(|_| not_leader_error())?;
+    if node.group() != Some(group) || replica.leader() != Leader::Local {
+        return Err(not_leader_error());
+    }
     let snapshot = match replica.leased_snapshot()? {
         Some(snapshot) => snapshot,
         None => replica.confirmed_snapshot(deadline).await?,
@@ -402,14 +399,14 @@ async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<Admi
 /// Returns the report that this worker contributes to master recovery. Does not reopen a closed store.
 pub fn recovery_report(node: &Node) -> Result<RecoveryReport> {
     let worker = expect_worker(node, None)?;
-    let topology = node.info().and_then(|info| read_topology(&info.data));
-    let topology = topology.filter(|_| worker.assignment().is_some()).ok_or_else(starting_error)?;
+    worker.assignment().ok_or_else(starting_error)?;
+    let topology = node.info().and_then(|info| read_topology(&info.data)).ok_or_else(starting_error)?;
     let run_id = worker.store.run_id.load(Ordering::Relaxed);
-    Ok(RecoveryReport { report: worker.report(node), run_id, topology })
+    Ok(RecoveryReport { report: worker.report(&node.router), run_id, topology })
 }
 
 /// Returns this node as a worker. Fails if it is a master, or if `index` names a different worker.
-fn expect_worker(node: &Node, index: Option<u32>) -> Result<&Worker> {
+fn expect_worker(node: &Node, index: Option<u32>) -> Result<&Arc<Worker>> {
     let (actual, index) = match (node.as_worker(), index) {
         (Some(worker), None) => return Ok(worker),
         (Some(worker), Some(index)) => match worker.index().ok_or_else(starting_error)? {
@@ -424,7 +421,7 @@ fn expect_worker(node: &Node, index: Option<u32>) -> Result<&Worker> {
     };
     let error = Error::new(ErrorCode::Conflict, format!("this is {actual}, not worker {index}"));
     Err(match node.view().worker(index) {
-        Some((_, member)) => error.hint(format!("worker {index} is at {}", node.url(&member.address))),
+        Some((_, member)) => error.hint(format!("worker {index} is at {}", node.shared.url(&member.address))),
         None => error.hint(format!("worker {index} is unknown; /cluster lists the workers")),
     })
 }

@@ -13,7 +13,7 @@ use super::peers::endpoints::{
     SnapshotChunkRequest,
 };
 use super::shared::founding;
-use super::storage::has_current_state;
+use super::storage::{Lifecycle, has_current_state};
 use super::worker::{migration, verify};
 use crate::clock::Instant;
 use crate::codec::Blob;
@@ -43,7 +43,7 @@ impl Node {
         let mut draining = None;
         let admit = |peer: &Peer| {
             check_recipient(self, peer)?;
-            self.founding.record_contact(self.address(), peer);
+            self.shared.founding.record_contact(self.address(), peer);
             draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
             admit(peer)
         };
@@ -55,7 +55,7 @@ impl Node {
             // every write.
             Ok(mut accepted) if accepted.channel().is_raft() => {
                 let (node, (_running, stopped)) = (Arc::clone(self), oneshot::channel::<()>());
-                let task = self.peers.client().spawn_with_raft(async move {
+                let task = self.shared.peers.client().spawn_with_raft(async move {
                     reattach(accepted.stream())?;
                     let service = RaftService(Service(&node));
                     tokio::select! {
@@ -88,7 +88,7 @@ impl Node {
 /// that address may be relaying the handshake in order to take over the connection.
 fn check_recipient(node: &Node, peer: &Peer) -> Result<()> {
     let view = node.view();
-    let topology = node.master_half_topology().unwrap_or_default();
+    let topology = node.shared.routes.local_topology();
     let members = view
         .groups
         .iter()
@@ -96,8 +96,8 @@ fn check_recipient(node: &Node, peer: &Peer) -> Result<()> {
         .map(|member| &member.address);
     let former = topology.workers.values().map(|worker| &worker.address);
     // Unless this node is listed, any of its peers may be another name for it.
-    let is_listed = node.founding.peers.iter().any(|listed| listed == node.address());
-    let listed = node.founding.peers.iter().filter(|_| is_listed);
+    let is_listed = node.shared.founding.peers.iter().any(|listed| listed == node.address());
+    let listed = if is_listed { &node.shared.founding.peers[..] } else { &[] };
     let mut others = view.masters.iter().chain(members).chain(former).chain(listed);
     if peer.recipient == node.address() || !others.any(|other| *other == peer.recipient) {
         return Ok(());
@@ -119,13 +119,11 @@ struct Service<'a>(&'a Arc<Node>);
 
 impl rpc::Service for Service<'_> {
     fn cluster(&self) -> Option<String> {
-        [NodeKind::Worker, NodeKind::Master]
-            .into_iter()
-            .find_map(|kind| Some(self.0.half(kind).peers.cluster()?.to_owned()))
+        self.0.shared.peers.cluster().map(str::to_owned)
     }
 
     fn keys(&self) -> Option<Vec<TokenKey>> {
-        self.0.tokens.as_ref().map(|tokens| tokens.get().admin_keys.clone())
+        self.0.options().tokens.as_ref().map(|tokens| tokens.get().admin_keys.clone())
     }
 
     async fn stopping(&self, channel: Channel) {
@@ -133,7 +131,7 @@ impl rpc::Service for Service<'_> {
             return std::future::pending().await;
         }
         // The node owns the sender, so waiting cannot fail.
-        let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
+        let _ = self.0.stopping().wait_for(|stopping| *stopping).await;
     }
 
     fn min_deadline(&self) -> Option<Instant> {
@@ -197,24 +195,31 @@ impl rpc::Service for RaftService<'_> {
     }
 }
 
+/// Returns the store that a member of the kind `kind` wants to talk to.
+fn store_of(node: &Node, kind: NodeKind) -> Result<Arc<dyn Lifecycle>> {
+    let missing = || Error::new(ErrorCode::Conflict, format!("this node is not a {}", kind.as_str()));
+    node.roles.store(kind).ok_or_else(missing)
+}
+
 /// Passes Raft messages to the replica, which rejects senders from another cluster, group or incarnation.
-fn receive_raft(node: &Arc<Node>, peer: &Peer, envelope: &RaftEnvelope) -> Result<()> {
-    let (node, address) = (node.half(envelope.kind), peer.address.as_deref());
-    if let Some(address) = address.filter(|_| node.is_worker()) {
-        node.peers.check_address(envelope.from, address)?;
+fn receive_raft(node: &Node, peer: &Peer, envelope: &RaftEnvelope) -> Result<()> {
+    let store = store_of(node, envelope.kind)?;
+    let Some(address) = &peer.address else { return store.receive(&envelope.bytes) };
+    let transport = store.transport();
+    if envelope.kind == NodeKind::Worker {
+        transport.check_address(envelope.from, address)?;
     }
-    node.store().receive(&envelope.bytes)?;
+    store.receive(&envelope.bytes)?;
     // Masters can learn each other's new addresses only from each other. A worker on an old disk must answer members
     // that it has never heard of.
-    if let Some(address) = address.filter(|_| !node.is_worker() || node.peers.address(envelope.from).is_err())
-    {
-        node.peers.record_address(envelope.from, address);
+    if envelope.kind == NodeKind::Master || transport.address(envelope.from).is_err() {
+        transport.record_address(envelope.from, address);
     }
     Ok(())
 }
 
 async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
-    let (deadline, master) = (request.deadline, node.half(NodeKind::Master));
+    let deadline = request.deadline;
     Ok(match request.method {
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
         Method::Claims => {
@@ -224,8 +229,8 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
         Method::SnapshotChunk => {
             let SnapshotChunkRequest { kind, snapshot_id, member, after } =
                 request.decode::<SnapshotChunk>()?;
-            let node = node.half(kind).into_owned();
-            let chunk = blocking(move || node.store().snapshot_chunk(snapshot_id, member, after.as_deref()));
+            let store = store_of(node, kind)?;
+            let chunk = blocking(move || store.snapshot_chunk(snapshot_id, member, after.as_deref()));
             RpcReply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
         }
         Method::Row => {
@@ -233,46 +238,55 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
             RpcReply::new::<Row>(&Blob::from(blocking(move || replica.serve_row(&envelope)).await?))
         }
         Method::Migrate => RpcReply::new::<Migrate>(
-            &migration::serve_step(node, request.decode::<Migrate>()?, deadline).await?,
+            &migration::serve_step(node.worker()?, request.decode::<Migrate>()?, deadline).await?,
         ),
-        Method::Digest => {
-            RpcReply::new::<Digest>(&verify::serve_digest(node, request.decode::<Digest>()?, deadline).await?)
-        }
+        Method::Digest => RpcReply::new::<Digest>(
+            &verify::serve_digest(node.worker()?, request.decode::<Digest>()?, deadline).await?,
+        ),
         Method::Admin => {
             RpcReply::new::<Admin>(&admin::serve_relayed(node, request.decode::<Admin>()?.0, deadline).await?)
         }
         Method::Register => {
             let request = request.decode::<Register>()?.0;
-            let reply = requests::register(&master, NodeKind::Worker, request, deadline).await?;
+            let reply = requests::register(&*node.master()?, NodeKind::Worker, request, deadline).await?;
             RpcReply::new::<Register>(&Json(reply))
         }
         Method::RegisterMaster => {
             let request = request.decode::<RegisterMaster>()?.0;
-            let reply = requests::register(&master, NodeKind::Master, request, deadline).await?;
+            let reply = requests::register(&*node.master()?, NodeKind::Master, request, deadline).await?;
             RpcReply::new::<RegisterMaster>(&Json(reply))
         }
         Method::Heartbeat => {
             let request = request.decode::<Heartbeat>()?.0;
-            node.founding.record_contact(node.address(), peer);
-            RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(&master, request)?))
+            node.shared.founding.record_contact(node.address(), peer);
+            RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(&*node.master()?, request)?))
         }
         Method::Recovery => RpcReply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
-        Method::Identify => {
-            RpcReply::new::<Identify>(&Json(identify(&node.half(request.decode::<Identify>()?))))
-        }
-        Method::Announce => RpcReply::new::<Announce>(&founding::announce(node)),
+        Method::Identify => RpcReply::new::<Identify>(&Json(identify(node, request.decode::<Identify>()?))),
+        Method::Announce => RpcReply::new::<Announce>(&founding::announce(&node.shared)),
         Method::Ready => RpcReply::new::<Ready>(&health::check(node)?),
         method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),
     })
 }
 
-fn identify(node: &Node) -> Identification {
-    let replica = node.master().and_then(|master| master.store.replica());
-    Identification {
-        view: node.current_view(),
-        info: node.info().cloned(),
-        kind: node.kind(),
-        is_half: node.server_group.is_some(),
-        has_leader: replica.is_ok_and(|replica| has_current_state(&replica)),
+/// Describes the role `kind` of the node, or else the one that it has.
+fn identify(node: &Node, kind: NodeKind) -> Identification {
+    let is_server = node.shared.is_server();
+    let master = if kind == NodeKind::Master { node.roles.master() } else { node.roles.sole_master() };
+    match master {
+        Some(master) => Identification {
+            view: master.view(),
+            info: master.store.info().cloned(),
+            kind: NodeKind::Master,
+            is_server,
+            has_leader: master.store.replica().is_ok_and(|replica| has_current_state(&replica)),
+        },
+        None => Identification {
+            view: node.current_view(),
+            info: node.info().cloned(),
+            kind: NodeKind::Worker,
+            is_server,
+            has_leader: false,
+        },
     }
 }

@@ -1,14 +1,14 @@
-//! How a server or a master with an empty data directory finds its cluster. [`crate::cluster::founding`] decides, and
+//! How a node with an empty data directory finds its cluster. [`crate::cluster::founding`] decides, and
 //! this module asks and answers.
 //!
 //! Members that are not among the peers make themselves known too: a worker keeps reconnecting to the addresses that it
 //! was given, and the handshake says who it is.
 
-use super::registration::{Waiter, instance_id, union};
+use super::Shared;
+use super::registration::{Waiter, union};
 use crate::clock::Instant;
 use crate::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::Node;
 use crate::node::config::address::{host_of, is_loopback};
 use crate::parallel::parallel_map;
 use crate::rpc::Peer;
@@ -31,7 +31,7 @@ const MAX_ASKED_CONTACTS: usize = 3;
 /// How long a node with the wrong list of peers keeps answering, so that the others can report the problem too.
 const REFUSAL_DELAY: Duration = Duration::from_secs(3);
 
-/// What a node announces. On a server, that of the worker half stands for both.
+/// What a node announces.
 pub struct Founding {
     /// Sorted.
     pub peers: Vec<String>,
@@ -86,7 +86,7 @@ impl Founding {
             || self.peers.contains(&peer.recipient)
             || is_loopback(host)
             || host.parse::<IpAddr>().is_ok();
-        if let Some(address) = peer.address.clone().filter(|_| is_meant) {
+        if is_meant && let Some(address) = peer.address.clone() {
             self.contacts.lock().insert(address, Instant::now());
         }
     }
@@ -103,9 +103,9 @@ impl Founding {
     }
 }
 
-/// Returns what `node` tells a node that is starting.
-pub fn announce(node: &Node) -> Announcement {
-    let founding = &node.founding;
+/// Returns what this node tells a node that is starting.
+pub fn announce(shared: &Shared) -> Announcement {
+    let founding = &shared.founding;
     let (mut state, since) = founding.state.lock().clone();
     match &mut state {
         DirectoryState::Unknown | DirectoryState::Joining => {}
@@ -113,25 +113,28 @@ pub fn announce(node: &Node) -> Announcement {
             *is_quiet = since.elapsed() > founding.listening_time && founding.recent_contacts().is_empty();
         }
         DirectoryState::Member { masters, origin, .. } => {
-            masters.clone_from(&node.view().masters);
-            *origin = origin.take().or_else(|| Some(node.master_half_topology()?.origin.clone()?.cluster));
+            masters.clone_from(&shared.view().masters);
+            *origin = origin.take().or_else(|| Some(shared.routes.local_topology().origin.clone()?.cluster));
         }
     }
-    Announcement { instance_id: instance_id(), peers: founding.peers.clone(), state }
+    Announcement { instance_id: shared.instance_id, peers: founding.peers.clone(), state }
 }
 
 /// Asks `addresses` for their announcements. Blocks.
-pub fn ask(node: &Node, addresses: &[String]) -> Vec<Answer> {
-    let answers = parallel_map(addresses, |address| match address == node.address() {
-        true => Ok(announce(node)),
-        false => node.peers.announcement(address, ANSWER_TIMEOUT),
+pub fn ask(shared: &Shared, addresses: &[String]) -> Vec<Answer> {
+    let answers = parallel_map(addresses, |address| {
+        if address == shared.address() {
+            Ok(announce(shared))
+        } else {
+            shared.peers.announcement(address, ANSWER_TIMEOUT)
+        }
     });
     addresses.iter().cloned().zip(answers).collect()
 }
 
 /// Returns whether `answer` is from this process.
-pub fn is_own((_, answer): &Answer) -> bool {
-    answer.as_ref().is_ok_and(|announcement| announcement.instance_id == instance_id())
+pub fn is_own(shared: &Shared, (_, answer): &Answer) -> bool {
+    answer.as_ref().is_ok_and(|announcement| announcement.instance_id == shared.instance_id)
 }
 
 /// The clusters that a node may join.
@@ -152,7 +155,7 @@ impl Wanted {
         let problem = match self {
             Wanted::Cluster(id) if id != cluster => format!("belongs to cluster {cluster}"),
             Wanted::CopyOf(id) if id == cluster => {
-                "belongs to the original; restart it with --from-cluster too, or correct --peers".to_owned()
+                "belongs to the original; restart it with --from-cluster too, or name another node".to_owned()
             }
             Wanted::CopyOf(id) if origin.as_ref() != Some(id) => format!("belongs to cluster {cluster}"),
             Wanted::Any | Wanted::Cluster(_) | Wanted::CopyOf(_) => return Ok(announcement),
@@ -174,26 +177,29 @@ pub enum Found {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Usage`] if waiting cannot help, or [`ErrorCode::Closed`] if the node of `waiter` stops.
+/// [`ErrorCode::Usage`] if waiting cannot help, or [`ErrorCode::Closed`] if `waiter` stops.
 pub fn search(
-    node: &Node,
+    shared: &Shared,
     own_address: &str,
     founders: &[String],
     wanted: &Wanted,
     waiter: &mut Waiter<'_>,
 ) -> Result<Found> {
-    let founding = &node.founding;
+    let founding = &shared.founding;
     let mut refused_at = None;
     loop {
-        let contacts = founding.some_contacts();
-        let sources = [&founding.peers[..], &node.view().masters, &contacts, &[own_address.to_owned()]]
-            .map(<[_]>::to_vec);
-        let mut answers = ask(node, &sources.iter().fold(founders.to_vec(), |all, more| union(&all, more)));
+        let mut addresses = union(founders, &founding.peers);
+        addresses = union(&addresses, &shared.view().masters);
+        addresses = union(&addresses, &founding.some_contacts());
+        addresses = union(&addresses, &[own_address.to_owned()]);
+        let mut answers = ask(shared, &addresses);
         for (address, answer) in &mut answers {
             *answer = answer.clone().and_then(|announcement| wanted.check(address, announcement));
         }
         let decision = decide(own_address, founders, &answers);
-        refused_at.take_if(|_| !matches!(decision, Decision::Refuse(_)));
+        if !matches!(decision, Decision::Refuse(_)) {
+            refused_at = None;
+        }
         let reason = match (decision, wanted) {
             (Decision::Join { cluster, masters }, _) => {
                 return Ok(Found::Cluster { cluster, masters, answers });
@@ -201,7 +207,7 @@ pub fn search(
             (_, Wanted::Cluster(id)) => {
                 let errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
                 let reason = format!(
-                    "no member of cluster {id} answers, and this server will not create another cluster; start the members with their data, or correct --cluster-id"
+                    "no member of cluster {id} answers, and this node will not create another cluster; start the members with their data, or correct --cluster-id"
                 );
                 errors.fold(reason, |reason, error| format!("{reason}; {error}"))
             }

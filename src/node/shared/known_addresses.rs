@@ -3,7 +3,7 @@
 //! They are valid only on the machine that has resolved them. A copy of the directory may run where the same names mean
 //! other machines, and must not fall back to the originals.
 
-use crate::node::Node;
+use crate::api::ClusterView;
 use crate::node::config::address::local_ip_for;
 use crate::rpc::resolver;
 use crate::store::{verify_checksummed, write_checksummed};
@@ -28,9 +28,8 @@ pub fn load(path: &Path) {
     }
 }
 
-/// Stores the addresses of the members and of `configured`, if they differ from `saved`. Blocks.
-pub fn save(node: &Node, configured: &[String], saved: &mut KnownAddresses) {
-    let view = node.view();
+/// Stores the addresses of the members and of `configured` in `path`, if they differ from `saved`. Blocks.
+pub fn save(path: &Path, view: &ClusterView, configured: &[String], saved: &mut KnownAddresses) {
     let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
     let answers = configured.iter().chain(&view.masters).chain(workers).filter_map(|name| {
         let mut answer = resolver::last_answer(name);
@@ -38,11 +37,13 @@ pub fn save(node: &Node, configured: &[String], saved: &mut KnownAddresses) {
         (!answer.is_empty()).then(|| (name.clone(), answer))
     });
     let current: KnownAddresses = answers.collect();
-    let Some(info) = node.info().filter(|_| current != *saved) else { return };
+    if current == *saved {
+        return;
+    }
     let routes =
         |answer: &[SocketAddr]| answer.iter().map(|remote| (*remote, local_ip_for(remote))).collect();
     let stored: Stored = current.iter().map(|(name, answer)| (name.clone(), routes(answer))).collect();
-    match write_checksummed(&info.data, FILE, &format!("{}\n", serde_json::json!(stored))) {
+    match write_checksummed(path, FILE, &format!("{}\n", serde_json::json!(stored))) {
         Ok(()) => *saved = current,
         Err(error) => log::debug!("cannot store the addresses of the other nodes: {error}"),
     }

@@ -1,5 +1,167 @@
-//! What the roles of a node share.
+//! What the roles of a node share: its options, name, routes and connections, and the steps by which either role finds
+//! its cluster and registers with it.
 
 pub mod founding;
 pub mod known_addresses;
 pub mod registration;
+mod routes;
+
+use super::config::{Mode, NodeOptions, address};
+use super::peers::Peers;
+use crate::api::ClusterView;
+use crate::error::{Error, ErrorCode, Result};
+use crate::replica::Probation;
+use crate::system::random_u64;
+use founding::Founding;
+use parking_lot::Mutex;
+use routes::Routes;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, OnceLock};
+use std::thread::{Builder, JoinHandle};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The version of catstore.
+pub const SOFTWARE_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// What the process does after a node has stopped without an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// It exits.
+    Done,
+    /// It executes its command line again, because the worker has given up its place and needs a new one.
+    StartAgain,
+    /// Likewise, but the worker's directory is kept under another name.
+    SetAside,
+}
+
+/// A reason for the main thread to shut the node down.
+pub enum Event {
+    /// A signal arrived, or the worker has left its group.
+    Stop(Exit),
+    /// The process must exit with this error.
+    Fatal(Error),
+    /// The listener stopped accepting connections.
+    ListenerStopped,
+}
+
+/// The parts of a node that do not belong to one role.
+pub struct Shared {
+    pub options: NodeOptions,
+    /// A random ID of this process.
+    pub instance_id: u64,
+    pub peers: Peers,
+    pub routes: Routes,
+    pub founding: Founding,
+    /// Becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
+    pub stopping: watch::Sender<bool>,
+    address: OnceLock<String>,
+    events: Sender<Event>,
+    pending_events: Mutex<Receiver<Event>>,
+}
+
+impl Shared {
+    pub fn new(options: NodeOptions) -> Result<Shared> {
+        let (events, pending_events) = channel();
+        Ok(Shared {
+            instance_id: random_u64()?,
+            peers: Peers::new(&options)?,
+            routes: Routes::new(options.awaits_restore),
+            founding: Founding::new(&options.host, &options.founders()),
+            stopping: watch::Sender::new(false),
+            address: OnceLock::new(),
+            events,
+            pending_events: Mutex::new(pending_events),
+            options,
+        })
+    }
+
+    /// Returns whether the node has both roles. A server can replace either one by itself, so it waits or starts anew where
+    /// a separate master or worker exits.
+    pub fn is_server(&self) -> bool {
+        self.options.mode() == Mode::Server
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Returns the advertised address, which is the name of the node, or an empty string before it is known.
+    pub fn address(&self) -> &str {
+        self.address.get().map_or("", String::as_str)
+    }
+
+    /// Sets the advertised address, which never changes.
+    pub fn set_address(&self, address: String) {
+        let _ = self.address.set(address);
+    }
+
+    /// Returns the cached routes.
+    pub fn view(&self) -> Arc<ClusterView> {
+        self.routes.view()
+    }
+
+    /// Returns how long a starting replica listens for members that have seen a later state of it.
+    pub fn probation(&self) -> Probation {
+        // Only the peers of a server are known to have been members.
+        if self.is_server() && self.options.peers.len() > 1 {
+            Probation::among_others()
+        } else {
+            Probation::default()
+        }
+    }
+
+    /// Returns the URL of the node at `address`.
+    pub fn url(&self, address: &str) -> String {
+        format!("{}://{address}", if self.options.tls.is_some() { "https" } else { "http" })
+    }
+
+    /// Checks that other nodes would accept this node's certificate at `address` in `days` days.
+    pub fn check_certificate(&self, address: &str, days: u64) -> Result<()> {
+        let checked =
+            self.options.tls.as_ref().map_or(Ok(()), |tls| tls.check(address::host_of(address), days));
+        checked.map_err(|error| {
+            error.context(&format!("peers would reject this node's certificate for {address}"))
+        })
+    }
+
+    /// Makes the process shut down and exit with `error`.
+    pub fn fail(&self, error: Error) {
+        self.notify(Event::Fatal(error));
+    }
+
+    /// Makes the process shut down without an error.
+    pub fn request_stop(&self, exit: Exit) {
+        self.notify(Event::Stop(exit));
+    }
+
+    pub fn next_event(&self, timeout: Duration) -> Option<Event> {
+        self.pending_events.lock().recv_timeout(timeout).ok()
+    }
+
+    pub fn notify(&self, event: Event) {
+        // `self` owns the receiver, so sending cannot fail.
+        let _ = self.events.send(event);
+    }
+}
+
+/// Returns the error reported while this node has not yet registered.
+pub fn starting_error() -> Error {
+    Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster ID yet")
+        .hint("retry in a moment")
+}
+
+pub fn not_leader_error() -> Error {
+    Error::new(ErrorCode::NotLeader, "this member is not the leader of its group")
+        .hint("refresh your routes from /cluster")
+}
+
+/// Starts a named thread.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Io`] if the operating system cannot create it.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
+    let failed = |error| Error::new(ErrorCode::Io, format!("cannot start the {name} thread")).cause(error);
+    Builder::new().name(name.to_owned()).spawn(work).map_err(failed)
+}

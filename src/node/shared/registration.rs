@@ -1,17 +1,17 @@
 //! Registration with the master leader, and detection of copied data directories. All functions block.
 
+use super::Shared;
 use crate::api::{Location, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address;
 use crate::node::peers::endpoints::Identification;
-use crate::node::{Node, NodeInfo};
 use crate::parallel::parallel_map;
 use crate::stderr;
-use crate::store::identity::{Identity, NodeKind};
-use crate::system::random_u64;
-use std::sync::LazyLock;
+use crate::store::data_dir::DataDir;
+use crate::store::identity::NodeKind;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How long a new node waits for a master.
@@ -26,23 +26,22 @@ const MAX_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a starting node waits for a reply from its previous address.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns a random ID of this process, which the halves of a server share.
-pub fn instance_id() -> u64 {
-    // A node that has no source of randomness fails when it opens its directory.
-    static ID: LazyLock<u64> = LazyLock::new(|| random_u64().unwrap_or_default());
-    *ID
-}
-
 /// Paces the attempts of a starting node, and logs what it is waiting for.
 pub struct Waiter<'a> {
-    node: &'a Node,
+    shared: &'a Shared,
+    is_canceled: Option<&'a AtomicBool>,
     since: Instant,
     logged: (Instant, String),
 }
 
-impl Waiter<'_> {
-    pub fn new(node: &Node) -> Waiter<'_> {
-        Waiter { node, since: Instant::now(), logged: (Instant::now(), String::new()) }
+impl<'a> Waiter<'a> {
+    pub fn new(shared: &'a Shared) -> Waiter<'a> {
+        Waiter { shared, is_canceled: None, since: Instant::now(), logged: (Instant::now(), String::new()) }
+    }
+
+    /// Makes the waiter stop when `flag` is set, as it does when the node stops.
+    pub fn canceled_by(self, flag: &'a AtomicBool) -> Waiter<'a> {
+        Waiter { is_canceled: Some(flag), ..self }
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -51,7 +50,7 @@ impl Waiter<'_> {
 
     /// Sleeps until the next attempt. Fails with `Closed` if the node is stopping.
     pub fn wait(&mut self, reason: &str) -> Result<()> {
-        if self.node.is_stopping() {
+        if self.shared.is_stopping() || self.is_canceled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
             return Err(Error::new(ErrorCode::Closed, "this node is stopping"));
         }
         if self.logged.0.elapsed() > if self.logged.1 == reason { MAX_LOG_INTERVAL } else { MIN_LOG_INTERVAL }
@@ -65,18 +64,22 @@ impl Waiter<'_> {
 }
 
 /// Builds a registration request. The current start count must already have been persisted.
-pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> RegisterRequest {
+pub fn register_request(shared: &Shared, run_id: u64, dir: &DataDir) -> RegisterRequest {
+    let identity = dir.identity();
     RegisterRequest {
         uuid: identity.uuid.clone(),
         run_id,
-        instance_id: instance_id(),
+        instance_id: shared.instance_id,
         start_count: identity.start_count,
-        address: node.address().to_owned(),
-        data: node.data_dir(),
+        address: shared.address().to_owned(),
+        data: dir.path().display().to_string(),
         index: identity.index,
         cluster: identity.cluster.clone(),
-        location: Location { zone: node.zone.clone(), host: address::host_of(node.address()).to_owned() },
-        server_group: node.server_group.clone(),
+        location: Location {
+            zone: shared.options.zone.clone(),
+            host: address::host_of(shared.address()).to_owned(),
+        },
+        server_group: shared.options.server_group.clone(),
         newest_version: crate::version::NEWEST_VERSION,
         format: identity.format,
         ..RegisterRequest::default()
@@ -88,19 +91,21 @@ pub fn register_request(node: &Node, run_id: u64, identity: &Identity) -> Regist
 /// Fails with `Conflict` if the node is rejected, or with an `Unreachable` error that includes `hint` on timeout. A
 /// server never gives up, because it has no data to lose and the operator can remove the obstacle elsewhere.
 pub fn register_new(
-    node: &Node,
+    shared: &Shared,
     role: NodeKind,
     configured: &[String],
     request: &RegisterRequest,
     hint: &str,
 ) -> Result<RegisterReply> {
     use ErrorCode::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
-    let (mut waiter, may_give_up) = (Waiter::new(node), node.server_group.is_none());
+    let (mut waiter, may_give_up) = (Waiter::new(shared), !shared.is_server());
     loop {
         let last_error =
-            match register(node, role, configured, &node.view().masters, request, ATTEMPT_TIMEOUT) {
+            match register(shared, role, configured, &shared.view().masters, request, ATTEMPT_TIMEOUT) {
                 Ok(reply) => {
-                    reply.note.iter().for_each(|note| stderr::write(format!("{note}\n")));
+                    if let Some(note) = &reply.note {
+                        stderr::write(format!("{note}\n"));
+                    }
                     return Ok(reply);
                 }
                 Err(error) => error,
@@ -130,7 +135,7 @@ pub fn register_new(
 /// belong to another cluster by now, so a cluster mismatch from such an address is not treated as a rejection.
 /// Neither is one from a configured address, if another of those belongs to this node's cluster.
 pub fn register(
-    node: &Node,
+    shared: &Shared,
     role: NodeKind,
     configured: &[String],
     cached: &[String],
@@ -141,7 +146,7 @@ pub fn register(
     let mut last_error = Error::new(ErrorCode::Unreachable, "no master address is known");
     let is_own_cluster_up = || {
         let replies =
-            parallel_map(configured, |address| node.peers.identify(NodeKind::Master, address, timeout));
+            parallel_map(configured, |address| shared.peers.identify(NodeKind::Master, address, timeout));
         let mut others = replies
             .into_iter()
             .flatten()
@@ -151,10 +156,10 @@ pub fn register(
     let mut next = 0;
     while let Some(master) = masters.get(next).cloned() {
         next += 1;
-        if master == request.address && (role == NodeKind::Master || node.server_group.is_none()) {
+        if master == request.address && (role == NodeKind::Master || !shared.is_server()) {
             continue;
         }
-        let error = match node.peers.register(role, &master, request, timeout) {
+        let error = match shared.peers.register(role, &master, request, timeout) {
             Ok(reply) if reply.topology.version().0 < request.topology_version.0 => excluded_master_error(),
             Ok(reply) => return Ok(reply),
             Err(error)
@@ -170,7 +175,7 @@ pub fn register(
             Err(error) => error,
         };
         if (error.code().is_misdirected() || matches!(error.code(), ErrorCode::NotFound | ErrorCode::Closed))
-            && let Ok(Identification { view, .. }) = node.peers.identify(NodeKind::Master, &master, timeout)
+            && let Ok(Identification { view, .. }) = shared.peers.identify(NodeKind::Master, &master, timeout)
         {
             // The node is a follower, a closed master or a worker, and may know a leader that this node does not.
             masters = union(&masters, &view.masters);
@@ -201,32 +206,33 @@ pub fn is_rejection(error: &Error) -> bool {
         || Quarantine::of(error).is_some()
 }
 
-/// Returns whether another process serves the data directory `uuid`, or a copy of it, at `address`.
+/// Returns whether a process other than `instance_id` serves the data directory `uuid`, or a copy of it, at `address`.
 pub fn is_served_elsewhere(
-    node: &Node,
+    shared: &Shared,
     kind: NodeKind,
     uuid: &str,
+    instance_id: u64,
     address: &str,
     timeout: Duration,
 ) -> bool {
-    let local = node.info().map(|info| info.instance_id);
-    let is_other = |info: NodeInfo| info.uuid == uuid && local != Some(info.instance_id);
-    (address != node.address() || kind != node.kind())
-        && node.peers.identify(kind, address, timeout).is_ok_and(|reply| reply.info.is_some_and(is_other))
+    let Ok(Identification { info: Some(info), .. }) = shared.peers.identify(kind, address, timeout) else {
+        return false;
+    };
+    info.uuid == uuid && info.instance_id != instance_id
 }
 
-/// Fails with `Conflict` if the original of this node's data directory is being served at `address`.
-pub fn check_not_a_copy(node: &Node, address: &str) -> Result<()> {
-    if !node
-        .info()
-        .is_some_and(|info| is_served_elsewhere(node, node.kind(), &info.uuid, address, COPY_CHECK_TIMEOUT))
+/// Fails with `Conflict` if the original of this node's data directory `uuid` is being served at `address`.
+pub fn check_not_a_copy(shared: &Shared, kind: NodeKind, uuid: &str, address: &str) -> Result<()> {
+    if address == shared.address()
+        || !is_served_elsewhere(shared, kind, uuid, shared.instance_id, address, COPY_CHECK_TIMEOUT)
     {
         return Ok(());
     }
-    let detail =
-        format!("{} is a copy of the data directory of the running node at {address}", node.data_dir());
+    let detail = format!(
+        "{} is a copy of the data directory of the running node at {address}",
+        shared.options.data_of(kind).display()
+    );
     Err(Error::new(ErrorCode::Conflict, detail).hint(
-        "stop that node if this one should replace it; to test a backup, start servers with --from-cluster, \
-         and other nodes in an isolated network",
+        "stop that node if this one should replace it; to test a backup, start every node with --from-cluster",
     ))
 }

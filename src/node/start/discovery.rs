@@ -1,35 +1,50 @@
-//! How a server finds itself among its peers, and then its cluster. All functions block.
+//! How a node finds its own name, and then its cluster. All functions block.
 
 use crate::api::is_name_of;
 use crate::cluster::founding::{Answer, DirectoryState, members};
-use crate::cluster::messages::RegisterRequest;
+use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::Node;
-use crate::node::config::address::{self, host_of};
-use crate::node::server::Server;
-use crate::node::shared::founding::{ANSWER_TIMEOUT, Found, Wanted, ask, is_own, search};
-use crate::node::shared::registration::{Waiter, is_rejection, register, register_request, union};
-use crate::node::storage::bootstrap::join_master;
+use crate::node::config::address::{self, check_same_scope, host_of};
+use crate::node::config::{Mode, NodeOptions};
+use crate::node::shared::Shared;
+use crate::node::shared::founding::{Found, Wanted, ask, is_own, search};
+use crate::node::shared::registration::{Waiter, union};
 use crate::store::data_dir::DataDir;
-use crate::store::identity::NodeKind;
+use crate::store::identity;
 use std::net::IpAddr;
 use std::time::Duration;
 
+const PEER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A name that does not answer may be this server's own, while DNS has yet to learn its new IP address. After this long,
 /// the server assumes that it is not.
 const NAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the address to advertise: the peer that answers as this process, if there is one. `previous` is the address
-/// that the data directory was last registered with.
-pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Option<&str>) -> Result<String> {
-    let (options, peers) = (&server.options.worker.node, &server.options.peers);
-    let is_covered = |address: &str| node.check_certificate(address, 0).is_ok();
+/// Returns the address to advertise. `previous` is the one that the data directory was last used with.
+pub fn find_own_address(shared: &Shared, port: u16, previous: Option<&str>) -> Result<String> {
+    let options = &shared.options;
+    if shared.is_server() {
+        return find_among_peers(shared, port, previous);
+    }
+    let address = options.advertised_address(port, options.peers.first().map(String::as_str));
+    if options.worker.is_some() {
+        for master in &options.peers {
+            check_same_scope(&address, master)?;
+        }
+    }
+    Ok(address)
+}
+
+/// Returns the address of a server: the peer that answers as this process, if there is one.
+fn find_among_peers(shared: &Shared, port: u16, previous: Option<&str>) -> Result<String> {
+    let options = &shared.options;
+    let peers = &options.peers;
+    let is_covered = |address: &str| shared.check_certificate(address, 0).is_ok();
     let host_name = crate::system::host_name();
     let first_label = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
-    let mut waiter = Waiter::new(node);
+    let mut waiter = Waiter::new(shared);
     while options.advertise.is_none() {
-        let answers = ask(node, peers);
-        match answers.iter().filter(|answer| is_own(answer)).collect::<Vec<_>>()[..] {
+        let answers = ask(shared, peers);
+        match answers.iter().filter(|answer| is_own(shared, answer)).collect::<Vec<_>>()[..] {
             [] => {}
             [(address, _)] => return Ok(address.clone()),
             [(first, _), (second, _), ..] => {
@@ -45,7 +60,7 @@ pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Optio
             let is_possible = host.parse::<IpAddr>().is_err()
                 && !address::is_loopback(host)
                 && previous.is_none()
-                && !server.options.worker.replace.as_ref().is_some_and(|lost| is_name_of(lost, address));
+                && !replaced(options).is_some_and(|lost| is_name_of(lost, address));
             let has_members = members(&answers).next().is_some();
             address::split(address).1 == Some(port)
                 && (is_likely && !address::is_loopback(host) && host.parse::<IpAddr>().is_err()
@@ -61,31 +76,126 @@ pub fn find_own_address(node: &Node, server: &Server, port: u16, previous: Optio
     let route =
         peers.iter().map(String::as_str).find(|peer| options.advertise.is_none() && address::resolves(peer));
     let address = options.advertised_address(port, route);
-    let certified = node.tls.as_ref().filter(|_| options.advertise.is_none() && !is_covered(&address));
-    Ok(certified.and_then(|tls| tls.first_name()).map_or(address, |name| address::join(&name, port)))
+    if options.advertise.is_none()
+        && !is_covered(&address)
+        && let Some(name) = options.tls.as_ref().and_then(|tls| tls.first_name())
+    {
+        return Ok(address::join(&name, port));
+    }
+    Ok(address)
 }
 
-/// Returns the cluster that an empty server joins or creates.
-pub fn find_cluster(node: &Node, server: &Server, wanted: &Wanted) -> Result<Found> {
-    let alone = [node.address().to_owned()];
-    let founders = if server.options.peers.is_empty() { &alone[..] } else { &server.options.peers };
-    let found = search(node, node.address(), founders, wanted, &mut Waiter::new(node))?;
-    if let (Found::Cluster { masters, .. }, Some(name)) = (&found, &server.options.worker.replace) {
-        check_replaceable(node, name, &union(masters, founders), masters)?;
+/// Returns the name or index of the worker that this node replaces.
+fn replaced(options: &NodeOptions) -> Option<&str> {
+    options.worker.as_ref()?.replace.as_deref()
+}
+
+/// Returns the cluster that a node without one joins or creates, or `None` if it simply registers with its peers.
+///
+/// `empty_dir` is that of the node's master. `original` is the topology of the cluster to copy, if this node has it.
+pub fn find_cluster(
+    shared: &Shared,
+    empty_dir: Option<&DataDir>,
+    original: Option<&Topology>,
+) -> Result<Option<Found>> {
+    let options = &shared.options;
+    let wanted = match (&options.cluster_id, &options.from_cluster) {
+        (Some(cluster), _) => Wanted::Cluster(cluster.clone()),
+        (None, Some(original)) => Wanted::CopyOf(original.clone()),
+        (None, None) if !shared.is_server() && !options.peers.is_empty() => {
+            shared.founding.set_state(DirectoryState::Joining);
+            return Ok(None);
+        }
+        (None, None) => Wanted::Any,
+    };
+    if options.master.is_none() {
+        shared.founding.set_state(DirectoryState::Joining);
+    } else if options.cluster_id.is_none() {
+        // Two copies of the same snapshots must not arrive at the same ID.
+        let uuid = match empty_dir {
+            Some(dir) => dir.identity().uuid.clone(),
+            None => identity::random_id()?,
+        };
+        let version = original.map(Topology::version).unwrap_or_default();
+        shared.founding.set_empty(uuid, options.from_cluster.clone().map(|cluster| (cluster, version)));
     }
-    // The server will not help to create another cluster, even if this one falls silent.
-    node.founding.set_state(DirectoryState::Unknown);
+    let found = match options.mode() {
+        Mode::Server => search_as_server(shared, &wanted)?,
+        Mode::Master => search_as_master(shared, &wanted)?,
+        Mode::Worker => search(shared, shared.address(), &options.peers, &wanted, &mut Waiter::new(shared))?,
+    };
+    // The node will not help to create another cluster, even if this one falls silent.
+    shared.founding.set_state(DirectoryState::Unknown);
+    Ok(Some(found))
+}
+
+fn search_as_server(shared: &Shared, wanted: &Wanted) -> Result<Found> {
+    let alone = [shared.address().to_owned()];
+    let founders = if shared.options.peers.is_empty() { &alone[..] } else { &shared.options.peers };
+    let found = search(shared, shared.address(), founders, wanted, &mut Waiter::new(shared))?;
+    if let Found::Cluster { masters, .. } = &found
+        && let Some(name) = replaced(&shared.options)
+    {
+        check_replaceable(shared, name, &union(masters, founders), masters)?;
+    }
     Ok(found)
+}
+
+/// Asks the nodes in `--join` or `--master`. If this master is one of them, a new cluster needs all of them. Otherwise, it
+/// needs none of those in `--master`, because the variable may just be set for client commands.
+fn search_as_master(shared: &Shared, wanted: &Wanted) -> Result<Found> {
+    let listed = &shared.founding.peers;
+    let own_answer = ask(shared, listed).into_iter().find(|answer| is_own(shared, answer));
+    let is_listed = own_answer.is_some();
+    let own_address = own_answer.map_or_else(|| shared.address().to_owned(), |(address, _)| address);
+    let is_invited = is_listed || !shared.options.peers.is_empty();
+    let founders = if is_invited { listed } else { std::slice::from_ref(&own_address) };
+    let mut waiter = Waiter::new(shared);
+    loop {
+        let found = search(shared, &own_address, founders, wanted, &mut waiter)?;
+        match &found {
+            Found::Cluster { answers, .. } if !may_rejoin(shared.address(), is_invited, answers)? => {
+                waiter.wait("the members are starting")?
+            }
+            Found::Cluster { .. } | Found::Nothing(_) => return Ok(found),
+        }
+    }
+}
+
+/// Returns whether the members among `answers` know their masters yet. Fails unless there are other masters, and this one
+/// was told to join or has been one of them.
+fn may_rejoin(own_address: &str, is_invited: bool, answers: &[Answer]) -> Result<bool> {
+    let known = members(answers)
+        .filter(|(.., masters)| !masters.is_empty())
+        .max_by_key(|(.., masters)| masters.len());
+    let Some((member, cluster, masters)) = known else { return Ok(false) };
+    let hint = if masters == &[own_address] {
+        let port = address::split(own_address).1.unwrap_or_default();
+        format!(
+            "restore the data directory of its only master, or run: catstore master {port} --recover {member}"
+        )
+    } else if !is_invited && !masters.iter().any(|master| master == own_address) {
+        format!("to add this master to it, pass --join {}", masters.join(","))
+    } else {
+        return Ok(true);
+    };
+    Err(Error::new(
+        ErrorCode::Conflict,
+        format!("the data directory is empty, but {member} belongs to cluster {cluster}"),
+    )
+    .hint(format!(
+        "{hint}; to create a separate cluster, stop that node, or use another port without CATSTORE_MASTER"
+    )))
 }
 
 /// Rejects `--replace` with a name that is not among the `known` servers, or whose server runs. Waiting would evict that
 /// server at its next restart. The option has no effect once this server is one of the `masters`.
-fn check_replaceable(node: &Node, name: &str, known: &[String], masters: &[String]) -> Result<()> {
-    if name.parse::<u32>().is_ok() || masters.iter().any(|master| master == node.address()) {
+fn check_replaceable(shared: &Shared, name: &str, known: &[String], masters: &[String]) -> Result<()> {
+    if name.parse::<u32>().is_ok() || masters.iter().any(|master| master == shared.address()) {
         return Ok(());
     }
     let named: Vec<String> = known.iter().filter(|address| is_name_of(name, address)).cloned().collect();
-    let (detail, hint) = match members(&ask(node, &named)).next() {
+    let (detail, hint) = match members(&ask(shared, &named)).next() {
         Some(_) => (format!("{name} is running"), "stop it first, or omit --replace and then drain it"),
         None if named.is_empty() => {
             (format!("there is no server {name} to replace"), "correct or omit --replace")
@@ -95,70 +205,49 @@ fn check_replaceable(node: &Node, name: &str, known: &[String], masters: &[Strin
     Err(Error::new(ErrorCode::Conflict, detail).hint(hint))
 }
 
-/// Initializes the empty directory of `master` as a member of `cluster`. Retries until that half stops.
-pub fn join(
-    node: &Node,
-    master: &Node,
-    dir: &mut DataDir,
-    run_id: u64,
-    cluster: &str,
-    cache: usize,
-) -> Result<()> {
-    let mut waiter = Waiter::new(master);
-    let wanted = Wanted::Cluster(cluster.to_owned());
-    let request = RegisterRequest {
-        cluster: Some(cluster.to_owned()),
-        ..register_request(master, run_id, dir.identity())
-    };
-    while let Found::Cluster { masters, answers, .. } =
-        search(node, node.address(), &[], &wanted, &mut waiter)?
-    {
-        let reason = match register(master, NodeKind::Master, &[], &masters, &request, ANSWER_TIMEOUT) {
-            Ok(reply) => {
-                dir.confirm_start()?;
-                return join_master(dir, &reply, cache);
-            }
-            Err(error)
-                if is_rejection(&error)
-                    || matches!(error.code(), ErrorCode::NotReady | ErrorCode::DiskFull) =>
-            {
-                error.to_string()
-            }
-            Err(error) => describe_missing_quorum(cluster, &answers, node.address(), &error),
-        };
-        waiter.wait(&reason)?;
+/// Fails if the peers belong to another cluster than this node. Returns whether one of them has confirmed the cluster.
+/// `known` are the addresses of the members that the node remembers.
+pub fn check_peers_agree(shared: &Shared, own_cluster: &str, known: &[String]) -> Result<bool> {
+    let options = &shared.options;
+    let mut answers = ask(shared, &options.peers);
+    answers.retain(|answer| !is_own(shared, answer));
+    if answers.is_empty() || members(&answers).any(|(_, cluster, _)| cluster == own_cluster) {
+        return Ok(true);
     }
-    Err(Error::new(ErrorCode::Internal, "a server that wants to join was told to create a cluster"))
+    let Some((address, cluster, _)) = members(&answers).next() else { return Ok(false) };
+    // A single stranger at the address of a member is more likely to be misplaced than this node is.
+    if members(&answers).count() == 1 && known.contains(address) {
+        return Ok(false);
+    }
+    let data = options.data.display();
+    let detail =
+        format!("{data} belongs to cluster {own_cluster}, but {address} belongs to cluster {cluster}");
+    let is_copy = |(_, answer): &Answer| match answer.as_ref().map(|announcement| &announcement.state) {
+        Ok(DirectoryState::Member { origin: Some(origin), .. }) => origin == own_cluster,
+        Ok(_) | Err(_) => false,
+    };
+    let mut hint = format!("correct {}, or join them with an empty --data", options.mode().peers_option());
+    if answers.iter().any(is_copy) {
+        hint = format!("that is a copy; to take part in it, add --from-cluster {own_cluster}");
+    } else if options.master.is_none() {
+        hint += &format!(
+            "; if the master has lost its data, start this worker with its previous --master, and then a master at that \
+             address with --recover {} --data EMPTY_DIR",
+            shared.address()
+        );
+    }
+    Err(Error::new(ErrorCode::Conflict, detail).hint(hint))
 }
 
-fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str, error: &Error) -> String {
-    let mut others =
-        members(answers).filter(|(.., masters)| !masters.is_empty()).map(|(address, ..)| address.as_str());
-    let survivor = others.find(|address| *address != own_address).unwrap_or(own_address);
-    format!(
-        "cannot join cluster {cluster} without a majority of its masters ({}); start the other servers, or, if a \
-         majority has lost its data, run `catstore promote {survivor} --accept-data-loss`. If the \
-         cluster was only just being created, start all servers with empty directories",
-        error.detail()
-    )
-}
-
-/// Fails if the peers belong to another cluster than this server. Returns whether one of them has confirmed the cluster.
-pub fn check_peers_agree(node: &Node, server: &Server, own_cluster: &str, known: &[String]) -> Result<bool> {
-    let mut answers = ask(node, &server.options.peers);
-    answers.retain(|answer| !is_own(answer));
-    let (same, foreign): (Vec<_>, Vec<_>) =
-        members(&answers).partition(|(_, cluster, _)| *cluster == own_cluster);
-    // A single stranger at the address of a member is more likely to be misplaced than this server is.
-    match foreign.first() {
-        Some((address, cluster, _)) if same.is_empty() && (foreign.len() > 1 || !known.contains(address)) => {
-            let data = server.options.data.display();
-            let detail = format!(
-                "{data} belongs to cluster {own_cluster}, but {address} belongs to cluster {cluster}"
-            );
-            Err(Error::new(ErrorCode::Conflict, detail)
-                .hint("correct --peers, or join them with an empty --data"))
+/// Stops the node if its peers, none of which has answered so far, turn out to belong to another cluster.
+pub fn keep_checking_peers(shared: &Shared, known: &[String]) {
+    let Some(cluster) = shared.peers.cluster() else { return };
+    while !shared.is_stopping() {
+        std::thread::sleep(PEER_CHECK_INTERVAL);
+        match check_peers_agree(shared, cluster, known) {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => return shared.fail(error),
         }
-        _ => Ok(!same.is_empty() || server.options.peers.is_empty()),
     }
 }

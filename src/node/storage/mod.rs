@@ -6,15 +6,17 @@
 pub mod bootstrap;
 pub mod topology;
 
+use super::peers::endpoints::DirectoryInfo;
+use super::peers::transport::Transport;
 use crate::api::Quarantine;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Probation, Replica, ReplicaOptions, ReplicaStats, StateMachine};
 use crate::store::data_dir::{DataDir, quarantine};
-use crate::store::identity::Identity;
+use crate::store::identity::{Identity, NodeKind};
 use parking_lot::{Mutex, RwLock};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// How long a replica may take to replay its log and become ready.
@@ -35,8 +37,8 @@ pub fn has_current_state<M: StateMachine>(replica: &Replica<M>) -> bool {
 
 /// A data directory and, while it is open, its replica.
 pub struct Store<M: StateMachine> {
-    /// The role name used in error messages: `worker` or `master`.
-    role: &'static str,
+    transport: Arc<Transport>,
+    info: OnceLock<DirectoryInfo>,
     options: ReplicaOptions,
     config: ConfigFactory<M>,
     /// The replica, or the reason why there is none.
@@ -50,7 +52,19 @@ pub struct Store<M: StateMachine> {
 }
 
 /// The operations on a [`Store`] that do not depend on its state machine.
-pub trait Lifecycle {
+pub trait Lifecycle: Send + Sync {
+    /// Returns the connections to the other members of the replica's group.
+    fn transport(&self) -> &Transport;
+    /// Returns the role that the store belongs to.
+    fn kind(&self) -> NodeKind {
+        self.transport().kind
+    }
+    /// Returns the identity of the data directory, once that has been opened.
+    fn info(&self) -> Option<&DirectoryInfo>;
+    /// Returns the path of the data directory, or an empty string before it has been opened.
+    fn data_dir(&self) -> String {
+        self.info().map(|info| info.data.display().to_string()).unwrap_or_default()
+    }
     /// Returns the free disk space below which writes are rejected, in bytes.
     fn disk_reserve(&self) -> u64;
     /// Returns `starting`, `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
@@ -76,29 +90,48 @@ pub trait Lifecycle {
     fn receive(&self, envelope: &[u8]) -> Result<()>;
     /// See [`Replica::snapshot_chunk`].
     fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>>;
-    /// See [`Replica::peer_unreachable`].
-    fn peer_unreachable(&self, member: u64);
     /// See [`Replica::probe_disk`].
     fn probe_disk(&self);
 }
 
 impl<M: StateMachine> Store<M> {
-    /// Creates a store in the `starting` state. `config` is called each time the store is opened.
+    /// Creates a store in the `starting` state. `transport` is the one in `options`. `config` is called each time
+    /// the store is opened.
     pub fn new(
-        role: &'static str,
+        transport: Arc<Transport>,
         options: ReplicaOptions,
         config: impl Fn(&DataDir) -> M::Config + Send + Sync + 'static,
-    ) -> Store<M> {
+    ) -> Arc<Store<M>> {
+        let role = transport.kind.as_str();
         let starting = Error::new(ErrorCode::Starting, format!("this {role} is starting"));
-        Store {
-            role,
+        let store = Arc::new(Store {
+            transport,
+            info: OnceLock::new(),
             options,
             config: Box::new(config),
             replica: RwLock::new(Err(starting.hint("retry in a moment"))),
             dir: Mutex::new(None),
             start_count: AtomicU64::new(0),
             run_id: AtomicU64::new(0),
-        }
+        });
+        let weak_store = Arc::downgrade(&store);
+        store.transport.on_message_loss(move |member| {
+            if let Some(store) = weak_store.upgrade()
+                && let Ok(replica) = store.replica()
+            {
+                replica.peer_unreachable(member);
+            }
+        });
+        store
+    }
+
+    /// Publishes the identity of `dir`, which the store will start in. `instance_id` identifies this process.
+    pub fn set_info(&self, dir: &DataDir, instance_id: u64) {
+        let data = dir.path().to_owned();
+        let volume = data.metadata().ok().as_ref().map(crate::system::volume_id);
+        let uuid = dir.identity().uuid.clone();
+        // A store starts only once.
+        let _ = self.info.set(DirectoryInfo { data, volume, uuid, instance_id });
     }
 
     /// Returns the replica. Fails with `Starting`, `Closed`, or the error that stopped it.
@@ -128,8 +161,10 @@ impl<M: StateMachine> Store<M> {
     pub fn reopen(&self, change: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<()> {
         let mut dir = self.dir.lock();
         self.close_locked(&mut dir)?;
-        dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
-        dir.as_mut().map_or(Ok(()), change)?;
+        if let Some(dir) = &mut *dir {
+            dir.lock_stores()?;
+            change(dir)?;
+        }
         self.open_locked(&mut dir, Probation::default()).map(drop)
     }
 
@@ -142,9 +177,9 @@ impl<M: StateMachine> Store<M> {
     }
 
     fn open_locked(&self, dir: &mut Option<DataDir>, probation: Probation) -> Result<bool> {
-        // If an offline verification holds the lock, the store stays closed and can be opened later.
-        dir.as_mut().map_or(Ok(()), DataDir::lock_stores)?;
         if let Some(dir) = dir {
+            // If an offline verification holds the lock, the store stays closed and can be opened later.
+            dir.lock_stores()?;
             self.start_count.store(dir.identity().start_count, Ordering::Relaxed);
             dir.check_not_quarantined().inspect_err(|error| self.set(Err(error.clone())))?;
         }
@@ -165,18 +200,28 @@ impl<M: StateMachine> Store<M> {
             return Ok(());
         }
         let replica = self.replica()?;
-        self.set(Err(Error::new(ErrorCode::Closed, format!("this {} is closed", self.role)).hint(
-            match self.role {
-                "master" => "reopen it with `catstore open --master ADDR`",
-                _ => "reopen it with `catstore open`, and the name or index that `catstore status` shows",
-            },
-        )));
+        let hint = match self.kind() {
+            NodeKind::Master => "reopen it with `catstore open --master ADDR`",
+            NodeKind::Worker => {
+                "reopen it with `catstore open`, and the name or index that `catstore status` shows"
+            }
+        };
+        let closed = Error::new(ErrorCode::Closed, format!("this {} is closed", self.kind().as_str()));
+        self.set(Err(closed.hint(hint)));
         *dir = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
         Ok(())
     }
 }
 
 impl<M: StateMachine> Lifecycle for Store<M> {
+    fn transport(&self) -> &Transport {
+        &self.transport
+    }
+
+    fn info(&self) -> Option<&DirectoryInfo> {
+        self.info.get()
+    }
+
     fn disk_reserve(&self) -> u64 {
         self.options.reserve
     }
@@ -195,7 +240,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
 
     fn open(&self) -> Result<bool> {
         let busy = || {
-            let detail = format!("this {} is being closed or opened", self.role);
+            let detail = format!("this {} is being closed or opened", self.kind().as_str());
             Error::new(ErrorCode::Overloaded, detail).hint("retry in a moment")
         };
         self.open_locked(&mut *self.dir.try_lock().ok_or_else(busy)?, Probation::default())
@@ -204,7 +249,9 @@ impl<M: StateMachine> Lifecycle for Store<M> {
     fn close(&self) -> Result<()> {
         let mut dir = self.dir.lock();
         self.close_locked(&mut dir)?;
-        dir.iter_mut().for_each(DataDir::unlock_stores);
+        if let Some(dir) = &mut *dir {
+            dir.unlock_stores();
+        }
         Ok(())
     }
 
@@ -227,7 +274,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
         if let Err(error) = self.reopen(|dir| quarantine(dir.path(), reason))
             && Quarantine::of(&error).is_none()
         {
-            log::error!("do not start this {} again with its data directory: {error}", self.role);
+            log::error!("do not start this {} again with its data directory: {error}", self.kind().as_str());
         }
     }
 
@@ -238,13 +285,13 @@ impl<M: StateMachine> Lifecycle for Store<M> {
             None if replica.is_stalled() => {
                 let detail = format!(
                     "this {} is stalled: its disk is not completing writes, or its replica thread is stuck",
-                    self.role
+                    self.kind().as_str()
                 );
                 Err(Error::new(ErrorCode::Stalled, detail)
                     .hint("use another node, and check this node's disk and CPU load"))
             }
             None if replica.leader() == Leader::Unknown => {
-                let detail = format!("this {} knows of no leader for its group", self.role);
+                let detail = format!("this {} knows of no leader for its group", self.kind().as_str());
                 Err(Error::new(ErrorCode::NoQuorum, detail)
                     .hint("run `catstore status` to see which nodes are down and how to restart them"))
             }
@@ -262,12 +309,6 @@ impl<M: StateMachine> Lifecycle for Store<M> {
 
     fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
         self.replica()?.snapshot_chunk(id, peer, after)
-    }
-
-    fn peer_unreachable(&self, member: u64) {
-        if let Ok(replica) = self.replica() {
-            replica.peer_unreachable(member);
-        }
     }
 
     fn probe_disk(&self) {

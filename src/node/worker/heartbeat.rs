@@ -1,7 +1,7 @@
 //! The heartbeat thread: reports this worker's status to the masters, fetches newer topologies, and registers
 //! again when a master requests it or the store was reopened.
 
-use super::{Wakeup, Worker, awaits_orders};
+use super::{Wakeup, Worker};
 use crate::api::{ClusterView, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
@@ -9,10 +9,11 @@ use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shared::known_addresses::{self, KnownAddresses};
 use crate::node::shared::registration::{excluded_master_error, is_rejection, register, union};
+use crate::node::shared::{Exit, spawn_thread};
 use crate::node::storage::bootstrap::{read_topology, save_topology};
 use crate::node::storage::{Handle, Lifecycle as _};
-use crate::node::{Exit, Node, spawn_thread};
 use crate::parallel::parallel_map;
+use crate::router::Router;
 use crate::rpc::Json;
 use crate::stderr;
 use crate::store::identity::NodeKind;
@@ -56,27 +57,39 @@ struct ReceivedLiveness {
 
 impl Heartbeat {
     /// Starts the thread. `registered` is true if the masters have already accepted `request`.
-    pub fn spawn(&self, node: Arc<Node>, mut request: RegisterRequest, registered: bool) -> Result<()> {
+    pub fn spawn(
+        &self,
+        worker: Arc<Worker>,
+        router: Arc<Router>,
+        mut request: RegisterRequest,
+        registered: bool,
+    ) -> Result<()> {
         *self.registered.lock() = registered.then_some(request.start_count);
         let run = move || {
-            let Some(worker) = node.as_worker() else { return };
             let mut saved = KnownAddresses::new();
-            while !node.is_stopping() {
+            while !worker.shared.is_stopping() {
                 // The view is applied every round, because the replica may have been reopened, or may have been too
                 // busy to accept it.
-                worker.apply_view(&node);
+                worker.apply_view();
                 let start = Instant::now();
-                match worker.heartbeat.round(&node, worker, &mut request) {
-                    Err(error) if awaits_orders(&node, &error) => {
+                match worker.heartbeat.round(&worker, &router, &mut request) {
+                    Err(error) if worker.awaits_orders(&error) => {
                         log::error!("{error}");
                         worker.store.quarantine(Quarantine::Outdated);
                     }
-                    Err(error) => return node.fail(error),
+                    Err(error) => return worker.shared.fail(error),
                     Ok(()) => {}
                 }
-                known_addresses::save(&node, worker.configured_masters(), &mut saved);
+                if let Some(info) = worker.store.info() {
+                    known_addresses::save(
+                        &info.data,
+                        &worker.shared.view(),
+                        &worker.configured_masters(),
+                        &mut saved,
+                    );
+                }
                 std::thread::sleep(MIN_INTERVAL);
-                if !node.view().forming {
+                if !worker.shared.view().forming {
                     worker.heartbeat.wakeup.wait(INTERVAL.saturating_sub(start.elapsed()));
                 }
             }
@@ -121,9 +134,9 @@ impl Heartbeat {
     }
 
     /// Runs one round and logs changes in connectivity. Fails only if the worker must exit.
-    fn round(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
+    fn round(&self, worker: &Worker, router: &Router, request: &mut RegisterRequest) -> Result<()> {
         let start = Instant::now();
-        let failure = self.step(node, worker, request).err();
+        let failure = self.step(worker, router, request).err();
         if failure.is_none() {
             *self.succeeded_at.lock() = Some(start);
         }
@@ -145,41 +158,41 @@ impl Heartbeat {
     ///
     /// A removed worker ignores a rejected registration, because its group may still need its vote. A
     /// heartbeat reply tells it when to exit.
-    fn step(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
-        let is_removed = || worker.index().is_some_and(|index| node.view().is_removed(index));
+    fn step(&self, worker: &Worker, router: &Router, request: &mut RegisterRequest) -> Result<()> {
+        let is_removed = || worker.index().is_some_and(|index| worker.shared.view().is_removed(index));
         let start_count = worker.store.start_count.load(Ordering::Relaxed);
-        let must_register = send_heartbeats(node, worker, true)?
+        let must_register = send_heartbeats(worker, router, true)?
             || *self.registered.lock() != Some(start_count)
             || request.quarantine != worker.store.quarantined();
-        let raise = |replica: Handle<_>| replica.raise_format(node.view().supported_version);
+        let raise = |replica: Handle<_>| replica.raise_format(worker.shared.view().supported_version);
         let format = worker.store.replica().map_or(Ok(None), raise)?.unwrap_or(request.format);
         let must_register = std::mem::replace(&mut request.format, format) != format || must_register;
-        if node.server.is_some() && worker.store.replica().is_ok() && !is_empty(worker) {
-            worker.check_not_fenced(node)?;
+        if worker.shared.is_server() && worker.store.replica().is_ok() && !is_empty(worker) {
+            worker.check_not_fenced()?;
         }
         if !must_register || is_removed() {
             return Ok(());
         }
         *self.registered.lock() = None;
-        match self.register(node, worker, request) {
+        match self.register(worker, request) {
             Err(error) if is_rejection(&error) => {
                 // The worker may have been removed since the last heartbeat.
-                send_heartbeats(node, worker, true)?;
+                send_heartbeats(worker, router, true)?;
                 if is_removed() { Ok(()) } else { Err(error) }
             }
             result => result,
         }
     }
 
-    fn register(&self, node: &Node, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
+    fn register(&self, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
         request.start_count = worker.store.start_count.load(Ordering::Relaxed);
         request.quarantine = worker.store.quarantined();
         (request.group_incarnation, request.topology_version) =
-            (worker.incarnation(), node.topology_version());
-        let masters = master_addresses(node, worker);
+            (worker.incarnation(), worker.shared.routes.version());
+        let masters = master_addresses(worker);
         let register = |request: &RegisterRequest| -> Result<()> {
-            let reply = register(node, NodeKind::Worker, &[], &masters, request, TIMEOUT)?;
-            update_topology(node, worker, &reply.topology);
+            let reply = register(&worker.shared, NodeKind::Worker, &[], &masters, request, TIMEOUT)?;
+            update_topology(worker, &reply.topology);
             Ok(())
         };
         register(request)?;
@@ -194,24 +207,24 @@ impl Heartbeat {
         }
         *self.registered.lock() = Some(request.start_count);
         log::info!("registered with the master");
-        worker.promote_if_requested(node);
+        worker.promote_if_requested();
         Ok(())
     }
 }
 
 /// Sends a heartbeat to all masters concurrently, so that any of them can take over as the leader. Returns
 /// whether the worker must register again.
-fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<bool> {
+fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Result<bool> {
     let known = Arc::clone(&worker.heartbeat.liveness.lock());
     let request = Json(HeartbeatRequest {
         run_id: worker.store.run_id.load(Ordering::Relaxed),
-        report: worker.report(node),
-        topology_version: node.topology_version(),
+        report: worker.report(router),
+        topology_version: worker.shared.routes.version(),
         accepts_delta,
         liveness_tag: known.tag,
     });
-    let mut results = parallel_map(&master_addresses(node, worker), |master| {
-        node.peers.heartbeat(master, &request, TIMEOUT)
+    let mut results = parallel_map(&master_addresses(worker), |master| {
+        worker.shared.peers.heartbeat(master, &request, TIMEOUT)
     });
     // The last reply prevails, and a master that has just started knows the least about the other workers.
     results.sort_by_key(|result| {
@@ -226,17 +239,17 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
     for result in results {
         match result {
             // A recovery has fenced this master.
-            Ok(reply) if reply.incarnation < node.topology_version().0 => {
+            Ok(reply) if reply.incarnation < worker.shared.routes.version().0 => {
                 outcome = outcome.or(Err(excluded_master_error()))
             }
             Ok(reply) => {
                 if let Some(topology) = &reply.topology {
-                    update_topology(node, worker, topology);
+                    update_topology(worker, topology);
                 }
                 if let Some(delta) = reply.topology_delta.as_ref().filter(|_| accepts_delta)
-                    && !apply_delta(node, worker, delta)
+                    && !apply_delta(worker, delta)
                 {
-                    return send_heartbeats(node, worker, false);
+                    return send_heartbeats(worker, router, false);
                 }
                 let liveness = match reply.liveness_tag {
                     Some(tag) if known.tag == Some(tag) => Arc::clone(&known),
@@ -247,7 +260,7 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
                         alive: reply.alive.clone(),
                     }),
                 };
-                node.update_leaders(&liveness.leaders);
+                worker.shared.routes.update_leaders(&liveness.leaders);
                 *worker.heartbeat.liveness.lock() = liveness;
                 *worker.heartbeat.liveness_at.lock() = Some(Instant::now());
                 outcome = Ok(false);
@@ -262,34 +275,36 @@ fn send_heartbeats(node: &Node, worker: &Worker, accepts_delta: bool) -> Result<
             log::info!(
                 "a worker in another zone or on another host has taken this one's place; joining another group"
             );
-            node.request_stop(Exit::StartAgain);
+            worker.shared.request_stop(Exit::StartAgain);
             return Ok(false);
         }
         Some(reason) if reason == REMOVAL_REASON_DRAINED => {
-            let (who, data) = match &node.server {
-                Some(server) => ("this server".to_owned(), server.options.data.display().to_string()),
-                None => (format!("worker {}", worker.index().unwrap_or_default()), node.data_dir()),
+            let who = if worker.shared.is_server() {
+                "this server".to_owned()
+            } else {
+                format!("worker {}", worker.index().unwrap_or_default())
             };
+            let data = worker.shared.options.data.display();
             stderr::write(format!("{who} has left its group; its data directory can be deleted: {data}\n"));
-            node.request_stop(Exit::Done);
+            worker.shared.request_stop(Exit::Done);
             return Ok(false);
         }
         // The server joined just before the masters noticed that its group had lost its quorum.
-        Some(reason) if node.server.is_some() && is_empty(worker) => {
+        Some(reason) if worker.shared.is_server() && is_empty(worker) => {
             log::info!("this server's worker was removed before it had any data ({reason}); joining again");
-            node.request_stop(Exit::StartAgain);
+            worker.shared.request_stop(Exit::StartAgain);
             return Ok(false);
         }
-        Some(reason) if node.server.is_some() => {
+        Some(reason) if worker.shared.is_server() => {
             log::warn!(
                 "setting {} aside, and joining again with an empty directory: {reason}",
-                node.data_dir()
+                worker.store.data_dir()
             );
-            node.request_stop(Exit::SetAside);
+            worker.shared.request_stop(Exit::SetAside);
             return Ok(false);
         }
-        Some(reason) => return Err(worker.removal_error(node, &reason)),
-        None if !reply.must_register => worker.promote_if_requested(node),
+        Some(reason) => return Err(worker.removal_error(&reason)),
+        None if !reply.must_register => worker.promote_if_requested(),
         None => {}
     }
     Ok(reply.must_register)
@@ -302,31 +317,31 @@ fn is_empty(worker: &Worker) -> bool {
 }
 
 /// Applies `delta` to the cached topology. Returns `false` if the whole topology is needed instead.
-fn apply_delta(node: &Node, worker: &Worker, delta: &TopologyDelta) -> bool {
-    if delta.version() <= node.topology_version() {
+fn apply_delta(worker: &Worker, delta: &TopologyDelta) -> bool {
+    if delta.version() <= worker.shared.routes.version() {
         return true;
     }
-    let topology = node.info().and_then(|info| delta.apply(read_topology(&info.data)?));
-    topology.inspect(|topology| update_topology(node, worker, topology)).is_some()
+    let topology = worker.store.info().and_then(|info| delta.apply(read_topology(&info.data)?));
+    topology.inspect(|topology| update_topology(worker, topology)).is_some()
 }
 
 /// Adopts and caches `topology` if it is newer. Blocks while it is written to disk.
-fn update_topology(node: &Node, worker: &Worker, topology: &Topology) {
-    if node.update_view(topology) {
-        if let Some(info) = node.info() {
+fn update_topology(worker: &Worker, topology: &Topology) {
+    if worker.shared.routes.update(topology) {
+        if let Some(info) = worker.store.info() {
             save_topology(&info.data, topology);
         }
-        worker.apply_view(node);
+        worker.apply_view();
         worker.migration.wakeup.wake();
     }
 }
 
 /// Returns the masters from the command line, followed by those in the topology. A server on an old disk may know of
 /// no others than those that contact it.
-fn master_addresses(node: &Node, worker: &Worker) -> Vec<String> {
-    let known = union(worker.configured_masters(), &node.view().masters);
-    if node.server.is_some() && worker.store.quarantined().is_some() {
-        union(&known, &node.founding.some_contacts())
+fn master_addresses(worker: &Worker) -> Vec<String> {
+    let known = union(&worker.configured_masters(), &worker.shared.view().masters);
+    if worker.shared.is_server() && worker.store.quarantined().is_some() {
+        union(&known, &worker.shared.founding.some_contacts())
     } else {
         known
     }

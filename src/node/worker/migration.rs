@@ -10,8 +10,9 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration::{CHUNK_BYTES, Inputs, Migrator, MigratorAction, Step, read_chunk};
 use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};
 use crate::node::peers::endpoints::{Migrate, MigrateRequest};
-use crate::node::{Node, not_leader_error, spawn_thread, starting_error};
+use crate::node::shared::{not_leader_error, spawn_thread, starting_error};
 use crate::replica::{Leader, Replica, Snapshot};
+use crate::router::Router;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,8 +38,8 @@ pub struct MigrationState {
 }
 
 impl MigrationState {
-    pub fn spawn(&self, node: Arc<Node>) -> Result<()> {
-        spawn_thread("migrator", move || run(&node)).map(drop)
+    pub fn spawn(&self, worker: Arc<Worker>, router: Arc<Router>) -> Result<()> {
+        spawn_thread("migrator", move || run(&worker, &router)).map(drop)
     }
 
     /// Returns the progress of the migration that this worker drives.
@@ -47,13 +48,12 @@ impl MigrationState {
     }
 }
 
-fn run(node: &Node) {
-    let Some(worker) = node.as_worker() else { return };
+fn run(worker: &Worker, router: &Router) {
     let origin = Instant::now();
     let mut unreachable = BTreeMap::new();
     let (mut migrator, mut term, mut is_failing) = (Migrator::default(), 0, false);
-    while !node.is_stopping() {
-        let pause = match MigrationDriver::new(node, worker, origin) {
+    while !worker.shared.is_stopping() {
+        let pause = match MigrationDriver::new(router, worker, origin) {
             Some(driver) => {
                 // What the target reported in an earlier term may be outdated.
                 if std::mem::replace(&mut term, driver.term) != driver.term {
@@ -84,7 +84,7 @@ fn run(node: &Node) {
 
 /// The context for performing one migration step.
 struct MigrationDriver<'a> {
-    node: &'a Node,
+    router: &'a Router,
     worker: &'a Worker,
     /// The zero point of the migrator's clock.
     origin: Instant,
@@ -97,7 +97,7 @@ struct MigrationDriver<'a> {
 impl<'a> MigrationDriver<'a> {
     /// Creates a driver. Returns `None` unless this worker is the leader and has applied all entries of earlier
     /// terms.
-    fn new(node: &'a Node, worker: &'a Worker, origin: Instant) -> Option<MigrationDriver<'a>> {
+    fn new(router: &'a Router, worker: &'a Worker, origin: Instant) -> Option<MigrationDriver<'a>> {
         let replica = worker.store.replica().ok()?;
         let (Leader::Local, term) = (replica.leader(), replica.term()) else { return None };
         // There is no lease during a membership change.
@@ -105,7 +105,7 @@ impl<'a> MigrationDriver<'a> {
             true => replica.snapshot().ok()?,
             false => replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?,
         };
-        Some(MigrationDriver { node, worker, origin, replica, term, snapshot, view: node.view() })
+        Some(MigrationDriver { router, worker, origin, replica, term, snapshot, view: worker.shared.view() })
     }
 
     /// Performs the next action, and returns how long to wait afterwards.
@@ -182,7 +182,7 @@ impl<'a> MigrationDriver<'a> {
         let adopts_slots = matches!(step, Step::Adopt(_));
         self.replica.submit_blocking(step_request(step), Instant::now() + STEP_TIMEOUT)?.into_reply()?;
         if adopts_slots {
-            self.worker.apply_view(self.node);
+            self.worker.apply_view();
         }
         Ok(())
     }
@@ -199,11 +199,11 @@ impl<'a> MigrationDriver<'a> {
         let (cluster, from) = (cluster.clone(), (*group, self.replica.incarnation()));
         let request = MigrateRequest { cluster, from, to: (to, incarnation), step };
         unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_PENALTY);
-        let mut members = self.node.router.members_by_preference(to);
+        let mut members = self.router.members_by_preference(to);
         members.sort_by_key(|peer| unreachable.contains_key(&peer.index));
         let mut best_error = Error::new(ErrorCode::Unreachable, format!("group {to} has no known members"));
         for peer in members {
-            match self.node.peers.call_while_alive::<Migrate>(
+            match self.worker.shared.peers.call_while_alive::<Migrate>(
                 &peer.address,
                 &request,
                 STEP_TIMEOUT,
@@ -231,13 +231,12 @@ fn step_request(step: Step) -> Request {
 
 /// Executes a step from the source group. The step is rejected if it comes from another cluster, is addressed to
 /// another group, or names an outdated incarnation of either group.
-pub async fn serve_step(node: &Node, request: MigrateRequest, deadline: Instant) -> Result<TargetState> {
+pub async fn serve_step(worker: &Worker, request: MigrateRequest, deadline: Instant) -> Result<TargetState> {
     let MigrateRequest { cluster, from, to, step } = request;
-    let worker = node.worker()?;
     let replica = worker.store.replica()?;
     let assignment = worker.assignment().ok_or_else(starting_error)?;
     let local = (assignment.group, replica.incarnation());
-    let known = node.view().group(from.0).map_or(0, |group| group.incarnation);
+    let known = worker.shared.view().group(from.0).map_or(0, |group| group.incarnation);
     if cluster != assignment.cluster || to != local || from.1 < known {
         let detail =
             format!("the migration step is not addressed to group {} in incarnation {}", local.0, local.1);

@@ -11,16 +11,20 @@ pub mod verify;
 
 use super::config::WorkerOptions;
 use super::config::address::is_loopback;
+use super::peers::transport::Transport;
+use super::shared::registration::union;
+use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::bootstrap::promote_worker;
 use super::storage::{Lifecycle, Store, has_current_state};
-use super::{Node, NodeStats, SOFTWARE_VERSION};
-use crate::api::{ClusterView, MigrationPhase, Quarantine, WorkerReport};
+use crate::api::{ArchiveStatus, ClusterView, MigrationPhase, Quarantine, WorkerReport};
 use crate::audit;
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::Keyspace;
-use crate::replica::Replica;
-use crate::store::data_dir::aside_path;
+use crate::kv::{self, Keyspace};
+use crate::replica::{HistoryLimits, Replica, ReplicaOptions, ReplicaStats};
+use crate::router::Router;
+use crate::store::data_dir::{DataDir, aside_path};
+use crate::store::identity::NodeKind;
 use heartbeat::Heartbeat;
 use migration::MigrationState;
 use parking_lot::{Condvar, Mutex};
@@ -40,15 +44,32 @@ pub struct Assignment {
     pub group: u32,
 }
 
-/// Worker-specific node state.
+/// Statistics of a node's replica. All are 0 unless the store is open.
+#[derive(Debug, Clone, Default)]
+pub struct NodeStats {
+    /// The Raft status.
+    pub raft: ReplicaStats,
+    /// Whether the statistics below are known. They are not on a master, or on a worker that is not open or has no
+    /// replica yet.
+    pub has_replica: bool,
+    /// The number of stored keys.
+    pub keys: u64,
+    /// The total size of keys and values, in bytes.
+    pub bytes: u64,
+    /// Bytes held by incomplete uploads and by chunks that await removal.
+    pub unreferenced_bytes: u64,
+    /// The version of the group's most recent write.
+    pub version: u64,
+    pub archive: Option<ArchiveStatus>,
+}
+
+/// The state that only a worker has.
 pub struct Worker {
-    pub store: Store<Keyspace>,
-    /// The masters given on the command line, or a server's peers and its own address. Set during startup.
-    pub masters: OnceLock<Vec<String>>,
+    shared: Arc<Shared>,
+    options: WorkerOptions,
+    pub store: Arc<Store<Keyspace>>,
     /// The directory that `/put_file` may read, with symbolic links resolved.
     pub files_dir: Option<PathBuf>,
-    /// Maximum size of a value, in bytes.
-    pub max_value: u64,
     pub heartbeat: Heartbeat,
     /// The running or most recent verification.
     verification: Mutex<Option<Arc<VerificationRun>>>,
@@ -62,23 +83,41 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub fn new(options: &WorkerOptions, store: Store<Keyspace>) -> Result<Worker> {
-        Ok(Worker {
-            store,
-            masters: OnceLock::new(),
-            files_dir: files_dir(options)?,
-            max_value: options.max_value,
+    pub fn new(shared: &Arc<Shared>, options: &WorkerOptions, keyspace: kv::Config) -> Result<Arc<Worker>> {
+        let transport = Arc::new(Transport::new(NodeKind::Worker, &shared.peers));
+        let replica = ReplicaOptions {
+            cache: shared.options.cache,
+            transport: transport.clone(),
+            quorum_reads: options.quorum_reads,
+            reserve: options.reserve,
+            history: HistoryLimits { millis: options.watch_history.as_millis() as u64, ..Default::default() },
+        };
+        let config = move |dir: &DataDir| kv::Config {
+            promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
+            ..keyspace.clone()
+        };
+        Ok(Arc::new(Worker {
+            shared: Arc::clone(shared),
+            options: options.clone(),
+            store: Store::new(transport, replica, config),
+            files_dir: files_dir(options, &shared.options.host)?,
             heartbeat: Heartbeat::default(),
             verification: Mutex::default(),
             migration: MigrationState::default(),
             assignment: OnceLock::new(),
             incarnation: AtomicU64::new(0),
             set_aside: Mutex::default(),
-        })
+        }))
     }
 
-    pub fn configured_masters(&self) -> &[String] {
-        self.masters.get().map_or(&[], Vec::as_slice)
+    /// Returns the masters that need no topology to be found: the node's own, and its peers.
+    pub fn configured_masters(&self) -> Vec<String> {
+        let peers = &self.shared.options.peers;
+        if self.shared.is_server() {
+            union(&[self.shared.address().to_owned()], peers)
+        } else {
+            peers.clone()
+        }
     }
 
     pub fn assignment(&self) -> Option<&Assignment> {
@@ -99,18 +138,21 @@ impl Worker {
 
     /// Passes the addresses and the desired membership of this worker's group to the transport and the
     /// replica.
-    pub fn apply_view(&self, node: &Node) {
-        let (Some(assignment), view) = (self.assignment(), node.view()) else { return };
+    pub fn apply_view(&self) {
+        let (Some(assignment), view) = (self.assignment(), self.shared.view()) else { return };
         let Some(group) = view.group(assignment.group) else { return };
         let known = || group.members.iter().chain(&group.drained);
         let addresses = known().map(|member| (raft_id(member.index), member.address.clone()));
         let removed = group.removed.iter().filter(|index| known().all(|member| member.index != **index));
         let removed = removed.map(|index| raft_id(*index)).collect();
-        node.peers.set_members(addresses.collect(), removed);
+        self.store.transport().set_members(addresses.collect(), removed);
         // When all servers restart, no master may be leading in time to reject an old copy before it votes.
-        if let (Some(master), Ok(replica)) = (node.master_half_topology(), self.store.replica()) {
+        if self.shared.is_server()
+            && let Ok(replica) = self.store.replica()
+        {
+            let topology = self.shared.routes.local_topology();
             replica.set_registered_runs(
-                master.workers.iter().filter(|(_, entry)| entry.group == assignment.group),
+                topology.workers.iter().filter(|(_, entry)| entry.group == assignment.group),
             );
         }
         // After a promotion, add no members until the group has applied the masters' slot assignment. Only the
@@ -127,8 +169,10 @@ impl Worker {
     ///
     /// Call this only right after a reply from the master leader: an older topology may name the wrong
     /// replica.
-    pub fn promote_if_requested(&self, node: &Node) {
-        let (Some(Assignment { index, group, .. }), view) = (self.assignment(), node.view()) else { return };
+    pub fn promote_if_requested(&self) {
+        let (Some(Assignment { index, group, .. }), view) = (self.assignment(), self.shared.view()) else {
+            return;
+        };
         let Some(group) = view.group(*group).filter(|group| group.promoted == Some(*index)) else { return };
         let incarnation = group.incarnation;
         // A promotion lifts the quarantine. Otherwise, this is a copy from before a promotion that was carried out.
@@ -144,15 +188,15 @@ impl Worker {
             Ok(()) => self.incarnation.store(incarnation, Ordering::Relaxed),
             Err(error) => log::error!("promotion failed: {error}; restart this worker"),
         }
-        self.apply_view(node);
+        self.apply_view();
         self.migration.wakeup.wake();
         // Report the new leadership immediately.
         self.heartbeat.wake();
     }
 
     /// Returns the routes, updated with what the masters last reported and with what the local replica knows.
-    pub fn view(&self, node: &Node) -> ClusterView {
-        let mut view = ClusterView::clone(&node.view());
+    pub fn view(&self) -> ClusterView {
+        let mut view = ClusterView::clone(&self.shared.view());
         self.heartbeat.apply_liveness(&mut view);
         let Some(assignment) = self.assignment() else { return view };
         let Some(group) = view.groups.iter_mut().find(|group| group.group == assignment.group) else {
@@ -178,9 +222,9 @@ impl Worker {
 
     /// Reports the directory that was set aside next to `data`, for as long as it exists, and deletes it if the disk fills
     /// up. Otherwise, a server whose data takes half of its disk could never join again. Blocks.
-    pub fn keep_set_aside(&self, node: &Node, data: &Path) {
+    pub fn keep_set_aside(&self, data: &Path) {
         let path = aside_path(data);
-        while path.exists() && !node.is_stopping() {
+        while path.exists() && !self.shared.is_stopping() {
             *self.set_aside.lock() = Some(path.display().to_string());
             if self.store.stats().is_some_and(|stats| stats.is_disk_full) {
                 audit::record(
@@ -196,15 +240,39 @@ impl Worker {
         *self.set_aside.lock() = None;
     }
 
+    /// Returns the statistics of this worker's replica.
+    pub fn stats(&self) -> NodeStats {
+        let raft = self.store.stats().unwrap_or_default();
+        let Ok(snapshot) = self.store.replica().and_then(|replica| replica.snapshot()) else {
+            return NodeStats { raft, ..NodeStats::default() };
+        };
+        let counters = &snapshot.published.counters;
+        // A worker that waits for its first snapshot has no Raft configuration.
+        let has_replica = !raft.voters.is_empty();
+        NodeStats {
+            raft,
+            has_replica,
+            keys: counters.keys,
+            bytes: counters.bytes,
+            unreferenced_bytes: counters.unreferenced_bytes,
+            version: counters.version,
+            archive: snapshot.published.migrations.archive.map(|hold| ArchiveStatus {
+                is_restorable: hold.restorable.is_some(),
+                age_ms: hold.age(crate::clock::wall_clock_ms()),
+                gaps: hold.gaps,
+            }),
+        }
+    }
+
     /// Returns the status for heartbeats and `/worker`.
-    pub fn report(&self, node: &Node) -> WorkerReport {
+    pub fn report(&self, router: &Router) -> WorkerReport {
         // Read first, so that the slots are no older than the epoch.
-        let view = node.view();
+        let view = self.shared.view();
         let replica = self.store.replica().ok();
         let snapshot = replica.as_ref().and_then(|replica| replica.snapshot().ok());
         let published = snapshot.as_ref().map(|snapshot| &snapshot.published);
         let NodeStats { raft: stats, has_replica, keys, bytes, unreferenced_bytes, version, archive } =
-            node.stats();
+            self.stats();
         // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
@@ -212,10 +280,10 @@ impl Worker {
             cluster: self.assignment().map(|assignment| assignment.cluster.clone()).unwrap_or_default(),
             index: self.index().unwrap_or_default(),
             group: self.group().unwrap_or_default(),
-            uuid: node.info().map(|info| info.uuid.clone()).unwrap_or_default(),
+            uuid: self.store.info().map(|info| info.uuid.clone()).unwrap_or_default(),
             start_count: self.store.start_count.load(Ordering::Relaxed),
-            address: node.address().to_owned(),
-            data: node.data_dir(),
+            address: self.shared.address().to_owned(),
+            data: self.store.data_dir(),
             state: self.store.state().to_owned(),
             role: stats.role.to_owned(),
             term: stats.term,
@@ -249,14 +317,14 @@ impl Worker {
             keeping_up: stats.keeping_up,
             in_contact: stats.in_contact,
             free_bytes: stats.free_bytes,
-            reserve_bytes: node.store().disk_reserve(),
-            volume: node.info().and_then(|info| info.volume.clone()),
+            reserve_bytes: self.store.disk_reserve(),
+            volume: self.store.info().and_then(|info| info.volume.clone()),
             disk_full: stats.is_disk_full,
             sync_us: stats.health.sync_us,
             cpu_wait_percent: stats.health.cpu.waiting,
             is_slow_leader: stats.role == "leader" && stats.health.bottleneck.is_some(),
-            failing_requests: node.router.failing_requests(),
-            peers: node.server.as_ref().map_or(0, |server| server.options.peers.len()),
+            failing_requests: router.failing_requests(),
+            peers: self.shared.founding.peers.len(),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
             archive,
@@ -268,23 +336,33 @@ impl Worker {
         }
     }
 
+    /// Returns whether `error` calls for a quarantine, in which the node keeps running until the masters tell it to give up
+    /// its replica or to continue from it. A separate worker that is outdated exits instead, because it cannot join anew.
+    pub fn awaits_orders(&self, error: &Error) -> bool {
+        match Quarantine::of(error) {
+            Some(Quarantine::Diverged) => true,
+            Some(Quarantine::Outdated) => self.shared.is_server(),
+            None => false,
+        }
+    }
+
     /// Fails if the group has continued without this worker, which would serve stale data and lose any write that it
     /// acknowledged.
-    fn check_not_fenced(&self, node: &Node) -> Result<()> {
+    fn check_not_fenced(&self) -> Result<()> {
         match self.assignment() {
             Some(Assignment { index, group, .. })
-                if node.view().is_fenced(*group, *index, self.incarnation()) =>
+                if self.shared.view().is_fenced(*group, *index, self.incarnation()) =>
             {
-                Err(self.removal_error(node, &format!("fenced: group {group} has continued without it")))
+                Err(self.removal_error(&format!("fenced: group {group} has continued without it")))
             }
             Some(_) | None => Ok(()),
         }
     }
 
     /// Returns the error that a worker stops with after it has been permanently removed.
-    pub fn removal_error(&self, node: &Node, reason: &str) -> Error {
+    pub fn removal_error(&self, reason: &str) -> Error {
         let (index, masters) = (self.index().unwrap_or_default(), self.configured_masters().join(","));
-        if node.server.is_some() {
+        if self.shared.is_server() {
             return Error::new(ErrorCode::Outdated, format!("this server was removed: {reason}"));
         }
         let detail = format!("worker {index} was removed: {reason}");
@@ -292,16 +370,6 @@ impl Worker {
             "keep its data directory, which may contain writes that the group lost; to replace the worker, start a new \
              one with a new --data: catstore worker PORT --master {masters} --clone IDX"
         ))
-    }
-}
-
-/// Returns whether `error` calls for a quarantine, in which `node` keeps running until the masters tell it to give up its
-/// replica or to continue from it. A separate worker that is outdated exits instead, because it cannot join anew.
-pub fn awaits_orders(node: &Node, error: &Error) -> bool {
-    match Quarantine::of(error) {
-        Some(Quarantine::Diverged) => node.is_worker(),
-        Some(Quarantine::Outdated) => node.server.is_some(),
-        None => false,
     }
 }
 
@@ -315,7 +383,7 @@ pub fn awaits_slots(replica: &Replica<Keyspace>) -> Result<bool> {
 ///
 /// The current directory is not used if it is `/`, which is typical for system services, because any local user
 /// could then read all files with the worker's privileges.
-fn files_dir(options: &WorkerOptions) -> Result<Option<PathBuf>> {
+fn files_dir(options: &WorkerOptions, host: &str) -> Result<Option<PathBuf>> {
     if let Some(dir) = &options.files {
         let invalid = |error| {
             Error::new(ErrorCode::Usage, format!("--files {} is not a directory", dir.display())).cause(error)
@@ -323,7 +391,7 @@ fn files_dir(options: &WorkerOptions) -> Result<Option<PathBuf>> {
         return dir.canonicalize().map(Some).map_err(invalid);
     }
     let current = std::env::current_dir().and_then(|dir| dir.canonicalize()).ok();
-    Ok(current.filter(|dir| is_loopback(&options.node.host) && dir != Path::new("/")))
+    Ok(current.filter(|dir| is_loopback(host) && dir != Path::new("/")))
 }
 
 /// Lets a background thread sleep until there is work for it.

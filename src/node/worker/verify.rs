@@ -12,7 +12,7 @@ use crate::cluster::reports::outvoted_by;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, InternalCommand, Keyspace};
 use crate::node::peers::endpoints::{self, DigestRequest, DigestResponse};
-use crate::node::{Node, spawn_thread};
+use crate::node::shared::spawn_thread;
 use crate::replica::{Digest, Leader, Replica};
 use crate::stderr;
 use crate::system::random_u64;
@@ -52,15 +52,15 @@ impl Digests {
 
 /// Blocks until a new replica has caught up, then compares it with the leader. Fails with `Corrupt` if
 /// they differ, and with `Closed` if the node stops.
-pub fn await_first_snapshot(node: &Node) -> Result<()> {
-    let group = node.group().unwrap_or_default();
+pub fn await_first_snapshot(worker: &Worker) -> Result<()> {
+    let group = worker.group().unwrap_or_default();
     let (started_at, mut reported_at) = (Instant::now(), Instant::now());
     let (replica, keys) = loop {
-        let replica = open_replica(node)?;
+        let replica = open_replica(worker)?;
         if replica.stats().applied > 0
             && replica.stale_snapshot()?.1.is_some_and(|lag| lag <= MAX_CAUGHT_UP_LAG_MS)
         {
-            break (replica, node.stats().keys);
+            break (replica, worker.stats().keys);
         }
         if reported_at.elapsed() > PROGRESS_INTERVAL {
             reported_at = Instant::now();
@@ -81,15 +81,16 @@ pub fn await_first_snapshot(node: &Node) -> Result<()> {
     let bytes = HumanBytes(replica.snapshot_progress().map_or(0, |copied| copied.bytes));
     let seconds = started_at.elapsed().as_secs_f64();
     stderr::write(format!("copied group {group} in {seconds:.1} s: {keys} keys, {bytes}\n"));
-    let leader = replica.stats().leader.filter(|leader| Some(*leader) != node.index());
+    let leader = replica.stats().leader.filter(|leader| Some(*leader) != worker.index());
     let Some(leader) = leader else { return Ok(()) };
-    let Some(Digests { local, mut others }) = collect_digests(node, &replica, &[leader])? else {
+    let Some(Digests { local, mut others }) = collect_digests(worker, &replica, &[leader])? else {
         return Ok(());
     };
-    let (worker, Digest { rows, index, hash }) = (node.index().unwrap_or_default(), &local);
+    let own = worker.index().unwrap_or_default();
+    let Digest { rows, index, hash } = &local;
     match others.remove(&leader).flatten() {
         Some(remote) if remote == local => stderr::write(format!(
-            "worker {worker} matches worker {leader}: {rows} rows at entry {index}, digest {hash}\n"
+            "worker {own} matches worker {leader}: {rows} rows at entry {index}, digest {hash}\n"
         )),
         Some(_) => {
             let detail = format!("this new replica differs from worker {leader} at entry {index}");
@@ -102,22 +103,22 @@ pub fn await_first_snapshot(node: &Node) -> Result<()> {
     Ok(())
 }
 
-fn open_replica(node: &Node) -> Result<Arc<Replica<Keyspace>>> {
-    if node.is_stopping() {
+fn open_replica(worker: &Worker) -> Result<Arc<Replica<Keyspace>>> {
+    if worker.shared.is_stopping() {
         return Err(Error::new(ErrorCode::Closed, "this worker is stopping"));
     }
-    node.replica()
+    worker.store.replica()
 }
 
 /// Returns the digests of this replica and of the workers `others`, or `None` if the group cannot compute them. That is
 /// logged but is not an error.
-fn collect_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Option<Digests>> {
+fn collect_digests(worker: &Worker, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Option<Digests>> {
     for _ in 0..MAX_DIGEST_ATTEMPTS {
-        match fetch_digests(node, replica, others) {
+        match fetch_digests(worker, replica, others) {
             Ok(digests) => return Ok(Some(digests)),
             Err(error) => log::warn!("cannot compare this replica with its group: {error}"),
         }
-        open_replica(node)?;
+        open_replica(worker)?;
         std::thread::sleep(DIGEST_RETRY_DELAY);
     }
     Ok(None)
@@ -127,17 +128,17 @@ fn unreachable(detail: &str) -> Error {
     Error::new(ErrorCode::Unreachable, detail)
 }
 
-fn call(node: &Node, worker: u32, request: &DigestRequest) -> Result<DigestResponse> {
-    let view = node.view();
-    let (_, member) = view.worker(worker).ok_or_else(|| unreachable("a member's address is unknown"))?;
-    node.peers.call::<endpoints::Digest>(&member.address, request, CALL_TIMEOUT)
+fn call(worker: &Worker, index: u32, request: &DigestRequest) -> Result<DigestResponse> {
+    let view = worker.shared.view();
+    let (_, member) = view.worker(index).ok_or_else(|| unreachable("a member's address is unknown"))?;
+    worker.shared.peers.call::<endpoints::Digest>(&member.address, request, CALL_TIMEOUT)
 }
 
 /// Requests a digest from this replica and the workers `others`, and waits for the results.
-fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Digests> {
-    let call = |worker, request| call(node, worker, &request);
+fn fetch_digests(worker: &Worker, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Digests> {
+    let call = |other, request| call(worker, other, &request);
     let (id, snapshots, started) = (random_u64()?, replica.stats().snapshots, Instant::now());
-    let members = others.iter().copied().chain(node.index()).map(raft_id).collect();
+    let members = others.iter().copied().chain(worker.index()).map(raft_id).collect();
     match replica.leader() {
         Leader::Remote(leader) => drop(call(leader, DigestRequest::Start { id, members })?),
         Leader::Local => {
@@ -146,9 +147,9 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Re
         }
         Leader::Unknown => return Err(unreachable("the group has no leader")),
     }
-    let mut deadline = started + MIN_DIGEST_TIMEOUT + Duration::from_secs(node.stats().bytes >> 24);
+    let mut deadline = started + MIN_DIGEST_TIMEOUT + Duration::from_secs(worker.stats().bytes >> 24);
     let local = loop {
-        open_replica(node)?;
+        open_replica(worker)?;
         if let Some(local) = replica.digest(id) {
             break local;
         }
@@ -157,15 +158,15 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Re
         }
         std::thread::sleep(POLL_INTERVAL);
     };
-    let mut digests = Digests { local, others: others.iter().map(|worker| (*worker, None)).collect() };
+    let mut digests = Digests { local, others: others.iter().map(|other| (*other, None)).collect() };
     let mut reachable = others.to_vec();
     loop {
         // Known digests are fetched again, so that only workers that are still up can outvote this one.
-        reachable.retain(|worker| {
-            let reply = call(*worker, DigestRequest::Fetch { id });
+        reachable.retain(|other| {
+            let reply = call(*other, DigestRequest::Fetch { id });
             let is_reachable = reply.is_ok();
             let digest = if let Ok(DigestResponse::Digest(digest)) = reply { Some(digest) } else { None };
-            digests.others.insert(*worker, digest);
+            digests.others.insert(*other, digest);
             is_reachable
         });
         let Comparison { matches, differs_from, .. } = Comparison::new(&digests.local, &digests.others);
@@ -179,19 +180,19 @@ fn fetch_digests(node: &Node, replica: &Replica<Keyspace>, others: &[u32]) -> Re
             // A member that is receiving a snapshot never computes the digest.
             deadline = deadline.min(Instant::now() + started.elapsed().max(CALL_TIMEOUT));
         }
-        open_replica(node)?;
+        open_replica(worker)?;
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Waits until each of `workers` has checked its own data, and returns whether all of them are intact and still up.
 /// Damage spreads to every replica that is copied from a damaged one, so a majority alone proves nothing.
-fn are_intact(node: &Node, workers: &[u32], since: Instant) -> Result<bool> {
+fn are_intact(worker: &Worker, workers: &[u32], since: Instant) -> Result<bool> {
     loop {
         let request = DigestRequest::IsIntact { max_age_ms: since.elapsed().as_millis() as u64 };
         let mut is_pending = false;
-        for worker in workers {
-            match call(node, *worker, &request) {
+        for other in workers {
+            match call(worker, *other, &request) {
                 Ok(DigestResponse::IsIntact(true)) => {}
                 Ok(DigestResponse::Pending) => is_pending = true,
                 Ok(DigestResponse::IsIntact(false) | DigestResponse::Digest(_)) | Err(_) => return Ok(false),
@@ -200,18 +201,18 @@ fn are_intact(node: &Node, workers: &[u32], since: Instant) -> Result<bool> {
         if !is_pending {
             return Ok(true);
         }
-        open_replica(node)?;
+        open_replica(worker)?;
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Handles a request that another member sent from [`fetch_digests`] or [`are_intact`].
 pub async fn serve_digest(
-    node: &Arc<Node>,
+    worker: &Arc<Worker>,
     request: DigestRequest,
     deadline: Instant,
 ) -> Result<DigestResponse> {
-    let replica = node.replica()?;
+    let replica = worker.store.replica()?;
     match request {
         DigestRequest::Start { id, members } => {
             let request = kv::Request::internal(InternalCommand::Digest { id, members });
@@ -221,15 +222,13 @@ pub async fn serve_digest(
             Ok(replica.digest(id).map_or(DigestResponse::Pending, DigestResponse::Digest))
         }
         DigestRequest::IsIntact { max_age_ms } => {
-            let (worker, max_age) = (node.worker()?, Duration::from_millis(max_age_ms));
+            let max_age = Duration::from_millis(max_age_ms);
             let last = worker.verification.lock().clone();
             match last.filter(|run| run.finished_at.get().is_none_or(|at| at.elapsed() <= max_age)) {
                 Some(run) => {
                     Ok(run.is_intact.get().copied().map_or(DigestResponse::Pending, DigestResponse::IsIntact))
                 }
-                None => {
-                    start(node, worker, node.index().unwrap_or_default()).map(|_| DigestResponse::Pending)
-                }
+                None => start(worker, worker.index().unwrap_or_default()).map(|_| DigestResponse::Pending),
             }
         }
     }
@@ -254,13 +253,13 @@ pub struct VerificationRun {
 }
 
 /// Starts a verification unless one is running, and returns its status.
-pub fn start(node: &Arc<Node>, worker: &Worker, index: u32) -> Result<Verification> {
+pub fn start(worker: &Arc<Worker>, index: u32) -> Result<Verification> {
     let replica = worker.store.replica()?;
     let mut last = worker.verification.lock();
     if let Some(run) = last.as_ref().filter(|run| run.finished_at.get().is_none()) {
         return Ok(run.describe());
     }
-    let stats = node.stats();
+    let stats = worker.stats();
     let document = Verification {
         worker: index,
         id: last.as_ref().map_or(1, |run| run.document.lock().id + 1),
@@ -276,8 +275,10 @@ pub fn start(node: &Arc<Node>, worker: &Worker, index: u32) -> Result<Verificati
         stats: Mutex::default(),
         document,
     });
-    let (document, running, node) = (run.describe(), run.clone(), node.clone());
-    spawn_thread("verifier", move || running.run(&node, &replica))?;
+    let document = run.describe();
+    let running = Arc::clone(&run);
+    let worker = Arc::clone(worker);
+    spawn_thread("verifier", move || running.run(&worker, &replica))?;
     *last = Some(run);
     Ok(document)
 }
@@ -293,12 +294,12 @@ pub fn status(worker: &Worker, index: u32) -> Result<Verification> {
 }
 
 impl VerificationRun {
-    fn run(&self, node: &Node, replica: &Replica<Keyspace>) {
+    fn run(&self, worker: &Worker, replica: &Replica<Keyspace>) {
         let checked = super::check_values::run(replica, &self.stats);
         let _ = self.is_intact.set(checked.is_ok() && self.stats.lock().is_intact());
         // Another thread may have found the corruption first, and stopped the replica.
         let corruption = || replica.failure().filter(|failure| failure.code() == ErrorCode::Corrupt);
-        let outcome = checked.and_then(|()| self.compare(node, replica));
+        let outcome = checked.and_then(|()| self.compare(worker, replica));
         let outcome = corruption().map_or(outcome, Err);
         let VerificationStats { keys, repaired, unrecoverable, .. } = *self.stats.lock();
         match &outcome {
@@ -327,22 +328,22 @@ impl VerificationRun {
     }
 
     /// Compares the replica with the other members. Fails with `Corrupt` if it is outvoted.
-    fn compare(&self, node: &Node, replica: &Replica<Keyspace>) -> Result<()> {
+    fn compare(&self, worker: &Worker, replica: &Replica<Keyspace>) -> Result<()> {
         let stats = replica.stats();
         let mut others = [stats.voters, stats.outgoing, stats.learners].concat();
-        others.retain(|worker| Some(*worker) != node.index());
+        others.retain(|other| Some(*other) != worker.index());
         others.sort_unstable();
         others.dedup();
         if others.is_empty() {
             return Ok(());
         }
-        let Some(digests) = collect_digests(node, replica, &others)? else {
+        let Some(digests) = collect_digests(worker, replica, &others)? else {
             self.stats.lock().comparison.not_compared_with = others;
             return Ok(());
         };
         self.stats.lock().comparison = Comparison::new(&digests.local, &digests.others);
         let Some(majority) = digests.outvoted_by(replica) else { return Ok(()) };
-        if !are_intact(node, &majority, self.started_at)? {
+        if !are_intact(worker, &majority, self.started_at)? {
             return Ok(());
         }
         let majority = majority.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
@@ -354,9 +355,9 @@ impl VerificationRun {
             log::error!("cannot mark the data directory as damaged; do not restart this worker: {error}");
         }
         replica.leave(TRANSFER_TIMEOUT);
-        let worker = node.index().unwrap_or_default();
+        let own = worker.index().unwrap_or_default();
         Err(Error::new(ErrorCode::Corrupt, detail)
-            .hint(format!("replace it: catstore worker PORT --replace {worker} --data NEW_DIR")))
+            .hint(format!("replace it: catstore worker PORT --replace {own} --data NEW_DIR")))
     }
 
     fn describe(&self) -> Verification {

@@ -87,7 +87,7 @@ impl<'a> BodyReader<'a> {
         if elapsed > RATE_GRACE && received < MIN_BYTES_PER_SECOND * elapsed.as_secs() {
             return Err(timed_out());
         }
-        let mut stopping = self.node.stopping.subscribe();
+        let mut stopping = self.node.stopping();
         let shutdown = async {
             // The sender lives as long as the node, so this cannot fail.
             let _ = stopping.wait_for(|stopping| *stopping).await;

@@ -69,7 +69,7 @@ pub fn on_connect(socket: &Socket, data: &mut Extensions) {
 impl Handler {
     /// Creates a handler for `node`.
     pub fn new(node: Arc<Node>, run_command: CommandRunner, parse_command: CommandParser) -> Handler {
-        let guard = Guard::new(node.tokens.is_some(), node.host_names.iter().cloned());
+        let guard = Guard::new(node.options().tokens.is_some(), node.host_names.iter().cloned());
         Handler { node, guard, run_command, parse_command }
     }
 
@@ -131,7 +131,7 @@ impl Handler {
         let is_authenticated = !endpoint.is_public() && response.status() != StatusCode::UNAUTHORIZED;
         if is_authenticated
             && request.headers().contains_key(CLUSTER)
-            && let Some(Ok(cluster)) = node.cluster_id().map(|cluster| HeaderValue::try_from(&*cluster))
+            && let Some(Ok(cluster)) = node.cluster_id().map(HeaderValue::try_from)
         {
             response.headers_mut().insert(CLUSTER, cluster);
             response.headers_mut().insert(EPOCH, node.view().epoch.into());

@@ -49,7 +49,7 @@ pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
         );
     };
     let data = node.info().map(|info| info.data.clone()).unwrap_or_default();
-    let token_files: Vec<_> = node.tokens.iter().flat_map(|file| file.paths()).cloned().collect();
+    let token_files: Vec<_> = node.options().tokens.iter().flat_map(|file| file.paths()).cloned().collect();
     let file = blocking(move || local_file::open_below(&root, &data, &token_files, &path)).await?;
     let content_type = file.content_type.clone();
     let length = file.length;

@@ -105,7 +105,7 @@ async fn interrupted(node: Arc<Node>, connection: Arc<OpenConnection>, read_ahea
     connection.set_long_lived();
     // No waker needs to be registered, because these conditions wake the connection's task, which polls the body.
     let is_over = || read_ahead.is_at_end() || connection.is_input_closed() || !connection.is_admitted();
-    let mut stopping = node.stopping.subscribe();
+    let mut stopping = node.stopping();
     tokio::select! {
         _ = stopping.wait_for(|stopping| *stopping) => {}
         () = poll_fn(|_| if is_over() { Poll::Ready(()) } else { Poll::Pending }) => {}

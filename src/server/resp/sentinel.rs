@@ -220,7 +220,7 @@ impl Sentinel {
             ("name", name),
             ("ip", host),
             ("port", &port.to_string()),
-            ("runid", self.node.cluster_id().as_deref().unwrap_or_default()),
+            ("runid", self.node.cluster_id().unwrap_or_default()),
             ("flags", if self.has_leader(name) { "master" } else { "s_down,o_down,master" }),
             ("role-reported", "master"),
             ("num-slaves", &self.replicas(name).len().to_string()),

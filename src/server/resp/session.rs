@@ -137,7 +137,7 @@ impl Session {
 
     /// Returns the options of this client's commands.
     pub(super) fn options(&self) -> Options {
-        Options::new(self.node.command_timeout)
+        Options::new(self.node.options().command_timeout)
     }
 
     /// Writes an audit line that names this client and `what`.
@@ -168,7 +168,9 @@ impl Session {
     pub(super) async fn await_interrupted(&mut self) {
         if !self.interrupted.is_empty() {
             let waits = std::mem::take(&mut self.interrupted).into_iter().map(Wait::ended);
-            let _ = clock::timeout(self.node.command_timeout, futures_util::future::join_all(waits)).await;
+            let _ =
+                clock::timeout(self.node.options().command_timeout, futures_util::future::join_all(waits))
+                    .await;
         }
     }
 }

@@ -62,7 +62,7 @@ pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
 impl<'a> Args<'a> {
     pub(in crate::server::resp) fn new(arguments: &'a [Bytes], session: &Session) -> Args<'a> {
         let tenant = session.tenant();
-        let allows_scripts = session.node.allows_scripts;
+        let allows_scripts = !session.node.options().no_scripts;
         Args { arguments, database: session.database, tenant, allows_scripts, is_replicated: false }
     }
 

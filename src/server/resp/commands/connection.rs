@@ -43,7 +43,7 @@ async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
     }
     let (node, mut deadline) = (&session.node, None);
     while let Err(error) = node.check_health() {
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + node.command_timeout);
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + node.options().command_timeout);
         if error.code() != ErrorCode::NoQuorum || node.is_cut_off() || Instant::now() >= deadline {
             // Clients treat `LOADING` as temporary, and keep retrying.
             return Err(format!("LOADING {error}").into());
@@ -131,7 +131,7 @@ fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
 /// only the default user.
 fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
     match args.len() {
-        2 if session.node.tokens.is_none() => Err(CommandError::new(
+        2 if session.node.options().tokens.is_none() => Err(CommandError::new(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure \
              your configuration is correct?",
         )),
@@ -143,7 +143,7 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
 
 fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
     let caller = auth::login(&session.node, &session.connection, "Redis", token)
-        .filter(|_| session.node.tokens.is_some() || user == DEFAULT_USER)
+        .filter(|_| session.node.options().tokens.is_some() || user == DEFAULT_USER)
         .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))?;
     if let Err(error) = session.connection.admit_client(caller.tenant()) {
         session.closing = true;
@@ -151,7 +151,7 @@ fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
     }
     session.caller = Some(caller);
     // Without a token file, any password is accepted, so there is no need to keep it for later checks.
-    if session.node.tokens.is_some() {
+    if session.node.options().tokens.is_some() {
         session.token = token.to_vec();
     }
     Ok(Reply::Ok)

@@ -96,7 +96,7 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
         ("LOAD", 3) => {
             let script = Script::new(args.get(2))?;
             if script_cache::get(args.tenant, script.digest().as_bytes()).is_none() {
-                let deadline = Instant::now() + session.node.command_timeout;
+                let deadline = Instant::now() + session.node.options().command_timeout;
                 let compiled = compile_script(session.caller()?, &script, deadline).await;
                 if let Some(syntax_error) = compiled.map_err(|error| from_error(&error))? {
                     return Err(syntax_error);

@@ -48,8 +48,7 @@ impl Client {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         self.transport.write_now().transpose()?;
-        let (_waiting, mut stopping) =
-            (GaugeGuard::new(&pause::WAITING), self.session.node.stopping.subscribe());
+        let (_waiting, mut stopping) = (GaugeGuard::new(&pause::WAITING), self.session.node.stopping());
         tokio::select! {
             () = pause::wait(scope) => {}
             () = self.transport.disconnected() => return Err(io::ErrorKind::ConnectionAborted.into()),
@@ -65,7 +64,7 @@ impl Client {
         let node = Arc::clone(&self.session.node);
         let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
         let mut registration = Registration::new(self.session.id, &caller);
-        let (mut stopping, interruption) = (node.stopping.subscribe(), Cell::new(None));
+        let (mut stopping, interruption) = (node.stopping(), Cell::new(None));
         let interrupt = async {
             interruption.set(Some(tokio::select! {
                 Ok(how) = &mut registration.unblocked => Interruption::Unblocked(how),
@@ -89,7 +88,7 @@ impl Client {
                 result = &mut execution => break result,
                 transferred = self.transport.transfer(max_read), if may_transfer => drop(transferred?),
                 () = next_delivery(self.subscriber.as_deref()) => self.deliver_messages().await?,
-                _ = token_checks.tick(), if node.tokens.is_some() => {
+                _ = token_checks.tick(), if node.options().tokens.is_some() => {
                     if self.session.check_token_unchanged().is_err() {
                         return Ok(None);
                     }

@@ -172,7 +172,7 @@ impl Client {
     }
 
     async fn run(&mut self) -> io::Result<Exit> {
-        let mut stopping = self.session.node.stopping.subscribe();
+        let mut stopping = self.session.node.stopping();
         let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
         loop {
             self.transport.write_now().transpose()?;
