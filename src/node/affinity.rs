@@ -188,9 +188,10 @@ fn check(node: &Node, connections: &[(ClientId, Arc<Connected>)]) {
     for (position, (client, connection)) in connections.iter().enumerate() {
         let mut elsewhere = answers.iter().filter_map(|(_, claims)| claims.as_ref()?[position]);
         let mut table = node.affinities.lock();
-        let is_wrong = match table.is_claimed_by(client, connection.id) {
-            true => elsewhere.any(|state| state == ClaimState::Master),
-            false => knows_all && elsewhere.next().is_none() && table.contest(client).is_none(),
+        let is_wrong = if table.is_claimed_by(client, connection.id) {
+            elsewhere.any(|state| state == ClaimState::Master)
+        } else {
+            knows_all && elsewhere.next().is_none() && table.contest(client).is_none()
         };
         if is_wrong {
             (connection.abort)();
@@ -204,7 +205,9 @@ pub(super) fn start_checks(node: &Arc<Node>) -> Result<()> {
     let run = move || {
         while !node.is_stopping() {
             let settled: Vec<_> = node.affinities.lock().settled.values().cloned().collect();
-            settled.chunks(CLIENTS_PER_REQUEST).for_each(|connections| check(&node, connections));
+            for connections in settled.chunks(CLIENTS_PER_REQUEST) {
+                check(&node, connections);
+            }
             std::thread::sleep(CHECK_INTERVAL);
         }
     };

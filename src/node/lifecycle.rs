@@ -81,7 +81,8 @@ pub fn run(options: NodeOptions, listen: Listen, handler: crate::kv::ScriptHandl
     let listener = listen(node)?;
     health::start_probes(node)?;
     super::affinity::start_checks(node)?;
-    let (starting, port) = (Arc::clone(node), listener.port());
+    let starting = Arc::clone(node);
+    let port = listener.port();
     spawn_thread("start", move || match start(&starting, port) {
         Ok(line) => {
             // A blocked standard output stalls only this thread, and a closed one is no reason to stop.

@@ -98,7 +98,8 @@ impl Args {
                 "writes": to_json(&writes, seconds),
             }));
         }
-        let (keys, size) = (text::pluralize(self.keys, "key"), text::format_bytes(self.size as u64));
+        let keys = text::pluralize(self.keys, "key");
+        let size = text::format_bytes(self.size as u64);
         let connections = text::pluralize(self.connections.into(), "connection");
         let header = "\tREQUESTS\tPER SECOND\tP50\tP90\tP99\tP99.9\tMAX";
         let rows = [row("reads", &reads, seconds), row("writes", &writes, seconds)];

@@ -44,7 +44,8 @@ impl NodeTls {
     /// Returns when the certificate expires, in seconds since the Unix epoch.
     pub(in crate::node) fn expiry(&self) -> Option<u64> {
         // rustls has no accessor for this, but its verifier reports it before it looks at anything else.
-        let (never, name) = (UnixTime::since_unix_epoch(Duration::MAX), "localhost".try_into().ok()?);
+        let never = UnixTime::since_unix_epoch(Duration::MAX);
+        let name = "localhost".try_into().ok()?;
         match self.authorities.verify_server_cert(&self.certificate.get().0[0], &[], &name, &[], never) {
             Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
                 not_after, ..

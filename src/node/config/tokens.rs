@@ -41,7 +41,8 @@ impl Tokens {
     ///
     /// Returns [`ErrorCode::Usage`] with the line number. The line itself is never included.
     pub fn parse(text: &str) -> Result<Tokens> {
-        let (mut callers, mut own) = (HashMap::new(), None);
+        let mut callers = HashMap::new();
+        let mut own = None;
         let mut admin_keys = Vec::new();
         let mut prefix_may_follow = false;
         for (number, line) in entries(text) {

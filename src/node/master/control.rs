@@ -206,7 +206,8 @@ impl ControlLoop {
     }
 
     fn finish_forming(&self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
-        let (topology, stats) = (master.topology(), replica.stats());
+        let topology = master.topology();
+        let stats = replica.stats();
         let voters = if stats.outgoing.is_empty() { stats.voters.len() } else { 0 };
         if topology.forming.is_some() && planning::has_formed(&topology, &master.group_reports(), voters) {
             self.submit(master, replica, TopologyCommand::FinishForming)?;
@@ -275,8 +276,13 @@ impl ControlLoop {
         let workers = workers.into_iter().map(|(index, dead)| TopologyCommand::SetWorkerDead { index, dead });
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         let commands: Vec<_> = workers.chain(masters).collect();
-        commands.iter().for_each(|command| audit::record(audit::CLUSTER, describe(&topology, command)));
-        self.submit_all(master, replica, &commands).into_iter().try_for_each(|reply| reply.map(drop))
+        for command in &commands {
+            audit::record(audit::CLUSTER, describe(&topology, command));
+        }
+        for reply in self.submit_all(master, replica, &commands) {
+            reply?;
+        }
+        Ok(())
     }
 
     /// Submits `commands` together. Each log entry contains the whole topology, so one entry per command would be

@@ -280,7 +280,8 @@ impl Master {
     }
 
     fn dispensable_workers(&self) -> Vec<u32> {
-        let (topology, heartbeats) = (self.topology(), self.heartbeats());
+        let topology = self.topology();
+        let heartbeats = self.heartbeats();
         topology.dispensable_workers(|index| {
             heartbeats.get(&index).filter(|last| last.is_alive())?.report.as_ref()
         })
@@ -303,7 +304,9 @@ impl Master {
     /// Returns whether a removed worker must keep running. If there are no reports, it must keep running unless it
     /// belongs to an earlier incarnation of its group. A server also keeps running while its removed master votes.
     fn must_keep_running(&self, index: u32, entry: &NodeEntry, report: &WorkerReport) -> bool {
-        let (topology, stats, group) = (self.topology(), self.store.stats().unwrap_or_default(), entry.group);
+        let topology = self.topology();
+        let stats = self.store.stats().unwrap_or_default();
+        let group = entry.group;
         let mut voters =
             stats.voters.iter().chain(&stats.outgoing).filter_map(|voter| topology.master_nodes.get(voter));
         let incarnation = topology.group(group).incarnation;
@@ -359,7 +362,8 @@ impl Master {
 
     /// Returns the routes, updated with the leaders, voters and live workers according to the heartbeats.
     pub fn view(&self) -> ClusterView {
-        let (mut view, silent) = (self.topology().view(), self.liveness_of_silent_workers());
+        let mut view = self.topology().view();
+        let silent = self.liveness_of_silent_workers();
         let heartbeats = self.heartbeats();
         let alive = reports_of(&heartbeats).filter(|(_, alive)| *alive);
         apply_reports(&mut view, &alive.map(|(report, _)| report).collect::<Vec<_>>());
@@ -386,7 +390,8 @@ impl Master {
         {
             return Arc::clone(recent);
         }
-        let (view, mut hasher) = (self.view(), DefaultHasher::new());
+        let view = self.view();
+        let mut hasher = DefaultHasher::new();
         let members = view.groups.iter().flat_map(|group| &group.members);
         let alive: BTreeMap<u32, bool> =
             members.clone().filter_map(|member| Some((member.index, member.alive?))).collect();
@@ -411,7 +416,8 @@ impl Master {
 
     /// Describes the writes that the replica of worker `index` may lack, according to the latest reports.
     fn promotion_loss(&self, index: u32, group: u32) -> String {
-        let (topology, silent) = (self.topology(), self.liveness_of_silent_workers());
+        let topology = self.topology();
+        let silent = self.liveness_of_silent_workers();
         let heartbeats = self.heartbeats();
         let members: Vec<WorkerStatus> = topology
             .members(group)
@@ -578,7 +584,8 @@ fn group_statuses(
     workers: &[WorkerStatus],
     waiting: &BTreeMap<u32, String>,
 ) -> Vec<GroupStatus> {
-    let (view, slots) = (topology.view(), topology.slots.counts());
+    let view = topology.view();
+    let slots = topology.slots.counts();
     let non_empty = view.groups.iter().filter(|group| !group.members.is_empty());
     let status = non_empty.map(|group| GroupStatus {
         name: topology.group(group.group).name,

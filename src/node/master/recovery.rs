@@ -145,8 +145,8 @@ pub fn check_with_workers(master: &Master, claimant: Option<String>) -> Result<(
     let reports: Vec<Topology> = reports.filter(|other| other.cluster == topology.cluster).collect();
     // The leader may have replicated a change to others before applying it.
     let committed = committed_topology(master);
-    let (own, newest) =
-        (topology.version().0, reports.iter().map(Topology::version).max().unwrap_or_default());
+    let own = topology.version().0;
+    let newest = reports.iter().map(Topology::version).max().unwrap_or_default();
     if newest.0 > own {
         let detail = format!(
             "this master was excluded by master recovery: the workers follow incarnation {}, but it has \

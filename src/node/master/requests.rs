@@ -153,14 +153,16 @@ pub async fn register(
             }
             let topology = Topology::clone(&master.topology());
             let event = match (nodes.get(&index), quarantine) {
-                _ if is_master && is_server => None,
                 (None, _) => Some("joined".to_owned()),
                 (Some(before), Some(reason)) if before.quarantine.is_none() => {
                     Some(format!("was found {}", reason.as_str()))
                 }
                 (Some(before), _) => (before.run_id != run_id).then(|| "started".to_owned()),
             };
-            if let Some(event) = event {
+            // The worker of a server speaks for both roles.
+            if let Some(event) = event
+                && !(is_master && is_server)
+            {
                 let label = if is_master { format!("master {index}") } else { topology.label(index) };
                 audit::record(audit::CLUSTER, format_args!("{label} {event} at {address}"));
             }
@@ -206,7 +208,8 @@ async fn departed_node(
     let is_replaced = |entry: &NodeEntry| entry.address == request.address && entry.removal_reason.is_none();
     let previous = known.or_else(|| nodes.iter().find(|(_, entry)| is_replaced(entry)));
     let Some((&index, entry)) = previous.filter(|(index, _)| alive.contains(index)) else { return Ok(None) };
-    let (address, has_moved) = (entry.address.clone(), entry.address != request.address);
+    let address = entry.address.clone();
+    let has_moved = entry.address != request.address;
     let has_departed = match known {
         Some(_) if !has_moved => false,
         // The node has restarted at a new address, unless its data directory is still served at the previous one.
@@ -257,19 +260,21 @@ pub fn heartbeat(master: &Master, request: HeartbeatRequest) -> Result<Heartbeat
                 && entry.address == request.report.address
                 && !master.has_quorum()
     };
-    if let Some(entry) = known.filter(|_| !removed).filter(stands_for) {
+    if !removed && let Some(entry) = known.filter(stands_for) {
         master.record_heartbeat(index, entry.run_id, Some(request.report));
     }
     let is_leader = master.is_leader();
     let liveness = master.liveness();
-    let (leaders, voters, alive) = match request.liveness_tag == Some(liveness.tag) {
-        true => Default::default(),
-        false => (liveness.leaders.clone(), liveness.voters.clone(), liveness.alive.clone()),
+    let (leaders, voters, alive) = if request.liveness_tag == Some(liveness.tag) {
+        Default::default()
+    } else {
+        (liveness.leaders.clone(), liveness.voters.clone(), liveness.alive.clone())
     };
     let is_behind = request.topology_version < topology.version();
-    let topology_delta = match is_behind && request.accepts_delta {
-        true => master.deltas.lock().delta_since(request.topology_version),
-        false => None,
+    let topology_delta = if is_behind && request.accepts_delta {
+        master.deltas.lock().delta_since(request.topology_version)
+    } else {
+        None
     };
     Ok(HeartbeatReply {
         liveness_tag: Some(liveness.tag),
@@ -293,14 +298,15 @@ pub async fn promote(master: &Master, request: PromoteRequest, deadline: Instant
     let topology = master.topology();
     let group = worker(&topology, index)?.group;
     let entry = topology.group(group);
-    let before = Some(entry.incarnation).filter(|_| entry.promoted == Some(index));
+    let before = (entry.promoted == Some(index)).then_some(entry.incarnation);
     let data_loss = master.promotion_loss(index, group);
     master.check_warmed_up()?;
     let command = TopologyCommand::Promote { index, health: master.group_health(group) };
-    let reply = match accept_data_loss {
-        true => leader.submit(command).await?,
+    let reply = if accept_data_loss {
+        leader.submit(command).await?
+    } else {
         // The dry run also reports whether the promotion would be rejected.
-        false => (*topology).clone().apply(&command),
+        (*topology).clone().apply(&command)
     };
     let TopologyReply::Promoted { group, incarnation, removed } = reply else {
         return Err(rejection_error(&reply));
@@ -312,7 +318,7 @@ pub async fn promote(master: &Master, request: PromoteRequest, deadline: Instant
         let label = topology.label(index);
         audit::record(audit::CLUSTER, format_args!("promoted {label} in group {group}; {data_loss}"));
     }
-    let incarnation = Some(incarnation).filter(|_| accept_data_loss || is_repeat);
+    let incarnation = (accept_data_loss || is_repeat).then_some(incarnation);
     Ok(PromoteReply { group, index, data_loss, incarnation, removed })
 }
 
@@ -398,10 +404,11 @@ async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainReque
     }
     let entry = topology.group(group);
     if entry.dissolved {
-        return match request.undo {
-            true => Err(Error::new(ErrorCode::Conflict, format!("group {group} was dissolved"))
-                .hint("start a new worker to create a new group")),
-            false => Ok(DrainReply { group, done: true, ..DrainReply::default() }),
+        return if request.undo {
+            Err(Error::new(ErrorCode::Conflict, format!("group {group} was dissolved"))
+                .hint("start a new worker to create a new group"))
+        } else {
+            Ok(DrainReply { group, done: true, ..DrainReply::default() })
         };
     }
     let command = TopologyCommand::DrainGroup { group, undo: request.undo };

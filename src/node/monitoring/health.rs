@@ -173,7 +173,8 @@ fn probe_upstream(node: &Node) {
 /// Returns the upstream addresses, at least one of which must be healthy, or `None` if this node depends on no
 /// other node.
 fn upstream(node: &Node) -> Option<Vec<String>> {
-    let (groups, view) = (node.router.groups_with_slots().ok()?, node.view());
+    let groups = node.router.groups_with_slots().ok()?;
+    let view = node.view();
     if let Some(group) = node.group().filter(|group| groups.contains(group)) {
         let replica = node.replica().ok()?;
         return match replica.leader() {

@@ -125,7 +125,8 @@ impl Scrape {
     }
 
     fn into_text(self) -> Result<String> {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry)
             .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the metrics").cause(error))?;
@@ -144,7 +145,8 @@ impl Scrape {
             }
         }
 
-        let (name, help) = ("catstore_request_duration_seconds", "Time taken to handle a request, by route.");
+        let name = "catstore_request_duration_seconds";
+        let help = "Time taken to handle a request, by route.";
         let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (route, stats) in &routes {
             histogram(durations.encode_family(&[("route", *route)])?, &stats.latencies)?;
@@ -154,7 +156,8 @@ impl Scrape {
 
     fn encode_commands(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let commands = self.statistics.commands();
-        let (name, help) = ("catstore_command_duration_seconds", "Time taken to handle a Redis command.");
+        let name = "catstore_command_duration_seconds";
+        let help = "Time taken to handle a Redis command.";
         let mut durations = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (command, stats) in &commands {
             histogram(durations.encode_family(&[("command", *command)])?, &stats.latencies)?;
@@ -180,8 +183,8 @@ impl Scrape {
     }
 
     fn encode_health(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let (name, help) =
-            ("catstore_fsync_duration_seconds", "Time taken to sync a Raft log or a value log.");
+        let name = "catstore_fsync_duration_seconds";
+        let help = "Time taken to sync a Raft log or a value log.";
         histogram(encoder.encode_descriptor(name, help, None, MetricType::Histogram)?, &self.fsyncs)?;
         let (free, size) = self.disk.unzip();
         let gauges = [
@@ -209,7 +212,9 @@ impl Scrape {
             ),
         ];
         for (name, help, value) in gauges {
-            value.map_or(Ok(()), |value| gauge(encoder, name, help, value))?;
+            if let Some(value) = value {
+                gauge(encoder, name, help, value)?;
+            }
         }
         let help = "Groups that own slots, by their state as this master sees it.";
         let mut groups = encoder.encode_descriptor("catstore_groups", help, None, MetricType::Gauge)?;
@@ -250,8 +255,12 @@ impl Collector for Scrape {
             ("catstore_open_connections", "Open HTTP and Redis connections.", self.open_connections),
             ("catstore_watchers", "Open watches.", self.watchers),
         ];
-        counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
-        gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+        for (name, help, value) in counters {
+            counter(encoder, name, help, value)?;
+        }
+        for (name, help, value) in gauges {
+            gauge(encoder, name, help, value)?;
+        }
         if let Some(bytes) = self.resident_bytes {
             gauge(encoder, "process_resident_memory_bytes", "Resident memory size in bytes.", bytes)?;
         }
@@ -298,8 +307,12 @@ fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt
         ("catstore_raft_log_size_bytes", "Size of the Raft log on disk.", replica.log_bytes),
         ("catstore_raft_queued_requests", "Commands and reads queued for the replica thread.", replica.queue),
     ];
-    counters.into_iter().try_for_each(|(name, help, value)| counter(encoder, name, help, value))?;
-    gauges.into_iter().try_for_each(|(name, help, value)| gauge(encoder, name, help, value))?;
+    for (name, help, value) in counters {
+        counter(encoder, name, help, value)?;
+    }
+    for (name, help, value) in gauges {
+        gauge(encoder, name, help, value)?;
+    }
     if stats.has_replica {
         gauge(encoder, "catstore_keys", "Keys stored in this replica.", stats.keys)?;
         gauge(encoder, "catstore_data_size_bytes", "Total size of the stored keys and values.", stats.bytes)?;
@@ -345,7 +358,8 @@ fn counters(
 }
 
 fn histogram(mut encoder: MetricEncoder<'_>, latencies: &Latencies) -> fmt::Result {
-    let (seconds, mut below) = (|time_us: u64| time_us as f64 / 1e6, 0);
+    let seconds = |time_us: u64| time_us as f64 / 1e6;
+    let mut below = 0;
     let finite = BUCKETS_US.into_iter().map(|bound| (seconds(bound), latencies.count_up_to(bound)));
     let cumulative = finite.chain([(f64::INFINITY, latencies.count())]);
     let buckets: Vec<_> =

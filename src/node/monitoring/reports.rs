@@ -42,7 +42,8 @@ impl Node {
         let permit = clock::timeout(DEFAULT_TIMEOUT / 2, pools::REPORTS.acquire(viewer.tenant(), 1)).await;
         let permit =
             permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many reports are in progress"))?;
-        let (view, request) = (self.view(), &(viewer.clone(), kind));
+        let view = self.view();
+        let request = &(viewer.clone(), kind);
         let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
         let addresses: BTreeSet<String> = view.masters.iter().chain(workers).cloned().collect();
         let fetch = async |address: String| {
@@ -55,8 +56,9 @@ impl Node {
             };
             part.map_err(|_| address)
         };
-        let (mut parts, mut unreachable, mut memory) =
-            (Vec::new(), Vec::new(), pools::REPLIES.empty(viewer.tenant()));
+        let mut parts = Vec::new();
+        let mut unreachable = Vec::new();
+        let mut memory = pools::REPLIES.empty(viewer.tenant());
         let mut replies = stream::iter(addresses).map(fetch).buffered(CONCURRENT_NODES);
         while let Some(reply) = replies.next().await {
             match reply {
@@ -80,7 +82,8 @@ pub(in crate::node) async fn own_part(
 ) -> Result<Blob> {
     let node = Arc::clone(node);
     blocking(move || {
-        let (activity, address) = (&node.activity, node.address());
+        let activity = &node.activity;
+        let address = node.address();
         let part = match kind {
             ReportKind::SlowLog { limit } => {
                 serde_json::to_vec(&activity.slow_log.report(&viewer, address, limit))

@@ -73,7 +73,8 @@ impl Transport {
             .collect();
         let members = &mut *self.members.lock();
         members.observed.retain(|member, _| members.registered.get(member) == addresses.get(member));
-        (members.registered, members.removed) = (addresses, removed);
+        members.registered = addresses;
+        members.removed = removed;
     }
 
     /// Records that `member` was seen at `address`.
@@ -112,8 +113,10 @@ impl Transport {
     /// Returns the observer that reports lost messages to the replica, and logs whenever the error code changes.
     fn observer(&self, member: u64, is_append: bool) -> Observer {
         let create = || -> Observer {
-            let (on_loss, last_code) = (self.on_loss.get().cloned(), Mutex::new(None));
-            let (kind, index) = (self.kind.as_str(), index_of(member).unwrap_or_default());
+            let on_loss = self.on_loss.get().cloned();
+            let last_code = Mutex::new(None);
+            let kind = self.kind.as_str();
+            let index = index_of(member).unwrap_or_default();
             Arc::new(move |result: Result<(), &Error>| {
                 let previous = std::mem::replace(&mut *last_code.lock(), result.err().map(Error::code));
                 match result {

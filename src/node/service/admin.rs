@@ -105,15 +105,18 @@ impl Node {
         if let Err(error) = caller.check_database(None) {
             return if flags.0 & !self.view().notify_flags == 0 { Ok(()) } else { Err(error) };
         }
-        let (view, request) = (self.view(), AdminRequest::SetNotifications(flags.0));
+        let view = self.view();
+        let request = AdminRequest::SetNotifications(flags.0);
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
         let attempts = view.masters.iter().map(|master| relay(self, master, None, request.clone(), deadline));
         let mut replies = attempts.collect::<FuturesUnordered<_>>().filter_map(|reply| ready(reply.ok()));
         let version = match replies.next().await {
             Some(AdminResponse::Json(version)) => serde_json::from_str(&version).unwrap_or_default(),
-            // Applications must be able to start while the masters are down.
-            _ if view.notify_flags == flags.0 => return Ok(()),
             _ => {
+                // Applications must be able to start while the masters are down.
+                if view.notify_flags == flags.0 {
+                    return Ok(());
+                }
                 let error = Error::new(ErrorCode::NoQuorum, "the masters did not confirm the setting");
                 return Err(error.hint("retry, or check them with `catstore status`"));
             }

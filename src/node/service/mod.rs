@@ -54,7 +54,8 @@ impl Node {
             // A client can hold up a network thread. A late heartbeat causes an election, and a late append delays
             // every write.
             Ok(mut accepted) if accepted.channel().is_raft() => {
-                let (node, (_running, stopped)) = (Arc::clone(self), oneshot::channel::<()>());
+                let node = Arc::clone(self);
+                let (_running, stopped) = oneshot::channel::<()>();
                 let task = self.shared.peers.client().spawn_with_raft(async move {
                     reattach(accepted.stream())?;
                     let service = RaftService(Service(&node));
@@ -223,7 +224,8 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
     Ok(match request.method {
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
         Method::Claims => {
-            let (clients, mut table) = (request.decode::<Claims>()?, node.affinities.lock());
+            let clients = request.decode::<Claims>()?;
+            let mut table = node.affinities.lock();
             RpcReply::new::<Claims>(&clients.iter().map(|client| table.contest(client)).collect())
         }
         Method::SnapshotChunk => {
@@ -234,7 +236,8 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
             RpcReply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
         }
         Method::Row => {
-            let (envelope, replica) = (request.decode::<Row>()?, node.replica()?);
+            let envelope = request.decode::<Row>()?;
+            let replica = node.replica()?;
             RpcReply::new::<Row>(&Blob::from(blocking(move || replica.serve_row(&envelope)).await?))
         }
         Method::Migrate => RpcReply::new::<Migrate>(

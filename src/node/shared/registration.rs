@@ -98,7 +98,8 @@ pub fn register_new(
     hint: &str,
 ) -> Result<RegisterReply> {
     use ErrorCode::{BadRequest, Forbidden, MethodNotAllowed, NotFound, Unauthorized};
-    let (mut waiter, may_give_up) = (Waiter::new(shared), !shared.is_server());
+    let mut waiter = Waiter::new(shared);
+    let may_give_up = !shared.is_server();
     loop {
         let last_error =
             match register(shared, role, configured, &shared.view().masters, request, ATTEMPT_TIMEOUT) {
@@ -120,7 +121,8 @@ pub fn register_new(
             return Err(Error::new(ErrorCode::Conflict, last_error.to_string()));
         }
         if may_give_up && waiter.elapsed() > FIRST_REGISTRATION_TIMEOUT {
-            let (seconds, masters) = (FIRST_REGISTRATION_TIMEOUT.as_secs(), configured.join(", "));
+            let seconds = FIRST_REGISTRATION_TIMEOUT.as_secs();
+            let masters = configured.join(", ");
             let detail =
                 format!("cannot register with a master within {seconds} s; tried {masters} ({last_error})");
             return Err(Error::new(ErrorCode::Unreachable, detail).hint(hint));

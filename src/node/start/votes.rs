@@ -16,7 +16,8 @@ const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until both roles vote, or are not needed as voters. Blocks.
 pub fn await_votes(node: &Node) -> Result<()> {
-    let (mut waiter, mut master_seen_at) = (Waiter::new(&node.shared), Instant::now());
+    let mut waiter = Waiter::new(&node.shared);
+    let mut master_seen_at = Instant::now();
     loop {
         let stats = match node.replica() {
             Ok(replica) => replica.stats(),

@@ -38,7 +38,8 @@ pub fn bootstrap_master(dir: &mut DataDir, address: &str, base: Topology, cache:
         return Err(Error::new(ErrorCode::Conflict, detail).hint("start the master with --join"));
     }
     if dir.identity().cluster.is_none() {
-        let (cluster, index) = (Some(base.cluster.clone()), Some(FIRST_MASTER));
+        let cluster = Some(base.cluster.clone());
+        let index = Some(FIRST_MASTER);
         dir.save_identity(Identity { cluster, index, ..dir.identity().clone() })?;
     }
     let topology = Topology {
@@ -76,7 +77,8 @@ pub fn recover_master(dir: &mut DataDir, topology: &Topology, index: u32, cache:
         );
         return Err(Error::new(ErrorCode::Conflict, detail).hint("use a newer catstore"));
     }
-    let (cluster, incarnation) = (Some(topology.cluster.clone()), topology.incarnation);
+    let cluster = Some(topology.cluster.clone());
+    let incarnation = topology.incarnation;
     dir.save_identity(Identity { cluster, index: Some(index), incarnation, ..dir.identity().clone() })?;
     dir.bootstrap(single_voter(index), &topology::initial_rows(topology)?, cache)
 }
@@ -119,7 +121,8 @@ pub fn join_master(dir: &mut DataDir, reply: &RegisterReply, cache: usize) -> Re
 
 /// Persists the identity that the masters assigned.
 fn save_registration(dir: &mut DataDir, reply: &RegisterReply, identity: Identity) -> Result<()> {
-    let (cluster, index) = (Some(reply.topology.cluster.clone()), Some(reply.index));
+    let cluster = Some(reply.topology.cluster.clone());
+    let index = Some(reply.index);
     dir.save_identity(Identity { cluster, index, incarnation: reply.incarnation, ..identity })?;
     dir.raise_format(reply.topology.cluster_version).map(drop)
 }

@@ -156,7 +156,8 @@ mod tests {
     fn only_a_changed_topology_is_logged() {
         let applied = Topology::default();
         let evaluate = |replicas| {
-            let (topology, space) = (applied.clone(), DiskAdmission::default());
+            let topology = applied.clone();
+            let space = DiskAdmission::default();
             let mut batch = TopologyBatch { applied: &applied, topology, clock: 7, space };
             let command = TopologyCommand::UpdateSettings(Settings { replicas, ..Settings::default() });
             batch.evaluate(&command, Effort::Light).unwrap().unwrap();

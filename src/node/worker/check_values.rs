@@ -33,7 +33,8 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
     replica.snapshot()?.state.value_log().clear_unrecoverable();
     check_counts(replica, stats)?;
     let owned = || replica.snapshot().map(|snapshot| snapshot.published.slots.assigned_slots());
-    let (initial_slots, (first, to)) = (owned()?, keys::RECORDS);
+    let initial_slots = owned()?;
+    let (first, to) = keys::RECORDS;
     let mut from = first.to_vec();
     let list = |from: &[u8], to: &[u8], limit| replica.snapshot()?.view.scan_keys(from, to, limit);
     loop {
@@ -61,7 +62,9 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
 /// Compares the number of records with the counter that is updated together with them, and looks for rows that belong
 /// to no key.
 fn check_counts(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
-    let (snapshot, (from, to), mut found) = (replica.snapshot()?, keys::RECORDS, 0);
+    let snapshot = replica.snapshot()?;
+    let (from, to) = keys::RECORDS;
+    let mut found = 0;
     let count = |_: &[u8], _: &[u8]| {
         found += 1;
         replica.snapshot().map(|_| ControlFlow::Continue(()))

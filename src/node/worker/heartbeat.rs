@@ -121,15 +121,15 @@ impl Heartbeat {
             group.leader = leader.filter(|leader| is_current && group.member(*leader).is_some());
             for member in &mut group.members {
                 member.voter = liveness.voters.contains(&member.index);
-                member.alive = liveness.alive.get(&member.index).copied().filter(|_| is_current);
+                member.alive = if is_current { liveness.alive.get(&member.index).copied() } else { None };
             }
         }
     }
 
     /// Returns the heartbeat status for `/worker`.
     pub fn describe(&self) -> serde_json::Value {
-        let (registered, error) =
-            (self.is_registered(), self.last_error.lock().as_ref().map(Error::to_string));
+        let registered = self.is_registered();
+        let error = self.last_error.lock().as_ref().map(Error::to_string);
         serde_json::json!({ "registered": registered, "last_error": error })
     }
 
@@ -187,8 +187,8 @@ impl Heartbeat {
     fn register(&self, worker: &Worker, request: &mut RegisterRequest) -> Result<()> {
         request.start_count = worker.store.start_count.load(Ordering::Relaxed);
         request.quarantine = worker.store.quarantined();
-        (request.group_incarnation, request.topology_version) =
-            (worker.incarnation(), worker.shared.routes.version());
+        request.group_incarnation = worker.incarnation();
+        request.topology_version = worker.shared.routes.version();
         let masters = master_addresses(worker);
         let register = |request: &RegisterRequest| -> Result<()> {
             let reply = register(&worker.shared, NodeKind::Worker, &[], &masters, request, TIMEOUT)?;
@@ -246,7 +246,8 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
                 if let Some(topology) = &reply.topology {
                     update_topology(worker, topology);
                 }
-                if let Some(delta) = reply.topology_delta.as_ref().filter(|_| accepts_delta)
+                if accepts_delta
+                    && let Some(delta) = &reply.topology_delta
                     && !apply_delta(worker, delta)
                 {
                     return send_heartbeats(worker, router, false);

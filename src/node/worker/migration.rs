@@ -51,7 +51,9 @@ impl MigrationState {
 fn run(worker: &Worker, router: &Router) {
     let origin = Instant::now();
     let mut unreachable = BTreeMap::new();
-    let (mut migrator, mut term, mut is_failing) = (Migrator::default(), 0, false);
+    let mut migrator = Migrator::default();
+    let mut term = 0;
+    let mut is_failing = false;
     while !worker.shared.is_stopping() {
         let pause = match MigrationDriver::new(router, worker, origin) {
             Some(driver) => {
@@ -101,9 +103,10 @@ impl<'a> MigrationDriver<'a> {
         let replica = worker.store.replica().ok()?;
         let (Leader::Local, term) = (replica.leader(), replica.term()) else { return None };
         // There is no lease during a membership change.
-        let snapshot = match replica.has_lease() {
-            true => replica.snapshot().ok()?,
-            false => replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?,
+        let snapshot = if replica.has_lease() {
+            replica.snapshot().ok()?
+        } else {
+            replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?
         };
         Some(MigrationDriver { router, worker, origin, replica, term, snapshot, view: worker.shared.view() })
     }
@@ -141,7 +144,8 @@ impl<'a> MigrationDriver<'a> {
 
     fn inputs(&self) -> Inputs<'_> {
         let Published { counters, migrations, .. } = &self.snapshot.published;
-        let (group, incarnation) = (self.worker.group().unwrap_or_default(), self.replica.incarnation());
+        let group = self.worker.group().unwrap_or_default();
+        let incarnation = self.replica.incarnation();
         let view_is_current = self.view.group(group).is_some_and(|group| group.incarnation >= incarnation);
         Inputs {
             now: self.now(),
@@ -168,9 +172,11 @@ impl<'a> MigrationDriver<'a> {
         let phase = |progress: &Option<MigrationProgress>| {
             progress.as_ref().map(|progress| (progress.id, progress.phase))
         };
-        let (current, before) =
-            (phase(&progress), std::mem::replace(&mut *self.worker.migration.progress.lock(), progress));
-        if let Some((id, phase)) = current.filter(|_| current != phase(&before)) {
+        let current = phase(&progress);
+        let before = std::mem::replace(&mut *self.worker.migration.progress.lock(), progress);
+        if current != phase(&before)
+            && let Some((id, phase)) = current
+        {
             log::info!("migration {id} entered the {phase:?} phase");
             if matches!(phase, MigrationPhase::Release | MigrationPhase::Done) {
                 self.worker.heartbeat.wake();
@@ -196,7 +202,8 @@ impl<'a> MigrationDriver<'a> {
     ) -> Result<TargetState> {
         let Assignment { cluster, group, .. } = self.worker.assignment().ok_or_else(starting_error)?;
         let incarnation = self.view.group(to).map_or(1, |group| group.incarnation);
-        let (cluster, from) = (cluster.clone(), (*group, self.replica.incarnation()));
+        let cluster = cluster.clone();
+        let from = (*group, self.replica.incarnation());
         let request = MigrateRequest { cluster, from, to: (to, incarnation), step };
         unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_PENALTY);
         let mut members = self.router.members_by_preference(to);

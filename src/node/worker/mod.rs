@@ -207,8 +207,10 @@ impl Worker {
             let stats = replica.stats();
             let is_member = |leader: &u32| group.member(*leader).is_some();
             local_leader = stats.leader.filter(|leader| is_member(leader) && has_current_state(&replica));
-            for member in group.members.iter_mut().filter(|_| !stats.voters.is_empty()) {
-                member.voter = stats.voters.contains(&member.index);
+            if !stats.voters.is_empty() {
+                for member in &mut group.members {
+                    member.voter = stats.voters.contains(&member.index);
+                }
             }
         }
         group.leader = local_leader.or(group.leader.filter(|leader| *leader != assignment.index));
@@ -276,6 +278,12 @@ impl Worker {
         // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
+        let locks = match published {
+            Some(state) if stats.role == "leader" => {
+                state.migrations.locks.iter().map(|lock| lock.describe()).collect()
+            }
+            Some(_) | None => Vec::new(),
+        };
         WorkerReport {
             cluster: self.assignment().map(|assignment| assignment.cluster.clone()).unwrap_or_default(),
             index: self.index().unwrap_or_default(),
@@ -328,10 +336,7 @@ impl Worker {
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
             archive,
-            locks: published
-                .filter(|_| stats.role == "leader")
-                .map(|state| state.migrations.locks.iter().map(|lock| lock.describe()).collect())
-                .unwrap_or_default(),
+            locks,
             software_version: SOFTWARE_VERSION.to_owned(),
         }
     }
@@ -361,7 +366,8 @@ impl Worker {
 
     /// Returns the error that a worker stops with after it has been permanently removed.
     pub fn removal_error(&self, reason: &str) -> Error {
-        let (index, masters) = (self.index().unwrap_or_default(), self.configured_masters().join(","));
+        let index = self.index().unwrap_or_default();
+        let masters = self.configured_masters().join(",");
         if self.shared.is_server() {
             return Error::new(ErrorCode::Outdated, format!("this server was removed: {reason}"));
         }

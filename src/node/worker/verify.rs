@@ -54,7 +54,8 @@ impl Digests {
 /// they differ, and with `Closed` if the node stops.
 pub fn await_first_snapshot(worker: &Worker) -> Result<()> {
     let group = worker.group().unwrap_or_default();
-    let (started_at, mut reported_at) = (Instant::now(), Instant::now());
+    let started_at = Instant::now();
+    let mut reported_at = Instant::now();
     let (replica, keys) = loop {
         let replica = open_replica(worker)?;
         if replica.stats().applied > 0
@@ -71,7 +72,8 @@ pub fn await_first_snapshot(worker: &Worker) -> Result<()> {
                 ),
                 Some(copied) if copied.done => format!("catching up with group {group}\n"),
                 Some(copied) => {
-                    let (bytes, total) = (HumanBytes(copied.bytes), HumanBytes(copied.total_bytes));
+                    let bytes = HumanBytes(copied.bytes);
+                    let total = HumanBytes(copied.total_bytes);
                     format!("copying group {group}: {bytes} of {total}\n")
                 }
             });
@@ -137,7 +139,9 @@ fn call(worker: &Worker, index: u32, request: &DigestRequest) -> Result<DigestRe
 /// Requests a digest from this replica and the workers `others`, and waits for the results.
 fn fetch_digests(worker: &Worker, replica: &Replica<Keyspace>, others: &[u32]) -> Result<Digests> {
     let call = |other, request| call(worker, other, &request);
-    let (id, snapshots, started) = (random_u64()?, replica.stats().snapshots, Instant::now());
+    let id = random_u64()?;
+    let snapshots = replica.stats().snapshots;
+    let started = Instant::now();
     let members = others.iter().copied().chain(worker.index()).map(raft_id).collect();
     match replica.leader() {
         Leader::Remote(leader) => drop(call(leader, DigestRequest::Start { id, members })?),
@@ -267,7 +271,8 @@ pub fn start(worker: &Arc<Worker>, index: u32) -> Result<Verification> {
         estimated_bytes: stats.bytes,
         ..Verification::default()
     };
-    let (started_at, document) = (Instant::now(), Mutex::new(document));
+    let started_at = Instant::now();
+    let document = Mutex::new(document);
     let run = Arc::new(VerificationRun {
         started_at,
         finished_at: OnceLock::new(),
@@ -312,7 +317,8 @@ impl VerificationRun {
             Err(error) => log::warn!("verification failed: {error}"),
         }
         {
-            let (mut document, error) = (self.document.lock(), outcome.as_ref().err());
+            let mut document = self.document.lock();
+            let error = outcome.as_ref().err();
             document.state =
                 if error.is_some() { VerificationState::Failed } else { VerificationState::Done };
             document.error_code = error.map(|error| error.code().as_str().to_owned());
