@@ -56,6 +56,18 @@ impl NodeSpec {
         self
     }
 
+    /// Adds an option to the command line.
+    pub fn with_option(mut self, name: &str, value: &str) -> NodeSpec {
+        self.args.extend([name.to_owned(), value.to_owned()]);
+        self
+    }
+
+    /// Moves the node to a free port, and tells it so with `--renamed-from`.
+    pub fn renamed(self) -> NodeSpec {
+        let previous = self.advertised();
+        self.port(super::free_port()).with_option("--renamed-from", &previous)
+    }
+
     /// Sets the working directory.
     pub fn cwd(mut self, cwd: &Path) -> NodeSpec {
         self.cwd = cwd.to_path_buf();

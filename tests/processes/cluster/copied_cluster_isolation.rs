@@ -86,13 +86,23 @@ fn put_all(node: &Node, value: &str) {
 #[test]
 fn copied_cluster_stays_isolated_from_the_original() {
     let mut fixture = Fixture::start();
-    for copy in &fixture.copies {
-        let stderr = copy.expect_failure().assert_exit(4).stderr;
-        assert!(stderr.contains("is a copy") && stderr.contains("to test a backup"), "{stderr}");
-    }
+    let cluster = fixture.nodes[0].get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
+    // A copy does not pass for a node with a new name while its original runs.
+    let impostor = fixture.copies[0].clone().with_option("--renamed-from", &fixture.nodes[0].address());
+    let stderr = impostor.expect_failure().assert_exit(4).stderr;
+    assert!(stderr.contains("is a copy") && stderr.contains("to test a backup"), "{stderr}");
     fixture.assert_unaffected();
-    // Copies that start while the original is down connect only to each other.
+    // Without an option, it does not start even if its original is down.
     fixture.nodes.iter_mut().rev().for_each(Node::stop);
+    for copy in &mut fixture.copies {
+        let stderr = copy.expect_failure().assert_exit(4).stderr;
+        assert!(stderr.contains(&format!("--from-cluster {cluster}")), "{stderr}");
+        *copy = copy.clone().with_option("--from-cluster", &cluster);
+    }
+    let specs: Vec<NodeSpec> = fixture.nodes.iter().map(|node| node.spec.clone()).collect();
+    fixture.nodes = spawn_all(&specs);
+
+    // With the option, the copies connect only to each other.
     let mut copies = spawn_all(&fixture.copies);
     copies[3].stop();
     copies[3].restart();
@@ -101,8 +111,6 @@ fn copied_cluster_stays_isolated_from_the_original() {
     });
     KEYS.iter().for_each(|key| copies[1].assert_value(key, "old"));
     put_all(&copies[1], "written to the copy");
-    let specs: Vec<NodeSpec> = fixture.nodes.iter().map(|node| node.spec.clone()).collect();
-    fixture.nodes = spawn_all(&specs);
     fixture.assert_unaffected();
     // While their master is down, the copied workers try to find another master every second.
     copies[0].stop();

@@ -64,7 +64,7 @@ fn worker_with_an_empty_disk_at_another_path_is_rejected_until_replaced() {
     replacement.restart();
     assert!(replacement.ready_line.starts_with("ready worker 3 at "), "{}", replacement.ready_line);
     // The old data directory is rejected at both a new address and its original one.
-    for spec in [second.spec.clone().data(&old_data).port(catstore_harness::free_port()), {
+    for spec in [second.spec.clone().data(&old_data).renamed(), {
         replacement.stop();
         second.spec.clone().data(&old_data)
     }] {

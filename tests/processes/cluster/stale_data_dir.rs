@@ -21,6 +21,7 @@ fn stale_data_directory_is_rejected_by_masters_and_members() {
     fleet.wait_for_catch_up();
     let [first_copy, second_copy] = copies.map(|copy| fleet.members[follower].spec.clone().data(&copy));
     first_copy.clone().port(free_port()).expect_failure().assert_exit(4);
+    first_copy.clone().renamed().expect_failure().assert_exit(4);
     fleet.members[follower].kill();
     // Repeated starts, as under a supervisor, must not make the copy look current.
     for _ in 0..3 {

@@ -115,7 +115,13 @@ fn corruption_never_yields_a_wrong_value() {
         let dir = cluster.env.path(format!("corrupt {trial}"));
         copy_dir(&cluster.worker.data, &dir);
         let corruption = corrupt_random_file(&dir, &mut Rng::new(seed.wrapping_add(trial)));
-        let spec = cluster.worker.spec.clone().data(&dir).port(free_port());
+        let spec = cluster
+            .worker
+            .spec
+            .clone()
+            .data(&dir)
+            .port(free_port())
+            .with_option("--advertise", &cluster.worker.address());
         let outcome = check_corrupt_node(&spec, &expected, &corruption);
         fs::remove_dir_all(&dir).unwrap();
         outcome

@@ -8,6 +8,7 @@
 //! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist. If `CATSTORE_PREVIOUS_BIN` is
 //! set, that binary is used to write the data. Never replace the archive of a format that has been released.
 
+use catstore::internals::node::bootstrap::read_topology;
 use catstore::internals::version::NEWEST_VERSION;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Node, NodeSpec, Reply, Rng, TestEnv, binary, free_port, list_files, run_command};
@@ -85,13 +86,20 @@ fn large_value() -> Vec<u8> {
     Rng::new(1).bytes(1000)
 }
 
-/// Starts a master and a worker that use the `master` and `worker` data directories in `env`.
+/// Starts a master and a worker that use the `master` and `worker` data directories in `env`. If those exist, the
+/// nodes have had other ports.
 fn start(env: &TestEnv, program: &str) -> [Node; 2] {
     let tokens = env.path("tokens").display().to_string();
     let master_port = free_port();
     std::fs::write(&tokens, format!("admin {ADMIN_TOKEN}\nwrite {WRITE_TOKEN}\n")).unwrap();
-    let spawn = |role, port, args: &[&str]| {
-        let spec = env.node_spec(role, port, args).data(&env.path(role)).env("CATSTORE_TOKEN_FILE", &tokens);
+    let previous = read_topology(&env.path("worker"));
+    let spawn = |role: &str, port, args: &[&str]| {
+        let mut spec =
+            env.node_spec(role, port, args).data(&env.path(role)).env("CATSTORE_TOKEN_FILE", &tokens);
+        if let Some(previous) = &previous {
+            let nodes = if role == "master" { &previous.master_nodes } else { &previous.workers };
+            spec = spec.with_option("--renamed-from", &nodes[&0].address);
+        }
         NodeSpec { program: program.into(), ..spec }.spawn()
     };
     [spawn("master", master_port, &[]), spawn("worker", free_port(), &["--master", &master_port.to_string()])]
