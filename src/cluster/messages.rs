@@ -38,7 +38,7 @@ pub struct RegisterRequest {
     pub topology_version: (u64, u64),
     /// The node's zone and host.
     pub location: Location,
-    /// The name of the group, if the node is one half of a server.
+    /// The name of the group, if the node is part of a server.
     pub server_group: Option<String>,
     /// The port on which a worker answers Sentinel commands.
     pub sentinel_port: Option<u16>,

@@ -353,7 +353,7 @@ pub struct MasterStatusEntry {
     pub alive: Option<bool>,
     /// Whether the master applies what its leader sends, or `None` if unknown.
     pub keeps_up: Option<bool>,
-    /// Whether the master is one half of a `catstore server`.
+    /// Whether the master is part of a `catstore server`.
     pub server: bool,
     /// Whether the master has been down for too long to vote.
     pub dead: bool,
@@ -391,7 +391,7 @@ pub struct NodeEntry {
     /// The node's zone and host.
     #[serde(flatten)]
     pub location: Location,
-    /// Whether the node is one half of a `catstore server`.
+    /// Whether the node is part of a `catstore server`.
     pub server: bool,
     /// The port on which a worker answers Sentinel commands.
     pub sentinel_port: Option<u16>,

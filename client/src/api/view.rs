@@ -94,7 +94,7 @@ pub struct MemberView {
     /// The port on which the worker answers Sentinel commands.
     #[serde(default)]
     pub sentinel_port: Option<u16>,
-    /// Whether the worker is one half of a `catstore server`.
+    /// Whether the worker is part of a `catstore server`.
     #[serde(default)]
     pub server: bool,
 }

@@ -164,7 +164,7 @@ fn is_sound(master: &MasterStatusEntry) -> bool {
     master.state.as_deref() == Some("open") && master.keeps_up != Some(false)
 }
 
-/// Returns the other half of `master`.
+/// Returns the worker that shares a server with `master`.
 fn server_of<'a>(status: &'a MasterStatus, master: &MasterStatusEntry) -> Option<&'a WorkerStatus> {
     status
         .workers
