@@ -8,6 +8,7 @@ use crate::cluster::founding::members;
 use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::Mode;
+use crate::node::config::address::{host_of, is_loopback};
 use crate::node::shared::Shared;
 use crate::node::shared::founding::ask;
 use crate::node::shared::registration::{Waiter, check_not_a_copy, union};
@@ -24,6 +25,8 @@ pub struct Record {
     cluster: String,
     pub name: String,
     peers: Vec<String>,
+    /// The path of the directory.
+    data: String,
 }
 
 impl Record {
@@ -49,15 +52,24 @@ impl Record {
         if cached.cluster != cluster || shared.is_server() && !entry.server {
             return None;
         }
-        Some(Record { cluster: cluster.to_owned(), name: entry.address.clone(), peers: Vec::new() })
+        Some(Record {
+            cluster: cluster.to_owned(),
+            name: entry.address.clone(),
+            peers: Vec::new(),
+            data: entry.data.clone(),
+        })
     }
 
     /// Records the present name and peers of the node, if it has a cluster.
     pub fn update(shared: &Shared) -> Result<()> {
         let Some(cluster) = shared.founding.cluster() else { return Ok(()) };
-        let record =
-            Record { cluster, name: shared.address().to_owned(), peers: shared.options.peers.clone() };
         let data = &shared.options.data;
+        let record = Record {
+            cluster,
+            name: shared.address().to_owned(),
+            peers: shared.options.peers.clone(),
+            data: data.display().to_string(),
+        };
         if Record::read(data).as_ref() == Some(&record) {
             return Ok(());
         }
@@ -78,6 +90,12 @@ impl Record {
             options.peers.iter().all(|peer| peer == name) || options.peers.iter().any(is_familiar);
         let was_alone = !known.is_empty() && known.iter().all(|member| member == name);
         if name == shared.address() && has_same_peers || was_alone {
+            return Ok(());
+        }
+
+        // In a cluster on one machine, a copy has another path. Its separate nodes find each other on any ports.
+        let is_local = is_loopback(host_of(name)) && is_loopback(host_of(shared.address()));
+        if is_local && !shared.is_server() && Path::new(&self.data) == options.data {
             return Ok(());
         }
 
