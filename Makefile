@@ -23,7 +23,7 @@ CHECKED_BIN = $(or $(CATSTORE_BIN),$(CARGO_TARGET)/checked/catstore)
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 .PHONY: help setup demo test check deny fix build build-checked install uninstall dist \
-    simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report bench-watch redis-tests clients \
+    simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report redis-tests clients \
     test-dist test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
@@ -75,7 +75,6 @@ help:
 	@echo '                          (about 30 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
 	@echo '  make bench-scale        Add results for 30 million keys and 8 groups'
 	@echo '  make bench-report       Rewrite docs/performance.md from the results in target/bench'
-	@echo '  make bench-watch        Benchmark watches against etcd (about 5 minutes)'
 
 setup:
 	@scripts/setup
@@ -269,7 +268,3 @@ bench-scale:
 
 bench-report:
 	@"$$(scripts/install-python-tool matplotlib==3.11.2)/python" -m benches.compare report $(if $(QUICK),--quick)
-
-bench-watch: setup
-	@scripts/setup bench-watch
-	$(CARGO) bench --locked --features jemalloc --bench watch
