@@ -235,6 +235,7 @@ impl Client {
         self.execute(Target::Masters, &request, NodeResponse::json).map_err(|error| match error.code() {
             code if code.is_misdirected() || code.is_unavailable() || code == ErrorCode::Unreachable => {
                 Error::new(ErrorCode::NoQuorum, error.detail())
+                    .outcome(error.stated_outcome())
                     .hint("a majority of the masters must be running; check `catstore status`")
             }
             _ => error,

@@ -291,10 +291,51 @@ impl ErrorCode {
     }
 }
 
-/// An error with a code, a description, and optionally a hint and an underlying cause.
+/// What an [`Error`] tells its reader about the effect of the request.
 ///
-/// It is displayed as `detail: cause; hint`. The text may change between releases, so programs should match on
-/// [`Error::code`] instead.
+/// A failed request has no effect unless its code is [`ErrorCode::UnknownOutcome`]. An error says so where the reader
+/// might doubt it. The outcome is kept apart from the detail, because it does not hold for a larger operation that the
+/// request was a step of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ErrorOutcome {
+    /// The request was refused before it ran.
+    NotExecuted,
+    /// None of the request's writes took effect.
+    NothingWritten,
+    /// A flush has left all keys in place.
+    NothingRemoved,
+}
+
+impl ErrorOutcome {
+    /// Returns the outcome as it appears in a problem document, such as `"nothing_written"`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ErrorOutcome::NotExecuted => "not_executed",
+            ErrorOutcome::NothingWritten => "nothing_written",
+            ErrorOutcome::NothingRemoved => "nothing_removed",
+        }
+    }
+
+    /// Parses the output of [`ErrorOutcome::as_str`]. Returns `None` for an unknown outcome.
+    pub fn parse(name: &str) -> Option<ErrorOutcome> {
+        let all = [ErrorOutcome::NotExecuted, ErrorOutcome::NothingWritten, ErrorOutcome::NothingRemoved];
+        all.into_iter().find(|outcome| outcome.as_str() == name)
+    }
+
+    /// Returns the words that follow the detail.
+    pub(crate) fn clause(self) -> &'static str {
+        match self {
+            ErrorOutcome::NotExecuted => "; the request was not executed",
+            ErrorOutcome::NothingWritten => "; nothing was written",
+            ErrorOutcome::NothingRemoved => "; nothing was removed",
+        }
+    }
+}
+
+/// An error with a code, a description, and optionally an outcome, a hint and an underlying cause.
+///
+/// It is displayed as `detail; outcome: cause; hint`. The text may change between releases, so programs should
+/// match on [`Error::code`] instead.
 ///
 /// # Examples
 ///
@@ -309,6 +350,7 @@ impl ErrorCode {
 pub struct Error {
     code: ErrorCode,
     detail: String,
+    outcome: Option<ErrorOutcome>,
     hint: Option<String>,
     cause: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
@@ -316,7 +358,13 @@ pub struct Error {
 impl Error {
     /// Creates an error. `detail` describes what happened, in lower case and without a final period.
     pub fn new(code: ErrorCode, detail: impl Into<String>) -> Error {
-        Error { code, detail: detail.into(), hint: None, cause: None }
+        Error { code, detail: detail.into(), outcome: None, hint: None, cause: None }
+    }
+
+    /// Sets the outcome that the error states.
+    pub fn outcome(mut self, outcome: impl Into<Option<ErrorOutcome>>) -> Error {
+        self.outcome = outcome.into();
+        self
     }
 
     /// Sets the hint, which tells the user what to do about the error.
@@ -354,9 +402,19 @@ impl Error {
         self.code.retry_advice() != RetryAdvice::Never
     }
 
-    /// Returns the description of what happened, without the cause or the hint.
+    /// Returns the description of what happened, without the outcome, the cause or the hint.
     pub fn detail(&self) -> &str {
         &self.detail
+    }
+
+    /// Returns the outcome, if the error states one.
+    pub fn stated_outcome(&self) -> Option<ErrorOutcome> {
+        self.outcome
+    }
+
+    /// Returns the detail followed by the outcome.
+    pub fn summary(&self) -> String {
+        [self.detail(), self.outcome.map_or("", ErrorOutcome::clause)].concat()
     }
 
     /// Returns the hint, if there is one.
@@ -367,7 +425,7 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.detail)?;
+        f.write_str(&self.summary())?;
         if let Some(cause) = &self.cause {
             write!(f, ": {cause}")?;
         }
@@ -398,18 +456,19 @@ impl<'de> Deserialize<'de> for ErrorCode {
     }
 }
 
-/// Serializes as `(code, detail, hint)`. The cause becomes part of the detail, so the displayed text is preserved.
+/// Serializes as `(code, detail, outcome, hint)`. The cause becomes part of the detail.
 impl Serialize for Error {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let with_cause = self.cause.as_ref().map(|cause| format!("{}: {cause}", self.detail));
-        (self.code, with_cause.as_ref().unwrap_or(&self.detail), &self.hint).serialize(serializer)
+        (self.code, with_cause.as_ref().unwrap_or(&self.detail), self.outcome, &self.hint)
+            .serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Error {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Error, D::Error> {
-        let (code, detail, hint) = Deserialize::deserialize(deserializer)?;
-        Ok(Error { code, detail, hint, cause: None })
+        let (code, detail, outcome, hint) = Deserialize::deserialize(deserializer)?;
+        Ok(Error { code, detail, outcome, hint, cause: None })
     }
 }
 
@@ -423,6 +482,15 @@ mod tests {
             assert_eq!(ErrorCode::parse(code.as_str()), Some(code));
         }
         assert_eq!(ErrorCode::parse("no_such_code"), None);
+    }
+
+    #[test]
+    fn a_partial_failure_drops_the_outcome_that_a_node_reported() {
+        use crate::api::{DeletedKeys, Problem};
+        let sent = Error::new(ErrorCode::Locked, "locked").outcome(ErrorOutcome::NothingWritten).hint("wait");
+        let received = Problem::new(&sent, String::new(), 409).into_error().unwrap();
+        assert_eq!(received.to_string(), "locked; nothing was written; wait");
+        assert!(DeletedKeys::partial_failure(1, received).summary().ends_with("(locked)"));
     }
 
     #[test]

@@ -293,13 +293,12 @@ impl NodeResponse {
         let address = &self.address;
         let body = self.response.body_mut().with_config().limit(64 << 10).read_to_vec().unwrap_or_default();
         let problem: Option<Problem> = serde_json::from_slice(&body).ok();
-        let error = match problem.and_then(|problem| Some((ErrorCode::parse(&problem.kind)?, problem))) {
+        let error = match problem.and_then(Problem::into_error) {
             // For a read, this only means that the forwarding node could not reach the owning group.
-            Some((ErrorCode::UnknownOutcome, problem)) if !self.is_write => {
-                Error::new(ErrorCode::Unreachable, problem.detail)
+            Some(error) if error.code() == ErrorCode::UnknownOutcome && !self.is_write => {
+                Error::new(ErrorCode::Unreachable, error.detail())
             }
-            Some((code, Problem { detail, hint: Some(hint), .. })) => Error::new(code, detail).hint(hint),
-            Some((code, problem)) => Error::new(code, problem.detail),
+            Some(error) => error,
             // Probably a proxy that forwarded the write and lost the response.
             None if self.is_write && status.is_server_error() => {
                 unknown_outcome(format!("{address} returned {status}; the write may have been applied"))

@@ -157,7 +157,7 @@ impl Client {
             };
             log::debug!("{address}: {}", failure.error);
             self.record_attempt(&address, failure.no_response);
-            let reason = format!("{}; retrying", failure.error.detail());
+            let reason = format!("{}; retrying", failure.error.summary());
             let backoff = attempts.record_failure(request, &nodes, failure)?;
             if let Some(callback) =
                 self.on_retry.as_ref().filter(|_| attempts.start.elapsed() + backoff > RETRY_REPORT_DELAY)
@@ -264,7 +264,7 @@ impl Attempts {
             Some(unknown) if unknown.detail() != last.detail() => {
                 let hint = format!(
                     "last attempt: {}; check whether the write was applied before retrying",
-                    last.detail()
+                    last.summary()
                 );
                 unknown.hint(hint)
             }

@@ -6,7 +6,7 @@
 //! checksum of the stored chunks matches the checksum of the source.
 
 use crate::Client;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::http::{AttemptError, NodeRequest, NodeResponse};
 use crate::kv::{PutOptions, PutResponse, key_path, not_found_as_none, parse_put_response, percent_encode};
 use crate::parallel::parallel_map;
@@ -215,5 +215,5 @@ fn ignore_response(_: NodeResponse) -> Result<(), AttemptError> {
 
 /// Wraps an error from the source file. The value has not been committed at this point.
 fn read_error(cause: io::Error) -> Error {
-    Error::new(ErrorCode::Io, "cannot read the input; nothing was written").cause(cause)
+    Error::new(ErrorCode::Io, "cannot read the input").outcome(ErrorOutcome::NothingWritten).cause(cause)
 }

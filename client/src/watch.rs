@@ -250,7 +250,7 @@ impl<'a> Watch<'a> {
                 }
                 log::debug!("{node}: {error}");
                 if let Some(callback) = client.on_retry.as_ref().filter(|_| backoff.delays() > 0) {
-                    callback(Some(&format!("{}; retrying", error.detail())));
+                    callback(Some(&format!("{}; retrying", error.summary())));
                 }
             }
             backoff.sleep();

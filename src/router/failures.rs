@@ -46,7 +46,7 @@ impl Failures {
         let mut failing = Vec::new();
         for (group, series) in self.0.lock().iter() {
             if series.last_at >= series.first_at + MIN_DURATION && now <= series.last_at + series.period {
-                let last_error = series.last_error.detail().to_owned();
+                let last_error = series.last_error.summary();
                 failing.push(FailingRequests { group: *group, count: series.count, last_error });
             }
         }

@@ -8,7 +8,7 @@ use super::handshake::{
 use super::wire::Wire;
 use crate::clock::{Instant, timeout, timeout_at};
 use crate::codec;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::system::scale_to_memory;
 use bytes::Bytes;
 use futures_util::future::{AbortHandle, Abortable};
@@ -309,9 +309,9 @@ fn check_cluster(service: &impl Service, peer: &Peer) -> Result<bool> {
     match service.cluster() {
         Some(own) if own != *expected => {
             let expected: String = expected.escape_debug().take(64).collect();
-            let detail =
-                format!("this node belongs to cluster {own}, not {expected}; the request was not executed");
+            let detail = format!("this node belongs to cluster {own}, not {expected}");
             Err(Error::new(ErrorCode::WrongCluster, detail)
+                .outcome(ErrorOutcome::NotExecuted)
                 .hint("refresh your routes from a node of your cluster, for example with `catstore status`"))
         }
         own => Ok(own.is_some()),

@@ -69,7 +69,7 @@ pub async fn audited<T>(
 ) -> Result<T> {
     let who = describe_client(node, connection);
     audit::record(&who, &what);
-    action.await.inspect_err(|error| audit::record(&who, format_args!("{what} failed: {}", error.detail())))
+    action.await.inspect_err(|error| audit::record(&who, format_args!("{what} failed: {}", error.summary())))
 }
 
 /// Adds to `what` the time that `catstore restore --at` needs to undo the deletion that follows, if there is a continuous

@@ -7,7 +7,7 @@ use super::resp::sentinel::{self, Sentinel};
 use super::socket::{Duplex, Socket};
 use super::{http, resp};
 use crate::clock::Instant;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::limits::GaugeGuard;
 use crate::node::{self, Node, NodeOptions, spawn_thread, wait_until};
 use crate::{rpc, system};
@@ -234,7 +234,7 @@ impl node::Listener for Listener {
                 log::debug!("cannot stop listening on a socket: {error}");
             }
         }
-        let error = Error::new(ErrorCode::Closed, "this node is stopping; the request was not executed");
+        let error = Error::new(ErrorCode::Closed, "this node is stopping").outcome(ErrorOutcome::NotExecuted);
         let response = http::raw_response(&error.hint("use another node"));
         if !self.rejected.is_empty() {
             // The first bytes tell the protocol.

@@ -447,7 +447,7 @@ fn omission(result: Result<()>) -> Result<Option<Omission>> {
         ErrorCode::ConditionFailed => Ok(Some(Omission::Exists)),
         ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(Omission::Rejected(error.to_string()))),
         // Other hints are advice on the request, which the user did not write.
-        _ => Ok(Some(Omission::Rejected(error.detail().to_owned()))),
+        _ => Ok(Some(Omission::Rejected(error.summary()))),
     }
 }
 

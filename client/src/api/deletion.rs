@@ -20,8 +20,8 @@ impl DeletedKeys {
         if deleted == 0 {
             return error;
         }
-        // Strip any claim that nothing was written from the message, since it is true only of the step that failed.
-        let cause = error.detail().split("; nothing was").next().unwrap_or_default();
+        // The outcome of `error` is left out, because it holds only for the step that failed.
+        let cause = error.detail();
         let detail =
             format!("partially applied: at least {deleted} keys were deleted, others may remain ({cause})");
         Error::new(ErrorCode::UnknownOutcome, detail).hint("repeat the deletion")

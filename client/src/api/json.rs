@@ -2,6 +2,7 @@
 //!
 //! Byte strings that are not valid UTF-8 are encoded as `{"base64": "..."}`.
 
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::value::MapAccessDeserializer;
@@ -25,9 +26,44 @@ pub struct Problem {
     pub status: u16,
     /// A description of the error.
     pub detail: String,
+    /// The outcome that `detail` ends with; see [`ErrorOutcome::as_str`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<String>,
     /// A suggestion for resolving the error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+}
+
+impl Problem {
+    /// Describes `error` under the given title and HTTP status.
+    pub fn new(error: &Error, title: String, status: u16) -> Problem {
+        let detail = match std::error::Error::source(error) {
+            Some(cause) => format!("{}: {cause}", error.summary()),
+            None => error.summary(),
+        };
+        Problem {
+            kind: error.code().as_str().to_owned(),
+            title,
+            status,
+            detail,
+            outcome: error.stated_outcome().map(|outcome| outcome.as_str().to_owned()),
+            hint: error.hint_text().map(str::to_owned),
+        }
+    }
+
+    /// Reverses [`Problem::new`]. Returns `None` if the error code is unknown.
+    pub(crate) fn into_error(self) -> Option<Error> {
+        let code = ErrorCode::parse(&self.kind)?;
+        let outcome = self.outcome.as_deref().and_then(ErrorOutcome::parse);
+        // The error renders its outcome itself.
+        let clause = outcome.map_or("", ErrorOutcome::clause);
+        let detail = self.detail.strip_suffix(clause).unwrap_or(&self.detail);
+        let error = Error::new(code, detail).outcome(outcome);
+        Some(match self.hint {
+            Some(hint) => error.hint(hint),
+            None => error,
+        })
+    }
 }
 
 /// A byte string that serializes as a JSON string if it is valid UTF-8, and as `{"base64": "..."}` otherwise.

@@ -9,7 +9,7 @@ use crate::cmd::options::{
     ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration,
 };
 use crate::cmd::terminal::{output, progress};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::text;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -188,12 +188,10 @@ impl Destination<'_> {
         let dir = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
         let mut file = tempfile::spooled_tempfile_in(MAX_SPOOL_MEMORY, dir);
         io::copy(input, &mut file).map_err(|error| {
-            Error::new(
-                ErrorCode::Io,
-                "cannot read the input or buffer it in a temporary file; nothing was written",
-            )
-            .hint("set TMPDIR to a directory with more free space")
-            .cause(error)
+            Error::new(ErrorCode::Io, "cannot read the input or buffer it in a temporary file")
+                .outcome(ErrorOutcome::NothingWritten)
+                .hint("set TMPDIR to a directory with more free space")
+                .cause(error)
         })?;
         self.put_seekable(&mut file, path, None)
     }

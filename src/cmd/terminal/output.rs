@@ -134,14 +134,7 @@ fn collapse_whitespace(text: &str) -> String {
 
 /// Converts an error to an RFC 9457 problem document. The status is 0 because there is no HTTP response.
 pub fn problem_details(error: &Error) -> Problem {
-    let cause = std::error::Error::source(error).map(|cause| format!(": {cause}"));
-    Problem {
-        kind: error.code().as_str().to_owned(),
-        title: error.code().as_str().replace('_', " "),
-        status: 0,
-        detail: error.detail().to_owned() + &cause.unwrap_or_default(),
-        hint: error.hint_text().map(str::to_owned),
-    }
+    Problem::new(error, error.code().as_str().replace('_', " "), 0)
 }
 
 #[cfg(test)]

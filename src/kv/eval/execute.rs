@@ -3,7 +3,7 @@
 use super::request::{Atomicity, Expected, Precondition, Transaction};
 use super::response::{Response, Stop};
 use crate::access::{Role, printable};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::kv::txn::{Published, Txn};
 use crate::kv::types::command::Command;
@@ -17,7 +17,8 @@ const MAX_SHARING_REPLIES: usize = 1024;
 /// overlay, and the caller rolls back the overlay.
 pub fn catch_panic<T>(evaluate: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(evaluate)).unwrap_or_else(|_| {
-        let error = Error::new(ErrorCode::Internal, "the request caused a panic; nothing was written");
+        let error = Error::new(ErrorCode::Internal, "the request caused a panic")
+            .outcome(ErrorOutcome::NothingWritten);
         Err(Failure::Abort(error.hint("this is a bug in catstore; please report it with the node's log")))
     })
 }

@@ -1,7 +1,7 @@
 //! The ways in which evaluating a command can fail.
 
 use super::reply::CommandError;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 
 /// Why a command did not complete. Only [`Failure::Command`] lets its transaction continue.
 #[derive(Debug, Clone)]
@@ -62,7 +62,8 @@ impl From<CommandError> for Failure {
 
 /// Returns the failure for a header or row that violates the invariants of its data type.
 pub fn malformed() -> Failure {
-    let error = Error::new(ErrorCode::Internal, "a collection is inconsistent; nothing was written");
+    let error =
+        Error::new(ErrorCode::Internal, "a collection is inconsistent").outcome(ErrorOutcome::NothingWritten);
     Failure::Abort(error.hint("this is a bug in catstore; please report it, and delete the key"))
 }
 
@@ -72,9 +73,7 @@ pub fn not_owner(slot: u16) -> Error {
 
 /// Returns the error for a request that accesses a frozen slot.
 pub fn migrating(slot: u16) -> Error {
-    Error::new(
-        ErrorCode::Migrating,
-        format!("slot {slot} is being migrated to another group; the request was not executed"),
-    )
-    .hint("retry in a moment")
+    Error::new(ErrorCode::Migrating, format!("slot {slot} is being migrated to another group"))
+        .outcome(ErrorOutcome::NotExecuted)
+        .hint("retry in a moment")
 }

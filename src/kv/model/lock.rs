@@ -4,7 +4,7 @@ use crate::access::Databases;
 use crate::api::SlotSet;
 use crate::api::slots::database_slot;
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use serde::{Deserialize, Serialize};
 
 /// While a lock exists, only its holder writes to its databases, their slots do not migrate, and their keys are not
@@ -33,7 +33,7 @@ pub struct LockClaim {
 impl Lock {
     /// Returns the error for anyone else who tries to write.
     pub fn error(&self) -> Error {
-        Error::new(ErrorCode::Locked, format!("{}; nothing was written", self.describe())).hint(
+        Error::new(ErrorCode::Locked, self.describe()).outcome(ErrorOutcome::NothingWritten).hint(
             "complete it with `catstore import URL --cut-over`, or end it with `catstore import --unlock`",
         )
     }

@@ -7,7 +7,7 @@ use super::meter::Stopped;
 use super::{Script, ScriptCommand, ScriptDigest, convert};
 use crate::access::Tenant;
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{Failure, Reply};
 use crate::kv::txn::{ScriptHandler, Txn};
 use foldhash::HashMap;
@@ -211,12 +211,11 @@ fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
             (format!("a script must finish within {time_ms} ms"), txn.budget.hint(advice, "time"))
         }
     };
-    let error = Error::new(ErrorCode::RequestTooLarge, format!("{limit}; nothing was written"));
+    let error = Error::new(ErrorCode::RequestTooLarge, limit).outcome(ErrorOutcome::NothingWritten);
     Failure::Abort(error.hint(hint))
 }
 
 fn internal(error: &mlua::Error) -> Failure {
-    let detail =
-        format!("the script engine failed: {:.200}; nothing was written", library::message_of(error));
-    Failure::Abort(Error::new(ErrorCode::Internal, detail))
+    let detail = format!("the script engine failed: {:.200}", library::message_of(error));
+    Failure::Abort(Error::new(ErrorCode::Internal, detail).outcome(ErrorOutcome::NothingWritten))
 }

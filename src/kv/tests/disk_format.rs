@@ -253,6 +253,7 @@ fn enums() -> Vec<String> {
         variants::<InPhase>(),
         variants::<TransferPosition>(),
         variants::<TargetState>(),
+        variants::<crate::error::ErrorOutcome>(),
     ]
 }
 

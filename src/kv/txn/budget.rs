@@ -1,7 +1,7 @@
 //! Accounting against [`Limits`]. Work is charged before it is done.
 
 use super::config::Limits;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::glob::{self, Matcher};
 use crate::kv::model::{Failure, MAX_KEY_LEN, MIN_CHANNEL_COST, Message, Work};
 use std::cell::Cell;
@@ -144,7 +144,7 @@ impl<'a> Budget<'a> {
         if rows > self.limits.rows {
             let detail = format!("a command or transaction may visit at most {} rows", self.limits.rows);
             let hint = "split it, or narrow it with a range or COUNT";
-            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, hint));
+            return Err(self.exceeded(Error::new(ErrorCode::RequestTooLarge, detail), hint));
         }
         self.rows.set(rows);
         if rows.is_multiple_of(ROWS_PER_TIME_CHECK) { self.check_time() } else { Ok(()) }
@@ -227,7 +227,10 @@ impl<'a> Budget<'a> {
     pub fn too_much_memory(&self) -> Failure {
         let limit = self.limits.reply_bytes >> 20;
         let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
-        self.exceeded(ErrorCode::RequestTooLarge, detail, &self.hint("read less at a time", "size"))
+        self.exceeded(
+            Error::new(ErrorCode::RequestTooLarge, detail),
+            &self.hint("read less at a time", "size"),
+        )
     }
 
     /// Adds the option that raises a limit to `advice`, unless the budget is a strict one.
@@ -250,7 +253,9 @@ impl<'a> Budget<'a> {
                 self.limits.channel_bytes / MIN_CHANNEL_COST,
                 self.limits.channel_bytes >> 10
             );
-            return Err(self.exceeded(ErrorCode::RequestTooLarge, detail, "split it into smaller ones"));
+            return Err(
+                self.exceeded(Error::new(ErrorCode::RequestTooLarge, detail), "split it into smaller ones")
+            );
         }
         self.channel_bytes.set(total);
         self.message_bytes.set(self.message_bytes.get() + message.size() as u64);
@@ -271,7 +276,10 @@ impl<'a> Budget<'a> {
                 "a transaction may read and rewrite at most {work} MiB of stored values, and write at most {written} MiB"
             ),
         };
-        self.exceeded(ErrorCode::RequestTooLarge, detail, &self.hint("split it into smaller ones", "size"))
+        self.exceeded(
+            Error::new(ErrorCode::RequestTooLarge, detail),
+            &self.hint("split it into smaller ones", "size"),
+        )
     }
 
     pub fn check_time(&self) -> Result<(), Failure> {
@@ -282,15 +290,12 @@ impl<'a> Budget<'a> {
         // retried automatically.
         let code = if self.is_long() { ErrorCode::RequestTooLarge } else { ErrorCode::Overloaded };
         let limit = self.time_us.get() / 1000;
-        let detail = format!("the transaction did not finish within {limit} ms; nothing was written");
-        Err(self.exceeded(code, detail, &self.hint("split it into smaller ones", "time")))
+        let detail = format!("the transaction did not finish within {limit} ms");
+        let error = Error::new(code, detail).outcome(ErrorOutcome::NothingWritten);
+        Err(self.exceeded(error, &self.hint("split it into smaller ones", "time")))
     }
 
-    fn exceeded(&self, code: ErrorCode, detail: String, hint: &str) -> Failure {
-        if self.reduced {
-            Failure::NeedsFullBudget
-        } else {
-            Failure::Abort(Error::new(code, detail).hint(hint))
-        }
+    fn exceeded(&self, error: Error, hint: &str) -> Failure {
+        if self.reduced { Failure::NeedsFullBudget } else { Failure::Abort(error.hint(hint)) }
     }
 }

@@ -40,7 +40,7 @@ use super::model::{
 use crate::access::Caller;
 use crate::api::slots::{SlotTable, split_database};
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::store::keys::{self, Space};
 use crate::store::record::{self, Meta};
 use crate::store::state::{View, Visitor};
@@ -240,8 +240,8 @@ impl<'a> Txn<'a> {
             return result;
         }
         self.overlay.roll_back(savepoint);
-        let error =
-            Error::new(ErrorCode::Internal, "a read-only command tried to write; nothing was written");
+        let error = Error::new(ErrorCode::Internal, "a read-only command tried to write")
+            .outcome(ErrorOutcome::NothingWritten);
         Err(Failure::Abort(error.hint("this is a bug in catstore; please report it with the command")))
     }
 

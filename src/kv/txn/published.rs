@@ -3,7 +3,7 @@
 use super::chunks::ChunkPins;
 use super::config::Config;
 use crate::api::slots::SlotTable;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::migrations::{Migrations, migrated_to};
 use crate::kv::model::{Counters, DatabaseCounts, Head, migrating, not_owner};
 use std::sync::Arc;
@@ -44,9 +44,9 @@ impl Published {
         if !self.awaits_slots() {
             return Ok(());
         }
-        let detail =
-            "this group is waiting for its slot assignment after a promotion; the request was not executed";
+        let detail = "this group is waiting for its slot assignment after a promotion";
         Err(Error::new(ErrorCode::Migrating, detail)
+            .outcome(ErrorOutcome::NotExecuted)
             .hint("retry in a moment; if the error persists, check that a master is running"))
     }
 

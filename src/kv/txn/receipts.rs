@@ -12,7 +12,7 @@ use super::overlay::Contents;
 use super::sessions::{self, Remembered, Session, SessionId};
 use crate::access::Tenant;
 use crate::codec::{self, Blob};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::store::keys;
@@ -69,8 +69,10 @@ pub fn store(
 ) -> Result<(), Failure> {
     let previous = Session::load(txn, &id.session)?;
     if !is_update && previous.as_ref().is_some_and(|previous| previous.number >= id.number) {
-        let detail = "the sender has given up on this request; nothing was written";
-        return Err(Error::new(ErrorCode::DeadlineExceeded, detail).into());
+        let detail = "the sender has given up on this request";
+        return Err(Error::new(ErrorCode::DeadlineExceeded, detail)
+            .outcome(ErrorOutcome::NothingWritten)
+            .into());
     }
     replace(txn, id, previous, results)
 }

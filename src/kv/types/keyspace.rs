@@ -7,7 +7,7 @@ use super::archive::HoldCommand;
 use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, SLOT_COUNT, database_slot, slot};
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
 use crate::kv::txn::{Txn, head};
@@ -241,9 +241,12 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
 fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
     check_unlocked(txn, None)?;
     if let Some(id) = txn.migrations().active_id() {
-        let detail = format!("migration {id} is in progress in this group; nothing was removed");
+        let detail = format!("migration {id} is in progress in this group");
         let hint = "retry when the migration has finished; `catstore status` shows its progress";
-        return Err(Error::new(ErrorCode::Migrating, detail).hint(hint).into());
+        return Err(Error::new(ErrorCode::Migrating, detail)
+            .outcome(ErrorOutcome::NothingRemoved)
+            .hint(hint)
+            .into());
     }
     let keys = txn.counters().keys;
     txn.clear();

@@ -7,7 +7,7 @@
 use super::ttl::Ttl;
 use crate::api::Condition;
 use crate::codec::Blob;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
 use crate::kv::txn::chunks::{
@@ -170,10 +170,12 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
     }
     if upload.uneven || finish.checksum.is_some_and(|checksum| checksum != upload.checksum) {
         discard_upload(txn, slot, finish.upload, &upload)?;
-        let detail = "the uploaded chunks do not match the value's size or checksum; nothing was written";
+        let detail = "the uploaded chunks do not match the value's size or checksum";
         let hint = "all chunks except the last must have the same size; if the file changed, start again with a \
                     new ID";
-        return Err(Failure::AbortAfterCleanup(Error::new(ErrorCode::Conflict, detail).hint(hint)));
+        return Err(Failure::AbortAfterCleanup(
+            Error::new(ErrorCode::Conflict, detail).outcome(ErrorOutcome::NothingWritten).hint(hint),
+        ));
     }
     let entry = txn.lookup(&finish.key)?;
     if !entry.satisfies(finish.condition) {
@@ -195,14 +197,13 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
 }
 
 fn not_found() -> Error {
-    Error::new(ErrorCode::NotFound, "the upload does not exist; nothing was written")
+    Error::new(ErrorCode::NotFound, "the upload does not exist")
+        .outcome(ErrorOutcome::NothingWritten)
         .hint("an idle upload expires after an hour; start again with part 0")
 }
 
 fn unexpected_chunk(next: u32) -> Failure {
-    let detail = format!(
-        "the upload expects part {next}, or this part differs from an earlier attempt; nothing was written"
-    );
+    let detail = format!("the upload expects part {next}, or this part differs from an earlier attempt");
     let hint = "GET /kv/KEY?upload=ID returns the next part number; use a new ID for a different value";
-    Error::new(ErrorCode::Conflict, detail).hint(hint).into()
+    Error::new(ErrorCode::Conflict, detail).outcome(ErrorOutcome::NothingWritten).hint(hint).into()
 }

@@ -12,7 +12,7 @@
 //! restricted callers.
 
 use crate::access::Tenant;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::limits::is_within_share;
 use crate::replica::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine, Ticket};
 use crate::system::scale_to_memory;
@@ -412,8 +412,8 @@ fn reject<R>(rejected: &mut Vec<(Ticket, Result<R>)>, ticket: Option<Ticket>, er
 }
 
 fn deadline_exceeded() -> Error {
-    let detail = "the deadline passed while the request was queued; nothing was written";
-    Error::new(ErrorCode::DeadlineExceeded, detail)
+    let detail = "the deadline passed while the request was queued";
+    Error::new(ErrorCode::DeadlineExceeded, detail).outcome(ErrorOutcome::NothingWritten)
 }
 
 /// The error for a full queue. `what` completes the phrase "too many".

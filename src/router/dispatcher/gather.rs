@@ -121,8 +121,8 @@ impl GatherState {
 }
 
 fn partially_applied(error: &Error) -> Error {
-    // The cause may say that nothing was written, which holds only for the group that failed.
-    let cause = error.detail().split("; nothing was").next().unwrap_or_default();
+    // The outcome of `error` is left out, because it holds only for the group that failed.
+    let cause = error.detail();
     let detail =
         format!("partially applied: other groups may have written their keys, but one failed ({cause})");
     Error::new(ErrorCode::UnknownOutcome, detail).hint("read the keys to check which writes were applied")

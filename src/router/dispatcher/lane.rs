@@ -222,7 +222,7 @@ impl Lane {
             // Clients are told about the group, not about one of its members.
             Some(error) if error.code() == ErrorCode::Unreachable => {
                 let detail = format!("cannot reach the leader of group {}: {}", self.group, error.detail());
-                Error::new(ErrorCode::NoQuorum, detail).hint(NO_QUORUM_HINT)
+                Error::new(ErrorCode::NoQuorum, detail).outcome(error.stated_outcome()).hint(NO_QUORUM_HINT)
             }
             Some(error) => error.clone(),
             None if self.backoffs > 0 => no_leader(self.group),

@@ -33,7 +33,7 @@ use self::sessions::Session;
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use crate::access::Caller;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::receipts::{ReceiptId, decode_results};
 use crate::kv::{Atomicity, Command, Outcome, Request, Response, Stop, Transaction};
 use routes::{Routes, address_of};
@@ -775,8 +775,10 @@ impl Dispatcher {
         }
         // This is done last, because it depends on which parts the other groups have executed.
         for (group, portion) in overloaded {
-            let detail = "an earlier command in the pipeline was rejected; nothing was written";
-            let error = Error::new(ErrorCode::Overloaded, detail).hint("retry from that command");
+            let detail = "an earlier command in the pipeline was rejected";
+            let error = Error::new(ErrorCode::Overloaded, detail)
+                .outcome(ErrorOutcome::NothingWritten)
+                .hint("retry from that command");
             self.fail_group(group, &portion, &error, routes);
         }
     }
@@ -956,10 +958,13 @@ fn describe_destination(attempt: &InFlight, routes: &Routes<'_>) -> String {
 
 fn unreachable(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Error {
     let mut detail = format!("{} is unreachable", describe_destination(attempt, routes));
-    if !cause.detail().ends_with("is unreachable") {
+    // The detail of a failed connection would only repeat this.
+    let is_connection_failure =
+        cause.code() == ErrorCode::Unreachable && std::error::Error::source(cause).is_some();
+    if !is_connection_failure {
         detail = format!("{detail}: {}", cause.detail());
     }
-    Error::new(ErrorCode::Unreachable, detail)
+    Error::new(ErrorCode::Unreachable, detail).outcome(cause.stated_outcome())
 }
 
 fn unknown_outcome(attempt: &InFlight, cause: &Error, routes: &Routes<'_>) -> Error {

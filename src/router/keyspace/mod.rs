@@ -136,8 +136,8 @@ impl Router {
         let mut has_progressed = false;
         match self.remove_keys(caller, database, options, &mut has_progressed).await {
             Err(error) if has_progressed => {
-                // The cause may state that nothing was written, which holds only for the step that failed.
-                let cause = error.detail().split("; nothing was").next().unwrap_or_default();
+                // The outcome of `error` is left out, because it holds only for the step that failed.
+                let cause = error.detail();
                 let detail =
                     format!("partially applied: some keys were removed, others may remain ({cause})");
                 Err(Error::new(ErrorCode::UnknownOutcome, detail).hint("repeat the command"))

@@ -3,7 +3,7 @@
 
 use crate::access::Caller;
 use crate::clock::{self, Instant};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::{CommandError, Keyspace, Request, Script, Transaction};
 use crate::limits::{blocking, pools};
 use crate::replica::Replica;
@@ -78,6 +78,7 @@ pub(in crate::router) async fn compile_scripts(
 }
 
 fn busy() -> Error {
-    Error::new(ErrorCode::Overloaded, "too many scripts are being compiled; nothing was written")
+    Error::new(ErrorCode::Overloaded, "too many scripts are being compiled")
+        .outcome(ErrorOutcome::NothingWritten)
         .hint("retry in a moment")
 }

@@ -119,7 +119,7 @@ impl Download {
             code if code.is_unavailable() => ErrorCode::Interrupted,
             _ => ErrorCode::ValueUnrecoverable,
         };
-        Error::new(code, format!("cannot read the value of {}: {}", self.name, error.detail()))
+        Error::new(code, format!("cannot read the value of {}: {}", self.name, error.summary()))
             .hint(error.hint_text().unwrap_or("retry later"))
     }
 }

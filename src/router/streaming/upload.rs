@@ -141,7 +141,7 @@ impl Router {
     ) -> Result<Reply> {
         match self.execute(caller, Transaction::single(command), options).await {
             Err(error) if error.code() == ErrorCode::UnknownOutcome => {
-                let detail = format!("{}; the value was not stored", error.detail());
+                let detail = format!("{}; the value was not stored", error.summary());
                 Err(Error::new(ErrorCode::Interrupted, detail)
                     .hint("retry; put-file resumes where it stopped"))
             }
@@ -207,6 +207,7 @@ impl Router {
             // A chunk misses its deadline when it waits too long in the leader's queue.
             let result = result.map_err(|error| match error.code() {
                 ErrorCode::DeadlineExceeded => Error::new(ErrorCode::Overloaded, error.detail())
+                    .outcome(error.stated_outcome())
                     .hint("send fewer or smaller requests concurrently"),
                 _ => error,
             });

@@ -8,7 +8,7 @@ use super::{body, observed, respond};
 use crate::access::printable;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::clock::timeout;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::dump::load;
 use crate::kv::{
     Expected, KeyCommand, Outcome, Precondition, Reply, Set, StringCommand, Transaction, Ttl,
@@ -120,7 +120,8 @@ async fn parse_body<T: Send + 'static>(
     let (body, mut memory) = body::read(call, limit).await?;
     let permit = timeout(call.timeout()?, pools::BATCH_PARSERS.acquire(call.caller.tenant(), 1)).await;
     let permit = permit.map_err(|_| {
-        Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node; nothing was written")
+        Error::new(ErrorCode::Overloaded, "too many batches are waiting at this node")
+            .outcome(ErrorOutcome::NothingWritten)
             .hint("send fewer batches concurrently")
     })?;
     blocking(move || {

@@ -8,7 +8,6 @@ use crate::error::{Error, ErrorCode, RetryAdvice};
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
-use std::error::Error as _;
 
 /// The media type of problem documents.
 pub const PROBLEM: &str = "application/problem+json";
@@ -43,17 +42,7 @@ fn status(code: ErrorCode) -> StatusCode {
 
 fn problem(error: &Error) -> Problem {
     let status = status(error.code());
-    let detail = match error.source() {
-        Some(cause) => format!("{}: {cause}", error.detail()),
-        None => error.detail().to_owned(),
-    };
-    Problem {
-        kind: error.code().as_str().to_owned(),
-        title: status.canonical_reason().unwrap_or("Error").to_owned(),
-        status: status.as_u16(),
-        detail,
-        hint: error.hint_text().map(str::to_owned),
-    }
+    Problem::new(error, status.canonical_reason().unwrap_or("Error").to_owned(), status.as_u16())
 }
 
 /// Serializes a complete error response, for a connection that is rejected before actix handles it.

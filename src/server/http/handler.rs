@@ -8,7 +8,7 @@ use super::observed::{Observed, cause_of};
 use super::{admin, batch, delete_prefix, error, openapi, respond, shorthand, values, watch};
 use crate::access::{Caller, Role, printable};
 use crate::activity::Execution;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::Cost;
 use crate::kv::dump::load::{CommandParser, STAGING_INFIX};
 use crate::latency::micros;
@@ -105,8 +105,10 @@ impl Handler {
                 elapsed = started.elapsed();
                 if endpoint.is_observed() || endpoint.operation == Operation::Command && error.is_some() {
                     let status = response.status().as_u16();
-                    let failure =
-                        error.as_ref().and_then(|error| Some((0, cause_of(error, status)?, error.detail())));
+                    let summary = error.as_ref().map(Error::summary).unwrap_or_default();
+                    let failure = error
+                        .as_ref()
+                        .and_then(|error| Some((0, cause_of(error, status)?, summary.as_str())));
                     let observed = Observed {
                         request: &request,
                         endpoint,
@@ -211,9 +213,9 @@ impl Handler {
             return Ok(());
         }
         let expected = printable(expected.as_bytes());
-        let detail =
-            format!("this node belongs to cluster {own}, not {expected}; the request was not executed");
+        let detail = format!("this node belongs to cluster {own}, not {expected}");
         Err(Error::new(ErrorCode::WrongCluster, detail)
+            .outcome(ErrorOutcome::NotExecuted)
             .hint("refresh your routes from a node of your cluster, for example with `catstore status`"))
     }
 

@@ -14,7 +14,7 @@ use super::call::Call;
 use super::params::{bad_request, check_content_type, parse_ttl};
 use super::{collections, error, respond};
 use crate::access::printable;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::types::export::PageQuery;
 use crate::kv::{
     ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply, StreamedReply,
@@ -191,7 +191,8 @@ pub async fn put(mut call: Call<'_>) -> Result<HttpResponse> {
     let content_type = content_type(&call)?;
     let put = put_arguments(&mut call, key.clone(), content_type)?;
     if call.header(CONTENT_LENGTH).or(call.header(TRANSFER_ENCODING)).is_none() {
-        return Err(Error::new(ErrorCode::LengthRequired, "the request has no body; nothing was written")
+        return Err(Error::new(ErrorCode::LengthRequired, "the request has no body")
+            .outcome(ErrorOutcome::NothingWritten)
             .hint("to store an empty value, send Content-Length: 0, for example with curl -X PUT -d ''"));
     }
     let body = BodyReader::take(&mut call);

@@ -333,7 +333,7 @@ impl<'a> Applier<'a> {
                 Err(error) if error.code() == ErrorCode::BadRequest => {
                     return Err(Error::new(
                         ErrorCode::Conflict,
-                        format!("cannot apply a command: {}", error.detail()),
+                        format!("cannot apply a command: {}", error.summary()),
                     ));
                 }
                 result => {

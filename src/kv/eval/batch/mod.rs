@@ -11,7 +11,7 @@ use super::request_ids::{self, Lookup};
 use super::response::{Response, Stop};
 use super::{blocking, execute};
 use crate::access::{Role, printable};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
 use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome};
@@ -234,7 +234,8 @@ fn reserve_reply(
     if !request.small_replies_only && memory.grow_or_overdraw(bytes).is_ok() {
         return Ok(());
     }
-    let error = Error::new(ErrorCode::Overloaded, "unread replies hold too much memory; nothing was written");
+    let error = Error::new(ErrorCode::Overloaded, "unread replies hold too much memory")
+        .outcome(ErrorOutcome::NothingWritten);
     Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
 }
 

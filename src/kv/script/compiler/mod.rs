@@ -11,7 +11,7 @@ pub use child::{COMPILER_SUBCOMMAND, run_compiler};
 
 use super::{Script, ScriptDigest, bytecode};
 use crate::access::Tenant;
-use crate::error::{Error, ErrorCode};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::CommandError;
 use bytes::Bytes;
 use mlua::chunk::Compiler;
@@ -88,14 +88,17 @@ pub enum Unfinished {
 impl From<Unfinished> for Error {
     fn from(reason: Unfinished) -> Error {
         let too_complex = |what: &str| {
-            let detail = format!("the script is too complex: the compiler {what}; nothing was written");
-            Error::new(ErrorCode::RequestTooLarge, detail).hint("simplify the script")
+            let detail = format!("the script is too complex: the compiler {what}");
+            Error::new(ErrorCode::RequestTooLarge, detail)
+                .outcome(ErrorOutcome::NothingWritten)
+                .hint("simplify the script")
         };
         match reason {
             Unfinished::Timeout => too_complex(&format!("did not finish within {} ms", CPU_TIME.as_millis())),
             Unfinished::Crashed => too_complex("ran out of memory or stack, or crashed"),
             Unfinished::Unavailable => {
-                Error::new(ErrorCode::Overloaded, "the script compiler is not available; nothing was written")
+                Error::new(ErrorCode::Overloaded, "the script compiler is not available")
+                    .outcome(ErrorOutcome::NothingWritten)
                     .hint("retry, and see the node's log if this persists")
             }
         }

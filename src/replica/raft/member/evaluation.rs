@@ -7,7 +7,7 @@
 //! held until the last entry that it saw or made is applied, and fails if that entry is lost.
 
 use super::{BUSY_GRACE_MS, MAX_LEADER_BACKLOG, Member};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::replica::machine::{
     BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
 };
@@ -257,8 +257,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     pub(super) fn discard(&mut self, responses: Vec<(Ticket, M::Response)>, error: &Error) {
         self.outputs.responses.extend(responses.into_iter().map(|(ticket, _)| (ticket, Err(error.clone()))));
-        let detail = "the request depended on a batch that the leader lost; nothing was written";
-        self.reject_parked(&Error::new(ErrorCode::NotLeader, detail));
+        let detail = "the request depended on a batch that the leader lost";
+        self.reject_parked(&Error::new(ErrorCode::NotLeader, detail).outcome(ErrorOutcome::NothingWritten));
     }
 
     pub(super) fn reject_parked(&mut self, error: &Error) {
@@ -280,8 +280,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.outputs.commands += entry.responses.len() as u64;
                 self.release(entry.responses);
             } else {
-                let detail = "the leader changed before the write was committed; nothing was written";
-                self.discard(entry.responses, &Error::new(ErrorCode::NotLeader, detail));
+                let detail = "the leader changed before the write was committed";
+                self.discard(
+                    entry.responses,
+                    &Error::new(ErrorCode::NotLeader, detail).outcome(ErrorOutcome::NothingWritten),
+                );
             }
         }
     }

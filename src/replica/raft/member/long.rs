@@ -7,7 +7,7 @@
 use super::apply::Part;
 use super::evaluation::InFlight;
 use super::{Member, Pending, Task};
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::replica::machine::{
     BatchContext, Callers, Effort, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
 };
@@ -61,7 +61,8 @@ impl Drop for Cancellation {
 }
 
 fn deposed() -> Error {
-    Error::new(ErrorCode::NotLeader, "the leader changed during a long transaction; nothing was written")
+    Error::new(ErrorCode::NotLeader, "the leader changed during a long transaction")
+        .outcome(ErrorOutcome::NothingWritten)
 }
 
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
