@@ -177,7 +177,7 @@ impl Builder {
                 let arguments: Vec<Bytes> = arguments.into_iter().map(|argument| argument.0).collect();
                 self.transaction
                     .commands
-                    .extend((self.parser)(database, &arguments).map_err(|error| invalid(&error.0))?);
+                    .extend((self.parser)(database, &arguments).map_err(|error| invalid(&error.text()))?);
             }
             _ => return Err(invalid("a step of the load does not fit its key")),
         }

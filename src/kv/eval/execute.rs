@@ -72,14 +72,12 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
             (Atomicity::Atomic | Atomicity::PerGroup, reply) => replies.push(reply),
             (Atomicity::AllOrNothing, Reply::Error(error)) => {
                 // The holder of a lock sends thousands of commands at a time.
-                let key = command
-                    .keys()
-                    .first()
-                    .filter(|_| txn.held_lock.is_some())
-                    .map(|key| printable(key.name()));
-                return Err(key
-                    .map_or(error.clone(), |key| format!("{}, at the key {key}", error.0).into())
-                    .into());
+                if txn.held_lock.is_some()
+                    && let Some(key) = command.keys().first()
+                {
+                    return Err(error.at_key(&printable(key.name())).into());
+                }
+                return Err(error.into());
             }
             (Atomicity::AllOrNothing, _) => {}
         }
@@ -105,7 +103,7 @@ impl Response {
                 self.results.push(Err(error));
             }
             Err(Failure::Command(error)) => {
-                self.results.push(Err(Error::new(ErrorCode::BadRequest, error.0)))
+                self.results.push(Err(Error::new(ErrorCode::BadRequest, error.text())))
             }
             Err(Failure::NotOwner(slot)) => {
                 self.stop = Some(Stop::NotOwner { slot, new_owner: applied.migrations.new_owner_of(slot) });

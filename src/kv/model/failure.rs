@@ -1,6 +1,6 @@
 //! The ways in which evaluating a command can fail.
 
-use super::reply::CommandError;
+use super::command_error::CommandError;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 
 /// Why a command did not complete. Only [`Failure::Command`] lets its transaction continue.

@@ -1,6 +1,7 @@
 //! Plain data: keys, replies, errors, counters, and the format of log entries.
 
 mod archive;
+mod command_error;
 mod cost;
 mod counters;
 pub mod entry;
@@ -18,6 +19,7 @@ mod selection;
 mod summary;
 
 pub use archive::ArchiveHold;
+pub use command_error::{CommandError, CommandErrorKind};
 pub use cost::{Cost, Work};
 pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, add_owned};
 pub use failure::{Failure, malformed, migrating, not_owner};
@@ -26,6 +28,6 @@ pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, Transaction
 pub use lock::{Lock, LockClaim};
 pub use message::{MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message, check_channel};
 pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};
-pub use reply::{ChunkedValue, CommandError, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
+pub use reply::{ChunkedValue, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
 pub use selection::{Order, Selection, StreamedReply};
 pub use summary::{GroupCounts, Head, ListEntry, Page};

@@ -1,6 +1,6 @@
 //! Redis-compatible parsing and formatting of numbers.
 
-use super::reply::CommandError;
+use super::command_error::CommandError;
 
 /// The length of the longest 64-bit integer in decimal.
 pub const MAX_INTEGER_LEN: usize = 20;
@@ -94,8 +94,12 @@ pub fn format_double(double: f64) -> String {
 ///
 /// Redis uses a `long double` and prints 17 decimal places, so 0.1 + 0.2 is 0.3. Fixed-point arithmetic gives
 /// the same result. Numbers beyond 10^20 have the precision of an `f64`.
-pub fn add_decimals(left: &[u8], right: &[u8]) -> Result<String, CommandError> {
-    let (left, right) = parse_decimal(left).zip(parse_decimal(right)).ok_or(CommandError::NOT_A_FLOAT)?;
+///
+/// # Errors
+///
+/// Returns `invalid` if an operand is not a number, and another error if the sum is not finite.
+pub fn add_decimals(left: &[u8], right: &[u8], invalid: CommandError) -> Result<String, CommandError> {
+    let (left, right) = parse_decimal(left).zip(parse_decimal(right)).ok_or(invalid)?;
     if let Some((left, right)) = left.fixed.zip(right.fixed) {
         let (sign, sum) = (if left + right < 0 { "-" } else { "" }, (left + right).unsigned_abs());
         let unit = 10u128.pow(DECIMAL_PLACES as u32);
@@ -150,7 +154,7 @@ mod tests {
             ("cat", "1", None),
             (" 1", "1", None),
         ] {
-            let sum = add_decimals(left.as_bytes(), right.as_bytes());
+            let sum = add_decimals(left.as_bytes(), right.as_bytes(), CommandError::NOT_A_FLOAT);
             assert_eq!(sum.ok().as_deref(), expected, "{left} + {right}");
         }
     }

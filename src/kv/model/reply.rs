@@ -1,5 +1,6 @@
 //! Replies to commands, and the response to a request.
 
+use super::command_error::CommandError;
 use super::migrations::TargetState;
 use super::selection::StreamedReply;
 use super::summary::{GroupCounts, Page};
@@ -85,7 +86,8 @@ impl Reply {
             + match self {
                 Reply::Bytes(bytes) => bytes.len(),
                 Reply::BigNumber(digits) => digits.len(),
-                Reply::Status(text) | Reply::Error(CommandError(text)) => text.len(),
+                Reply::Status(text) => text.len(),
+                Reply::Error(error) => error.size(),
                 Reply::Array(elements) | Reply::Set(elements) => elements.iter().map(Reply::size).sum(),
                 Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::PairMap(pairs) => {
                     pairs.iter().map(|(key, value)| key.size() + value.size()).sum()
@@ -137,47 +139,6 @@ impl Reply {
         log::error!("unexpected reply from the replica: {:?}", std::mem::discriminant(self));
         Error::new(ErrorCode::UnknownOutcome, "the replica's reply does not match the request")
             .hint("check that the Catstore-Request-Id was not used for another request")
-    }
-}
-
-/// An error from a single command, with the same message as in Redis. The first word is the error class, such as
-/// `ERR`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommandError(pub Cow<'static, str>);
-
-impl From<String> for CommandError {
-    fn from(text: String) -> CommandError {
-        CommandError(text.into())
-    }
-}
-
-/// How the text of a [`CommandError::limit`] ends.
-const NOTHING_WRITTEN: &str = ", which is a limit of catstore; nothing was written";
-
-impl CommandError {
-    /// A value or an argument is not a 64-bit integer.
-    pub const NOT_AN_INTEGER: CommandError = CommandError::new("ERR value is not an integer or out of range");
-    /// A value or an argument is not a number.
-    pub const NOT_A_FLOAT: CommandError = CommandError::new("ERR value is not a valid float");
-    /// The command does not support the key's type.
-    pub const WRONG_TYPE: CommandError =
-        CommandError::new("WRONGTYPE Operation against a key holding the wrong kind of value");
-
-    /// Creates the error for a limit that Redis does not have. Applications do not expect it, and would be left halfway
-    /// through their script or `MULTI`, so it aborts the whole transaction.
-    pub fn limit(detail: impl std::fmt::Display) -> CommandError {
-        format!("ERR {detail}{NOTHING_WRITTEN}").into()
-    }
-
-    /// Returns the error that aborts the transaction, if this one is about a [limit](CommandError::limit).
-    pub fn as_abort(&self) -> Option<Error> {
-        let detail = self.0.strip_prefix("ERR ").filter(|detail| detail.ends_with(NOTHING_WRITTEN))?;
-        Some(Error::new(ErrorCode::RequestTooLarge, detail))
-    }
-
-    /// Creates an error with a static message.
-    pub const fn new(text: &'static str) -> CommandError {
-        CommandError(Cow::Borrowed(text))
     }
 }
 

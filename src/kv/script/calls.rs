@@ -5,7 +5,7 @@ use super::meter::Stopped;
 use super::{ScriptCommand, convert};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::format_double;
-use crate::kv::model::{CommandError, Failure, Reply, RequestLimits};
+use crate::kv::model::{CommandError, CommandErrorKind, Failure, Reply, RequestLimits};
 use crate::kv::txn::{ScriptHandler, ScriptScope, Txn};
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
@@ -19,6 +19,8 @@ pub(super) struct Calls<'a, 't> {
     scope: ScriptScope,
     /// If set, the transaction is aborted with this failure regardless of what the script does next.
     failure: Option<Failure>,
+    /// The error table of the last command that failed at a limit.
+    limit_error: Option<Value>,
 }
 
 impl<'a, 't> Calls<'a, 't> {
@@ -29,7 +31,7 @@ impl<'a, 't> Calls<'a, 't> {
         txn: &'a mut Txn<'t>,
     ) -> Calls<'a, 't> {
         let scope = ScriptScope { database: script.database, read_only: script.read_only };
-        Calls { script, handler, context, txn, scope, failure: None }
+        Calls { script, handler, context, txn, scope, failure: None, limit_error: None }
     }
 
     pub(super) fn into_failure(self) -> Option<Failure> {
@@ -50,9 +52,22 @@ impl<'a, 't> Calls<'a, 't> {
             Err(Failure::NotOwner(slot)) => return Err(self.abort(self.foreign_slot(slot))),
             Err(failure) => return Err(self.abort(failure)),
         };
-        let is_error = matches!(reply, Reply::Error(_));
+        let error_kind = if let Reply::Error(error) = &reply { Some(error.kind()) } else { None };
         let value = self.context.convert(lua, reply.size(), || convert::to_lua(lua, reply, self.context))?;
-        Ok((value, is_error))
+        if error_kind == Some(CommandErrorKind::Limit) {
+            self.limit_error = Some(value.clone());
+        }
+        Ok((value, error_kind.is_some()))
+    }
+
+    /// Returns the kind of an error that the script has raised or returned. Tables are compared by identity, so a script
+    /// can pass on a limit that it has met, but cannot imitate one.
+    pub(super) fn kind_of(&self, error: &Value) -> CommandErrorKind {
+        if self.limit_error.as_ref() == Some(error) {
+            CommandErrorKind::Limit
+        } else {
+            CommandErrorKind::Other
+        }
     }
 
     /// Charges the transaction for a part of the script's own reply.

@@ -20,7 +20,7 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, context: &Context) -> mlua::Result
     match reply {
         Reply::Ok | Reply::Stored { .. } => tagged(lua, "ok", "OK"),
         Reply::Status(text) => tagged(lua, "ok", &*text),
-        Reply::Error(error) => tagged(lua, "err", &*error.0),
+        Reply::Error(error) => tagged(lua, "err", &*error.text()),
         Reply::Nil | Reply::NilArray | Reply::ConditionFailed { .. } => {
             Ok(if resp3 { Value::Nil } else { Value::Boolean(false) })
         }

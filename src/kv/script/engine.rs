@@ -8,7 +8,7 @@ use super::{Script, ScriptCommand, ScriptDigest, convert};
 use crate::access::Tenant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::{Failure, Reply};
+use crate::kv::model::{CommandError, Failure, Reply};
 use crate::kv::txn::{ScriptHandler, Txn};
 use foldhash::HashMap;
 use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
@@ -135,7 +135,7 @@ impl Engine {
             }
         };
         let bytecode = compiled.map_err(|error| match error {
-            CompileError::Syntax(message) => compiler::syntax_error(&message).into(),
+            CompileError::Rejected(rejection) => CommandError::from(rejection).into(),
             CompileError::Unfinished(reason) => Failure::Abort(reason.into()),
         })?;
         if bytecode.len() > LIGHT_BYTECODE_BYTES {
@@ -160,22 +160,28 @@ impl Engine {
         let (keys, arguments) = (&command.key_names, &command.arguments);
         let bytes = keys.iter().chain(arguments).map(|string| string.len() + 1).sum();
         self.context.convert(&self.lua, bytes, || self.set_arguments(keys, arguments))?;
-        let (succeeded, value, line): (bool, Value, Option<u32>) = self.lua.scope(|scope| {
-            let execute =
-                scope.create_function_mut(|lua, arguments: MultiValue| calls.call(lua, arguments))?;
-            self.runner.call((function, execute))
-        })?;
+        let (succeeded, value, message, line): (bool, Value, Value, Option<u32>) =
+            self.lua.scope(|scope| {
+                let execute =
+                    scope.create_function_mut(|lua, arguments: MultiValue| calls.call(lua, arguments))?;
+                self.runner.call((function, execute))
+            })?;
+        let kind = calls.kind_of(&value);
         if succeeded {
             // The only Lua values that this makes are the names of a few fields.
-            return self.context.convert(&self.lua, 0, || {
+            let mut reply = self.context.convert(&self.lua, 0, || {
                 convert::to_reply(value, &self.context, &mut |bytes| calls.charge_reply(bytes))
-            });
+            })?;
+            if let Reply::Error(error) = reply {
+                reply = Reply::Error(error.with_kind(kind));
+            }
+            return Ok(reply);
         }
-        let message = value.as_string().map(|message| convert::text(&message.as_bytes(), MAX_ERROR_BYTES));
+        let message = message.as_string().map(|message| convert::text(&message.as_bytes(), MAX_ERROR_BYTES));
         let (message, digest) = (message.unwrap_or_default(), &command.script.digest);
         let error = format!("{message} script: {digest}, on @user_script:{}.", line.unwrap_or(1));
         calls.charge_reply(error.len())?;
-        Ok(Reply::Error(error.into()))
+        Ok(Reply::Error(CommandError::from(error).with_kind(kind)))
     }
 
     /// Replaces `KEYS` and `ARGV`, the only global tables that a script can modify.

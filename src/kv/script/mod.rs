@@ -25,7 +25,7 @@ mod meter;
 
 pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 
-use super::model::{CommandError, Failure, Key, Keys, Reply};
+use super::model::{CommandError, CommandErrorKind, Failure, Key, Keys, Reply};
 use super::txn::Txn;
 use crate::access::Tenant;
 use crate::api::slots::database_slot;
@@ -39,7 +39,8 @@ use sha1::{Digest as _, Sha1};
 const MAX_SOURCE_BYTES: usize = 256 << 10;
 
 /// The error returned by a node that was started with `--no-scripts`.
-pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are disabled by --no-scripts");
+pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are disabled by --no-scripts")
+    .with_kind(CommandErrorKind::ScriptsDisabled);
 
 /// The SHA-1 digest of a script, as lowercase hexadecimal digits.
 pub type ScriptDigest = String;
@@ -91,7 +92,7 @@ impl Script {
     pub fn compile(&self, tenant: Tenant) -> Result<Option<CommandError>, Error> {
         match compiler::precompile(self, tenant) {
             Ok(_) => Ok(None),
-            Err(CompileError::Syntax(message)) => Ok(Some(compiler::syntax_error(&message))),
+            Err(CompileError::Rejected(rejection)) => Ok(Some(rejection.into())),
             Err(CompileError::Unfinished(reason)) => Err(reason.into()),
         }
     }

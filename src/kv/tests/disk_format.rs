@@ -254,6 +254,7 @@ fn enums() -> Vec<String> {
         variants::<TransferPosition>(),
         variants::<TargetState>(),
         variants::<crate::error::ErrorOutcome>(),
+        variants::<crate::kv::CommandErrorKind>(),
     ]
 }
 

@@ -34,7 +34,7 @@ fn eval_as(group: &mut Group, caller: Caller, source: &str) -> String {
             Reply::Array(elements) => {
                 format!("[{}]", elements.iter().map(show).collect::<Vec<_>>().join(" "))
             }
-            Reply::Error(error) => format!("-{}", error.0),
+            Reply::Error(error) => format!("-{}", error.text()),
             reply => format!("{reply:?}"),
         }
     }

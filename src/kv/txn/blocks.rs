@@ -13,7 +13,8 @@ use super::dictionary::Dictionary;
 use super::records::{KeyEntry, store_plain};
 use crate::codec::Blob;
 use crate::kv::model::{
-    CommandError, Failure, Pin, Reply, Selection, StreamedReply, ValueData, check_value_size, malformed,
+    CommandError, CommandErrorKind, Failure, Pin, Reply, Selection, StreamedReply, ValueData,
+    check_value_size, malformed,
 };
 use crate::store::record::{CHUNK_SIZE, Meta, ValueType, checksum};
 use crc32fast::Hasher;
@@ -331,7 +332,9 @@ impl<'k> Editor<'k> {
 
 fn check_length(txn: &Txn<'_>, length: u64) -> Result<(), Failure> {
     if length > MAX_STRING_LEN {
-        return Err(CommandError::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)").into());
+        return Err(CommandError::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+            .with_kind(CommandErrorKind::Limit)
+            .into());
     }
     Ok(check_value_size(length, txn.config().max_value)?)
 }

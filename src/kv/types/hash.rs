@@ -455,9 +455,7 @@ fn increment(txn: &mut Txn<'_>, mut hash: Hash<'_>, field: &Blob, by: i64) -> Re
 fn increment_float(txn: &mut Txn<'_>, mut hash: Hash<'_>, field: &Blob, by: &[u8]) -> Result<Reply, Failure> {
     let text = read_number(txn, hash.get(txn, field)?, MAX_FLOAT_LEN, NOT_A_FLOAT)?;
     // The parser has already validated the increment, so a parse error must come from the stored value.
-    let sum = add_decimals(&text, by)
-        .map_err(|error| if error == CommandError::NOT_A_FLOAT { NOT_A_FLOAT } else { error })?;
-    let sum = Blob::from(sum);
+    let sum = Blob::from(add_decimals(&text, by, NOT_A_FLOAT)?);
     hash.insert(txn, field, sum.clone())?;
     hash.save(txn, "hincrbyfloat").map(|()| Reply::Bytes(sum))
 }

@@ -374,7 +374,7 @@ fn increment(txn: &mut Txn<'_>, key: &Key, by: i64) -> Result<Reply, Failure> {
 fn increment_float(txn: &mut Txn<'_>, key: &Key, by: &[u8]) -> Result<Reply, Failure> {
     let entry = txn.lookup_string(key)?;
     let text = read_number(txn, &entry, MAX_FLOAT_LEN, CommandError::NOT_A_FLOAT)?;
-    let sum = Blob::from(add_decimals(&text, by)?);
+    let sum = Blob::from(add_decimals(&text, by, CommandError::NOT_A_FLOAT)?);
     store_plain(txn, &entry, sum.clone(), entry.expires())?;
     txn.notify(NotifyFlags::STRING, "incrbyfloat", key).map(|()| Reply::Bytes(sum))
 }

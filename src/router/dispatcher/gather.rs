@@ -55,7 +55,7 @@ impl GatherState {
     /// Fails one command whose keys span groups. Like any command error, this does not affect the others.
     pub(super) fn reject_spanning(&mut self, reply_index: usize) {
         if let Some(reply) = self.replies.get_mut(reply_index) {
-            *reply = Reply::Error(CommandError(format!("CROSSSLOT {}", cross_slot().detail()).into()));
+            *reply = Reply::Error(CommandError::from(format!("CROSSSLOT {}", cross_slot().detail())));
         }
     }
 

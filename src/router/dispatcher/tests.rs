@@ -384,7 +384,7 @@ fn scattered_transaction_is_gathered_in_order() {
     });
     let Ok(Outcome::Executed(replies)) = results.remove(0) else { panic!("the transaction failed") };
     assert_eq!(replies[0], Reply::Array(["a", "b", "c"].map(|name| Reply::Bytes(name.into())).to_vec()));
-    assert!(matches!(&replies[1], Reply::Error(error) if error.0.starts_with("CROSSSLOT ")));
+    assert!(matches!(&replies[1], Reply::Error(error) if error.text().starts_with("CROSSSLOT ")));
     assert_eq!(replies[2..], [Reply::Integer(3), Reply::Bytes("d".into())]);
 }
 

@@ -88,7 +88,7 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
     match reply {
         Reply::Ok | Reply::Stored { .. } => json!({ "status": "OK" }),
         Reply::Status(text) => json!({ "status": text }),
-        Reply::Error(error) => json!({ "error": error.0 }),
+        Reply::Error(error) => json!({ "error": error.text() }),
         Reply::Nil | Reply::NilArray | Reply::ConditionFailed { .. } => Value::Null,
         Reply::Integer(integer) => json!({ "integer": integer.to_string() }),
         Reply::Boolean(boolean) => to_json(Reply::from_bool(boolean), room),

@@ -17,7 +17,7 @@ use crate::access::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::types::export::PageQuery;
 use crate::kv::{
-    ChunkedValue, Command, CommandError, FinishUpload, Key, KeyCommand, ListQuery, Reply, StreamedReply,
+    ChunkedValue, Command, CommandErrorKind, FinishUpload, Key, KeyCommand, ListQuery, Reply, StreamedReply,
     StringCommand, Transaction, Ttl, UploadCommand, UploadId, ValueData,
 };
 use crate::limits::{blocking, pools};
@@ -124,7 +124,7 @@ async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -
 fn is_collection(reply: &Reply) -> bool {
     match reply {
         Reply::Value(value) => !value.meta.value_type.is_string(),
-        Reply::Error(error) => *error == CommandError::WRONG_TYPE,
+        Reply::Error(error) => error.kind() == CommandErrorKind::WrongType,
         _ => false,
     }
 }

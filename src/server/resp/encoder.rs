@@ -85,7 +85,7 @@ impl Encoder {
             Reply::Nil | Reply::ConditionFailed { .. } => out.extend_from_slice(b"$-1\r\n"),
             Reply::NilArray => out.extend_from_slice(b"*-1\r\n"),
             Reply::Status(text) => write_line(out, b'+', &text),
-            Reply::Error(error) => write_line(out, b'-', &error.0),
+            Reply::Error(error) => write_line(out, b'-', &error.text()),
             Reply::Integer(integer) => write_number(out, b':', integer),
             Reply::Boolean(boolean) if self.resp3 => write_line(out, b'#', if boolean { "t" } else { "f" }),
             Reply::Boolean(boolean) => write_number(out, b':', boolean.into()),

@@ -2,27 +2,31 @@
 
 use crate::api::Cause;
 use crate::error::{Error, ErrorCode, RetryAdvice};
-use crate::kv::{CommandError, Reply};
+use crate::kv::{CommandError, CommandErrorKind, Reply};
 
 pub(super) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
-pub(super) const NO_AUTH: CommandError = CommandError::new("NOAUTH Authentication required.");
+pub(super) const NO_AUTH: CommandError =
+    CommandError::new("NOAUTH Authentication required.").with_kind(CommandErrorKind::Unauthorized);
 
 /// Converts a store error into an error reply.
 pub(super) fn from_error(error: &Error) -> CommandError {
-    let prefix = match error.code() {
-        ErrorCode::CrossSlot => "CROSSSLOT",
-        ErrorCode::DiskFull => "OOM",
-        ErrorCode::Forbidden => "NOPERM",
-        ErrorCode::Locked => "READONLY",
-        ErrorCode::NoWorkers => "CLUSTERDOWN",
-        ErrorCode::Overloaded => "TRYAGAIN",
-        ErrorCode::UnknownOutcome => "ERR outcome unknown:",
-        code if matches!(code.retry_advice(), RetryAdvice::Later | RetryAdvice::OtherNode) => {
-            "LOADING command not executed:"
+    let (prefix, kind) = match error.code() {
+        ErrorCode::CrossSlot => ("CROSSSLOT", CommandErrorKind::Other),
+        ErrorCode::DiskFull => ("OOM", CommandErrorKind::DiskFull),
+        ErrorCode::Forbidden => ("NOPERM", CommandErrorKind::Forbidden),
+        ErrorCode::Locked => ("READONLY", CommandErrorKind::Other),
+        ErrorCode::NoWorkers => ("CLUSTERDOWN", CommandErrorKind::Unavailable),
+        ErrorCode::Overloaded => ("TRYAGAIN", CommandErrorKind::Overloaded),
+        ErrorCode::UnknownOutcome => ("ERR outcome unknown:", CommandErrorKind::UnknownOutcome),
+        ErrorCode::KeyTooLong | ErrorCode::ValueTooLarge | ErrorCode::RequestTooLarge => {
+            ("ERR", CommandErrorKind::Limit)
         }
-        _ => "ERR",
+        code if matches!(code.retry_advice(), RetryAdvice::Later | RetryAdvice::OtherNode) => {
+            ("LOADING command not executed:", CommandErrorKind::Unavailable)
+        }
+        _ => ("ERR", CommandErrorKind::Other),
     };
-    format!("{prefix} {error}").into()
+    CommandError::from(format!("{prefix} {error}")).with_kind(kind)
 }
 
 /// The error for a command with too few or too many arguments.
@@ -42,47 +46,34 @@ pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
 
 #[inline(never)]
 fn error_among(replies: &[Reply]) -> Option<&CommandError> {
-    replies.iter().filter_map(|reply| error_of(reply, false)).min_by_key(|error| cause_of(&error.0).is_none())
+    replies.iter().filter_map(|reply| error_of(reply, false)).min_by_key(|error| cause_of(error).is_none())
 }
 
-/// Maps an error reply to an HTTP status code, for the metrics and the slow log.
-pub(super) fn status_of(error: &str) -> u16 {
-    /// Redis has no class for errors at a limit, so each of ours uses one of these phrases.
-    const LIMIT_PHRASES: &[&str] =
-        &["limited to", "the limit is", " at most ", "maximum allowed", "stack overflow"];
-    /// A script may well use these in an error of its own.
-    const COMMON_LIMIT_PHRASES: &[&str] = &[
-        "cannot be longer",
-        " exceed",
-        "finish within",
-        "too expensive",
-        "too big",
-        "too complex",
-        "too large",
-        "too many",
-        "max number of",
-        "bulk length",
-    ];
-    let has = |phrases: &[&str]| phrases.iter().any(|phrase| error.contains(phrase));
-    match error.split(' ').next().unwrap_or_default() {
-        _ if error.starts_with("ERR outcome unknown") => 504,
-        "NOAUTH" | "WRONGPASS" => 401,
-        "NOPERM" => 403,
-        "LOADING" | "TRYAGAIN" | "CLUSTERDOWN" => 503,
-        "OOM" => 507,
-        "ERR" | "EXECABORT" if has(LIMIT_PHRASES) || has(COMMON_LIMIT_PHRASES) && !has(&["@user_script"]) => {
-            413
-        }
-        _ => 400,
+/// Maps an error reply to an HTTP status code, for the metrics.
+pub(super) fn status_of(error: &CommandError) -> u16 {
+    match error.kind() {
+        CommandErrorKind::Other | CommandErrorKind::WrongType | CommandErrorKind::ScriptsDisabled => 400,
+        CommandErrorKind::Unauthorized => 401,
+        CommandErrorKind::Forbidden => 403,
+        CommandErrorKind::Limit | CommandErrorKind::AbortingLimit => 413,
+        CommandErrorKind::Overloaded | CommandErrorKind::Unavailable => 503,
+        CommandErrorKind::UnknownOutcome => 504,
+        CommandErrorKind::DiskFull => 507,
     }
 }
 
 /// Returns why a command with this error belongs in the slow log, if it does.
-pub(super) fn cause_of(error: &str) -> Option<Cause> {
-    match status_of(error) {
-        413 | 507 => Some(Cause::Limit),
-        503 if error.starts_with("TRYAGAIN") => Some(Cause::Limit),
-        503 | 504 => Some(Cause::Unavailable),
-        _ => None,
+pub(super) fn cause_of(error: &CommandError) -> Option<Cause> {
+    match error.kind() {
+        CommandErrorKind::Limit
+        | CommandErrorKind::AbortingLimit
+        | CommandErrorKind::Overloaded
+        | CommandErrorKind::DiskFull => Some(Cause::Limit),
+        CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome => Some(Cause::Unavailable),
+        CommandErrorKind::Other
+        | CommandErrorKind::WrongType
+        | CommandErrorKind::ScriptsDisabled
+        | CommandErrorKind::Unauthorized
+        | CommandErrorKind::Forbidden => None,
     }
 }

@@ -85,17 +85,22 @@ impl Journal {
             self.last_name = name(&run[0]);
             statistics.add_calls(self.last_name, run.len() as u64, execution.duration_us);
         }
-        for (index, CommandError(error)) in failures {
-            statistics.add_failure(name(&lines[*index]), status_of(error), error);
+        for (index, error) in failures {
+            statistics.add_failure(name(&lines[*index]), status_of(error), &error.text());
         }
         drop(statistics);
         if let Some(caller) = &session.caller {
             let pending = Pending { session, caller, lines, arguments: &self.arguments };
             let mut logged =
-                failures.iter().filter_map(|(index, error)| Some((*index, cause_of(&error.0)?, &*error.0)));
-            activity.observe(execution, logged.next(), &pending);
+                failures.iter().filter_map(|(index, error)| Some((*index, cause_of(error)?, error.text())));
+            match logged.next() {
+                Some((index, cause, error)) => {
+                    activity.observe(execution, Some((index, cause, &error)), &pending)
+                }
+                None => activity.observe(execution, None, &pending),
+            }
             for (index, cause, error) in logged.filter(|(_, cause, _)| *cause == Cause::Limit) {
-                activity.slow_log.add_failure(execution, pending.summarize(index), cause, error);
+                activity.slow_log.add_failure(execution, pending.summarize(index), cause, &error);
             }
         }
         self.recorded += execution.count;
@@ -135,10 +140,10 @@ impl Journal {
 }
 
 /// Records a request that was refused before it was parsed. `arguments` is empty if it could not even be read.
-pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &str) {
+pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &CommandError) {
     let spec = arguments.first().and_then(|name| commands::find(name));
     let (activity, name) = (&session.node.activity, spec.map(|spec| commands::full_name(spec, arguments)));
-    activity.statistics.lock().add_rejection(name, status_of(error), error);
+    activity.statistics.lock().add_rejection(name, status_of(error), &error.text());
     // The error for an unknown command quotes its arguments, which may be a password.
     let cause = cause_of(error).filter(|_| spec.is_some() || arguments.is_empty());
     if let Some((caller, cause)) = session.caller.as_ref().zip(cause) {
@@ -151,7 +156,7 @@ pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &s
             Execution { count: 1, duration_us: 0, cost: &Cost::default() },
             summary,
             cause,
-            error,
+            &error.text(),
         );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! It follows the Redis serialization protocol specification, and uses the same error messages as Redis.
 
-use crate::kv::parse_integer;
+use crate::kv::{CommandError, CommandErrorKind, parse_integer};
 use crate::limits::MAX_INLINE_ARGUMENTS;
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
@@ -62,8 +62,8 @@ impl Parser {
     ///
     /// # Errors
     ///
-    /// A description of the protocol error. The connection must then be closed.
-    pub fn next(&mut self, anonymous: bool, arguments: &mut Arguments) -> Result<bool, String> {
+    /// The reply to a protocol error. The connection must then be closed.
+    pub fn next(&mut self, anonymous: bool, arguments: &mut Arguments) -> Result<bool, CommandError> {
         let (max_arguments, max_length) = match (anonymous, self.is_restricted) {
             (true, _) => ANONYMOUS_LIMITS,
             (false, true) => STRICT_LIMITS,
@@ -102,33 +102,37 @@ impl Parser {
                     }
                     Some(count) if count <= i32::MAX.into() => {
                         return Err(match anonymous {
-                            true => "unauthenticated multibulk length".into(),
-                            false => {
-                                format!("invalid multibulk length: the limit is {max_arguments} arguments")
-                            }
+                            true => too_large("unauthenticated multibulk length"),
+                            false => too_large(&format!(
+                                "invalid multibulk length: the limit is {max_arguments} arguments"
+                            )),
                         });
                     }
-                    _ => return Err("invalid multibulk length".into()),
+                    _ => return Err(protocol_error("invalid multibulk length")),
                 }
             }
             while self.missing > 0 {
                 let begin = self.position;
                 let Some((first, length)) = self.header("bulk count string")? else { return Ok(false) };
                 if first != b'$' {
-                    return Err(format!("expected '$', got '{}'", char::from(first).escape_default()));
+                    return Err(protocol_error(&format!(
+                        "expected '$', got '{}'",
+                        char::from(first).escape_default()
+                    )));
                 }
                 let length = match length {
                     Some(length) if (0..=max_length).contains(&length) => length as usize,
                     Some(length) if anonymous && length > max_length => {
-                        return Err("unauthenticated bulk length".into());
+                        return Err(too_large("unauthenticated bulk length"));
                     }
-                    _ => return Err("invalid bulk length".into()),
+                    Some(length) if length > max_length => return Err(too_large("invalid bulk length")),
+                    _ => return Err(protocol_error("invalid bulk length")),
                 };
                 let end = self.position + length;
                 if end + 2 > MAX_REQUEST_BYTES {
-                    return Err(format!(
+                    return Err(too_large(&format!(
                         "invalid bulk length: a request is limited to {MAX_REQUEST_BYTES} bytes"
-                    ));
+                    )));
                 }
                 if self.buffer.len() < end + 2 {
                     self.buffer.reserve((end + 2 - self.buffer.len()).min(1 << 20));
@@ -136,7 +140,7 @@ impl Parser {
                     return Ok(false);
                 }
                 if self.buffer[end..end + 2] != *b"\r\n" {
-                    return Err("bulk string is longer than its declared length".into());
+                    return Err(protocol_error("bulk string is longer than its declared length"));
                 }
                 self.arguments.push(self.position..end);
                 self.position = end + 2;
@@ -156,7 +160,7 @@ impl Parser {
 
     /// Consumes a line such as `$3`, and returns its first byte and its number, if that is valid.
     #[inline(always)]
-    fn header(&mut self, what: &str) -> Result<Option<(u8, Option<i64>)>, String> {
+    fn header(&mut self, what: &str) -> Result<Option<(u8, Option<i64>)>, CommandError> {
         // Nearly all headers have at most three digits.
         let digit = |byte: u8| i64::from(byte - b'0');
         let (first, number, length) = match self.buffer[self.position..] {
@@ -178,7 +182,7 @@ impl Parser {
     }
 
     /// Consumes a line and returns its position, excluding the terminator.
-    fn line(&mut self, what: &str) -> Result<Option<Range<usize>>, String> {
+    fn line(&mut self, what: &str) -> Result<Option<Range<usize>>, CommandError> {
         let rest = &self.buffer[self.position..];
         match rest.iter().take(MAX_LINE_BYTES + 1).position(|byte| *byte == b'\n') {
             Some(length) => {
@@ -188,34 +192,45 @@ impl Parser {
                 // `begin` is a valid index even for an empty line, where it points at the terminator.
                 Ok(Some(begin..end))
             }
-            None if rest.len() > MAX_LINE_BYTES => Err(format!("too big {what}")),
+            None if rest.len() > MAX_LINE_BYTES => Err(too_large(&format!("too big {what}"))),
             None => Ok(None),
         }
     }
+}
+
+#[cold]
+fn protocol_error(reason: &str) -> CommandError {
+    format!("ERR Protocol error: {reason}").into()
+}
+
+fn too_large(reason: &str) -> CommandError {
+    protocol_error(reason).with_kind(CommandErrorKind::Limit)
 }
 
 /// Rejects a line from another protocol, which a web page may have sent. After DNS rebinding a page can choose any
 /// method and path, so `del /key HTTP/1.1` would be a valid command. A page can also send binary WebRTC messages,
 /// which are recognized by their NUL bytes. The error closes the connection, so whatever follows the line is not
 /// executed either.
-fn check_protocol(line: &[u8]) -> Result<(), String> {
+fn check_protocol(line: &[u8]) -> Result<(), CommandError> {
     let last_argument = line.trim_ascii_end().rsplit(u8::is_ascii_whitespace).next().unwrap_or_default();
     let is_http = last_argument.split_at_checked(5).is_some_and(|(name, version)| {
         name.eq_ignore_ascii_case(b"HTTP/") && matches!(version, [b'0'..=b'9', b'.', b'0'..=b'9'])
     });
     if is_http {
-        return Err("inline request looks like HTTP; quote the last argument if it is a command".into());
+        return Err(protocol_error(
+            "inline request looks like HTTP; quote the last argument if it is a command",
+        ));
     }
     if line.contains(&0) {
-        return Err("NUL byte in inline request".into());
+        return Err(protocol_error("NUL byte in inline request"));
     }
     Ok(())
 }
 
 /// Splits an inline command into arguments, with the quoting rules of Redis.
-fn inline(line: &[u8]) -> Result<Arguments, String> {
+fn inline(line: &[u8]) -> Result<Arguments, CommandError> {
     check_protocol(line)?;
-    let unbalanced = || "unbalanced quotes in request".to_owned();
+    let unbalanced = || protocol_error("unbalanced quotes in request");
     let mut arguments = Arguments::new();
     let mut rest = line.iter().copied().peekable();
     loop {
@@ -255,6 +270,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn reason_of(error: &CommandError) -> String {
+        error.text().strip_prefix("ERR Protocol error: ").unwrap().to_owned()
+    }
+
     /// Parses `bytes` in slices of the given size. Returns the requests and the error that follows them.
     fn parse(bytes: &[u8], slice: usize) -> (Vec<Vec<Vec<u8>>>, Option<String>) {
         let (mut parser, mut requests) = (Parser::default(), Vec::new());
@@ -265,7 +284,7 @@ mod tests {
                 match parser.next(false, &mut arguments) {
                     Ok(false) => break,
                     Ok(true) => requests.push(arguments.iter().map(|argument| argument.to_vec()).collect()),
-                    Err(error) => return (requests, Some(error)),
+                    Err(error) => return (requests, Some(reason_of(&error))),
                 }
             }
         }
@@ -313,7 +332,7 @@ mod tests {
             (b"*2\r\n$16385\r\n", "unauthenticated bulk length"),
         ] {
             let mut parser = Parser::new(bytes.into());
-            assert_eq!(parser.next(true, &mut Arguments::new()).unwrap_err(), error);
+            assert_eq!(reason_of(&parser.next(true, &mut Arguments::new()).unwrap_err()), error);
         }
     }
 
@@ -327,7 +346,9 @@ mod tests {
         assert_eq!((parser.next(false, &mut arguments), arguments.len()), (Ok(true), 200_000));
 
         let mut parser = Parser { is_restricted: true, ..Parser::new(request.as_bytes().into()) };
-        assert!(parser.next(false, &mut arguments).unwrap_err().contains("the limit is 131072 arguments"));
+        assert!(
+            parser.next(false, &mut arguments).unwrap_err().text().contains("the limit is 131072 arguments")
+        );
     }
 
     proptest! {

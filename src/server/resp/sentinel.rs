@@ -17,7 +17,7 @@ use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::api::{ClusterView, MemberView};
 use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
-use crate::kv::{CommandError, Reply, glob};
+use crate::kv::{CommandError, CommandErrorKind, Reply, glob};
 use crate::node::{Node, SentinelOptions, address, spawn_thread};
 use crate::parallel::parallel_map;
 use crate::server::auth;
@@ -326,8 +326,8 @@ pub(in crate::server) async fn serve(sentinel: &Sentinel, socket: Socket) -> io:
                         .unwrap_or_else(|error| client.write(Reply::Error(error)));
                     name == "quit"
                 }
-                Err(reason) => {
-                    client.write(Reply::Error(format!("ERR Protocol error: {reason}").into()));
+                Err(error) => {
+                    client.write(Reply::Error(error));
                     true
                 }
             };
@@ -401,9 +401,10 @@ impl Client<'_> {
     /// Checks a password, although none is needed, so that a misconfigured client is noticed.
     fn log_in(&self, password: &[u8]) -> Result<(), CommandError> {
         let caller = auth::login(&self.sentinel.node, &self.socket.connection, "Sentinel", password);
-        caller
-            .map(drop)
-            .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))
+        caller.map(drop).ok_or(
+            CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
+                .with_kind(CommandErrorKind::Unauthorized),
+        )
     }
 
     fn hello(&mut self, arguments: &[Bytes]) -> Result<Reply, CommandError> {
@@ -435,7 +436,8 @@ impl Client<'_> {
         if !is_removal
             && (self.subscriptions.len() + names.len() > MAX_SUBSCRIPTIONS || names.iter().any(is_too_long))
         {
-            return Err(CommandError::new("ERR too many subscriptions, or a name is too long"));
+            return Err(CommandError::new("ERR too many subscriptions, or a name is too long")
+                .with_kind(CommandErrorKind::Limit));
         }
         if names.is_empty() {
             names.extend(

@@ -95,7 +95,8 @@ impl ExecReplies {
 fn exec_error(error: &Error) -> CommandError {
     match error.code() {
         ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest => {
-            format!("EXECABORT Transaction discarded because of: {error}").into()
+            CommandError::from(format!("EXECABORT Transaction discarded because of: {error}"))
+                .with_kind(from_error(error).kind())
         }
         _ => from_error(error),
     }

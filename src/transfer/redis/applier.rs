@@ -141,7 +141,7 @@ impl Import<'_> {
             None => {}
         }
         let is_write = (self.parse)(database, if changes.is_empty() { &command } else { &changes });
-        let is_write = is_write.map_err(|error| refuse(&error.0))?.is_some();
+        let is_write = is_write.map_err(|error| refuse(&error.text()))?.is_some();
         if !changes.is_empty() {
             command = changes;
         }

@@ -4,9 +4,11 @@
 //! idle, so there are never more children than threads that may call [`compile`] at once.
 //!
 //! The child's standard output is a socket that carries *frames*: a 32-bit length, followed by that many bytes. A
-//! request is source text. A response is bytecode or a syntax error, followed by a byte that says which.
+//! request is source text. A response is bytecode, a syntax error or a limit, followed by a byte that says which.
 
-use super::{CPU_TIME, CompileError, Compiled, MAX_BYTECODE_BYTES, STACK_BYTES, Unfinished, compile_here};
+use super::{
+    CPU_TIME, CompileError, Compiled, MAX_BYTECODE_BYTES, Rejection, STACK_BYTES, Unfinished, compile_here,
+};
 use crate::clock::Instant;
 use crate::system;
 use parking_lot::Mutex;
@@ -29,6 +31,7 @@ const MAX_FRAME_BYTES: usize = MAX_BYTECODE_BYTES + 1;
 /// The last byte of a response.
 const BYTECODE: u8 = 0;
 const SYNTAX_ERROR: u8 = 1;
+const LIMIT: u8 = 2;
 
 static IDLE: Mutex<Vec<Process>> = Mutex::new(Vec::new());
 
@@ -80,10 +83,12 @@ impl Process {
             Err(error) => return Err(CompileError::Unfinished(self.diagnose(&error))),
         };
         IDLE.lock().push(self);
-        match response.pop() {
-            Some(BYTECODE) => Ok(response.into()),
-            _ => Err(CompileError::Syntax(String::from_utf8_lossy(&response).into_owned())),
-        }
+        let rejection = match response.pop() {
+            Some(BYTECODE) => return Ok(response.into()),
+            Some(LIMIT) => Rejection::Limit(String::from_utf8_lossy(&response).into_owned()),
+            _ => Rejection::Syntax(String::from_utf8_lossy(&response).into_owned()),
+        };
+        Err(CompileError::Rejected(rejection))
     }
 
     /// Ends the child after `error` has interrupted a request, and determines the cause.
@@ -189,7 +194,8 @@ fn serve(mut socket: &UnixStream) -> io::Result<()> {
         limit_cpu_time(CPU_TIME)?;
         let (mut response, kind) = match compile_here(&source) {
             Ok(bytecode) => (bytecode, BYTECODE),
-            Err(message) => (message.into_bytes(), SYNTAX_ERROR),
+            Err(Rejection::Syntax(message)) => (message.into_bytes(), SYNTAX_ERROR),
+            Err(Rejection::Limit(message)) => (message.into_bytes(), LIMIT),
         };
         limit_cpu_time(Duration::ZERO)?;
         response.push(kind);

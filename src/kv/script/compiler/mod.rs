@@ -59,7 +59,9 @@ impl Weighter<CacheKey, Compiled> for BySize {
     fn weight(&self, _: &CacheKey, compiled: &Compiled) -> u64 {
         let contents = match compiled {
             Ok(bytecode) => bytecode.len(),
-            Err(CompileError::Syntax(message)) => message.len(),
+            Err(CompileError::Rejected(Rejection::Syntax(message) | Rejection::Limit(message))) => {
+                message.len()
+            }
             Err(CompileError::Unfinished(_)) => 0,
         };
         CACHE_ENTRY_BYTES + contents as u64
@@ -69,9 +71,17 @@ impl Weighter<CacheKey, Compiled> for BySize {
 /// The reason why a script could not be compiled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CompileError {
+    Rejected(Rejection),
+    Unfinished(Unfinished),
+}
+
+/// The reason why the compiler refused a script.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Rejection {
     /// The script is invalid. The message starts with a line number.
     Syntax(String),
-    Unfinished(Unfinished),
+    /// The script is valid, but exceeds the limit that the message describes.
+    Limit(String),
 }
 
 /// The reason why the compiler gave no answer.
@@ -105,9 +115,14 @@ impl From<Unfinished> for Error {
     }
 }
 
-/// Returns the reply for a [`CompileError::Syntax`].
-pub fn syntax_error(message: &str) -> CommandError {
-    format!("ERR Error compiling script (new function): user_script:{message}").into()
+impl From<Rejection> for CommandError {
+    fn from(rejection: Rejection) -> CommandError {
+        const CONTEXT: &str = "Error compiling script (new function): user_script";
+        match rejection {
+            Rejection::Syntax(message) => format!("ERR {CONTEXT}:{message}").into(),
+            Rejection::Limit(message) => CommandError::limit(format_args!("{CONTEXT}:1: {message}")),
+        }
+    }
 }
 
 /// Returns the result of the last [`precompile`], unless it has been evicted.
@@ -138,19 +153,19 @@ pub fn compile(source: &[u8], isolated: bool, time_left: Option<Duration>) -> Co
         let thread = Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, || compile_here(source));
         let thread = thread.map_err(|_| CompileError::Unfinished(Unfinished::Unavailable))?;
         let compiled = thread.join().map_err(|_| CompileError::Unfinished(Unfinished::Crashed))?;
-        compiled.map(Bytes::from).map_err(CompileError::Syntax)
+        compiled.map(Bytes::from).map_err(CompileError::Rejected)
     })
 }
 
-/// Returns the bytecode or a syntax error. The calling thread needs a stack of [`STACK_BYTES`].
-fn compile_here(source: &[u8]) -> Result<Vec<u8>, String> {
+/// Returns the bytecode. The calling thread needs a stack of [`STACK_BYTES`].
+fn compile_here(source: &[u8]) -> Result<Vec<u8>, Rejection> {
     // Optimized code calls built-in functions without a checkpoint.
     let compiler = Compiler::new().set_optimization_level(0).set_debug_level(1);
     let compiled = compiler.compile([FIRST_STATEMENT, source].concat()).map_err(|error| match error {
-        mlua::Error::SyntaxError { message, .. } => message,
-        error => format!("1: {error}"),
+        mlua::Error::SyntaxError { message, .. } => Rejection::Syntax(message),
+        error => Rejection::Syntax(format!("1: {error}")),
     })?;
-    let limit = |detail: &str| CommandError::limit(detail).0.replacen("ERR", "1:", 1);
+    let limit = |detail: &str| Rejection::Limit(detail.to_owned());
     let bytecode = bytecode::add_checkpoints(&compiled).ok_or_else(|| {
         limit("the script uses @native, has too many strings, or one of its blocks is too long")
     })?;

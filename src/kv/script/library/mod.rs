@@ -6,7 +6,7 @@ mod cjson;
 mod cmsgpack;
 mod structs;
 
-use super::compiler::{self, CompileError, Compiled};
+use super::compiler::{self, CompileError, Compiled, Rejection};
 use super::meter::{Meter, Stopped};
 use super::{MAX_SOURCE_BYTES, convert, sha1_hex};
 use crate::access::Tenant;
@@ -247,10 +247,12 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         }
         match context.compile(&source) {
             Ok(bytecode) => Ok((Some(load(lua, &bytecode, "=string")?), None)),
-            Err(CompileError::Syntax(message)) if compiler::syntax_error(&message).as_abort().is_some() => {
+            Err(CompileError::Rejected(Rejection::Limit(_))) => {
                 Err(context.meter.stop(Stopped::Size("the argument of loadstring is too complex")))
             }
-            Err(CompileError::Syntax(message)) => Ok((None, Some(format!("string:{message}")))),
+            Err(CompileError::Rejected(Rejection::Syntax(message))) => {
+                Ok((None, Some(format!("string:{message}"))))
+            }
             Err(CompileError::Unfinished(_)) if context.meter.remaining_us() == 0 => {
                 Err(context.meter.stop(Stopped::Time))
             }

@@ -367,7 +367,7 @@ local function locate(problem)
     return problem
 end
 
--- Runs a script. Returns true and its result, or false, an error message and a line number.
+-- Runs a script. Returns true and its result, or false, what it raised, an error message and a line number.
 return function(script, executor)
     execute, line, names, name_count = executor, nil, nil, 0
     local succeeded, result = xpcall(script, locate)
@@ -381,5 +381,5 @@ return function(script, executor)
         message = "ERR " .. (is_text and sub(result, 1, 65536) or "unknown error")
         message = gsub(message, "attempt to modify a readonly table$", "Attempt to modify a readonly table")
     end
-    return false, message, line
+    return false, result, message, line
 end

@@ -4,7 +4,7 @@ use super::topology::{host_and_port, offset, shard_members};
 use super::{Args, CommandResult, Spec, bulk, fields, session};
 use crate::api::slots::{SLOT_COUNT, slot};
 use crate::api::{ClusterView, GroupView, MemberView};
-use crate::kv::{CommandError, Reply};
+use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Mode, Session};
 
@@ -91,7 +91,8 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("info", 2) => bulk(cluster_info(view)),
         // A cluster client then asks another node.
         ("slots" | "shards" | "nodes" | "replicas" | "slaves", _) if node.is_cut_off() => {
-            return Err(CommandError::new("CLUSTERDOWN this node cannot serve requests; use another node"));
+            return Err(CommandError::new("CLUSTERDOWN this node cannot serve requests; use another node")
+                .with_kind(CommandErrorKind::Unavailable));
         }
         ("slots" | "shards", 2) if members.is_empty() => Reply::Array(Vec::new()),
         ("slots", 2) => {

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::clock::Instant;
 use crate::error::ErrorCode;
-use crate::kv::{CommandError, Reply};
+use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::server::auth;
 use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
@@ -46,7 +46,9 @@ async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + node.options().command_timeout);
         if error.code() != ErrorCode::NoQuorum || node.is_cut_off() || Instant::now() >= deadline {
             // Clients treat `LOADING` as temporary, and keep retrying.
-            return Err(format!("LOADING {error}").into());
+            return Err(
+                CommandError::from(format!("LOADING {error}")).with_kind(CommandErrorKind::Unavailable)
+            );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -93,7 +95,8 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
              AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
              version at the same time",
-        ));
+        )
+        .with_kind(CommandErrorKind::Unauthorized));
     }
     (session.name, session.resp3) = (name, resp3);
     Ok(fields([
@@ -144,10 +147,13 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
 fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
     let caller = auth::login(&session.node, &session.connection, "Redis", token)
         .filter(|_| session.node.options().tokens.is_some() || user == DEFAULT_USER)
-        .ok_or(CommandError::new("WRONGPASS invalid username-password pair or user is disabled."))?;
+        .ok_or(
+            CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
+                .with_kind(CommandErrorKind::Unauthorized),
+        )?;
     if let Err(error) = session.connection.admit_client(caller.tenant()) {
         session.closing = true;
-        return Err(format!("ERR {error}").into());
+        return Err(CommandError::from(format!("ERR {error}")).with_kind(CommandErrorKind::Limit));
     }
     session.caller = Some(caller);
     // Without a token file, any password is accepted, so there is no need to keep it for later checks.

@@ -22,7 +22,9 @@ use crate::activity::clients::{Progress, Settings};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
-use crate::kv::{Command, CommandError, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl};
+use crate::kv::{
+    Command, CommandError, CommandErrorKind, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl,
+};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::{Affinity, Node};
 use crate::router::{Put, Subscriber, metered};
@@ -49,10 +51,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
 /// Maximum size of a read before authentication. This limits how much reply data pipelined requests can generate.
 const ANONYMOUS_READ_BYTES: u64 = 1024;
-const NO_PERMIT: &str = "ERR max number of clients reached";
-const NO_MEMORY: &str = "TRYAGAIN this node has too much request and reply data in flight";
+const NO_PERMIT: CommandError =
+    CommandError::new("ERR max number of clients reached").with_kind(CommandErrorKind::Limit);
+const NO_MEMORY: CommandError =
+    CommandError::new("TRYAGAIN this node has too much request and reply data in flight")
+        .with_kind(CommandErrorKind::Overloaded);
 const ABANDONED: CommandError =
-    CommandError::new("ERR outcome unknown: the client has closed the connection");
+    CommandError::new("ERR outcome unknown: the client has closed the connection")
+        .with_kind(CommandErrorKind::UnknownOutcome);
 
 /// Serves a client until it disconnects or the node stops.
 pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
@@ -178,7 +184,7 @@ impl Client {
             self.transport.write_now().transpose()?;
             self.publish_progress(self.journal.last_name);
             if !self.check_limits() && !self.transport.wait_for_input_memory().await {
-                self.fail(NO_MEMORY);
+                self.fail(&NO_MEMORY);
             }
             if !self.session.closing && self.has_large_request() != self.transport.parser.is_offloaded {
                 return Ok(Exit::ChangeThread);
@@ -210,7 +216,7 @@ impl Client {
                 () = next_invalidation(inbox) => self.process_input().await?,
                 // The `async` block delays creating the timer until the branch is enabled.
                 () = async { tokio::time::sleep(REQUEST_TIMEOUT).await }, if is_mid_request => {
-                    self.fail("ERR Protocol error: timed out waiting for the rest of the request");
+                    self.fail(&CommandError::new("ERR Protocol error: timed out waiting for the rest of the request"));
                 }
             }
         }
@@ -263,7 +269,7 @@ impl Client {
         if let Some(caller) = &session.caller {
             transport.traffic = 0;
             if session.connection.admit_client(caller.tenant()).is_err() {
-                self.fail(NO_PERMIT);
+                self.fail(&NO_PERMIT);
                 return true;
             }
         } else {
@@ -274,7 +280,10 @@ impl Client {
             }
             if transport.traffic + transport.unsent() + transport.parser.buffer.len() > MAX_ANONYMOUS_TRAFFIC
             {
-                self.fail("NOAUTH too much traffic before authentication; send AUTH first");
+                self.fail(
+                    &CommandError::new("NOAUTH too much traffic before authentication; send AUTH first")
+                        .with_kind(CommandErrorKind::Unauthorized),
+                );
                 return true;
             }
         }
@@ -284,9 +293,9 @@ impl Client {
     }
 
     /// Closes the connection with an error.
-    fn fail(&mut self, text: &str) {
-        journal::record_rejection(&self.session, &[], text);
-        self.transport.write_error(text);
+    fn fail(&mut self, error: &CommandError) {
+        journal::record_rejection(&self.session, &[], error);
+        self.transport.write_error(&error.text());
         self.session.closing = true;
     }
 
@@ -363,9 +372,9 @@ impl Client {
                 // More input may arrive while waiting for the client to read the replies.
                 Ok(false) if !self.pipeline.is_empty() => self.execute_pipeline(true).await?,
                 Ok(false) => break,
-                Err(message) => {
+                Err(error) => {
                     self.execute_pipeline(true).await?;
-                    self.fail(&format!("ERR Protocol error: {message}"));
+                    self.fail(&error);
                 }
             }
         }
@@ -472,7 +481,7 @@ impl Client {
     /// Executes the pipeline, and then answers a request that is unknown, forbidden or has the wrong size.
     async fn reject(&mut self, arguments: Arguments, error: CommandError) -> io::Result<()> {
         self.transaction.reject(&arguments[0]);
-        journal::record_rejection(&self.session, &arguments, &error.0);
+        journal::record_rejection(&self.session, &arguments, &error);
         drop(arguments);
         self.execute_pipeline(true).await?;
         self.send_reply(Reply::Error(error)).await
@@ -501,7 +510,7 @@ impl Client {
         if self.transport.pending_request_bytes > UNCHARGED_BYTES
             && !self.transport.wait_for_input_memory().await
         {
-            self.fail(NO_MEMORY);
+            self.fail(&NO_MEMORY);
             return Ok(());
         }
         let (mut started, mut cost) = (Instant::now(), Cost::default());

@@ -7,7 +7,7 @@ use super::tracking::VersionCheck;
 use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
 use crate::activity::Execution;
 use crate::error::Result;
-use crate::kv::{Command, CommandError, Cost, Message, Outcome, Reply, Transaction};
+use crate::kv::{Command, Cost, Message, Outcome, Reply, Transaction};
 use crate::latency::micros;
 use crate::router::{Router, metered};
 use crate::server::resp::errors::{error_of, from_error};
@@ -111,7 +111,7 @@ impl Client {
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
-            journal.record_failure(session, Duration::ZERO, &CommandError::new(NO_MEMORY));
+            journal.record_failure(session, Duration::ZERO, &NO_MEMORY);
             for pending in pipeline.pending_replies.drain(..) {
                 match pending {
                     PendingReply::Versions(check) => {
@@ -122,7 +122,7 @@ impl Client {
                         Box::pin(transport.write_reply(reply, session.resp3, None)).await?
                     }
                     PendingReply::Command | PendingReply::Exec(_) | PendingReply::Publish(_) => {
-                        transport.write_error(NO_MEMORY)
+                        transport.write_error(&NO_MEMORY.text())
                     }
                 }
             }
