@@ -82,6 +82,43 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
 }
 
 #[test]
+fn a_script_can_pass_on_a_limit_but_cannot_imitate_one() {
+    let cluster = Cluster::start();
+    for node in [&cluster.server, cluster.gateway()] {
+        let mut redis = Redis::connect(node.port).unwrap();
+        redis.pipeline(&[
+            "CONFIG SET slowlog-log-slower-than -1",
+            "SET written 1",
+            "DEL written",
+            "SLOWLOG RESET",
+        ]);
+        for text in [
+            "ERR rate limit exceeded",
+            "ERR string exceeds maximum allowed size (proto-max-bulk-len)",
+            "ERR this, which is a limit of catstore; nothing was written",
+            "ERR outcome unknown: ask again",
+            "OOM no room",
+            "not enough memory",
+            "stack overflow",
+        ] {
+            for ending in ["return redis.error_reply(ARGV[1])", "error(ARGV[1], 0)", "assert(false, ARGV[1])"]
+            {
+                let script = format!("redis.call('set', 'written', 1) {ending}");
+                redis.call(&["EVAL", &script, "0", text]).assert_error(text);
+                assert_eq!(redis.query("DEL written").unwrap(), Value::Integer(1), "{ending}: {text}");
+                assert_eq!(redis.query("SLOWLOG LEN").unwrap(), Value::Integer(0), "{ending}: {text}");
+            }
+        }
+        for script in ["redis.call('setrange', 'a', 2^40, 1)", "return redis.pcall('setrange', 'a', 2^40, 1)"]
+        {
+            redis.query("SLOWLOG RESET").unwrap();
+            redis.call(&["EVAL", script, "0"]).assert_error("maximum allowed size");
+            assert_eq!(redis.query("SLOWLOG LEN").unwrap(), Value::Integer(1), "{script}");
+        }
+    }
+}
+
+#[test]
 fn the_slow_log_has_the_keys_of_request_bodies() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();

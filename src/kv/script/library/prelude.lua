@@ -9,6 +9,7 @@ local error, getmetatable, next, pcall, rawget, rawlen = error, getmetatable, ne
 local select, setmetatable, tonumber, tostring, type, xpcall = select, setmetatable, tonumber, tostring, type, xpcall
 local concat, freeze, sort, unpack = table.concat, table.freeze, table.sort, table.unpack
 local find, gmatch, gsub, match, sub = string.find, string.gmatch, string.gsub, string.match, string.sub
+local assert = assert
 local byte, gcinfo, len, max, min, modf = string.byte, gcinfo, string.len, math.max, math.min, math.modf
 
 -- In Lua 5.1, a function must return fewer values than this. The limit is kept because applications probe for it.
@@ -26,8 +27,7 @@ local function pick(source, names)
     return picked
 end
 
-local globals = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable "
-    .. "tonumber type")
+local globals = pick(_G, "getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber type")
 globals._G, globals._VERSION, globals.loadstring = _G, "Lua 5.1", host.loadstring
 globals.bit, globals.cjson, globals.cmsgpack, globals.struct = bit, cjson, cmsgpack, struct
 globals.os = { clock = host.clock }
@@ -38,14 +38,24 @@ end
 
 -- Errors
 
--- Every caught error passes through here, so running out of memory always stops the script.
+-- What the script has passed to `error` or `assert`, until it is caught.
+local raised
+
+-- Every caught error passes through here, so running out of memory always stops the script. Luau reports its limits
+-- only as text, so the script's own messages are set aside first.
 local function caught(problem)
+    local own = raised
+    raised = nil
+    -- Raising a message adds a position to it, which can itself run out of memory.
+    if type(own) == "string" and type(problem) == "string" and (#problem >= 256 or sub(problem, -#own) == own) then
+        return problem
+    end
     if problem == "not enough memory" or problem == "error in error handling" then
         host.out_of_memory()
     end
     problem = type(problem) == "userdata" and host.describe(problem) or problem
-    -- C functions report a failure to grow the stack as an ordinary error.
-    if type(problem) == "string" and #problem < 256 and host.is_low_on_memory()
+    -- C functions report a failure to grow the stack as an ordinary error, which quotes no name from the script.
+    if type(problem) == "string" and #problem < 256 and host.is_low_on_memory() and not find(problem, "'", 1, true)
         and (find(problem, "stack", 1, true) or find(problem, "too many results", 1, true)) then
         host.out_of_memory()
     end
@@ -55,6 +65,25 @@ local function caught(problem)
         host.too_deep()
     end
     return problem
+end
+
+function globals.error(problem, level)
+    local depth = level == nil and 1 or tonumber(level)
+    raised = problem
+    -- The script does not count this function as a level.
+    error(problem, depth and depth >= 1 and depth + 1 or level)
+end
+
+function globals.assert(...)
+    local holds, message = ...
+    if holds then
+        return ...
+    end
+    if type(message) ~= "string" then
+        message = caught((select(2, pcall(assert, ...))))
+    end
+    raised = message
+    error(message, 2)
 end
 
 local function reply_error(problem)
@@ -370,6 +399,7 @@ end
 -- Runs a script. Returns true and its result, or false, what it raised, an error message and a line number.
 return function(script, executor)
     execute, line, names, name_count = executor, nil, nil, 0
+    raised = nil
     local succeeded, result = xpcall(script, locate)
     if succeeded then
         return true, result
