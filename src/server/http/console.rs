@@ -6,7 +6,7 @@ use super::{body, respond};
 use crate::access::Caller;
 use crate::api::JsonBytes;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Reply, ValueData, format_double};
+use crate::kv::{CommandErrorKind, Reply, ValueData, format_double};
 use crate::limits::{MAX_INLINE_ARGUMENTS, UNCHARGED_BYTES, blocking, pools};
 use crate::node::{Node, ReportKind};
 use crate::router::Options;
@@ -88,6 +88,9 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
     match reply {
         Reply::Ok | Reply::Stored { .. } => json!({ "status": "OK" }),
         Reply::Status(text) => json!({ "status": text }),
+        Reply::Error(error) if error.kind() == CommandErrorKind::ScriptsDisabled => {
+            json!({ "error": error.text(), "code": "scripts_disabled" })
+        }
         Reply::Error(error) => json!({ "error": error.text() }),
         Reply::Nil | Reply::NilArray | Reply::ConditionFailed { .. } => Value::Null,
         Reply::Integer(integer) => json!({ "integer": integer.to_string() }),

@@ -38,7 +38,7 @@ export async function sendCommand(db, args) {
 /** Like `sendCommand`, but throws errors and returns integers as strings. */
 export async function command(db, args) {
   const reply = await sendCommand(db, args);
-  if (reply?.error) throw new Error(reply.error);
+  if (reply?.error) throw Object.assign(new Error(reply.error), {code: reply.code});
   return reply?.integer ?? reply;
 }
 

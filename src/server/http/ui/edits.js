@@ -35,7 +35,7 @@ export const runStep = ({db, key}, [name, ...args]) => command(db, [name, key, .
 export async function applyEdit(target, {check, expected, steps, withoutScript, conflict = CONFLICT}) {
   const args = [check, ...steps].flatMap(step => [String(step.length), ...step]);
   const reply = await command(target.db, ['EVAL', SCRIPT, '1', target.key, expected, ...args]).catch(async error => {
-    if (!error.message.includes('--no-scripts')) throw error;
+    if (error.code !== 'scripts_disabled') throw error;
     if (!matches(check, await runStep(target, check), expected)) return '0';
     for (const step of await withoutScript?.(target) ?? steps) await runStep(target, step);
     return '1';
