@@ -47,16 +47,18 @@ impl Args {
     pub fn run(self) -> Result<()> {
         let Args { prefix, prefix_option, key, since, initial, values, progress, json, database, client } =
             self;
+        let has_cursor = since.is_some();
         let client = client.connect_to(database)?;
         let options = WatchOptions { since, initial, values, progress };
         let watch = match key {
             Some(key) => client.watch_key(arg_bytes(&key), options),
             None => client.watch_with(arg_bytes(&prefix_option.unwrap_or(prefix)), options),
         };
-        let watch = watch.map_err(with_cli_hint)?.on_connection_change(report_connection);
+        let watch =
+            watch.map_err(|error| with_cli_hint(error, has_cursor))?.on_connection_change(report_connection);
         let format = if json { json_line } else { text_line };
         for event in watch {
-            let event = event.map_err(with_cli_hint)?;
+            let event = event.map_err(|error| with_cli_hint(error, has_cursor))?;
             output::write(format(&event).as_bytes())?;
         }
         Ok(())
@@ -64,10 +66,10 @@ impl Args {
 }
 
 /// Replaces hints that are meant for users of the HTTP API or the library.
-fn with_cli_hint(error: Error) -> Error {
+fn with_cli_hint(error: Error, has_cursor: bool) -> Error {
     match error.code() {
         ErrorCode::CursorExpired => error.hint("run again with --initial"),
-        ErrorCode::BadRequest if error.detail().contains("cursor") => {
+        ErrorCode::BadRequest if has_cursor => {
             error.hint("pass a cursor printed by --json or --progress, not a version")
         }
         _ => error,
