@@ -4,7 +4,8 @@
 //! is therefore accepted no matter how late it arrives, and applying it twice has no effect.
 
 use super::{
-    CommandResult, REMOVAL_REASON_DRAINED, RebalanceOptions, Topology, TopologyReply, format_ids, reject,
+    CommandResult, REMOVAL_REASON_DRAINED, RebalanceOptions, SEE_STATUS, Topology, TopologyReply, format_ids,
+    reject,
 };
 use crate::api::{MigrationTask, SlotSet};
 use std::collections::BTreeSet;
@@ -30,18 +31,18 @@ impl Topology {
         self.check_group(from)?;
         self.check_group(to)?;
         if from == to || slots.validate().is_err() || slots.is_empty() {
-            return reject("a migration requires valid slots and two different groups".into());
+            return reject("a migration requires valid slots and two different groups", SEE_STATUS);
         }
         if self.group(to).draining {
-            return reject(format!("group {to} is draining and cannot receive slots"));
+            return reject(format!("group {to} is draining and cannot receive slots"), SEE_STATUS);
         }
         if let Some(MigrationTask { id, from, to, .. }) =
             self.migration_of(from).or_else(|| self.migration_of(to))
         {
-            return reject(format!("groups {from} and {to} are busy with migration {id}"));
+            return reject(format!("groups {from} and {to} are busy with migration {id}"), SEE_STATUS);
         }
         if let Some(slot) = slots.difference(&self.slots.slots_of(from)).iter().next() {
-            return reject(format!("group {from} does not own slot {slot}"));
+            return reject(format!("group {from} does not own slot {slot}"), SEE_STATUS);
         }
         let id = self.next_migration_id.max(1);
         let task = MigrationTask { id, slots: slots.clone(), from, to, cancelled: false, switched: false };
@@ -77,10 +78,11 @@ impl Topology {
     pub(super) fn cancel_migration(&mut self, id: u64) -> CommandResult {
         self.check_migration(id)?;
         match self.migrations.get_mut(&id) {
-            None => reject(format!("migration {id} has already finished")),
-            Some(task) if task.switched => {
-                reject(format!("migration {id} cannot be cancelled: the target already owns the slots"))
-            }
+            None => reject(format!("migration {id} has already finished"), SEE_STATUS),
+            Some(task) if task.switched => reject(
+                format!("migration {id} cannot be cancelled: the target already owns the slots"),
+                SEE_STATUS,
+            ),
             Some(task) => {
                 self.epoch += u64::from(!task.cancelled);
                 task.cancelled = true;
@@ -92,9 +94,10 @@ impl Topology {
     pub(super) fn drain_group(&mut self, group: u32, undo: bool) -> CommandResult {
         self.check_group(group)?;
         if !undo && !self.active_groups().any(|other| other != group) {
-            return reject(format!(
-                "no other group can take the slots of group {group}; start a new worker to create one"
-            ));
+            return reject(
+                format!("no other group can take the slots of group {group}"),
+                "start a new worker to create one",
+            );
         }
         let mut entry = self.group(group);
         if entry.draining == undo {
@@ -117,23 +120,29 @@ impl Topology {
         }
         let label = self.label(index);
         if self.members(group).count() == 3 && self.has_data(group) && !accept_fewer_copies {
-            return reject(format!(
-                "without {label}, group {group} would have a single voter, and acknowledge writes from one disk; \
-                 add another member first, or pass --accept-fewer-copies"
-            ));
+            return reject(
+                format!(
+                    "without {label}, group {group} would have a single voter, and acknowledge writes from \
+                     one disk"
+                ),
+                "add another member first, or pass --accept-fewer-copies",
+            );
         }
         let mut entry = self.group(group);
         if self.members(group).count() == 1 {
             if !entry.draining {
-                return reject(format!(
-                    "{label} is the last member of group {group}; run `catstore drain --group \
-                     {group}` to migrate its slots first"
-                ));
+                return reject(
+                    format!("{label} is the last member of group {group}"),
+                    format!("run `catstore drain --group {group}` to migrate its slots first"),
+                );
             }
             if self.slots.count(group) > 0 || self.migration_of(group).is_some() {
-                return reject(format!(
-                    "{label} is the last member of group {group}, which is still migrating its slots"
-                ));
+                return reject(
+                    format!(
+                        "{label} is the last member of group {group}, which is still migrating its slots"
+                    ),
+                    SEE_STATUS,
+                );
             }
             entry.dissolved = true;
             self.groups.insert(group, entry);
@@ -165,11 +174,11 @@ impl Topology {
 
     fn check_group(&self, group: u32) -> Result<(), TopologyReply> {
         match self.group_ids().contains(&group) {
-            true if self.group(group).dissolved => reject(format!("group {group} was dissolved")),
+            true if self.group(group).dissolved => reject(format!("group {group} was dissolved"), SEE_STATUS),
             true => Ok(()),
             false => {
                 let active = format_ids(self.active_groups());
-                reject(format!("there is no group {group}; active groups: {active}"))
+                reject(format!("there is no group {group}"), format!("active groups: {active}"))
             }
         }
     }
@@ -179,7 +188,7 @@ impl Topology {
         if (1..self.next_migration_id).contains(&id) {
             Ok(())
         } else {
-            reject(format!("there is no migration {id}"))
+            reject(format!("there is no migration {id}"), SEE_STATUS)
         }
     }
 }

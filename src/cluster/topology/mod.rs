@@ -539,7 +539,7 @@ impl Topology {
     fn set_dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
         let nodes = if role == MASTER { &mut self.master_nodes } else { &mut self.workers };
         let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
-            return reject(format!("there is no {role} {index}; see `catstore status`"));
+            return reject(format!("there is no {role} {index}"), SEE_STATUS);
         };
         self.epoch += u64::from(node.dead != dead);
         node.dead = dead;
@@ -548,7 +548,7 @@ impl Topology {
 
     fn update_settings(&mut self, settings: Settings) -> CommandResult {
         if settings.replicas == 0 || settings.move_rate == Some(0) {
-            return reject("--replicas and --move-rate cannot be 0; use a value of at least 1".into());
+            return reject("--replicas and --move-rate cannot be 0", "use a value of at least 1");
         }
         self.epoch += u64::from(self.settings != settings);
         self.settings = settings;
@@ -646,10 +646,11 @@ impl Topology {
 /// The outcome of a command. The error is [`TopologyReply::Rejected`] or [`TopologyReply::Outdated`].
 type CommandResult = Result<TopologyReply, TopologyReply>;
 
-/// Builds a rejection. `message` is split at the first `"; "` into the detail and the hint.
-fn reject<T>(message: String) -> Result<T, TopologyReply> {
-    let (detail, hint) = message.split_once("; ").unwrap_or((&message, "see `catstore status`"));
-    Err(TopologyReply::Rejected { detail: detail.to_owned(), hint: Some(hint.to_owned()) })
+/// The hint of a rejection for which there is no better advice.
+const SEE_STATUS: &str = "see `catstore status`";
+
+fn reject<T>(detail: impl Into<String>, hint: impl Into<String>) -> Result<T, TopologyReply> {
+    Err(TopologyReply::Rejected { detail: detail.into(), hint: Some(hint.into()) })
 }
 
 /// Formats IDs for messages: `0, 1`, or `none` for an empty list.

@@ -158,15 +158,15 @@ impl Topology {
         let group = self.require_member_group(lost, "replace")?;
         let label = self.label(lost);
         if alive.contains(&lost) {
-            return reject(format!("{label} is alive; stop it and retry in 5 seconds"));
+            return reject(format!("{label} is alive"), "stop it and retry in 5 seconds");
         }
         if let Some(source) =
             request.clone.filter(|source| self.workers.get(source).map(|worker| worker.group) != Some(group))
         {
-            return reject(format!(
-                "worker {lost} is in group {group} but worker {source} is not; use either --replace \
-                 or --clone"
-            ));
+            return reject(
+                format!("worker {lost} is in group {group} but worker {source} is not"),
+                "use either --replace or --clone",
+            );
         }
         let assignment = GroupAssignment { group: Some(group), ..GroupAssignment::default() };
         let health = &self.discard_stale_health(group, health);
@@ -188,32 +188,43 @@ impl Topology {
         if survivor.is_some() || !request.accept_data_loss {
             let alternative = match survivor {
                 Some(survivor) if request.server_group.is_some() => {
-                    return reject(format!(
-                        "group {group} has no quorum without {label}, whose data this server has lost; \
-                         start the other members ({}), or, if a majority of them has lost its data too, run \
-                         `catstore promote {survivor} --accept-data-loss`",
-                        self.arguments(others())
-                    ));
+                    return reject(
+                        format!(
+                            "group {group} has no quorum without {label}, whose data this server has lost"
+                        ),
+                        format!(
+                            "start the other members ({}), or, if a majority of them has lost its data \
+                             too, run `catstore promote {survivor} --accept-data-loss`",
+                            self.arguments(others())
+                        ),
+                    );
                 }
                 Some(survivor) => format!("run `catstore promote {survivor}`, then use --clone {survivor}"),
                 None => "add --accept-data-loss to reset the group, which loses ALL of its keys".into(),
             };
-            return reject(format!(
-                "group {group} has no quorum without {label}; restart {label} with \
-                 --data {data}, start the other members ({}), or {alternative}",
-                self.arguments(others())
-            ));
+            return reject(
+                format!("group {group} has no quorum without {label}"),
+                format!(
+                    "restart {label} with --data {data}, start the other members ({}), or {alternative}",
+                    self.arguments(others())
+                ),
+            );
         }
         self.check_closed(health)?;
         let may_return: Vec<u32> =
             others().filter(|index| !self.workers[index].dead && !health.empty.contains(index)).collect();
         if !may_return.is_empty() {
-            return reject(format!(
-                "cannot reset group {group} and lose all of its keys while other members ({}) may return; \
-                 start them, or wait until they have been down for {} s (the masters' --dead-after)",
-                self.arguments(may_return),
-                self.settings.dead_after_ms / 1000
-            ));
+            return reject(
+                format!(
+                    "cannot reset group {group} and lose all of its keys while other members ({}) may \
+                     return",
+                    self.arguments(may_return)
+                ),
+                format!(
+                    "start them, or wait until they have been down for {} s (the masters' --dead-after)",
+                    self.settings.dead_after_ms / 1000
+                ),
+            );
         }
         let note = format!("group {group} was reset: all of its previous keys are lost");
         Ok(GroupAssignment { resets_group: true, note: Some(note), ..assignment })
@@ -258,9 +269,10 @@ impl Topology {
         let label = self.label(index);
         if !health.available.contains(&index) && !health.quarantined.contains(&index) {
             let members = self.arguments(self.members(group));
-            return reject(format!(
-                "{label} is not alive; start it first (members of group {group}: {members})"
-            ));
+            return reject(
+                format!("{label} is not alive"),
+                format!("start it first (members of group {group}: {members})"),
+            );
         }
         match self.workers[&index].quarantine {
             Some(Quarantine::Diverged) => return Ok(()),
@@ -273,27 +285,29 @@ impl Topology {
                 None => "if it has no leader, it will elect one".into(),
             };
             let available = self.arguments(health.available.iter().copied());
-            return reject(format!(
-                "group {group} still has a quorum (members {available}); no promotion is needed: {advice}"
-            ));
+            return reject(
+                format!("group {group} still has a quorum (members {available})"),
+                format!("no promotion is needed: {advice}"),
+            );
         }
         self.check_closed(health)?;
         let Some(last_entry) = health.last_entries.get(&index) else {
             let candidates = self.arguments(health.last_entries.keys().copied());
-            return reject(format!(
-                "{label} has no current replica of group {group}; promote a member that has one \
-                 (candidates: {candidates})"
-            ));
+            return reject(
+                format!("{label} has no current replica of group {group}"),
+                format!("promote a member that has one (candidates: {candidates})"),
+            );
         };
         match health.most_up_to_date(None).filter(|best| health.last_entries[best] > *last_entry) {
-            Some(best) => reject(format!(
-                "{} is more up to date: its log ends at entry {}, {label}'s at entry {}; \
-                 run `catstore promote {} --accept-data-loss`",
-                self.label(best),
-                health.last_entries[&best].1,
-                last_entry.1,
-                self.arguments([best])
-            )),
+            Some(best) => reject(
+                format!(
+                    "{} is more up to date: its log ends at entry {}, {label}'s at entry {}",
+                    self.label(best),
+                    health.last_entries[&best].1,
+                    last_entry.1
+                ),
+                format!("run `catstore promote {} --accept-data-loss`", self.arguments([best])),
+            ),
             None => Ok(()),
         }
     }
@@ -327,10 +341,9 @@ impl Topology {
     /// Rejects the command if a member is closed, since its log cannot be compared with the others.
     fn check_closed(&self, health: &GroupHealth) -> Result<(), TopologyReply> {
         let Some(closed) = health.closed.first() else { return Ok(()) };
-        reject(format!(
-            "{} is closed and may have newer data than the others; run `catstore open {}`",
-            self.label(*closed),
-            self.arguments([*closed])
-        ))
+        reject(
+            format!("{} is closed and may have newer data than the others", self.label(*closed)),
+            format!("run `catstore open {}`", self.arguments([*closed])),
+        )
     }
 }

@@ -6,8 +6,8 @@
 
 use super::promote::GroupHealth;
 use super::{
-    CommandResult, DEFAULT_GROUP, MASTER, REMOVAL_REASON_DRAINED, Topology, TopologyReply, WORKER,
-    format_ids, reject,
+    CommandResult, DEFAULT_GROUP, MASTER, REMOVAL_REASON_DRAINED, SEE_STATUS, Topology, TopologyReply,
+    WORKER, format_ids, reject,
 };
 use crate::api::slots::SlotTable;
 use crate::api::{NodeEntry, Quarantine, is_name_of};
@@ -89,8 +89,11 @@ impl Topology {
         match current[..] {
             [index] => Ok(Some(index)),
             [] if named.count() > 0 => Ok(None),
-            [] => reject(format!("there is no server {name} to replace")),
-            _ => reject(format!("several members are called {name}; use one of {}", self.arguments(current))),
+            [] => reject(format!("there is no server {name} to replace"), SEE_STATUS),
+            _ => reject(
+                format!("several members are called {name}"),
+                format!("use one of {}", self.arguments(current)),
+            ),
         }
     }
 
@@ -121,12 +124,14 @@ impl Topology {
             let named = request.clone.or(request.replace);
             let in_group = |other: u32| self.workers.get(&other).is_some_and(|other| other.group == group);
             if let Some(other) = named.filter(|other| !in_group(*other)) {
-                return reject(format!(
-                    "this node (worker {index}) is in group {group} but worker {other} is not; restart this \
-                     node without --clone or --replace, or use a different --data to start a new worker. If \
-                     group {group} was created by mistake, restart this node and run `catstore drain --group \
-                     {group}`"
-                ));
+                return reject(
+                    format!("this node (worker {index}) is in group {group} but worker {other} is not"),
+                    format!(
+                        "restart this node without --clone or --replace, or use a different --data to \
+                         start a new worker. If group {group} was created by mistake, restart this node \
+                         and run `catstore drain --group {group}`"
+                    ),
+                );
             }
             self.check_group_name(index, group, request)?;
             self.epoch += u64::from(upsert_node(&mut self.workers, index, group, request));
@@ -152,9 +157,10 @@ impl Topology {
                 true => format!("its data is no longer there, so restore it or use --replace {index}"),
                 false => format!("use --data {data}, or --replace {index} if its data is lost"),
             };
-            return reject(format!(
-                "worker {index} is registered at this address with data directory {data}; {advice}"
-            ));
+            return reject(
+                format!("worker {index} is registered at this address with data directory {data}"),
+                advice,
+            );
         }
         let assignment = match (lost, request.clone, &request.server_group) {
             (Some(lost), ..) => {
@@ -213,7 +219,7 @@ impl Topology {
             }
             None if request.index == Some(0) && request.cluster.is_some() => (0, None),
             None => {
-                return reject("the first master has not registered yet; try again in a moment".into());
+                return reject("the first master has not registered yet", "try again in a moment");
             }
         };
         if let Some(lost) = lost.and_then(|lost| self.master_nodes.get_mut(&lost)) {
@@ -244,26 +250,25 @@ impl Topology {
         if let Some(lost) = request.replace.filter(|lost| occupant.is_none() || !is_replaced(lost)) {
             let master = self.master_nodes.get(&lost).filter(|master| master.removal_reason.is_none());
             return match master {
-                Some(master) if alive.contains(&lost) => reject(format!(
-                    "master {lost} is alive at {}; if it was just stopped, try again in 5 seconds",
-                    master.address
-                )),
+                Some(master) if alive.contains(&lost) => reject(
+                    format!("master {lost} is alive at {}", master.address),
+                    "if it was just stopped, try again in 5 seconds",
+                ),
                 Some(_) => Ok(Some(lost)),
                 None => {
-                    reject(format!("there is no master {lost}; run `catstore status` to list the masters"))
+                    reject(format!("there is no master {lost}"), "run `catstore status` to list the masters")
                 }
             };
         }
         match occupant {
-            Some((index, _)) if alive.contains(&index) => reject(format!(
-                "master {index} is alive at {}; use another port, or try again in 5 seconds if it was \
-                 just stopped",
-                request.address
-            )),
-            Some((index, data)) if !request.succeeds(data) => reject(format!(
-                "master {index} is registered at this address with data directory {data}; use --data {data}, \
-                 or --replace {index} if its data is lost"
-            )),
+            Some((index, _)) if alive.contains(&index) => reject(
+                format!("master {index} is alive at {}", request.address),
+                "use another port, or try again in 5 seconds if it was just stopped",
+            ),
+            Some((index, data)) if !request.succeeds(data) => reject(
+                format!("master {index} is registered at this address with data directory {data}"),
+                format!("use --data {data}, or --replace {index} if its data is lost"),
+            ),
             occupant => Ok(occupant.map(|(index, _)| index)),
         }
     }
@@ -280,25 +285,31 @@ impl Topology {
     ) -> Result<Option<(u32, u32)>, TopologyReply> {
         let RegisterRequest { uuid, address, data, start_count, .. } = request;
         if let Some(node_cluster) = request.cluster.as_ref().filter(|cluster| **cluster != self.cluster) {
-            return reject(format!(
-                "{data} belongs to cluster {node_cluster}, but this master belongs to cluster {}; connect \
-                 to the masters of that cluster, or use a different --data",
-                self.cluster
-            ));
+            return reject(
+                format!(
+                    "{data} belongs to cluster {node_cluster}, but this master belongs to cluster {}",
+                    self.cluster
+                ),
+                "connect to the masters of that cluster, or use a different --data",
+            );
         }
         if request.newest_version < self.cluster_version {
-            return reject(format!(
-                "the cluster has version {}, but this catstore supports only those up to {}; use a newer catstore",
-                self.cluster_version, request.newest_version
-            ));
+            return reject(
+                format!(
+                    "the cluster has version {}, but this catstore supports only those up to {}",
+                    self.cluster_version, request.newest_version
+                ),
+                "use a newer catstore",
+            );
         }
         let nodes = if role == MASTER { &self.master_nodes } else { &self.workers };
         let Some((index, node)) = nodes.iter().find(|(_, node)| node.uuid == *uuid) else {
             return match request.index {
-                Some(index) if role == WORKER || !nodes.is_empty() => reject(format!(
-                    "{data} belongs to {role} {index}, which is unknown to the masters; if they were started \
-                     with a new --data, restart them with their original data directories"
-                )),
+                Some(index) if role == WORKER || !nodes.is_empty() => reject(
+                    format!("{data} belongs to {role} {index}, which is unknown to the masters"),
+                    "if they were started with a new --data, restart them with their original data \
+                     directories",
+                ),
                 _ => Ok(None),
             };
         };
@@ -319,10 +330,10 @@ impl Topology {
                 }
                 None => format!("start a new {role} with a new --data"),
             };
-            return reject(format!(
-                "{who} was removed: {reason}; {advice} ({data} cannot be reused, but keep it if \
-                 any data is missing)"
-            ));
+            return reject(
+                format!("{who} was removed: {reason}"),
+                format!("{advice} ({data} cannot be reused, but keep it if any data is missing)"),
+            );
         }
         if role == WORKER && self.is_duplicate_snapshot(node, address) {
             return Err(TopologyReply::Outdated {
@@ -344,17 +355,20 @@ impl Topology {
             && *address != node.address
             && !node.address.is_empty()
         {
-            return reject(format!(
-                "{data} is an old copy of the member at {0}; if that is lost, use an empty --data and --replace {0}",
-                node.address
-            ));
+            return reject(
+                format!("{data} is an old copy of the member at {}", node.address),
+                format!("if that is lost, use an empty --data and --replace {}", node.address),
+            );
         }
         if *address != node.address && alive.contains(index) {
-            return reject(format!(
-                "{role} {index} is alive at {}, and a second process cannot use the same data directory \
-                 UUID; stop the other process, or try again in 5 seconds if it was just stopped",
-                node.address
-            ));
+            return reject(
+                format!(
+                    "{role} {index} is alive at {}, and a second process cannot use the same data \
+                     directory UUID",
+                    node.address
+                ),
+                "stop the other process, or try again in 5 seconds if it was just stopped",
+            );
         }
         Ok(Some((*index, *group)))
     }
@@ -374,14 +388,18 @@ impl Topology {
         if reported <= known {
             return Ok(());
         }
-        reject(format!(
-            "worker {index} has incarnation {reported} of group {group}, but the masters only know \
-             incarnation {known} because they were recovered while it was unreachable; keep its data \
-             directory {}. To continue from its data, stop the masters, start the worker, and start a \
-             master with an empty --data and with --recover listing this worker and the other members of \
-             group {group}",
-            request.data
-        ))
+        reject(
+            format!(
+                "worker {index} has incarnation {reported} of group {group}, but the masters only know \
+                 incarnation {known} because they were recovered while it was unreachable"
+            ),
+            format!(
+                "keep its data directory {}. To continue from its data, stop the masters, start the \
+                 worker, and start a master with an empty --data and with --recover listing this worker \
+                 and the other members of group {group}",
+                request.data
+            ),
+        )
     }
 
     /// Returns the group with this name, unless it was dissolved.
@@ -394,10 +412,10 @@ impl Topology {
     fn named_assignment(&self, name: &str) -> Result<GroupAssignment, TopologyReply> {
         let unnamed = self.active_groups().find(|group| self.group(*group).name.is_none());
         match self.named_group(name).or(unnamed.filter(|_| name == DEFAULT_GROUP)) {
-            Some(group) if self.group(group).draining => reject(format!(
-                "group {group} ({name}) is draining; use another --group, or run \
-                 `catstore drain --group {group} --undo`"
-            )),
+            Some(group) if self.group(group).draining => reject(
+                format!("group {group} ({name}) is draining"),
+                format!("use another --group, or run `catstore drain --group {group} --undo`"),
+            ),
             group => Ok(GroupAssignment { group, ..GroupAssignment::default() }),
         }
     }
@@ -411,15 +429,17 @@ impl Topology {
     ) -> Result<(), TopologyReply> {
         let Some(name) = &request.server_group else { return Ok(()) };
         match (self.group(group).name, self.named_group(name)) {
-            (Some(actual), _) if actual != *name => reject(format!(
-                "{} belongs to the group \"{actual}\", not to \"{name}\"; use --group {actual}, or \
-                 run `catstore drain {}` and start with an empty --data",
-                self.label(index),
-                self.arguments([index])
-            )),
-            (None, Some(other)) if name != DEFAULT_GROUP => reject(format!(
-                "worker {index} belongs to group {group}, but \"{name}\" is group {other}; omit --group"
-            )),
+            (Some(actual), _) if actual != *name => reject(
+                format!("{} belongs to the group \"{actual}\", not to \"{name}\"", self.label(index)),
+                format!(
+                    "use --group {actual}, or run `catstore drain {}` and start with an empty --data",
+                    self.arguments([index])
+                ),
+            ),
+            (None, Some(other)) if name != DEFAULT_GROUP => reject(
+                format!("worker {index} belongs to group {group}, but \"{name}\" is group {other}"),
+                "omit --group",
+            ),
             _ => Ok(()),
         }
     }
@@ -434,16 +454,16 @@ impl Topology {
         let group = self.require_worker(source, "clone")?.group;
         if self.group(group).dissolved {
             let groups = format_ids(self.active_groups());
-            return reject(format!(
-                "group {group} of worker {source} was dissolved; pass one of the remaining groups to --clone: \
-                 {groups}"
-            ));
+            return reject(
+                format!("group {group} of worker {source} was dissolved"),
+                format!("pass one of the remaining groups to --clone: {groups}"),
+            );
         }
         if self.group(group).draining {
-            return reject(format!(
-                "group {group} of worker {source} is draining; clone a worker of another group, or run \
-                 `catstore drain --group {group} --undo`"
-            ));
+            return reject(
+                format!("group {group} of worker {source} is draining"),
+                format!("clone a worker of another group, or run `catstore drain --group {group} --undo`"),
+            );
         }
         Ok(GroupAssignment { group: Some(group), ..GroupAssignment::default() })
     }
@@ -456,7 +476,7 @@ impl Topology {
         }
         let known = self.workers.iter().filter(|(_, worker)| worker.removal_reason.is_none());
         let known = format_ids(known.map(|(index, _)| *index));
-        reject(format!("there is no worker {index} to {action}; known workers: {known}"))
+        reject(format!("there is no worker {index} to {action}"), format!("known workers: {known}"))
     }
 
     /// Returns the group of worker `index`, which must still be a member.
@@ -464,12 +484,16 @@ impl Topology {
         let NodeEntry { group, removal_reason, .. } = self.require_worker(index, action)?;
         match removal_reason {
             None => Ok(*group),
-            Some(reason) if self.group(*group).dissolved => {
-                reject(format!("worker {index} was removed: {reason}; group {group} was dissolved"))
-            }
+            Some(reason) if self.group(*group).dissolved => reject(
+                format!("worker {index} was removed: {reason}"),
+                format!("group {group} was dissolved"),
+            ),
             Some(reason) => {
                 let members = format_ids(self.members(*group));
-                reject(format!("worker {index} was removed: {reason}; members of its group: {members}"))
+                reject(
+                    format!("worker {index} was removed: {reason}"),
+                    format!("members of its group: {members}"),
+                )
             }
         }
     }
