@@ -30,7 +30,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 help:
 	@echo 'Development:'
 	@echo '  make demo               Build and run three temporary servers until Ctrl-C'
-	@echo '  make test               Run the unit, integration and documentation tests'
+	@echo '  make test               Run the unit, integration and documentation tests; ONLY=NAME selects some'
 	@echo '  make check              Check formatting, lints, documentation, layering and licenses'
 	@echo '  make fix                Apply clippy suggestions and format the code'
 	@echo
@@ -89,12 +89,12 @@ demo: export LUAU_CXXFLAGS = -include standard.h
 demo: export LUAU_INCLUDE_DIRS = $(CURDIR)/target/headers
 demo: setup target/headers/standard.h
 	@echo 'Building catstore. The first build takes a few minutes.'
-	@$(CARGO) build --locked --profile demo
+	@$(CARGO) build --locked --profile demo --no-default-features
 	@scripts/run-in-foreground "$(CARGO_TARGET)/demo/catstore" demo
 
 test: setup
 	@scripts/setup test
-	@scripts/test
+	@scripts/test $(ONLY)
 
 test-random:
 	@$(MAKE) --no-print-directory test SEED="$${SEED:-$$(date +%s)}"

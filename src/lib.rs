@@ -6,6 +6,7 @@
 //!
 //! # Cargo features
 //!
+//! - `s3` (default): backs up to S3, and restores from it.
 //! - `jemalloc`: uses jemalloc in the binary, which reduces memory fragmentation.
 //! - `internals`: exposes the modules to the simulator, the fuzz targets and the integration tests.
 

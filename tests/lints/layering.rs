@@ -57,7 +57,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("mlua", &["kv/script"]),
     ("catstore_client", &[]),
     ("clap", &["cmd"]),
-    ("object_store", &["transfer/repository/objects"]),
+    ("object_store", &["transfer/repository/objects", "transfer/repository/s3"]),
 ];
 
 /// The modules that may use `unsafe`.

@@ -20,4 +20,6 @@ mod format;
 mod log_reader;
 pub mod objects;
 pub mod restore;
+#[cfg(feature = "s3")]
+mod s3;
 mod share;
