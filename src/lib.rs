@@ -8,7 +8,8 @@
 //!
 //! - `s3` (default): backs up to S3, and restores from it.
 //! - `jemalloc`: uses jemalloc in the binary, which reduces memory fragmentation.
-//! - `internals`: exposes the modules to the simulator, the fuzz targets and the integration tests.
+//! - `internals`: exposes the modules to the simulator, the fuzz targets and the integration tests, and checks expensive
+//!   invariants.
 
 // Some items are exported only for `internals`.
 #![cfg_attr(not(feature = "internals"), allow(unused_imports))]

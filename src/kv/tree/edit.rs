@@ -86,11 +86,9 @@ impl Tree {
             return Ok(());
         }
         let (root, removed) = self.cut(store, (&self.root.clone(), self.len), ranks.clone(), Edges::BOTH)?;
-        debug_assert_eq!(
-            removed.count,
-            ranks.end - ranks.start,
-            "a cut removes other elements than it should"
-        );
+        if cfg!(feature = "internals") {
+            assert_eq!(removed.count, ranks.end - ranks.start, "a cut removes other elements than it should");
+        }
         self.len -= removed.count;
         self.set_root(store, if root.len() == 0 { Page::default() } else { root }, Edges::NEITHER)
     }
@@ -167,7 +165,9 @@ impl Tree {
         page: Page,
         inserted_at: Edges,
     ) -> Result<Cells, Failure> {
-        debug_assert_eq!(page.total().ok(), Some(child.total), "a cell miscounts its child");
+        if cfg!(feature = "internals") {
+            assert_eq!(page.total().ok(), Some(child.total), "a cell miscounts its child");
+        }
         // Halving a branch must leave two children on each side, or the tree would degenerate.
         let min_cells = if page.level() == 0 { 2 } else { 4 };
         if page.size() <= self.sizes.page || page.len() < min_cells {
@@ -221,7 +221,9 @@ impl Tree {
                 let loaded = self.load(store, page, child.page)?;
                 let (rest, cut) =
                     self.cut(store, (&loaded, child.total.count), within, edges.of_cell(page, end))?;
-                debug_assert_eq!(rest.total().ok(), Some(child.total - cut), "a cell miscounts its child");
+                if cfg!(feature = "internals") {
+                    assert_eq!(rest.total().ok(), Some(child.total - cut), "a cell miscounts its child");
+                }
                 self.set_page(child.page, Some(rest));
                 kept.push(encode(&BranchCell { total: child.total - cut, ..child }));
                 removed = removed + cut;
@@ -287,11 +289,13 @@ impl Tree {
             self.set_page(number, None);
             root = child;
         }
-        debug_assert_eq!(
-            root.total().ok().map(|total| total.count),
-            Some(self.len),
-            "the root miscounts the tree"
-        );
+        if cfg!(feature = "internals") {
+            assert_eq!(
+                root.total().ok().map(|total| total.count),
+                Some(self.len),
+                "the root miscounts the tree"
+            );
+        }
         (self.root, self.is_changed) = (root, true);
         store.charge(self.unsaved_bytes)
     }
