@@ -84,11 +84,12 @@ impl Iterator for Backoff {
         let jitter = getrandom::u32().map_or(0.5, |random| f64::from(random) / f64::from(u32::MAX));
         let delay = nominal.mul_f64(0.5 + 0.5 * jitter);
         self.count = self.count.saturating_add(1);
-        match self.deadline {
-            None => Some(delay),
-            Some(deadline) => Some(delay.min(deadline.saturating_duration_since(Instant::now())))
-                .filter(|_| Instant::now() < deadline),
+        let Some(deadline) = self.deadline else { return Some(delay) };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return None;
         }
+        Some(delay.min(remaining))
     }
 }
 

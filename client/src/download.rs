@@ -147,17 +147,19 @@ impl Client {
                 text.strip_prefix("bytes ")?.split(['-', '/']).map(|number| number.parse().ok());
             Some((numbers.next()??, numbers.nth(1)??))
         };
-        let extent = match response.header("Content-Range").filter(|_| response.status() == 206) {
-            Some(text) => parse_range(text),
-            None => response.parse_header("Content-Length").map(|length| (0, length)),
+        let extent = match response.header("Content-Range") {
+            Some(text) if response.status() == 206 => parse_range(text),
+            _ => response.parse_header("Content-Length").map(|length| (0, length)),
         };
         let (Some(version), Some((offset, length))) = (response.parse_header("ETag"), extent) else {
             return Err(response.protocol_error("missing version or length header"));
         };
-        let resume = match offset {
-            0 => ResumePoint::default(),
-            _ if offset == resume.length && resume.version.is_none_or(|known| known == version) => resume,
-            _ => return Err(response.protocol_error("unexpected byte range")),
+        let resume = if offset == 0 {
+            ResumePoint::default()
+        } else if offset == resume.length && resume.version.is_none_or(|known| known == version) {
+            resume
+        } else {
+            return Err(response.protocol_error("unexpected byte range"));
         };
         let resume = ResumePoint { version: Some(version), ..resume };
         let checksum = response.header("Catstore-Checksum").and_then(|text| text.strip_prefix("crc32="));

@@ -28,13 +28,15 @@ impl EventStream {
             let mut line = String::new();
             self.0.by_ref().take(MAX_LINE_BYTES).read_line(&mut line)?;
             let line = line.strip_suffix('\n').ok_or(io::ErrorKind::UnexpectedEof)?;
+            if line.is_empty() && !event.name.is_empty() {
+                return Ok(event);
+            }
             let (field, value) = line.split_once(':').unwrap_or((line, ""));
             let value = value.strip_prefix(' ').unwrap_or(value).to_owned();
             match field {
                 "event" => event.name = value,
                 "id" => event.id = value,
                 "data" => event.data = value,
-                _ if line.is_empty() && !event.name.is_empty() => return Ok(event),
                 _ => {}
             }
         }

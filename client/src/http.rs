@@ -307,7 +307,8 @@ impl NodeResponse {
         };
         // Honor `Retry-After` only for overload. A leader election usually takes less time than the header
         // suggests.
-        let seconds = self.parse_header("Retry-After").filter(|_| error.code() == ErrorCode::Overloaded);
+        let seconds =
+            if error.code() == ErrorCode::Overloaded { self.parse_header("Retry-After") } else { None };
         AttemptError { retry_after: Duration::from_secs(seconds.unwrap_or_default()), ..error.into() }
     }
 }

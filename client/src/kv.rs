@@ -326,7 +326,8 @@ impl Iterator for Scan<'_> {
                 Ok(page) => page,
                 Err(error) => return Some(Err(error)),
             };
-            (self.page, self.after) = (page.keys.into_iter(), page.after.map(|key| key.0));
+            self.page = page.keys.into_iter();
+            self.after = page.after.map(|key| key.0);
         }
     }
 }

@@ -63,23 +63,23 @@ struct AttemptState {
 }
 
 fn decide(code: ErrorCode, state: AttemptState) -> RetryAction {
-    match (code, code.retry_advice()) {
-        _ if state.outcome_unknown && !state.is_idempotent => RetryAction::GiveUp,
-        // A store that an operator closed or whose disk failed will not recover on its own. Only another
-        // member of the group can serve the request.
-        (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal, _) if state.members_left => {
-            RetryAction::NextNode
-        }
-        (ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal, _)
-        | (_, RetryAdvice::Never)
-            if !state.outcome_unknown =>
-        {
-            RetryAction::GiveUp
-        }
-        (code, advice) if code.is_misdirected() || advice == RetryAdvice::Later => RetryAction::BackOff,
-        _ if state.any_left => RetryAction::NextNode,
-        _ => RetryAction::BackOff,
+    if state.outcome_unknown && !state.is_idempotent {
+        return RetryAction::GiveUp;
     }
+    // A store that an operator closed or whose disk failed will not recover on its own. Only another
+    // member of the group can serve the request.
+    let is_node_broken = matches!(code, ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal);
+    if is_node_broken && state.members_left {
+        return RetryAction::NextNode;
+    }
+    let advice = code.retry_advice();
+    if (is_node_broken || advice == RetryAdvice::Never) && !state.outcome_unknown {
+        return RetryAction::GiveUp;
+    }
+    if code.is_misdirected() || advice == RetryAdvice::Later || !state.any_left {
+        return RetryAction::BackOff;
+    }
+    RetryAction::NextNode
 }
 
 impl Client {
@@ -120,7 +120,9 @@ impl Client {
             cause: None,
         };
         let result = self.run_attempts(attempts, target, request, parse);
-        if let Some(callback) = self.on_retry.as_ref().filter(|_| start.elapsed() > RETRY_REPORT_DELAY) {
+        if let Some(callback) = &self.on_retry
+            && start.elapsed() > RETRY_REPORT_DELAY
+        {
             callback(None);
         }
         result
@@ -159,8 +161,8 @@ impl Client {
             self.record_attempt(&address, failure.no_response);
             let reason = format!("{}; retrying", failure.error.summary());
             let backoff = attempts.record_failure(request, &nodes, failure)?;
-            if let Some(callback) =
-                self.on_retry.as_ref().filter(|_| attempts.start.elapsed() + backoff > RETRY_REPORT_DELAY)
+            if let Some(callback) = &self.on_retry
+                && attempts.start.elapsed() + backoff > RETRY_REPORT_DELAY
             {
                 callback(Some(&reason));
             }

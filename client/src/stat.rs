@@ -50,7 +50,8 @@ impl Client {
                 }
             };
             let key_type = key_type(&response);
-            let content_type = response.header("Content-Type").filter(|_| key_type == KeyType::String);
+            let content_type =
+                if key_type == KeyType::String { response.header("Content-Type") } else { None };
             let (Some(size), Some(version)) = (size, response.parse_header("ETag")) else {
                 return Err(response.protocol_error("the response lacks a version or a length").into());
             };

@@ -249,7 +249,9 @@ impl<'a> Watch<'a> {
                     break 'rounds Err(error);
                 }
                 log::debug!("{node}: {error}");
-                if let Some(callback) = client.on_retry.as_ref().filter(|_| backoff.delays() > 0) {
+                if let Some(callback) = &client.on_retry
+                    && backoff.delays() > 0
+                {
                     callback(Some(&format!("{}; retrying", error.summary())));
                 }
             }
@@ -257,7 +259,9 @@ impl<'a> Watch<'a> {
             // If the refresh fails, the cached topology may still work.
             let _ = client.refresh_routes(Instant::now() + METADATA_TIMEOUT);
         };
-        if let Some(callback) = client.on_retry.as_ref().filter(|_| backoff.delays() > 0) {
+        if let Some(callback) = &client.on_retry
+            && backoff.delays() > 0
+        {
             callback(None);
         }
         result
@@ -275,7 +279,8 @@ impl<'a> Watch<'a> {
             })?;
             self.pending = self.accept(first)?;
         }
-        (self.state, self.opened_at) = (State::Connected(stream), Some(Instant::now()));
+        self.state = State::Connected(stream);
+        self.opened_at = Some(Instant::now());
         Ok(())
     }
 

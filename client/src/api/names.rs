@@ -8,7 +8,8 @@ fn names(address: &str) -> impl Iterator<Item = &str> {
     // A number would be taken for an index.
     let label = host.split('.').next().filter(|label| label.parse::<u32>().is_err());
     let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    label.into_iter().chain([host]).filter(move |_| !is_local).chain([address])
+    let short_names = if is_local { [None, None] } else { [label, Some(host)] };
+    short_names.into_iter().flatten().chain([address])
 }
 
 /// Returns whether `name` refers to the node at `address`.

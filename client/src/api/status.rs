@@ -210,7 +210,7 @@ impl WorkerStatus {
 
     /// Returns the report from the last heartbeat, if that is recent.
     pub fn live_report(&self) -> Option<&WorkerReport> {
-        self.report.as_ref().filter(|_| self.alive == Some(true))
+        if self.alive == Some(true) { self.report.as_ref() } else { None }
     }
 }
 

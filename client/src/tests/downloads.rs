@@ -18,7 +18,7 @@ fn serve_value(
     let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
     let version_matches = header("if-range: ").is_none_or(|text| text == format!("\"{version}\""));
     let offset = header("range: bytes=").and_then(|text| text.strip_suffix('-')?.parse::<usize>().ok());
-    let offset = offset.filter(|_| version_matches);
+    let offset = if version_matches { offset } else { None };
     if offset.is_some_and(|offset| offset >= value.len()) {
         return problem_response("416 Range Not Satisfiable", ErrorCode::OutOfRange, "");
     }

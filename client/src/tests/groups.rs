@@ -119,7 +119,8 @@ fn newer_epoch_triggers_a_topology_refresh() {
     assert!(put(&client).is_ok() && put(&client).is_ok());
     assert_eq!((old_owner.requests().len(), new_owner.requests().len(), current.lock().1), (2, 0, 1));
     let mut after = before;
-    (after.epoch, after.slots) = (2, SlotTable::with_single_owner(1));
+    after.epoch = 2;
+    after.slots = SlotTable::with_single_owner(1);
     current.lock().0 = after;
     for _ in 0..3 {
         assert!(put(&client).is_ok());
