@@ -145,7 +145,9 @@ impl DataDir {
     /// directory is accepted as the one that registered.
     pub fn record_start(&mut self, new_run_id: u64) -> Result<u64> {
         self.start_counted = true;
-        if let Some(run_id) = self.identity.pending_run.filter(|_| self.identity.index.is_some()) {
+        if let Some(run_id) = self.identity.pending_run
+            && self.identity.index.is_some()
+        {
             return Ok(run_id);
         }
         let start_count = self.identity.start_count + 1;

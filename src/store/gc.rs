@@ -288,10 +288,16 @@ fn relocate_files(
                         if matches!(error.code(), ErrorCode::Repairing | ErrorCode::ValueUnrecoverable) => {}
                     Err(error) => return Err(error),
                 }
-                relocated.extend(to.filter(|_| *length >= MIN_SHARED_SIZE).map(|to| (*from, to)));
+                if let Some(to) = to
+                    && *length >= MIN_SHARED_SIZE
+                {
+                    relocated.insert(*from, to);
+                }
                 bytes += length;
             }
-            relocations.extend(to.map(|to| Relocation { row: row.clone(), from: *from, to }));
+            if let Some(to) = to {
+                relocations.push(Relocation { row: row.clone(), from: *from, to });
+            }
             let batch_ready =
                 relocations.len() >= MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES || index + 1 == found.len();
             if batch_ready && !relocations.is_empty() {

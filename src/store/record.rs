@@ -305,7 +305,10 @@ pub(super) fn stored_checksum(row: &[u8]) -> Option<u32> {
 
 /// Splits an inline record into (header, value). Returns `None` for other formats.
 pub fn split_inline(row: &[u8]) -> Option<(&[u8], &[u8])> {
-    let length = row.get(HEADER_SIZE - 2..HEADER_SIZE).filter(|_| row[0] == FORMAT_INLINE)?;
+    let length = row.get(HEADER_SIZE - 2..HEADER_SIZE)?;
+    if row[0] != FORMAT_INLINE {
+        return None;
+    }
     row.split_at_checked(HEADER_SIZE + usize::from(u16::from_le_bytes([length[0], length[1]])))
 }
 
@@ -371,12 +374,15 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
             (size, None)
         }
         FORMAT_INLINE => (value.len() as u64, None),
-        FORMAT_INDIRECT => (decode_pointer(row).filter(|_| value.len() == POINTER_SIZE)?.2 as u64, None),
+        FORMAT_INDIRECT if value.len() == POINTER_SIZE => (decode_pointer(row)?.2 as u64, None),
         FORMAT_CHUNKED if value.len() == CHUNK_LAYOUT_SIZE => {
             let size = value.get_u64_le();
             let upload = value.get_u64_le();
             let chunk_size = value.get_u32_le();
-            (size, Some(ChunkLayout { upload, chunk_size }).filter(|_| chunk_size > 0).map(Some)?)
+            if chunk_size == 0 {
+                return None;
+            }
+            (size, Some(ChunkLayout { upload, chunk_size }))
         }
         _ => return None,
     };

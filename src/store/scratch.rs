@@ -73,7 +73,9 @@ impl ScratchState {
 
     /// Removes all rows.
     pub fn clear(&mut self) -> Result<()> {
-        (self.state, self.index_dir) = create_index(self.dir.path(), &self.context)?;
+        let (state, index_dir) = create_index(self.dir.path(), &self.context)?;
+        self.state = state;
+        self.index_dir = index_dir;
         Ok(())
     }
 

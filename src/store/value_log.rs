@@ -483,7 +483,10 @@ impl ValueLogWriter {
 
     /// Writes and syncs the buffer.
     fn flush_buffer(&mut self) -> io::Result<()> {
-        let Some(file) = self.file.as_ref().filter(|_| !self.buffer.is_empty()) else { return Ok(()) };
+        let Some(file) = &self.file else { return Ok(()) };
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
         file.write_at(&self.buffer, self.offset.into())?;
         self.offset += self.buffer.len() as u32;
         self.buffer.clear();

@@ -254,7 +254,7 @@ impl disk::DiskFile for MemoryFile {
                     && files.ignored_sync_suffix.as_ref().is_some_and(|suffix| name.ends_with(suffix))
             };
             let ignored = files.names.iter().any(is_ignored);
-            if let Some(file) = files.files.get_mut(&self.number).filter(|_| !ignored) {
+            if !ignored && let Some(file) = files.files.get_mut(&self.number) {
                 file.sync(fault.map(|_| rng));
             }
         })

@@ -194,7 +194,9 @@ impl MemoryState {
                     generation.write_table();
                 }
             }
-            if let Some(log) = generation.logs.last_mut().filter(|_| step.took_effect) {
+            if step.took_effect
+                && let Some(log) = generation.logs.last_mut()
+            {
                 log.push(batch.clone());
             }
             if step.fault.is_none() {

@@ -138,7 +138,10 @@ fn spill_key(key: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the contents of the node at `key` if it is spilled.
 fn read_spilled(keys: &dyn RawKeys, key: &[u8], stored: &[u8]) -> Result<Option<Vec<u8>>> {
-    spill_key(key).filter(|_| stored.is_empty()).map_or(Ok(None), |key| keys.get(&key))
+    if !stored.is_empty() {
+        return Ok(None);
+    }
+    spill_key(key).map_or(Ok(None), |key| keys.get(&key))
 }
 
 fn read_key(keys: &dyn RawKeys, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -192,8 +195,9 @@ pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visit
                 Kind::Leaf(value) if (from..to).contains(&&row[..]) => {
                     // Stepping beyond the last possible row could mean skipping many tombstones.
                     let is_last = is_successor(&row, to);
-                    flow =
-                        if visit(&row, value).is_break() || is_last { ControlFlow::Break(()) } else { flow };
+                    if visit(&row, value).is_break() || is_last {
+                        flow = ControlFlow::Break(());
+                    }
                     Ok(flow)
                 }
                 Kind::Leaf(_) => Ok(flow),
@@ -208,11 +212,15 @@ pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visit
         if flow.is_break() {
             break;
         }
-        stack.extend(resume.map(|range| (level, range)));
-        stack.extend(child.map(|child| {
+
+        // Descend into the branch, and resume this level afterwards.
+        if let Some(range) = resume {
+            stack.push((level, range));
+        }
+        if let Some(child) = child {
             let range = child.range(&row, from, to);
-            (child, range)
-        }));
+            stack.push((child, range));
+        }
     }
     Ok(())
 }
@@ -254,10 +262,11 @@ impl Writer<'_> {
             return Ok(known);
         }
         let stored = read_key(self.keys, key)?;
-        let is_branch =
-            |node: &&Vec<u8>| matches!(Node::decode(node), Ok(Node { kind: Kind::Branch { .. }, .. }));
-        if let Some(branch) = stored.as_ref().filter(|_| key.len() == MAX_KEY_LEN).filter(is_branch) {
-            self.branches.insert(key.to_vec(), branch.clone());
+        if key.len() == MAX_KEY_LEN
+            && let Some(node) = &stored
+            && matches!(Node::decode(node), Ok(Node { kind: Kind::Branch { .. }, .. }))
+        {
+            self.branches.insert(key.to_vec(), node.clone());
         }
         Ok(stored)
     }
@@ -284,11 +293,16 @@ impl Writer<'_> {
         let rest = &row[level.depth..];
         match value {
             Some(value) => self.put(&level, rest, Kind::Leaf(value))?,
-            None if existed => drop(self.changes.insert(level.key(rest).0, None)),
+            None if existed => {
+                self.changes.insert(level.key(rest).0, None);
+            }
             None => {}
         }
         let delta = i64::from(value.is_some()) - i64::from(existed);
-        for key in branches.into_iter().rev().filter(|_| delta != 0) {
+        if delta == 0 {
+            return Ok(());
+        }
+        for key in branches.into_iter().rev() {
             if self.count(key, delta)? > 0 {
                 break;
             }

@@ -355,8 +355,10 @@ impl LevelDbState {
 
     fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, RawKey<'static>>>) -> Result<Option<Vec<u8>>> {
         let keys = KeysAt { state: self, snapshot };
+        if is_short(row) {
+            return keys.get(row);
+        }
         match snapshot {
-            _ if is_short(row) => keys.get(row),
             Some(_) => long_rows::get(&keys, row),
             None => self.read(row, Some(&self.database.snapshot())),
         }

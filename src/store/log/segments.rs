@@ -384,7 +384,8 @@ impl SegmentLog {
         }
         // Only the last frame can have torn data. Earlier frames were synced, so their data is verified when
         // it is read, at which point it may be repairable from another replica.
-        if let Some((begin, frame)) = frames.last().filter(|_| is_last)
+        if is_last
+            && let Some((begin, frame)) = frames.last()
             && frame.read_entries(&*file, frame.indexes()).map_err(read_error)?.is_none()
         {
             end = *begin;
@@ -534,12 +535,8 @@ impl SegmentLog {
             && end - offset <= SMALL_WRITE_SIZE as u32
             && segment.length < self.segment_size
         {
-            buffer.resize(
-                PREALLOCATION_SIZE
-                    .min((self.segment_size - offset.min(self.segment_size)) as usize)
-                    .max(buffer.len()),
-                0,
-            );
+            let room = self.segment_size.saturating_sub(offset) as usize;
+            buffer.resize(PREALLOCATION_SIZE.min(room).max(buffer.len()), 0);
         }
         segment.file.write_at(&buffer, begin.into())?;
         segment.length = segment.length.max(begin + buffer.len() as u32);
@@ -763,7 +760,10 @@ impl RaftLog for SegmentLog {
     fn compact_to(&mut self, index: u64) -> Result<()> {
         self.check_latch()?;
         let index = index.min(self.last_index());
-        let Some(term) = self.term(index)?.filter(|_| index > self.truncated.0) else { return Ok(()) };
+        let Some(term) = self.term(index)? else { return Ok(()) };
+        if index <= self.truncated.0 {
+            return Ok(());
+        }
         self.rotate_if_full(&[])?;
         let before = std::mem::replace(&mut self.truncated, (index, term)).0;
         self.locations.drain(..(index - before) as usize);

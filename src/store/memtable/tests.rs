@@ -63,7 +63,10 @@ fn check_against_model(state: Arc<dyn State>, limit: usize, spawn: SpawnFn, seed
                 views.iter().for_each(|(view, model)| check(&**view, model, &mut random));
             }
         });
-        let (sender, mut random, mut model) = (sender, SeededRng::new(seed), Model::new());
+        // Moved here so that it is dropped, which ends the reader, before the scope waits for that thread.
+        let sender = sender;
+        let mut random = SeededRng::new(seed);
+        let mut model = Model::new();
         for step in 0..200u32 {
             let mut batch = WriteBatch::default();
             for _ in 0..random.up_to(12) {
