@@ -70,8 +70,10 @@ impl TestMachine {
 /// Encodes a record, which points into the log if the value is large.
 fn encode_record(state: &dyn State, payload: &Payload, value: &[u8]) -> Vec<u8> {
     let meta = Meta { checksum: checksum(value), ..Meta::default() };
-    let pointer = payload.pointer.filter(|_| state.value_log().should_separate(value.len()));
-    let Some(ValuePointer { file, offset }) = pointer else { return record::encode(&meta, value) };
+    let ValuePointer { file, offset } = match payload.pointer {
+        Some(pointer) if state.value_log().should_separate(value.len()) => pointer,
+        _ => return record::encode(&meta, value),
+    };
     let offset =
         offset + payload.bytes.windows(value.len()).position(|window| window == value).unwrap() as u32;
     state.value_log().mark_referenced(file);

@@ -153,14 +153,23 @@ impl Monitor {
     pub fn take_compaction(&mut self) -> Option<Tolerance> {
         let threshold = MIN_CHURN_BYTES.max(self.index_bytes / 8);
         let reaches = |bytes: Option<u64>, threshold| bytes.is_none_or(|bytes| bytes >= threshold);
-        let wanted = match self.pressure {
-            Pressure::Full if reaches(self.deleted_since_forced, MIN_CHURN_BYTES) => Some(Tolerance::Zero),
-            Pressure::Full if reaches(self.changed, MIN_CHURN_BYTES) => Some(Tolerance::Low),
-            Pressure::NearlyFull if reaches(self.changed, threshold) => Some(Tolerance::Low),
-            _ if self.is_quiet() && reaches(self.changed, threshold) => Some(Tolerance::Medium),
+        let is_full = self.pressure == Pressure::Full;
+        let is_tight = match self.pressure {
+            Pressure::Full => reaches(self.changed, MIN_CHURN_BYTES),
+            Pressure::NearlyFull => reaches(self.changed, threshold),
+            Pressure::Low => false,
+        };
+        let wanted = if is_full && reaches(self.deleted_since_forced, MIN_CHURN_BYTES) {
+            Some(Tolerance::Zero)
+        } else if is_tight {
+            Some(Tolerance::Low)
+        } else if self.is_quiet() && reaches(self.changed, threshold) {
+            Some(Tolerance::Medium)
+        } else if self.deleted.max(self.shrunk) >= threshold {
             // LevelDB's own compactions keep up with overwrites as long as writes continue.
-            _ if self.deleted.max(self.shrunk) >= threshold => Some(Tolerance::High),
-            _ => None,
+            Some(Tolerance::High)
+        } else {
+            None
         };
         let tolerance = wanted.into_iter().chain(self.pending.take()).min()?;
         self.deleted = 0;

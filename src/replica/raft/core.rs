@@ -470,7 +470,10 @@ impl<L: RaftLog> Core<L> {
     pub fn finish_sync(&mut self, overdue: u64) -> Result<Option<u64>> {
         let is_due =
             self.has_synced() || self.syncing.as_ref().is_some_and(|syncing| syncing.since < overdue);
-        let Some(Syncing { sync, ready, .. }) = self.syncing.take_if(|_| is_due) else { return Ok(None) };
+        if !is_due {
+            return Ok(None);
+        }
+        let Some(Syncing { sync, ready, .. }) = self.syncing.take() else { return Ok(None) };
         self.log_mut().finish_sync()?;
         self.node.on_persist_ready(ready);
         Ok(sync.duration_us())
@@ -650,9 +653,12 @@ impl<L: RaftLog> Core<L> {
     }
 
     fn role(&self) -> RaftRole {
-        match self.node.raft.state {
+        let raft = &self.node.raft;
+        if raft.state != StateRole::Leader && !raft.promotable() {
+            return RaftRole::Learner;
+        }
+        match raft.state {
             StateRole::Leader => RaftRole::Leader,
-            _ if !self.node.raft.promotable() => RaftRole::Learner,
             StateRole::Follower => RaftRole::Follower,
             StateRole::Candidate | StateRole::PreCandidate => RaftRole::Candidate,
         }

@@ -403,7 +403,11 @@ impl<M: StateMachine> FairQueue<M> {
             lane.forget_idle_flows();
             lane.skipped = if attempts == attempts_before && lane.len > 0 { lane.skipped + 1 } else { 0 };
         }
-        (batch.resume_parked(&mut callers) || !is_empty).then_some(callers.responses)
+        let has_woken = batch.resume_parked(&mut callers);
+        if is_empty && !has_woken {
+            return None;
+        }
+        Some(callers.responses)
     }
 }
 

@@ -159,8 +159,10 @@ impl<M: StateMachine> Shared<M> {
     pub fn snapshot(&self) -> Result<Arc<Snapshot<M>>> {
         let snapshot = self.snapshot.read().clone();
         // The replica thread may still publish after another thread has reported a failure.
-        let has_failed = || self.closing.load(Ordering::Acquire) && self.failure().is_some();
-        snapshot.filter(|_| !has_failed()).ok_or_else(|| self.closed_error())
+        if self.closing.load(Ordering::Acquire) && self.failure().is_some() {
+            return Err(self.closed_error());
+        }
+        snapshot.ok_or_else(|| self.closed_error())
     }
 
     pub fn publish_snapshot(&self, snapshot: Option<Arc<Snapshot<M>>>) {

@@ -145,11 +145,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             (None, part) => part.is_none_or(|part| part.number == 1),
             (Some(previous), part) => part == Some(Part { number: previous.number + 1, ..previous }),
         };
+        if !is_in_order {
+            let detail = format!("entry {} does not continue the transaction before it", entry.index);
+            return Err(Error::new(ErrorCode::Corrupt, detail));
+        }
         match part {
-            _ if !is_in_order => {
-                let detail = format!("entry {} does not continue the transaction before it", entry.index);
-                Err(Error::new(ErrorCode::Corrupt, detail))
-            }
             Some(part) if part.is_last() => {
                 self.start_applying(Position { index: entry.index, term: entry.term }, part)
             }

@@ -147,9 +147,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Returns the term of entry `index`, unless it is unknown.
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
-        self.core
-            .term_at(index)
-            .or_else(|| self.lineage.term(index).filter(|_| index <= self.machine.position().index))
+        match self.core.term_at(index) {
+            None if index <= self.machine.position().index => self.lineage.term(index),
+            term => term,
+        }
     }
 
     fn record_contact(&mut self, now: u64, from: u64, header: &Header) {
@@ -240,7 +241,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Returns the members that this one greets. Learners have nothing to say to each other.
     fn others(&self) -> Vec<u64> {
         let membership = self.core.membership();
-        let learners = membership.learners.iter().filter(|_| !membership.learners.contains(&self.core.id()));
+        let is_learner = membership.learners.contains(&self.core.id());
+        let learners: &[u64] = if is_learner { &[] } else { &membership.learners };
         let members = membership.voters.iter().chain(&membership.voters_outgoing).chain(learners);
         members.copied().filter(|id| *id != self.core.id()).collect()
     }

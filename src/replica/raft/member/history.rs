@@ -16,30 +16,28 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub fn read_log(&self, from: u64, max_bytes: u64) -> Option<LogRead> {
         let log = self.core.log();
         let end = self.machine.position().index + 1;
-        match from {
-            _ if from <= log.truncated().0 => None,
-            _ if from >= end => Some(LogRead::Ready(Vec::new())),
-            _ => {
-                let end = self.end_of_term(from, end);
-                // The applied index is never in the middle of a transaction that is going to be completed.
-                let blank_discarded = move |mut entries: Vec<Entry>| {
-                    for entry in &mut entries {
-                        if Part::of(entry)
-                            .is_some_and(|part| entry.index + u64::from(part.count - part.number) >= end)
-                        {
-                            entry.data = Default::default();
-                        }
-                    }
-                    entries
-                };
-                Some(match log.read_detached(from, end, max_bytes) {
-                    LogRead::Ready(entries) => LogRead::Ready(blank_discarded(entries)),
-                    LogRead::Deferred(read) => {
-                        LogRead::Deferred(Box::new(move || read().map(blank_discarded)))
-                    }
-                })
-            }
+        if from <= log.truncated().0 {
+            return None;
         }
+        if from >= end {
+            return Some(LogRead::Ready(Vec::new()));
+        }
+        let end = self.end_of_term(from, end);
+        // The applied index is never in the middle of a transaction that is going to be completed.
+        let blank_discarded = move |mut entries: Vec<Entry>| {
+            for entry in &mut entries {
+                if Part::of(entry)
+                    .is_some_and(|part| entry.index + u64::from(part.count - part.number) >= end)
+                {
+                    entry.data = Default::default();
+                }
+            }
+            entries
+        };
+        Some(match log.read_detached(from, end, max_bytes) {
+            LogRead::Ready(entries) => LogRead::Ready(blank_discarded(entries)),
+            LogRead::Deferred(read) => LogRead::Deferred(Box::new(move || read().map(blank_discarded))),
+        })
     }
 
     /// Returns the first index after `index` that has another term, or `end`.

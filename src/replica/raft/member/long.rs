@@ -132,7 +132,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.machine.join(fork);
             self.queue.charge_long(&long.class, long.started, now);
             if is_cancelled {
-                self.outputs.responses.extend(ticket.map(|ticket| (ticket, Err(deposed()))));
+                if let Some(ticket) = *ticket {
+                    self.outputs.responses.push((ticket, Err(deposed())));
+                }
                 self.long = None;
                 self.reject_parked(&deposed());
                 return Ok(());

@@ -213,7 +213,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.handover.tick(now);
         self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
-        self.snapshot.take_if(|_| self.applying.is_none());
+        if self.applying.is_none() {
+            self.snapshot = None;
+        }
         self.background_check_due = true;
         self.expiry_check_due = true;
         self.backlogged_ticks = self.backlogged_ticks.saturating_add(1);

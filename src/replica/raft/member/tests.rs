@@ -565,12 +565,17 @@ fn describe_message(message: &Message) -> Option<String> {
         .map(|entry| format!(" entry {}@{}", entry.index, term_number(entry.term)))
         .collect();
     let kind = format!("{msg_type:?}").replace("Msg", "");
-    let more = match &kind[..] {
-        "Heartbeat" | "HeartbeatResponse" => return None,
-        _ if *reject => " rejected".into(),
-        "Append" => format!("{entries} commit {commit}"),
-        "AppendResponse" if *index > 0 => format!(" synced {index}"),
-        _ => String::new(),
+    if kind == "Heartbeat" || kind == "HeartbeatResponse" {
+        return None;
+    }
+    let more = if *reject {
+        " rejected".into()
+    } else if kind == "Append" {
+        format!("{entries} commit {commit}")
+    } else if kind == "AppendResponse" && *index > 0 {
+        format!(" synced {index}")
+    } else {
+        String::new()
     };
     let term = term_number(*term);
     Some(format!("{from} -> {to}  term {term}  {kind}{more}"))
@@ -585,7 +590,8 @@ impl Group {
             self.script.push(format!("client {ticket} receives {:?}", reply.map_err(|error| error.code())));
         }
         for (id, member) in &self.members {
-            let (Status { role, term, .. }, last) = (member.status(), member.core().last_index());
+            let Status { role, term, .. } = member.status();
+            let last = member.core().last_index();
             let applied = member.machine().position().index;
             self.script.push(format!(
                 "    member {id}: {role:?}, term {}, log to {last}, applied {applied}",

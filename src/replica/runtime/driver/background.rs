@@ -165,10 +165,13 @@ where
             let id = fetch.name.id;
             log::info!("receiving snapshot {id:016x} at entry {} from member {from}", fetch.name.index);
             let built = fetch::pull(fetch, &*transport, &inbox.shared.transfer, &cancelled);
-            let built = built
-                .inspect_err(|error| log::warn!("cannot receive snapshot {id:016x}: {error}"))
-                .ok()
-                .filter(|_| !cancelled.load(Ordering::Relaxed));
+            if let Err(error) = &built {
+                log::warn!("cannot receive snapshot {id:016x}: {error}");
+            }
+            let mut built = built.ok();
+            if cancelled.load(Ordering::Relaxed) {
+                built = None;
+            }
             let _ = inbox.jobs.send(Job::Fetched(id, built));
         });
     }

@@ -434,7 +434,7 @@ where
             environment: &self.environment,
             callers: &self.callers,
             started_at: self.started_at,
-            syncs: self.syncs.as_ref().filter(|_| self.has_slow_disk()),
+            syncs: if self.has_slow_disk() { self.syncs.as_ref() } else { None },
         };
         self.member.evaluate(now, wall_clock, &mut host)?;
         let evaluated_at = now_ms();
@@ -533,8 +533,10 @@ where
         let core = member.core();
         {
             let mut stats = shared.stats.lock();
-            (stats.last_index, stats.last_term) = (core.last_index(), core.last_term());
-            (stats.applied, stats.syncs) = (member.machine().position().index, core.log().sync_count());
+            stats.last_index = core.last_index();
+            stats.last_term = core.last_term();
+            stats.applied = member.machine().position().index;
+            stats.syncs = core.log().sync_count();
             stats.queue = member.queued() as u64;
             stats.entries += outputs.entries;
             stats.commands += outputs.commands;
@@ -614,7 +616,10 @@ where
         if outputs.needs_compaction {
             self.request_compaction();
         }
-        if let Some(done) = self.leaving.take_if(|_| self.member.can_shut_down(now_ms())) {
+        if self.leaving.is_some()
+            && self.member.can_shut_down(now_ms())
+            && let Some(done) = self.leaving.take()
+        {
             let _ = done.send(());
         }
     }

@@ -296,10 +296,13 @@ impl<M: StateMachine> Replica<M> {
     pub fn stale_snapshot(&self) -> Result<(Arc<Snapshot<M>>, Option<u64>)> {
         self.shared.check_open()?;
         // Computed first, so that the snapshot can only be fresher than the bound.
-        let lag = match self.shared.fresh_at.load(Ordering::Acquire) {
-            _ if self.has_lease() => Some(0),
-            0 => None,
-            at => Some(now_ms().saturating_sub(at)),
+        let fresh_at = self.shared.fresh_at.load(Ordering::Acquire);
+        let lag = if self.has_lease() {
+            Some(0)
+        } else if fresh_at == 0 {
+            None
+        } else {
+            Some(now_ms().saturating_sub(fresh_at))
         };
         Ok((self.snapshot()?, lag))
     }
@@ -365,11 +368,13 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the leader of the group. It is unknown while the replica thread is stuck.
     pub fn leader(&self) -> Leader {
-        match self.shared.status().leader {
-            0 => Leader::Unknown,
-            _ if self.is_thread_stuck() => Leader::Unknown,
-            leader if leader == self.shared.id => Leader::Local,
-            leader => index_of(leader).map_or(Leader::Unknown, Leader::Remote),
+        let leader = self.shared.status().leader;
+        if leader == 0 || self.is_thread_stuck() {
+            Leader::Unknown
+        } else if leader == self.shared.id {
+            Leader::Local
+        } else {
+            index_of(leader).map_or(Leader::Unknown, Leader::Remote)
         }
     }
 
@@ -384,7 +389,7 @@ impl<M: StateMachine> Replica<M> {
         ReplicaStats {
             role: if stalled { "stalled" } else { status.role.as_str() },
             term: term_number(status.term),
-            leader: index_of(status.leader).filter(|_| !stalled),
+            leader: if stalled { None } else { index_of(status.leader) },
             incarnation: self.sender.incarnation,
             queue: stats.queue + submitted + self.shared.queued_reads.load(Ordering::Relaxed),
             unrecoverable: unrecoverable as u64,
