@@ -317,7 +317,7 @@ impl Client {
         let Identity { cluster, address: own_address } = self.shared.identity.lock().clone();
         let hello = Hello {
             channel: key.channel,
-            cluster: cluster.filter(|_| key.sends_cluster),
+            cluster: if key.sends_cluster { cluster } else { None },
             address: own_address,
             recipient: address.to_owned(),
             nonce: Default::default(),

@@ -547,7 +547,8 @@ where
         if self.wire.take_progress() || !self.in_flight.is_empty() {
             self.active_at = self.ticks;
             if self.wire.backlog() == 0 {
-                let min_deadline = self.service.min_deadline().filter(|_| self.peer.channel.is_forwarding());
+                let min_deadline =
+                    if self.peer.channel.is_forwarding() { self.service.min_deadline() } else { None };
                 // The next keepalive must arrive in time too.
                 let timeout = min_deadline.map(|deadline| deadline.remaining() + 3 * TICK);
                 let timeout_ms = timeout.map_or(0, |timeout| timeout.as_millis() as u32);
