@@ -153,8 +153,9 @@ impl Router {
                     && watcher.silence() < MAX_SILENCE
                     && let Ok(first) = watcher.sync(CUT_TIMEOUT).await
                 {
-                    (events, syncing, must_sync) =
-                        (first, Some((barriers, Instant::now() + SYNC_TIMEOUT)), false);
+                    events = first;
+                    syncing = Some((barriers, Instant::now() + SYNC_TIMEOUT));
+                    must_sync = false;
                 }
             }
             if events.is_empty() {

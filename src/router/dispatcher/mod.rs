@@ -312,7 +312,9 @@ impl Dispatcher {
             while self.parts.front().is_some_and(|part| part.is_finished) {
                 self.parts.pop_front();
             }
-            self.session.take_if(|_| self.parts.is_empty());
+            if self.parts.is_empty() {
+                self.session = None;
+            }
             if matches!(self.results.front(), Some(ResultState::Ready { .. })) {
                 return Action::Deliver(self.take_ready());
             }
@@ -350,7 +352,8 @@ impl Dispatcher {
             purpose: if is_read_only { Purpose::Read } else { Purpose::Write(None) },
             result: Some(result),
         });
-        (self.deadline, self.view_version) = (Some(now + remaining), routes.view.version());
+        self.deadline = Some(now + remaining);
+        self.view_version = routes.view.version();
         self.settle_round(now, routes);
     }
 
@@ -566,10 +569,15 @@ impl Dispatcher {
         let previous = previous_owners.next().flatten();
         let was_in_one_group = previous_owners.all(|owner| owner == previous);
         let mut new_owners = slots().filter_map(|slot| self.redirects.get(&slot).copied());
-        match new_owners.find(|group| Some(*group) != previous) {
-            Some(group) if was_in_one_group && !part.spans_groups => Placement::Assumed(group),
-            _ if slots().any(|slot| self.owner(slot, routes).is_none()) => Placement::Unowned,
-            _ => Placement::Spanning,
+        if let Some(group) = new_owners.find(|group| Some(*group) != previous)
+            && was_in_one_group
+            && !part.spans_groups
+        {
+            Placement::Assumed(group)
+        } else if slots().any(|slot| self.owner(slot, routes).is_none()) {
+            Placement::Unowned
+        } else {
+            Placement::Spanning
         }
     }
 
@@ -831,10 +839,10 @@ impl Dispatcher {
                 }
                 let was_assumed = self.parts[next].is_assumed && self.redirects.get(&slot) != Some(&group);
                 self.parts[next].spans_groups |= was_assumed;
-                match new_owner {
-                    Some(owner) => drop(self.redirects.insert(slot, owner)),
-                    None if was_assumed => {}
-                    None => drop(self.redirects.remove(&slot)),
+                if let Some(owner) = new_owner {
+                    self.redirects.insert(slot, owner);
+                } else if !was_assumed {
+                    self.redirects.remove(&slot);
                 }
                 let stale = self.options.stale;
                 let lane = self.lane(group);
@@ -870,28 +878,27 @@ impl Dispatcher {
         let code = error.code();
         let timeout = self.options.timeout;
         let lane = self.lane(attempt.group);
-        match code {
-            ErrorCode::UnknownOutcome => {
-                lane.rejected(Error::new(ErrorCode::Unreachable, "the leader did not complete the request"));
-                self.settle_unknown(attempt, error);
+        // The last quarter of the timeout is reserved for the write itself, so that overload does not cause
+        // unknown outcomes.
+        let can_wait_for_capacity = code == ErrorCode::Overloaded && now + timeout / 4 < deadline;
+        if code == ErrorCode::UnknownOutcome {
+            lane.rejected(Error::new(ErrorCode::Unreachable, "the leader did not complete the request"));
+            self.settle_unknown(attempt, error);
+        } else if can_wait_for_capacity || code.is_data_in_transit() {
+            lane.back_off(error, now, deadline);
+        } else if code.is_misdirected() {
+            lane.rejected(no_leader(attempt.group));
+            self.needs_route_refresh |= code != ErrorCode::NotLeader;
+        } else if code.is_unavailable() {
+            lane.rejected(error);
+        } else if is_node_down(code) && attempt.destination != Destination::Local {
+            lane.unreachable(error);
+        } else {
+            if code == ErrorCode::Overloaded || is_node_down(code) {
+                self.blame(attempt.group, &error);
             }
-            // The last quarter of the timeout is reserved for the write itself, so that overload does not cause
-            // unknown outcomes.
-            ErrorCode::Overloaded if now + timeout / 4 < deadline => lane.back_off(error, now, deadline),
-            _ if code.is_data_in_transit() => lane.back_off(error, now, deadline),
-            _ if code.is_misdirected() => {
-                lane.rejected(no_leader(attempt.group));
-                self.needs_route_refresh |= code != ErrorCode::NotLeader;
-            }
-            _ if code.is_unavailable() => lane.rejected(error),
-            _ if is_node_down(code) && attempt.destination != Destination::Local => lane.unreachable(error),
-            _ => {
-                if code == ErrorCode::Overloaded || is_node_down(code) {
-                    self.blame(attempt.group, &error);
-                }
-                self.fail_portion(&attempt.portion, &error);
-                self.lanes.retain(|lane| lane.group() != attempt.group);
-            }
+            self.fail_portion(&attempt.portion, &error);
+            self.lanes.retain(|lane| lane.group() != attempt.group);
         }
     }
 
@@ -927,7 +934,8 @@ pub(super) fn result_size(result: &Result<Outcome>) -> usize {
 fn record_hints(attempt: &InFlight, result: &AttemptResult, stale: bool, now: Duration, routes: &Routes<'_>) {
     let Destination::Remote(index) = attempt.destination else { return };
     let leader = match result {
-        AttemptResult::Executed { leader, .. } => leader.or(Some(index)).filter(|_| !stale),
+        AttemptResult::Executed { .. } if stale => None,
+        AttemptResult::Executed { leader, .. } => leader.or(Some(index)),
         AttemptResult::NotLeader { leader } => *leader,
         AttemptResult::Failed(error)
             if !is_node_down(error.code()) && error.code() != ErrorCode::UnknownOutcome =>

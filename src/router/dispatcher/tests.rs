@@ -202,14 +202,16 @@ fn overload_error_fails_the_remaining_transactions_for_that_group() {
         node.options.limits.transactions = 3;
         let mut pipeline = ["a", "b", "a", "a", "b"].map(|name| increment(name, 1)).to_vec();
         pipeline.push(delete(&["a", "b"]));
-        let results = node.run(pipeline, |attempt, member| match member {
-            3 => executed(attempt),
-            _ if attempt.request.transactions.len() == 1 => panic!("a later transaction was sent"),
-            _ if fails_whole_attempt => AttemptResult::Failed(overloaded()),
-            _ => {
-                let response = Response { results: vec![Err(overloaded())], ..Response::default() };
-                AttemptResult::Executed { response, leader: None }
+        let results = node.run(pipeline, |attempt, member| {
+            if member == 3 {
+                return executed(attempt);
             }
+            assert_ne!(attempt.request.transactions.len(), 1, "a later transaction was sent");
+            if fails_whole_attempt {
+                return AttemptResult::Failed(overloaded());
+            }
+            let response = Response { results: vec![Err(overloaded())], ..Response::default() };
+            AttemptResult::Executed { response, leader: None }
         });
         let rejected = Some(ErrorCode::Overloaded);
         assert_eq!(codes(&results), [rejected, None, rejected, rejected, None, rejected]);

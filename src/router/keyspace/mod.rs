@@ -218,9 +218,9 @@ impl Router {
             if is_late() {
                 return Err(timed_out());
             }
-            // Lagging replicas may contradict each other indefinitely, but leaders do not.
             new_owners = coverage.new_owners;
             is_retry = true;
+            // Lagging replicas may contradict each other indefinitely, but leaders do not.
             options.stale = false;
             self.host.request_route_refresh();
             tokio::time::sleep(RETRY_BACKOFF).await;

@@ -82,13 +82,13 @@ impl Router {
         // Reads that are followed by a write do not need a read-index round: the log entry confirms them.
         if starts_with_read(&request) && (request.stale || replica.has_lease() || request.is_read_only()) {
             // Boxed because most reads do not get here, and it would make every request's future larger.
-            let progress;
-            (response, progress) = Box::pin(self.read_locally(replica, &request, deadline)).await?;
+            let (reads, progress) = Box::pin(self.read_locally(replica, &request, deadline)).await?;
+            response = reads;
             match progress {
                 ReadProgress::Done => return Ok(Response { stop: response.stop.or(final_stop), ..response }),
                 ReadProgress::OutOfBudget => return Ok(Response { stop: Some(Stop::Yield), ..response }),
                 ReadProgress::NeedsLog => {
-                    drop(Arc::make_mut(&mut request).transactions.drain(..response.results.len()))
+                    Arc::make_mut(&mut request).transactions.drain(..response.results.len());
                 }
             }
         }
@@ -97,12 +97,11 @@ impl Router {
         }
         // Shutdown waits for this gauge, and must not wait for parked requests.
         let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
-        let before = replica.waited_us();
-        let submitted = replica.submit(request, deadline).await;
-        let mut committed = submitted?;
-        let after = replica.waited_us();
-        [committed.cost.fsync_us, committed.cost.replication_us] =
-            [0, 1].map(|at| (after[at] - before[at]) as u32);
+        let [fsync_before, replication_before] = replica.waited_us();
+        let mut committed = replica.submit(request, deadline).await?;
+        let [fsync_after, replication_after] = replica.waited_us();
+        committed.cost.fsync_us = (fsync_after - fsync_before) as u32;
+        committed.cost.replication_us = (replication_after - replication_before) as u32;
         if !committed.publications.messages.is_empty() {
             let _slow = GaugeGuard::new(&self.slow_operations);
             Box::pin(self.publish_committed(&mut committed)).await;
@@ -153,7 +152,10 @@ impl Router {
             drop(snapshot);
             let is_large = progress == ReadProgress::OutOfBudget && response.results.is_empty();
             if is_large {
-                (response, progress) = self.read_large(replica, Arc::clone(request), clock, deadline).await?;
+                let (large_response, large_progress) =
+                    self.read_large(replica, Arc::clone(request), clock, deadline).await?;
+                response = large_response;
+                progress = large_progress;
             }
             let next = request.transactions.get(response.results.len());
             let is_read_stopped =
@@ -274,8 +276,10 @@ impl Router {
             if let Ok(permit) = clock::timeout_at(*deadline, &mut permit).await {
                 return Ok(permit);
             }
-            *deadline =
-                self.min_deadline().filter(|_| !request.caller.is_restricted()).ok_or_else(overloaded)?;
+            if request.caller.is_restricted() {
+                return Err(overloaded());
+            }
+            *deadline = self.min_deadline().ok_or_else(overloaded)?;
         }
     }
 }

@@ -210,7 +210,7 @@ impl Pipeline<'_> {
         }
         let router = self.router;
         let is_plain = self.dispatcher.is_none() && self.options.group.is_none() && !self.options.stale;
-        if let Some(replica) = is_plain.then(|| router.leading_replica()).flatten() {
+        if is_plain && let Some(replica) = router.leading_replica() {
             if is_first && starts_with_read(&self.request) {
                 if router.should_prefetch() {
                     let started = Instant::now();
@@ -237,7 +237,9 @@ impl Pipeline<'_> {
                     Arc::new(Request { transactions, caller: self.request.caller.clone(), ..self.request });
                 let deadline = Instant::now() + self.options.timeout;
                 let result = router.execute_locally(&replica, Arc::clone(&request), deadline).await;
-                result.iter().for_each(|response| metering::charge(response.cost));
+                if let Ok(response) = &result {
+                    metering::charge(response.cost);
+                }
                 match result {
                     Ok(Response { results, memory: None, .. })
                         if results.len() == count && results_are_small(&results) =>
@@ -301,11 +303,13 @@ impl Pipeline<'_> {
                 Action::Send(attempts) => {
                     let started = Instant::now();
                     let perform = async |attempt: Attempt| {
-                        (attempt.id, started + attempt.timeout, router.perform(attempt, &view).await)
+                        let id = attempt.id;
+                        let deadline = started + attempt.timeout;
+                        let (result, reservation) = router.perform(attempt, &view).await;
+                        (id, deadline, result, reservation)
                     };
-                    for (id, deadline, (result, reservation)) in
-                        join_all(attempts.into_iter().map(perform)).await
-                    {
+                    let performed = join_all(attempts.into_iter().map(perform)).await;
+                    for (id, deadline, result, reservation) in performed {
                         complete(router, dispatcher, id, result, deadline);
                         self.reservations.extend(reservation);
                     }

@@ -73,14 +73,12 @@ impl Router {
         let is_large = bytes > MAX_SHARED_BYTES
             || bytes > MAX_INLINE_ARGUMENTS
                 && transactions.flat_map(Transaction::keys).count() > MAX_INLINE_ARGUMENTS;
-        let result = match request.request.as_blocking() {
-            _ if is_large => {
-                self.client.call_while_alive::<ExecuteLarge>(address, request, deadline, max_silence).await
-            }
-            Some(_) => {
-                self.client.call_while_alive::<ExecuteBlocking>(address, request, deadline, max_silence).await
-            }
-            None => self.client.call_while_alive::<Execute>(address, request, deadline, max_silence).await,
+        let result = if is_large {
+            self.client.call_while_alive::<ExecuteLarge>(address, request, deadline, max_silence).await
+        } else if request.request.as_blocking().is_some() {
+            self.client.call_while_alive::<ExecuteBlocking>(address, request, deadline, max_silence).await
+        } else {
+            self.client.call_while_alive::<Execute>(address, request, deadline, max_silence).await
         };
         match result {
             Ok(ExecuteResponse::Executed { mut response, leader, lease }) => {

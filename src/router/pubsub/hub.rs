@@ -424,11 +424,14 @@ impl Subscriber {
         }
         let tenant = self.caller.tenant();
         let memory = pools::SUBSCRIPTIONS.reserve(tenant, SUBSCRIPTION_OVERHEAD + name.len())?;
-        let (name, literal_len) = (Blob::from(name.to_vec()), fixed_prefix(name).len());
+        let literal_len = fixed_prefix(name).len();
+        let name = Blob::from(name.to_vec());
         let sets = &mut self.hub.topics.write()[topic as usize];
-        let weight = (topic == Topic::Pattern && !sets.contains_key(&name))
-            .then(|| pools::PATTERN_BYTES.reserve(tenant, 1 + name.len() - literal_len))
-            .transpose()?;
+        let weight = if topic == Topic::Pattern && !sets.contains_key(&name) {
+            Some(pools::PATTERN_BYTES.reserve(tenant, 1 + name.len() - literal_len)?)
+        } else {
+            None
+        };
         let empty = SubscriberSet { mailboxes: BTreeMap::new(), literal_len, _weight: weight };
         sets.entry(name.clone()).or_insert(empty).mailboxes.insert(self.id, Arc::clone(&self.mailbox));
         self.subscriptions[topic as usize].insert(name, memory);

@@ -86,11 +86,14 @@ impl TrackedClient {
     }
 
     fn send(&self, message: Invalidation) {
-        let (TrackerOptions { inbox, redirect, .. }, tenant) = (&self.options, self.caller.tenant());
-        match redirect {
-            Some((_, target)) if target.push(tenant, message.clone()) => {}
-            Some((id, _)) => drop(inbox.push(tenant, Invalidation::BrokenRedirect(*id))),
-            None => drop(inbox.push(tenant, message)),
+        let TrackerOptions { inbox, redirect, .. } = &self.options;
+        let tenant = self.caller.tenant();
+        let Some((id, target)) = redirect else {
+            inbox.push(tenant, message);
+            return;
+        };
+        if !target.push(tenant, message) {
+            inbox.push(tenant, Invalidation::BrokenRedirect(*id));
         }
     }
 }

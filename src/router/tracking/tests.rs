@@ -7,8 +7,8 @@ fn key(name: &'static str) -> Key {
 }
 
 fn client(tracking: &Arc<Tracking>, caller: Caller, prefixes: Vec<Blob>) -> (Tracker, Arc<Inbox>) {
-    let (id, inbox) =
-        (ClientId::MIN.saturating_add(tracking.0.lock().clients.len() as u64), Arc::<Inbox>::default());
+    let id = ClientId::MIN.saturating_add(tracking.0.lock().clients.len() as u64);
+    let inbox = Arc::<Inbox>::default();
     let tracker = Tracker { tracking: Arc::clone(tracking), id, caller, _interest: None };
     let options =
         TrackerOptions { inbox: Arc::clone(&inbox), redirect: None, prefixes, skips_own_changes: false };

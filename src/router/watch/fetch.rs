@@ -79,7 +79,9 @@ impl Router {
                 None => self.read_changes(request.clone()).await.ok(),
             };
             let Some(ChangesResponse { outcome, log_bytes, is_leader }) = response else { continue };
-            if let Some((group, peer)) = view.group(request.group).zip(member.as_ref()).filter(|_| is_leader)
+            if is_leader
+                && let Some(group) = view.group(request.group)
+                && let Some(peer) = &member
             {
                 self.hints.record_leader(group, peer.index);
             }

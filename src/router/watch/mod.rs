@@ -135,9 +135,9 @@ impl Router {
     fn cursor_identity(&self) -> Result<(String, CursorKey)> {
         self.groups_with_slots()?;
         let cluster = self.host.view().cluster.clone();
-        match self.host.cursor_key().filter(|_| !cluster.is_empty()) {
-            Some(key) => Ok((cluster, key)),
-            None => Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment")),
+        match self.host.cursor_key() {
+            Some(key) if !cluster.is_empty() => Ok((cluster, key)),
+            _ => Err(Error::new(ErrorCode::Starting, "this node is starting").hint("retry in a moment")),
         }
     }
 

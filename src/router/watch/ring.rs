@@ -200,8 +200,10 @@ impl Ring {
 
     /// Returns the next records for subscriber `id`, which has read up to `from`.
     pub(super) fn read(&mut self, id: u64, incarnation: u64, from: FeedPosition, values: bool) -> Read {
-        let subscriber = self.subscribers.get_mut(&id).filter(|_| incarnation == self.incarnation);
-        let Some(subscriber) = subscriber else { return Read::Missing };
+        if incarnation != self.incarnation {
+            return Read::Missing;
+        }
+        let Some(subscriber) = self.subscribers.get_mut(&id) else { return Read::Missing };
         let mut batch = RecordPage::empty(from);
         if subscriber.armed_at.is_some_and(|armed_at| armed_at <= from) {
             batch.next = from.max(subscriber.woken_at.unwrap_or(self.end));
