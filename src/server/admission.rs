@@ -277,7 +277,9 @@ impl ConnectionTable {
             }
             ConnectionPhase::Admitted { pool, tenant } => {
                 self.admitted[pool as usize] -= 1;
-                self.full_since.take_if(|_| pool == PermitKind::Clients);
+                if pool == PermitKind::Clients {
+                    self.full_since = None;
+                }
                 self.admitted_by_tenant.entry(tenant).and_modify(|count| *count -= 1);
                 connection.admitted.store(false, Relaxed);
             }

@@ -49,13 +49,13 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
 
 /// Describes the client of `connection` for the audit trail, by its token and its address.
 pub fn describe_client(node: &Node, connection: &OpenConnection) -> String {
-    let token = connection.with_token(|token| match node.authenticate(token) {
-        _ if node.options().tokens.is_none() => "a client".to_owned(),
-        caller => {
-            let fingerprint: String =
-                Sha1::digest(token)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-            format!("{} token {fingerprint}", caller.map_or("revoked", |caller| caller.role.as_str()))
-        }
+    if node.options().tokens.is_none() {
+        return format!("a client from {}", connection.address);
+    }
+    let token = connection.with_token(|token| {
+        let caller = node.authenticate(token);
+        let fingerprint: String = Sha1::digest(token)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{} token {fingerprint}", caller.map_or("revoked", |caller| caller.role.as_str()))
     });
     format!("{token} from {}", connection.address)
 }

@@ -183,7 +183,10 @@ fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
             Err(error) => last_error = Some(error),
         }
     }
-    last_error.filter(|_| sockets.is_empty()).map_or(Ok(sockets), Err)
+    match last_error {
+        Some(error) if sockets.is_empty() => Err(error),
+        _ => Ok(sockets),
+    }
 }
 
 /// Computes the number of client permits from the limits on open files and memory. Client permits may use a third of

@@ -91,7 +91,7 @@ pub(super) async fn load(mut call: Call<'_>, parser: load::CommandParser) -> Res
     }
     observed::note_body(call.request, &transaction);
     // Probes are safe to repeat, and their replies could be too large to remember.
-    let id = id.filter(|_| !transaction.is_read_only());
+    let id = if transaction.is_read_only() { None } else { id };
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) if replies.is_empty() => Ok(HttpResponse::NoContent().finish()),
         Outcome::Executed(replies) => {

@@ -75,7 +75,9 @@ impl<'a> BodyReader<'a> {
     }
 
     async fn wait(&mut self) -> Result<Option<Result<Bytes, PayloadError>>> {
-        if let Some(read_ahead) = self.read_ahead.filter(|_| self.length.is_none()) {
+        if let Some(read_ahead) = self.read_ahead
+            && self.length.is_none()
+        {
             read_ahead.allow_more_body();
         }
         let received = self.received;

@@ -100,8 +100,10 @@ impl Handler {
                 let result =
                     metered(&mut cost, pin!(self.dispatch(&request, payload, connection, &authorized))).await;
                 let Authorized { endpoint, caller, rest } = authorized;
-                let (response, error) = result
-                    .map_or_else(|error| (error::respond(&error), Some(error)), |response| (response, None));
+                let (response, error) = match result {
+                    Ok(response) => (response, None),
+                    Err(error) => (error::respond(&error), Some(error)),
+                };
                 elapsed = started.elapsed();
                 if endpoint.is_observed() || endpoint.operation == Operation::Command && error.is_some() {
                     let status = response.status().as_u16();
@@ -122,10 +124,9 @@ impl Handler {
                         &observed,
                     );
                 }
-                (
-                    endpoint,
-                    respond::charge(response, pools::REPLIES.empty(caller.tenant()), endpoint.modifies()),
-                )
+                let memory = pools::REPLIES.empty(caller.tenant());
+                let response = respond::charge(response, memory, endpoint.modifies());
+                (endpoint, response)
             }
             Err(error) => (&endpoint::OTHER, error::respond(&error)),
         };
@@ -175,7 +176,9 @@ impl Handler {
         {
             return Err(error);
         }
-        headers.get_all(CLUSTER).try_for_each(|cluster| self.check_cluster(cluster))?;
+        for cluster in headers.get_all(CLUSTER) {
+            self.check_cluster(cluster)?;
+        }
         let (endpoint, rest) = endpoint::find(method.as_str(), uri.path())?;
         caller.check_role(endpoint.role)?;
         check_condition_lengths(request)?;

@@ -37,9 +37,10 @@ impl Commands for Observed<'_> {
         let database = query.namespace().unwrap_or_default();
         // The rest of a shorthand path is a value or a file.
         let encoded = if endpoint.template.starts_with("/kv/") { Some(rest) } else { rest.split('/').next() };
-        let name = encoded
-            .filter(|_| endpoint.template.contains("{key}"))
-            .and_then(|key| percent::decode(key.as_bytes()).ok());
+        let name = match encoded {
+            Some(key) if endpoint.template.contains("{key}") => percent::decode(key.as_bytes()).ok(),
+            _ => None,
+        };
         let subject = name.clone().or_else(|| query.bytes("prefix"));
         let arguments = [request.method().as_str().as_bytes(), endpoint.template.as_bytes()]
             .into_iter()

@@ -35,13 +35,15 @@ pub fn document() -> HttpResponse {
 
 fn operation(endpoint: &Endpoint, method: &str) -> Value {
     let in_path = endpoint.template.split(['{', '}']).skip(1).step_by(2);
-    let headers: &[&str] = match (endpoint.access, endpoint.template.contains("{key}")) {
-        _ if endpoint.operation == Operation::Watch => &["Last-Event-ID"],
-        _ if matches!(endpoint.operation, Operation::DeletePrefix | Operation::Command) => &[],
-        (Access::Read, true) => &["If-Match", "If-None-Match", "Range"],
-        (Access::Write, true) => &["If-Match", "If-None-Match", "Catstore-Request-Id"],
-        (Access::Write, false) => &["Catstore-Request-Id"],
-        _ => &[],
+    let headers: &[&str] = match endpoint.operation {
+        Operation::Watch => &["Last-Event-ID"],
+        Operation::DeletePrefix | Operation::Command => &[],
+        _ => match (endpoint.access, endpoint.template.contains("{key}")) {
+            (Access::Read, true) => &["If-Match", "If-None-Match", "Range"],
+            (Access::Write, true) => &["If-Match", "If-None-Match", "Catstore-Request-Id"],
+            (Access::Write, false) => &["Catstore-Request-Id"],
+            _ => &[],
+        },
     };
     let names = in_path.chain(endpoint.parameters.iter().chain(headers).copied());
     let mut operation = json!({
@@ -60,10 +62,12 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
     for status in
         [endpoint.statuses, COMMON_STATUSES, if endpoint.modifies() { WRITE_STATUSES } else { &[] }].concat()
     {
-        let content = match status {
-            _ if method == "HEAD" || matches!(status, 204 | 304) => json!({}),
-            ..400 => content(endpoint.bodies.1, "*/*"),
-            _ => json!({ PROBLEM: { "schema": component("schemas", "Problem") } }),
+        let content = if method == "HEAD" || matches!(status, 204 | 304) {
+            json!({})
+        } else if status < 400 {
+            content(endpoint.bodies.1, "*/*")
+        } else {
+            json!({ PROBLEM: { "schema": component("schemas", "Problem") } })
         };
         let reason = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
         operation["responses"][status.to_string()] = json!({ "description": reason, "content": content });

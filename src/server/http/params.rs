@@ -142,14 +142,15 @@ impl Query {
         let mut pairs: Vec<(String, Vec<u8>)> = Vec::new();
         for part in raw.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            let problem = match name {
-                _ if name.len() == part.len() => "has no value",
-                _ if !allowed.contains(&name) => "is not supported",
-                _ if pairs.iter().any(|(known, _)| known == name) => "is given more than once",
-                _ => {
-                    pairs.push((name.to_owned(), percent::decode(value.as_bytes())?));
-                    continue;
-                }
+            let problem = if name.len() == part.len() {
+                "has no value"
+            } else if !allowed.contains(&name) {
+                "is not supported"
+            } else if pairs.iter().any(|(known, _)| known == name) {
+                "is given more than once"
+            } else {
+                pairs.push((name.to_owned(), percent::decode(value.as_bytes())?));
+                continue;
             };
             let error = bad_request(format!("the parameter `{}` {problem}", excerpt(name.as_bytes())));
             return Err(match allowed {

@@ -96,30 +96,30 @@ pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse
     if matches_version(IF_MATCH) == Some(false) {
         return (version_mismatch(version), None);
     }
-    let (mut response, body) = match requested_range(headers, meta) {
-        _ if matches_version(IF_NONE_MATCH) == Some(true) => {
-            (HttpResponse::new(StatusCode::NOT_MODIFIED), None)
-        }
-        _ if method == Method::HEAD => {
-            // Only the length is sent.
-            let body = SizedStream::new(size, stream::empty::<Result<Bytes, Infallible>>());
-            (HttpResponse::Ok().body(body), None)
-        }
-        None => (HttpResponse::new(StatusCode::OK), Some(0..size)),
-        Some(range) if range.is_empty() => {
-            let detail = format!("the range is outside the value, which is {size} bytes long");
-            let mut response = error::respond(&Error::new(ErrorCode::OutOfRange, detail));
-            set_header(&mut response, CONTENT_RANGE, &format!("bytes */{size}"));
-            (response, None)
-        }
-        Some(range) => {
-            let mut response = HttpResponse::new(StatusCode::PARTIAL_CONTENT);
-            set_header(
-                &mut response,
-                CONTENT_RANGE,
-                &format!("bytes {}-{}/{size}", range.start, range.end - 1),
-            );
-            (response, Some(range))
+    let (mut response, body) = if matches_version(IF_NONE_MATCH) == Some(true) {
+        (HttpResponse::new(StatusCode::NOT_MODIFIED), None)
+    } else if method == Method::HEAD {
+        // Only the length is sent.
+        let body = SizedStream::new(size, stream::empty::<Result<Bytes, Infallible>>());
+        (HttpResponse::Ok().body(body), None)
+    } else {
+        match requested_range(headers, meta) {
+            None => (HttpResponse::new(StatusCode::OK), Some(0..size)),
+            Some(range) if range.is_empty() => {
+                let detail = format!("the range is outside the value, which is {size} bytes long");
+                let mut response = error::respond(&Error::new(ErrorCode::OutOfRange, detail));
+                set_header(&mut response, CONTENT_RANGE, &format!("bytes */{size}"));
+                (response, None)
+            }
+            Some(range) => {
+                let mut response = HttpResponse::new(StatusCode::PARTIAL_CONTENT);
+                set_header(
+                    &mut response,
+                    CONTENT_RANGE,
+                    &format!("bytes {}-{}/{size}", range.start, range.end - 1),
+                );
+                (response, Some(range))
+            }
         }
     };
     if response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
@@ -180,7 +180,7 @@ fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
         (Some(first), None) => first..meta.size,
         (Some(first), Some(last)) => first..last.saturating_add(1).min(meta.size),
     };
-    Some(range).filter(|_| meta.size > 0)
+    if meta.size > 0 { Some(range) } else { None }
 }
 
 /// Parses the bounds of a `Range` header that contains a single well-formed range.

@@ -104,8 +104,10 @@ fn check_group(node: &Node, index: u32) -> Result<()> {
     if view.group(index).is_some() || node.group() == Some(index) {
         return Ok(());
     }
+    if view.groups.is_empty() {
+        return Err(node.no_workers_error());
+    }
     Err(match view.worker(index) {
-        _ if view.groups.is_empty() => node.no_workers_error(),
         Some((GroupView { group, .. }, _)) => {
             let detail =
                 format!("worker {index} is a replica in group {group}, and there is no group {index}");
