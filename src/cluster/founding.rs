@@ -79,7 +79,9 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
         return Decision::Wait(silent.fold(reason.to_owned(), |reason, error| format!("{reason}; {error}")));
     }
     let listed = || answers.iter().filter(|(address, _)| peers.contains(address));
-    if let Some(decision) = compare_lists(peers, listed()).filter(|_| peers.len() > 1) {
+    if peers.len() > 1
+        && let Some(decision) = compare_lists(peers, listed())
+    {
         return decision;
     }
     let errors = answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().err()?)));
@@ -129,8 +131,10 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
     }
     let id = id.finalize().to_hex()[..32].to_owned();
     let pending: Vec<_> = promises.iter().filter(|(_, promise)| promise.as_ref() != Some(&id)).collect();
+    if pending.iter().any(|(address, _)| *address == own_address) {
+        return Decision::Promise(id);
+    }
     match pending.first() {
-        _ if pending.iter().any(|(address, _)| *address == own_address) => Decision::Promise(id),
         Some((address, _)) => Decision::Wait(format!("{address} has not reached all of its peers yet")),
         None if creator == own_address => Decision::Create(id),
         None => Decision::Wait(format!("{creator} is creating the cluster")),

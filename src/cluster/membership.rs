@@ -175,15 +175,15 @@ pub fn next_change(
     current: &CurrentMembership,
     leaving: bool,
 ) -> Option<MembershipChange> {
-    let (reconciler, CurrentMembership { leader_id, voters, .. }) =
-        (Reconciler { desired, current }, current);
+    let reconciler = Reconciler { desired, current };
+    let CurrentMembership { leader_id, voters, .. } = current;
     let next_leader = reconciler.next_leader().map(MembershipChange::TransferLeader);
     // The leader proposes leaving the joint configuration only if it is one of the incoming voters.
     let leave_joint = (!current.outgoing_voters.is_empty()).then_some(MembershipChange::LeaveJoint);
     if !voters.contains(leader_id) {
         next_leader
     } else if leave_joint.is_some() {
-        next_leader.filter(|_| leaving).or(leave_joint)
+        if leaving { next_leader.or(leave_joint) } else { leave_joint }
     } else if !leaving {
         reconciler.reconcile()
     } else if voters.len() > 1 {

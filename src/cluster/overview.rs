@@ -52,30 +52,31 @@ pub fn group_status(
     let with_size = reports(true).filter(|report| report.keys.is_some());
     let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
     let leader_report = reports(true).find(|report| Some(report.index) == leader);
+    let expected_members = match leader_report {
+        Some(report) if group.promoted.is_some() => report.peers.max(members.len()),
+        _ => members.len(),
+    };
     let assessment = Assessment {
         group: group.group,
         members: &members,
         voters: &voters,
         outgoing_voters: latest.map_or(&[], |report| &report.outgoing_voters),
         leader: leader_report,
-        expected_members: leader_report
-            .filter(|_| group.promoted.is_some())
-            .map_or(0, |report| report.peers)
-            .max(members.len()),
+        expected_members,
     };
     let critical_domains = assessment.critical_domains();
     let has_other_slots = leader_report.is_some_and(|report| {
         Some(report.epoch) == settled_epoch && !report.awaiting_slots && report.slots.count() != slots
     });
-    let (state, fault_tolerance) = match assessment.verdict() {
-        _ if has_other_slots => (
-            GroupState::Unavailable,
+    let (mut state, mut fault_tolerance) = assessment.verdict();
+    if has_other_slots {
+        state = GroupState::Unavailable;
+        fault_tolerance =
             "unavailable: its data and the topology are from either side of a migration; restore a backup"
-                .to_owned(),
-        ),
-        (state, _) if slots == 0 => (state, "no slots assigned".to_owned()),
-        verdict => verdict,
-    };
+                .to_owned();
+    } else if slots == 0 {
+        fault_tolerance = "no slots assigned".to_owned();
+    }
     GroupStatus {
         group: group.group,
         slots,
@@ -189,21 +190,27 @@ impl Assessment<'_> {
         let lags = |leader: &WorkerReport| {
             leader.index != worker.index && !leader.keeping_up.contains(&worker.index)
         };
-        Some(match (worker.entry.quarantine, worker.live_report()) {
-            (Some(Quarantine::Diverged), _) => "has diverged",
-            _ if worker.entry.address.is_empty() => "has not started in this cluster",
-            _ if worker.alive == Some(false) => "is down",
-            (Some(Quarantine::Outdated), _) => "has an outdated data directory",
-            (None, None) => "has not reported",
-            (None, Some(report)) => match report.state.as_str() {
-                "open" if report.disk_full => "has a full disk",
-                "open" if !report.has_replica() => "is receiving a snapshot",
-                "open" if self.leader.is_some_and(lags) => "does not keep up with its leader",
-                "open" => return None,
-                "closed" => "is closed",
-                "stalled" => "is stalled; check its disk",
-                _ => "is not serving; check its log",
-            },
+        if worker.entry.quarantine == Some(Quarantine::Diverged) {
+            return Some("has diverged");
+        }
+        if worker.entry.address.is_empty() {
+            return Some("has not started in this cluster");
+        }
+        if worker.alive == Some(false) {
+            return Some("is down");
+        }
+        if worker.entry.quarantine == Some(Quarantine::Outdated) {
+            return Some("has an outdated data directory");
+        }
+        let Some(report) = worker.live_report() else { return Some("has not reported") };
+        Some(match report.state.as_str() {
+            "open" if report.disk_full => "has a full disk",
+            "open" if !report.has_replica() => "is receiving a snapshot",
+            "open" if self.leader.is_some_and(lags) => "does not keep up with its leader",
+            "open" => return None,
+            "closed" => "is closed",
+            "stalled" => "is stalled; check its disk",
+            _ => "is not serving; check its log",
         })
     }
 
@@ -295,26 +302,25 @@ impl Assessment<'_> {
                 .map(|member| member.label())
                 .unwrap_or_default()
         };
-        let (state, summary) = match (sound.saturating_sub(self.voters.len() / 2 + 1), self.voters) {
-            _ if self.members.iter().any(|member| member.alive.is_none()) => (Unknown, "unknown".to_owned()),
-            (_, []) if self.candidate().is_some() => (Unknown, "unknown: voters not reported yet".to_owned()),
-            _ if !self.has_quorum(|_| true) => (Unavailable, "unavailable: no quorum".to_owned()),
-            _ if self.leader.is_none() && self.voters.iter().any(|voter| self.is_leaving(*voter)) => {
-                (Degraded, "degraded: a drained member leads until another can take its place".to_owned())
-            }
-            _ if self.leader.is_none_or(|leader| leader.awaiting_slots) => {
-                (Unavailable, "unavailable: no leader".to_owned())
-            }
-            _ if self.leader.is_some_and(|leader| leader.disk_full)
-                || !self.has_quorum(|report| !report.disk_full) =>
-            {
-                (Unavailable, "unavailable for new data; delete keys or free some space".to_owned())
-            }
-            _ if !self.outgoing_voters.is_empty() => (
-                Degraded,
-                "membership change in progress; a failure may make the group unavailable".to_owned(),
-            ),
-            (_, [only]) => match self.candidate().map(WorkerStatus::argument) {
+        let spare = sound.saturating_sub(self.voters.len() / 2 + 1);
+        let (state, summary) = if self.members.iter().any(|member| member.alive.is_none()) {
+            (Unknown, "unknown".to_owned())
+        } else if self.voters.is_empty() && self.candidate().is_some() {
+            (Unknown, "unknown: voters not reported yet".to_owned())
+        } else if !self.has_quorum(|_| true) {
+            (Unavailable, "unavailable: no quorum".to_owned())
+        } else if self.leader.is_none() && self.voters.iter().any(|voter| self.is_leaving(*voter)) {
+            (Degraded, "degraded: a drained member leads until another can take its place".to_owned())
+        } else if self.leader.is_none_or(|leader| leader.awaiting_slots) {
+            (Unavailable, "unavailable: no leader".to_owned())
+        } else if self.leader.is_some_and(|leader| leader.disk_full)
+            || !self.has_quorum(|report| !report.disk_full)
+        {
+            (Unavailable, "unavailable for new data; delete keys or free some space".to_owned())
+        } else if !self.outgoing_voters.is_empty() {
+            (Degraded, "membership change in progress; a failure may make the group unavailable".to_owned())
+        } else if let [only] = self.voters {
+            match self.candidate().map(WorkerStatus::argument) {
                 Some(other) => (
                     available,
                     format!(
@@ -323,16 +329,17 @@ impl Assessment<'_> {
                     ),
                 ),
                 None => (available, format!("not replicated: {} holds the only replica", label(*only))),
-            },
-            (0, _) => {
-                let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
-                return (
-                    Degraded,
-                    format!("degraded: {cause}one more failure makes group {} unavailable", self.group),
-                );
             }
-            (1, _) => (available, format!("tolerates 1 failure among {sound} voters{except}")),
-            (spare, _) => (available, format!("tolerates {spare} failures among {sound} voters{except}")),
+        } else if spare == 0 {
+            let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
+            return (
+                Degraded,
+                format!("degraded: {cause}one more failure makes group {} unavailable", self.group),
+            );
+        } else if spare == 1 {
+            (available, format!("tolerates 1 failure among {sound} voters{except}"))
+        } else {
+            (available, format!("tolerates {spare} failures among {sound} voters{except}"))
         };
         (state, if problems.is_empty() { summary } else { format!("{summary} ({problems})") })
     }
@@ -366,7 +373,10 @@ impl Assessment<'_> {
             .find(|member| member.entry.quarantine.is_some() && member.alive == Some(true));
         let has_lost_quorum =
             !self.has_quorum(|_| true) && self.members.iter().all(|member| member.alive.is_some());
-        if let Some(survivor) = best.or(outdated).filter(|_| advice.is_empty() && has_lost_quorum) {
+        if advice.is_empty()
+            && has_lost_quorum
+            && let Some(survivor) = best.or(outdated)
+        {
             advice.push(format!(
                 "group {} has no quorum: start its other members with their current data",
                 self.group
@@ -430,7 +440,7 @@ mod tests {
             last_index,
             voters,
             keeping_up: (0..5).collect(),
-            in_contact: (0..5).filter(|_| condition != "deaf").collect(),
+            in_contact: if condition == "deaf" { Vec::new() } else { (0..5).collect() },
             disk_full: condition == "full",
             ..WorkerReport::default()
         };
@@ -552,7 +562,9 @@ mod tests {
                 report.term = term;
                 report.applied = applied;
                 report.leader = leader;
-                (report.voters, report.learners, report.keys) = (voters.to_vec(), vec![3], Some(applied));
+                report.voters = voters.to_vec();
+                report.learners = vec![3];
+                report.keys = Some(applied);
             }
         };
         set_report(0, "leader", 4, 5, Some(0), &[0]);

@@ -337,9 +337,9 @@ pub fn plan(
             reports.get(from).and_then(|group| group.leader.as_ref().or(group.latest_config.as_ref()));
         let owned = topology.slots.count(*from).max(slots.count());
         let fraction = f64::from(slots.count()) / f64::from(owned);
-        [*keys, *bytes] = report
-            .map_or([0; 2], |report| [report.keys, report.bytes].map(Option::unwrap_or_default))
-            .map(|total| (total as f64 * fraction) as u64);
+        let share = |total: Option<u64>| (total.unwrap_or_default() as f64 * fraction) as u64;
+        *keys = share(report.and_then(|report| report.keys));
+        *bytes = share(report.and_then(|report| report.bytes));
     }
     plan.running = active_migrations(topology, reports);
     let groups = candidates.iter().map(|candidate| candidate.group);

@@ -57,14 +57,16 @@ impl Topology {
             let have_reported = present
                 .iter()
                 .all(|index| health.available.contains(index) || health.quarantined.contains(index));
-            match health.most_up_to_date(None).filter(|_| is_complete && have_reported) {
-                None => {}
-                Some(_) if self.has_majority(group, &health, None) => commands.extend(
-                    absent
-                        .into_iter()
-                        .map(|index| TopologyCommand::DrainMember { index, accept_fewer_copies: true }),
-                ),
-                Some(index) => commands.push(TopologyCommand::Promote { index, health }),
+            if !is_complete || !have_reported {
+                continue;
+            }
+            let Some(best) = health.most_up_to_date(None) else { continue };
+            if self.has_majority(group, &health, None) {
+                for index in absent {
+                    commands.push(TopologyCommand::DrainMember { index, accept_fewer_copies: true });
+                }
+            } else {
+                commands.push(TopologyCommand::Promote { index: best, health });
             }
         }
         commands

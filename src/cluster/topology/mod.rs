@@ -572,8 +572,11 @@ impl Topology {
         {
             return;
         }
+        if self.master_indices().count() <= 1 {
+            return;
+        }
         let is_half = |index: &u32| self.master_nodes[index].address == worker.address;
-        let half = self.master_indices().find(is_half).filter(|_| self.master_indices().count() > 1);
+        let half = self.master_indices().find(is_half);
         if let Some(master) = half.and_then(|index| self.master_nodes.get_mut(&index)) {
             master.removal_reason = Some("its server has left the cluster".into());
             self.epoch += 1;

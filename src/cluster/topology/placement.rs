@@ -19,6 +19,9 @@ impl Topology {
     /// Returns the place of a new worker at `location`, or `None` if it should create a group.
     pub(super) fn place(&self, location: &Location) -> Option<Place> {
         let replicas = self.settings.replicas as usize;
+        if replicas <= 1 {
+            return None;
+        }
         let unnamed = self.active_groups().filter(|group| self.group(*group).name.is_none());
         let mut undersized = Vec::new();
         let mut improvable = Vec::new();
@@ -29,7 +32,7 @@ impl Topology {
                 staying.entry(entry.group).or_default().push((*index, entry));
             }
         }
-        for group in unnamed.filter(|_| replicas > 1) {
+        for group in unnamed {
             let members = staying.remove(&group).unwrap_or_default();
             let crowding = |location: &Location, without: Option<u32>| {
                 let others = members.iter().filter(|(index, _)| Some(*index) != without);

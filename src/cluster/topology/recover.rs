@@ -81,10 +81,12 @@ pub fn recover(replies: &[RecoveryReport], step: u64) -> Result<RecoveredTopolog
     let mut responded = BTreeSet::new();
     for RecoveryReport { report, run_id, .. } in replies {
         let WorkerReport { index, address, data, .. } = report;
-        let known = topology.workers.get_mut(index).filter(|entry| entry.uuid == report.uuid);
-        let Some(entry) = known.filter(|_| report.cluster == topology.cluster) else {
-            let detail = format!("{address} ({data}) is not a worker of cluster {}", topology.cluster);
-            return conflict(detail, "stop it, or list only workers of the same cluster");
+        let entry = match topology.workers.get_mut(index) {
+            Some(entry) if entry.uuid == report.uuid && report.cluster == topology.cluster => entry,
+            _ => {
+                let detail = format!("{address} ({data}) is not a worker of cluster {}", topology.cluster);
+                return conflict(detail, "stop it, or list only workers of the same cluster");
+            }
         };
         if !responded.insert(*index) {
             let detail =
@@ -147,10 +149,12 @@ fn recovery_notes(
 ) -> Vec<String> {
     let mut notes = Vec::new();
     for (index, entry) in topology.workers.iter().filter(|(_, entry)| entry.removal_reason.is_none()) {
-        let status = match entry.quarantine {
-            _ if !responded.contains(index) => "DID NOT RESPOND and may rejoin later".to_owned(),
-            Some(reason) => format!("responded, but is {}", reason.as_str()),
-            None => "responded".to_owned(),
+        let status = if !responded.contains(index) {
+            "DID NOT RESPOND and may rejoin later".to_owned()
+        } else if let Some(reason) = entry.quarantine {
+            format!("responded, but is {}", reason.as_str())
+        } else {
+            "responded".to_owned()
         };
         notes.push(format!(
             "{} of group {} ({}) {status}",

@@ -37,7 +37,9 @@ fn upsert_node(
     let displaced = nodes.get(&index).is_some_and(|before| before.displaced);
     let entry = request.entry(group);
     let mut entry = NodeEntry { displaced: displaced && entry.movable, ..entry };
-    if let Some(before) = nodes.get(&index).filter(|_| entry.quarantine.is_some()) {
+    if let Some(before) = nodes.get(&index)
+        && entry.quarantine.is_some()
+    {
         // Other old copies must still be recognized, and a history that was discarded stays so.
         entry.start_count = entry.start_count.max(before.start_count);
         entry.quarantine =
@@ -100,6 +102,9 @@ impl Topology {
     /// Returns the worker that a new worker would replace: the one that has lost its data directory at the same
     /// address and path, unless the request asks for something else, or the one given by `--replace`.
     pub fn replaced_worker(&self, request: &RegisterRequest) -> Option<u32> {
+        if self.workers.values().any(|worker| worker.uuid == request.uuid) {
+            return None;
+        }
         let lost = node_at_address(&self.workers, request).filter(|(_, data)| request.succeeds(data));
         let agrees = |lost: &u32| {
             let group = self.workers[lost].group;
@@ -109,8 +114,7 @@ impl Topology {
             request.clone.is_none_or(|index| in_group(index).is_some())
                 && request.replace.is_none_or(is_replaced)
         };
-        let is_new = self.workers.values().all(|worker| worker.uuid != request.uuid);
-        lost.map(|(index, _)| index).filter(agrees).or(request.replace).filter(|_| is_new)
+        lost.map(|(index, _)| index).filter(agrees).or(request.replace)
     }
 
     pub(super) fn register_worker(
@@ -323,12 +327,14 @@ impl Topology {
             if request.server_group.is_some() && reason != REMOVAL_REASON_DRAINED {
                 return Err(TopologyReply::Outdated { detail: format!("{who} was removed: {reason}") });
             }
-            let advice = match self.members(*group).next().filter(|_| role == WORKER) {
-                _ if request.server_group.is_some() => "start the server with an empty --data".to_owned(),
-                Some(member) => {
-                    format!("rejoin group {group} with a new --data and --clone {member}")
-                }
-                None => format!("start a new {role} with a new --data"),
+            let advice = if request.server_group.is_some() {
+                "start the server with an empty --data".to_owned()
+            } else if role == WORKER
+                && let Some(member) = self.members(*group).next()
+            {
+                format!("rejoin group {group} with a new --data and --clone {member}")
+            } else {
+                format!("start a new {role} with a new --data")
             };
             return reject(
                 format!("{who} was removed: {reason}"),
@@ -410,8 +416,11 @@ impl Topology {
 
     /// Assigns a new server to the group `name`. In a cluster of workers, the first group becomes the default one.
     fn named_assignment(&self, name: &str) -> Result<GroupAssignment, TopologyReply> {
-        let unnamed = self.active_groups().find(|group| self.group(*group).name.is_none());
-        match self.named_group(name).or(unnamed.filter(|_| name == DEFAULT_GROUP)) {
+        let mut group = self.named_group(name);
+        if group.is_none() && name == DEFAULT_GROUP {
+            group = self.active_groups().find(|group| self.group(*group).name.is_none());
+        }
+        match group {
             Some(group) if self.group(group).draining => reject(
                 format!("group {group} ({name}) is draining"),
                 format!("use another --group, or run `catstore drain --group {group} --undo`"),
