@@ -275,17 +275,20 @@ impl<'a> ArchiveReader<'a> {
     ///
     /// [`ErrorCode::Usage`] for another known file format, and those of [`read_error`].
     pub fn open(reader: impl Read + 'a, length: Option<u64>) -> Result<ArchiveReader<'a>> {
-        let (mut head, mut reader) = peek(reader)?;
+        let (head, reader) = peek(reader)?;
         let is_compressed = head.starts_with(gzip::MAGIC);
-        if is_compressed {
-            (head, reader) = peek(BufReader::with_capacity(64 << 10, gzip::Decoder::new(reader)))?;
-        }
+        let (head, reader) = if is_compressed {
+            peek(BufReader::with_capacity(64 << 10, gzip::Decoder::new(reader)))?
+        } else {
+            (head, reader)
+        };
         check_format(&head)?;
-        let json = head.get(BLOCK_LEN..).filter(|_| head.starts_with(ORIGIN_NAME.as_bytes()));
+        let json = if head.starts_with(ORIGIN_NAME.as_bytes()) { head.get(BLOCK_LEN..) } else { None };
         let origin = json.map(serde_json::from_slice).transpose();
         let origin =
             origin.map_err(|_| corrupt_archive(&format!("{ORIGIN_NAME} is truncated or malformed")))?;
-        Ok(ArchiveReader { reader, length: length.filter(|_| !is_compressed), is_compressed, origin })
+        let length = if is_compressed { None } else { length };
+        Ok(ArchiveReader { reader, length, is_compressed, origin })
     }
 }
 
@@ -398,7 +401,10 @@ pub fn read_entries(
         if part.is_some() && size > MAX_PART_BYTES {
             return Err(corrupt_archive(&format!("{name} is too large for a part of a collection")));
         }
-        unfinished = part.filter(|_| !metadata.completes_key()).map(|(key, number)| (key, number + 1));
+        unfinished = match part {
+            Some((key, number)) if !metadata.completes_key() => Some((key, number + 1)),
+            _ => None,
+        };
         let mut value =
             EntryReader { reader: &mut entry, crc: crc32fast::Hasher::new(), expected: checksum, name, size };
         visit(&metadata, &mut value)?;

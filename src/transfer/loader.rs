@@ -213,22 +213,25 @@ impl<'a> Loader<'a> {
         }
         let key = value.info.key.clone();
         let weight = value.weight;
-        match value.staging.clone() {
-            _ if value.omission.is_some() => {}
-            // Writing it would only delete the existing key.
-            None if value.steps.is_empty() => {
-                value.omission = Some(Omission::Rejected("it has no elements".to_owned()))
-            }
-            None => return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight),
-            Some(staging) => {
-                let mut load = value.take_load(&staging);
-                self.guard(&key, &mut load);
-                encode(&LoadStep::RenameTo(key.clone().into()), &mut load);
-                encode(&LoadStep::Expire(expires_at_ms.map(|at| self.expiry(at))), &mut load);
-                if let Some(field) = value.placeholder.take() {
-                    encode(&LoadStep::RemoveField(field.into()), &mut load);
+        if value.omission.is_none() {
+            match value.staging.clone() {
+                // Writing it would only delete the existing key.
+                None if value.steps.is_empty() => {
+                    value.omission = Some(Omission::Rejected("it has no elements".to_owned()))
                 }
-                value.omission = omission(self.send(&key, &load))?;
+                None => {
+                    return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight);
+                }
+                Some(staging) => {
+                    let mut load = value.take_load(&staging);
+                    self.guard(&key, &mut load);
+                    encode(&LoadStep::RenameTo(key.clone().into()), &mut load);
+                    encode(&LoadStep::Expire(expires_at_ms.map(|at| self.expiry(at))), &mut load);
+                    if let Some(field) = value.placeholder.take() {
+                        encode(&LoadStep::RemoveField(field.into()), &mut load);
+                    }
+                    value.omission = omission(self.send(&key, &load))?;
+                }
             }
         }
         match value.omission.take() {
@@ -441,9 +444,11 @@ pub fn matches_pattern(pattern: Option<&[u8]>, name: &[u8]) -> bool {
 /// Returns the reason if a write had no effect, and fails if other writes would fail too.
 fn omission(result: Result<()>) -> Result<Option<Omission>> {
     let Err(error) = result else { return Ok(None) };
+    if error.is_transient() {
+        return Err(error);
+    }
     match error.code() {
         ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io | ErrorCode::Locked => Err(error),
-        _ if error.is_transient() => Err(error),
         ErrorCode::ConditionFailed => Ok(Some(Omission::Exists)),
         ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(Omission::Rejected(error.to_string()))),
         // Other hints are advice on the request, which the user did not write.

@@ -119,7 +119,7 @@ pub fn import(
             Some(Record::Key(mut header)) => {
                 let matches =
                     header.name.as_deref().is_none_or(|name| matches_pattern(selection.pattern, name));
-                let target = selection.target(header.database).filter(|_| matches);
+                let target = if matches { selection.target(header.database) } else { None };
                 let is_expired =
                     !selection.with_expired && header.expires_at_ms.is_some_and(|at| at <= wall_clock_ms());
                 imported.unselected += u64::from(target.is_none());
@@ -132,7 +132,7 @@ pub fn import(
                         imported.databases.iter().flat_map(|known| known.iter()).chain([database]),
                     );
                 }
-                if let Some(database) = target.filter(|_| !is_expired) {
+                if !is_expired && let Some(database) = target {
                     header.database = database;
                     let is_kept =
                         copy_value(&mut file, &header, &mut spool, loader.as_deref_mut(), &mut problems)?;

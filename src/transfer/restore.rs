@@ -126,7 +126,9 @@ pub fn restore(
             }
             incoming.as_mut().map_or(Ok(()), |value| loader.write(value, fragment))
         })?;
-        if let Some(value) = incoming.take_if(|_| entry.completes_key()) {
+        if entry.completes_key()
+            && let Some(value) = incoming.take()
+        {
             loader.finish(value, entry.expires_at_ms)?;
             report_rejections(&mut loader);
             sent += 1;

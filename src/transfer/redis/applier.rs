@@ -129,9 +129,11 @@ impl Import<'_> {
             Some(_) if name == b"flushdb" => return Ok(Action::Skip),
             Some(_) => return Err(refuse(&format!("only databases 0 to {} exist", DATABASE_COUNT - 1))),
         };
+        if name == b"flushdb" {
+            return Ok(Action::Flush(Some(database)));
+        }
         let mut changes = Vec::new();
         match destination {
-            _ if name == b"flushdb" => return Ok(Action::Flush(Some(database))),
             Some((_, None)) if name == b"copy" => return Ok(Action::Skip),
             Some((_, None)) => changes = vec![Bytes::from("DEL"), command[1].clone()],
             Some((index, Some(target))) => {

@@ -153,7 +153,7 @@ impl<'a> CutOver<'a> {
             master.position_of(lock).is_some_and(|at| at.mapping.0.is_none_or(|only| only == database))
         };
         // Rejecting writes affects every database.
-        let only = source.database.filter(|_| options.are_writers_stopped);
+        let only = if options.are_writers_stopped { source.database } else { None };
         let mut locks = all.held;
         locks.retain(|lock| {
             only.map_or(master.position_of(lock).is_some(), |database| imports(lock, database))

@@ -252,9 +252,12 @@ impl Receiver {
         }
         file.write_all_at(bytes, start).map_err(spool_error)?;
         let state = &mut *self.shared.state.lock();
-        match state.segments.back_mut().filter(|_| start > 0) {
-            Some((_, length)) => *length += bytes.len() as u64,
-            None => state.segments.push_back((file, bytes.len() as u64)),
+        if start > 0
+            && let Some((_, length)) = state.segments.back_mut()
+        {
+            *length += bytes.len() as u64;
+        } else {
+            state.segments.push_back((file, bytes.len() as u64));
         }
         state.received += bytes.len() as u64;
         if state.arrivals.back().is_none_or(|(_, at)| at.elapsed() >= Duration::from_secs(1)) {

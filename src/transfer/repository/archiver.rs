@@ -237,7 +237,8 @@ impl Archiver<'_> {
                         {
                             self.streams.lock().entry(group).or_insert_with(|| {
                                 let stream = Arc::<Stream>::default();
-                                let [reading, renewing] = [Arc::clone(&stream), Arc::clone(&stream)];
+                                let reading = Arc::clone(&stream);
+                                let renewing = Arc::clone(&stream);
                                 scope.spawn(move || self.follow(group, &reading, catalog));
                                 scope.spawn(move || self.renew(group, &renewing));
                                 stream
@@ -606,11 +607,14 @@ impl Follower<'_> {
         let Ok(SegmentContents { incarnation, entries }) = contents else {
             return self.begin_timeline(Some("its last segment is damaged")).map(|()| true);
         };
-        let chain = catalog
-            .chains()
-            .into_iter()
-            .rfind(|chain| chain.timeline == timeline && chain.segments.last() == Some(last))
-            .filter(|_| !self.archiver.settings.takes_new_bases);
+        let chain = if self.archiver.settings.takes_new_bases {
+            None
+        } else {
+            catalog
+                .chains()
+                .into_iter()
+                .rfind(|chain| chain.timeline == timeline && chain.segments.last() == Some(last))
+        };
         self.reader = LogReader::after(incarnation, last.last, entries.last());
         self.previous = last.hash;
         *self.stream.progress.lock() = Some(Progress {

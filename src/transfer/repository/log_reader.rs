@@ -36,8 +36,8 @@ impl LogReader {
     }
 
     pub fn read(&mut self, client: &Client, group: &GroupView) -> Read {
-        let expected =
-            self.fingerprint.filter(|_| self.heard_at.is_none_or(|at| at.elapsed() > MAX_UNCHECKED));
+        let is_check_due = self.heard_at.is_none_or(|at| at.elapsed() > MAX_UNCHECKED);
+        let expected = if is_check_due { self.fingerprint } else { None };
         let request =
             ArchiveRequest::ReadLog { group: group.group, from: self.last + u64::from(expected.is_none()) };
         let mut members =

@@ -72,12 +72,11 @@ impl Restore<'_> {
         let routes: Vec<Route<'_>> =
             cuts.into_iter().map(|cut| self.route(cut, time)).collect::<Result<_>>().map_err(unchanged)?;
         // The first group is verified as it is replayed.
-        routes
-            .iter()
-            .skip(1)
-            .filter(|_| client.is_some())
-            .try_for_each(|route| self.read(route, None))
-            .map_err(unchanged)?;
+        if client.is_some() {
+            for route in routes.iter().skip(1) {
+                self.read(route, None).map_err(unchanged)?;
+            }
+        }
 
         let mut loader =
             client.map(|client| Loader::new(client, &self.options.purpose(&source))).transpose()?;
@@ -235,8 +234,9 @@ impl Restore<'_> {
                     if let Some((loader, value)) = loader.as_mut().zip(value.as_mut()) {
                         loader.write(value, fragment.fragment)?;
                     }
-                    if let Some((loader, value)) =
-                        loader.as_mut().zip(incoming.take_if(|_| fragment.is_last).flatten())
+                    if fragment.is_last
+                        && let Some(value) = incoming.take().flatten()
+                        && let Some(loader) = &mut loader
                     {
                         loader.finish(value, expires_at_ms)?;
                     }
