@@ -90,8 +90,10 @@ impl DrainArgs {
         let request = DrainRequest { index, group, dry_run, undo, accept_fewer_copies };
         let reply = client.drain(request)?;
         let group = reply.group;
+        if undo {
+            return output::write(format!("group {group} keeps its slots\n").as_bytes());
+        }
         let (intent, done) = match label {
-            _ if undo => return output::write(format!("group {group} keeps its slots\n").as_bytes()),
             Some(label) => (
                 format!(
                     "{label} will be permanently removed from group {group}; the other replicas keep the data\n"
@@ -145,14 +147,12 @@ fn is_complete(plan: &Plan) -> bool {
 
 /// Describes the running migrations and counts the pending ones.
 fn progress_lines(plan: &Plan) -> Vec<String> {
-    let pending = format!("{} pending", text::pluralize(plan.migrations.len() as u64, "migration"));
-    let pending = Some(pending).filter(|_| !plan.migrations.is_empty());
-    plan.running
-        .iter()
-        .map(progress::format_migration)
-        .chain(pending)
-        .chain(plan.leaderless_groups.iter().map(leaderless_note))
-        .collect()
+    let mut lines: Vec<String> = plan.running.iter().map(progress::format_migration).collect();
+    if !plan.migrations.is_empty() {
+        lines.push(format!("{} pending", text::pluralize(plan.migrations.len() as u64, "migration")));
+    }
+    lines.extend(plan.leaderless_groups.iter().map(leaderless_note));
+    lines
 }
 
 fn leaderless_note(group: &u32) -> String {

@@ -93,17 +93,16 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
         status.forming || matches!(group.state, GroupState::Unavailable | GroupState::Unknown)
     });
     let unavailable: Vec<&&GroupStatus> = unavailable.collect();
-    let detail = match unavailable.as_slice() {
-        [] => return Ok(()),
-        _ if owners.iter().any(|group| group.state == GroupState::Unknown) => {
-            "the state of the workers is unknown, because the master has just started or is cut off"
-                .to_owned()
-        }
-        [group] => format!("group {} is unavailable ({})", group.group, reason(group)),
-        groups => {
-            let ids: Vec<String> = groups.iter().map(|group| group.group.to_string()).collect();
-            format!("groups {} are unavailable", ids.join(", "))
-        }
+    if unavailable.is_empty() {
+        return Ok(());
+    }
+    let detail = if owners.iter().any(|group| group.state == GroupState::Unknown) {
+        "the state of the workers is unknown, because the master has just started or is cut off".to_owned()
+    } else if let [group] = unavailable.as_slice() {
+        format!("group {} is unavailable ({})", group.group, reason(group))
+    } else {
+        let ids: Vec<String> = unavailable.iter().map(|group| group.group.to_string()).collect();
+        format!("groups {} are unavailable", ids.join(", "))
     };
     Err(Error::new(ErrorCode::NoQuorum, detail))
 }
@@ -235,11 +234,15 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
         };
         master.state = Some(state.to_owned());
         master.alive = Some(state != "unreachable");
-        master.restart_command.take_if(|_| state != "unreachable");
+        if state != "unreachable" {
+            master.restart_command = None;
+        }
         // A follower names a failed leader until the next election.
         master.leader &= state == "open";
     }
-    status.leader.take_if(|_| !status.masters.iter().any(|master| master.leader));
+    if !status.masters.iter().any(|master| master.leader) {
+        status.leader = None;
+    }
     Ok(status)
 }
 
@@ -518,12 +521,10 @@ fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
 fn worker_notes(worker: &WorkerStatus) -> String {
     let label = worker.label();
     let argument = worker.argument();
-    let data = worker
-        .entry
-        .data
-        .strip_suffix("/worker")
-        .filter(|_| worker.entry.server)
-        .unwrap_or(&worker.entry.data);
+    let data = match worker.entry.data.strip_suffix("/worker") {
+        Some(parent) if worker.entry.server => parent,
+        _ => &worker.entry.data,
+    };
     let mut text = String::new();
     if worker.entry.address.is_empty() {
         text += &format!(

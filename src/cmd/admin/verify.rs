@@ -237,7 +237,9 @@ fn check_agreement(Verification { worker, stats, .. }: &Verification) -> Result<
 
 /// Returns an error that lists the first unrecoverable keys, if there are any.
 fn check_intact(stats: &VerificationStats, hint: &str) -> Result<()> {
-    if let Some(miscount) = miscount(stats).filter(|_| stats.unrecoverable == 0) {
+    if let Some(miscount) = miscount(stats)
+        && stats.unrecoverable == 0
+    {
         return Err(Error::new(ErrorCode::Corrupt, format!("a replica has {miscount}")).hint(
             "replace it if another member is intact, and otherwise restore a backup into a new cluster",
         ));
@@ -264,7 +266,8 @@ mod tests {
         stats.record_checked(1024);
         assert_eq!(describe(&stats, &ClusterView::default()), "1 key, 1.00 KiB: intact");
         assert!(check_intact(&stats, "").is_ok());
-        (stats.comparison.matches, stats.comparison.not_compared_with) = (vec![2], vec![3, 4]);
+        stats.comparison.matches = vec![2];
+        stats.comparison.not_compared_with = vec![3, 4];
         assert!(
             describe(&stats, &ClusterView::default())
                 .ends_with("intact; matches worker 2; not compared with workers 3, 4")

@@ -52,11 +52,15 @@ impl Args {
         }
         loop {
             let page: Vec<ListedKey> = keys.by_ref().take(remaining.min(PAGE_SIZE)).collect::<Result<_>>()?;
-            let text = match (self.keys_only, output::is_terminal()) {
-                _ if page.is_empty() => return Ok(()),
-                (true, _) => page.iter().map(|listed| text::escape(&listed.key.0) + "\n").collect(),
-                (false, true) => table(&page),
-                (false, false) => page.iter().map(line).collect::<String>(),
+            if page.is_empty() {
+                return Ok(());
+            }
+            let text: String = if self.keys_only {
+                page.iter().map(|listed| text::escape(&listed.key.0) + "\n").collect()
+            } else if output::is_terminal() {
+                table(&page)
+            } else {
+                page.iter().map(line).collect()
             };
             output::write(text.as_bytes())?;
             remaining -= page.len();

@@ -171,7 +171,9 @@ impl Args {
         }
         survey.warnings.iter().for_each(|warning| output::eprint_line(format!("warning: {warning}")));
         survey.notes.iter().for_each(|note| output::eprint_line(format!("note: {note}")));
-        if let Some(client) = client.as_ref().filter(|_| self.follow) {
+        if let Some(client) = &client
+            && self.follow
+        {
             follow(client, &source, import, self.start_over)?;
             return output::write(b"the import has been cut over\n");
         }
