@@ -51,10 +51,12 @@ impl Databases {
 
     /// Returns the start of a sentence, such as `databases 1,2 are`.
     pub fn subject(self) -> String {
-        match self {
-            Databases::ALL => "all databases are".to_owned(),
-            _ if self.0.is_power_of_two() => format!("database {self} is"),
-            _ => format!("databases {self} are"),
+        if self == Databases::ALL {
+            "all databases are".to_owned()
+        } else if self.0.is_power_of_two() {
+            format!("database {self} is")
+        } else {
+            format!("databases {self} are")
         }
     }
 
@@ -213,14 +215,16 @@ impl Caller {
 
     /// Narrows the stored prefix of a listing to the keys that the caller may read. Fails if there are none.
     pub fn narrow(&self, prefix: &[u8]) -> Result<Vec<u8>> {
-        let narrowed = match split_database(prefix) {
-            _ if self.prefix.starts_with(prefix) => self.prefix.to_vec(),
-            (database @ 1.., name) if self.prefix.starts_with(name) => {
-                [&database_prefix(database)[..], &self.prefix].concat()
-            }
-            _ => prefix.to_vec(),
+        let (database, name) = split_database(prefix);
+        let narrowed = if self.prefix.starts_with(prefix) {
+            self.prefix.to_vec()
+        } else if database > 0 && self.prefix.starts_with(name) {
+            [&database_prefix(database)[..], &self.prefix].concat()
+        } else {
+            prefix.to_vec()
         };
-        self.check_key(&narrowed).map(|()| narrowed)
+        self.check_key(&narrowed)?;
+        Ok(narrowed)
     }
 
     /// Like [`Caller::narrow`], but for a prefix of the names in `database`.

@@ -87,13 +87,14 @@ impl Log {
         let Phases { queue_us, evaluation_us, fsync_us, replication_us } = execution.phases();
         let is_expensive = evaluation_us >= threshold_us;
         let longest_wait = queue_us.max(fsync_us).max(replication_us);
-        let cause = match longest_wait {
-            _ if evaluation_us >= longest_wait.min(threshold_us.max(DEFAULT_THRESHOLD_US)) => {
-                Cause::Evaluation
-            }
-            time if time == fsync_us => Cause::Fsync,
-            time if time == replication_us => Cause::Replication,
-            _ => Cause::Queue,
+        let cause = if evaluation_us >= longest_wait.min(threshold_us.max(DEFAULT_THRESHOLD_US)) {
+            Cause::Evaluation
+        } else if longest_wait == fsync_us {
+            Cause::Fsync
+        } else if longest_wait == replication_us {
+            Cause::Replication
+        } else {
+            Cause::Queue
         };
         if self.count(cause) >= MAX_WAITS_PER_TICK && !is_expensive {
             return;

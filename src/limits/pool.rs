@@ -127,7 +127,8 @@ impl Pool {
                 waiting.push_back((tenant, VecDeque::new()));
                 waiting.len() - 1
             });
-            let ((sender, granted), (_, queue)) = (oneshot::channel(), &mut waiting[position]);
+            let (sender, granted) = oneshot::channel();
+            let (_, queue) = &mut waiting[position];
             if queue.len() == queue.capacity() {
                 queue.retain(|(_, waiter)| !waiter.is_closed());
             }
@@ -164,7 +165,9 @@ impl Pool {
                     position += 1;
                     continue;
                 }
-                if let Some((amount, waiter)) = queue.pop_front().filter(|_| !is_abandoned) {
+                if let Some((amount, waiter)) = queue.pop_front()
+                    && !is_abandoned
+                {
                     self.add(held, tenant, amount);
                     grants.push((waiter, Reservation { pool: self, tenant, amount }));
                 }
