@@ -40,17 +40,17 @@ struct Process {
 impl Server {
     fn announce(&self, peers: &[String]) -> Option<Announcement> {
         let process = self.process.as_ref()?;
-        let state = match &self.cluster {
-            _ if !process.has_opened => DirectoryState::Unknown,
-            Some(cluster) => {
-                DirectoryState::Member { cluster: cluster.clone(), masters: Vec::new(), origin: None }
-            }
-            None => DirectoryState::Empty {
+        let state = if !process.has_opened {
+            DirectoryState::Unknown
+        } else if let Some(cluster) = &self.cluster {
+            DirectoryState::Member { cluster: cluster.clone(), masters: Vec::new(), origin: None }
+        } else {
+            DirectoryState::Empty {
                 uuid: self.uuid.to_string(),
                 promise: process.promise.clone(),
                 is_quiet: true,
                 copy_of: None,
-            },
+            }
         };
         Some(Announcement { instance_id: 0, peers: peers.to_vec(), state })
     }
@@ -96,9 +96,12 @@ fn simulate(seed: u64, bug: Bug) -> Result<(), String> {
 /// Lets server `index` take one step.
 fn advance(servers: &mut [Server], index: usize, peers: &[String], is_silent: bool, bug: Bug) {
     let next = servers[index].process.as_ref().map_or(0, |process| process.answers.len());
-    let answer = servers[next].announce(peers).filter(|_| !is_silent || next == index);
+    let answer = if is_silent && next != index { None } else { servers[next].announce(peers) };
     let server = &mut servers[index];
-    let Some(process) = &mut server.process else { return server.process = Some(Process::default()) };
+    let Some(process) = &mut server.process else {
+        server.process = Some(Process::default());
+        return;
+    };
     if !std::mem::replace(&mut process.has_opened, true) || server.cluster.is_some() {
         return;
     }

@@ -157,7 +157,8 @@ impl World {
     /// [`Bug::ActivateTwice`]: sends the import to a third group as well.
     pub fn import_into_third_group(&mut self, from: u32, import: &Import) {
         let third = self.workers.groups().into_iter().find(|group| ![from, import.to].contains(group));
-        if let Some(to) = third.filter(|_| self.sys.bug == Bug::ActivateTwice)
+        if self.sys.bug == Bug::ActivateTwice
+            && let Some(to) = third
             && let Some(leader) = self.workers.leader(to).map(|(node, _)| node.id)
         {
             let step = Box::new(Step::Import(Import { to, ..import.clone() }));
@@ -168,8 +169,10 @@ impl World {
     /// [`Bug::ExpireImported`]: the target deletes each chunked value whose imported copy has expired.
     /// The deletions are prepended to the next batch of imported rows.
     pub fn expire_imported(&self, import: &mut Import) {
-        let target = self.workers.leader(import.to).filter(|_| self.sys.bug == Bug::ExpireImported);
-        let Some((_, target)) = target else { return };
+        if self.sys.bug != Bug::ExpireImported {
+            return;
+        }
+        let Some((_, target)) = self.workers.leader(import.to) else { return };
         let view = &target.live.view;
         let published = &target.live.published;
         let mut deleted = Vec::new();

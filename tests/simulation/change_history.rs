@@ -190,12 +190,12 @@ impl Mirror {
             // A listing leaves out keys that have expired but have not been removed yet.
             let is_permanent =
                 |change: &&Committed| change.stored().is_some_and(|meta| meta.expires.is_none());
-            let missed = match seen < *count {
-                true => history.nth_change(key, seen + 1),
-                false => history
-                    .nth_change(key, seen)
-                    .filter(is_permanent)
-                    .filter(|_| !self.latest.contains_key(key)),
+            let missed = if seen < *count {
+                history.nth_change(key, seen + 1)
+            } else if self.latest.contains_key(key) {
+                None
+            } else {
+                history.nth_change(key, seen).filter(is_permanent)
             };
             if let Some(missed) = missed {
                 return Err(format!("missed a change to {}: {missed:?}", key.escape_ascii()));

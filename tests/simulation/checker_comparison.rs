@@ -72,7 +72,8 @@ fn checker_agrees_with_reference_on_random_histories() {
         let ours = linearizability::check(&ops);
         assert_ne!(ours, Verdict::Inconclusive);
         assert_eq!(ours == Verdict::Linearizable, theirs, "{ops:#?}");
-        (valid, invalid) = (valid + u64::from(theirs), invalid + u64::from(!theirs));
+        valid += u64::from(theirs);
+        invalid += u64::from(!theirs);
     }
     assert!(valid > 5000 && invalid > 5000, "{valid} histories are linearizable, {invalid} are not");
 }

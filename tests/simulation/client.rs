@@ -255,21 +255,36 @@ impl Client {
     ) -> Task {
         let in_burst = self.is_in_burst(sys);
         let is_read_only = self.read_only_until > sys.now;
-        let replay = self.replays.pop().or_else(|| self.replayable.take_if(|_| sys.one_in(20)));
+        let mut replay = self.replays.pop();
+        if replay.is_none() && self.replayable.is_some() && sys.one_in(20) {
+            replay = self.replayable.take();
+        }
         if let Some((transaction, outcome)) = replay {
             return Task::new(transaction, Purpose::Replay(outcome));
         }
         let group = sys.pick(&workers.groups());
         let versions = self.versions;
         let mut generator = Generator::new(sys, history, &versions);
-        let write = match generator.sys.between(0, 599) {
-            400.. if is_read_only => return Task::single(generator.collection_read()),
-            _ if is_read_only => return Task::single(generator.read()),
-            0..=149 if in_burst && self.number.is_multiple_of(2) => {
-                return Task::single(generator.failing_write());
-            }
-            _ if in_burst && self.number.is_multiple_of(2) => return Task::single(generator.read()),
-            _ if in_burst => Transaction::single(generator.write()),
+        let choice = generator.sys.between(0, 599);
+        if is_read_only {
+            return if choice >= 400 {
+                Task::single(generator.collection_read())
+            } else {
+                Task::single(generator.read())
+            };
+        }
+        if in_burst && self.number.is_multiple_of(2) {
+            return if choice < 150 {
+                Task::single(generator.failing_write())
+            } else {
+                Task::single(generator.read())
+            };
+        }
+        if in_burst {
+            let write = Transaction::single(generator.write());
+            return Task::new(self.with_random_id(sys, history, write), Purpose::Record);
+        }
+        let write = match choice {
             0..=119 => return Task::single(generator.read()),
             120..=129 => {
                 let reads = [generator.read(), generator.read()];
@@ -330,8 +345,11 @@ impl Client {
         history: &mut History,
         transaction: Transaction,
     ) -> Transaction {
-        let id = match sys.between(0, 3) {
-            _ if transaction.is_read_only() => return transaction,
+        let choice = sys.between(0, 3);
+        if transaction.is_read_only() {
+            return transaction;
+        }
+        let id = match choice {
             0 => format!("{}-{}", self.number, history.next_id()),
             1 => self.next_session_id(),
             _ => return transaction,
@@ -347,20 +365,24 @@ impl Client {
 
     fn start(&mut self, sys: &mut System, history: &mut History, workers: &Nodes<Instrumented>, task: Task) {
         let Task { transactions, purpose, group } = task;
-        let host = match self.is_in_burst(sys) {
-            true => Some(self.burst.1).filter(|_| self.number.is_multiple_of(2) || sys.one_in(2)),
-            false if sys.one_in(2) => {
-                sys.pick(&workers.groups()).and_then(|group| sys.pick(&workers.member_ids(group)))
-            }
-            false => None,
+        let host = if self.is_in_burst(sys) {
+            if self.number.is_multiple_of(2) || sys.one_in(2) { Some(self.burst.1) } else { None }
+        } else if sys.one_in(2) {
+            sys.pick(&workers.groups()).and_then(|group| sys.pick(&workers.member_ids(group)))
+        } else {
+            None
         };
-        let timeout_ms = match sys.between(0, 3) {
-            _ if self.is_in_burst(sys) => sys.between(320, 450),
-            0 => sys.between(320, 1000),
-            _ => sys.between(1000, 4000),
+        let is_impatient = sys.between(0, 3) == 0;
+        let timeout_ms = if self.is_in_burst(sys) {
+            sys.between(320, 450)
+        } else if is_impatient {
+            sys.between(320, 1000)
+        } else {
+            sys.between(1000, 4000)
         };
         let mut options = DispatchOptions::new(Duration::from_millis(timeout_ms));
-        (options.group, options.stale) = (group, matches!(purpose, Purpose::StaleRead));
+        options.group = group;
+        options.stale = matches!(purpose, Purpose::StaleRead);
         if sys.one_in(2) {
             let mut bytes = || sys.between(1, 2 * LARGE_VALUE_SIZE) as usize;
             let request_bytes = bytes();
@@ -594,9 +616,11 @@ impl Client {
             if let Command::Script(_) = command {
                 sys.count("script executed");
             }
+            // Ignore versions that are not recorded in the history, because the model does not know them.
+            if !matches!(purpose, Purpose::Record) {
+                continue;
+            }
             let version = match reply {
-                // Ignore versions that are not recorded in the history, because the model does not know them.
-                _ if !matches!(purpose, Purpose::Record) => continue,
                 Reply::Stored { version, .. } => *version,
                 Reply::Value(value) => value.meta.version,
                 _ => continue,
@@ -636,10 +660,10 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
 /// Returns the router's view of worker `id`, or `None` if the worker is not running.
 fn local_member(workers: &Nodes<Instrumented>, id: u64) -> Option<LocalMember<'_>> {
     let (node, process) = workers.process(id)?;
-    let leader = match index_of(process.status.leader) {
-        _ if process.status.role == RaftRole::Leader => Leader::Local,
-        Some(index) => Leader::Remote(index),
-        None => Leader::Unknown,
+    let leader = if process.status.role == RaftRole::Leader {
+        Leader::Local
+    } else {
+        index_of(process.status.leader).map_or(Leader::Unknown, Leader::Remote)
     };
     let identity = WorkerIdentity { index: index_of(id)?, group: node.group };
     Some(LocalMember { identity, leader, is_stuck: false, published: Some(&process.live.published) })

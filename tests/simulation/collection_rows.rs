@@ -69,25 +69,34 @@ pub fn events(
         |row: &[u8]| keys::slot_of(row).is_some_and(|slot| keyspace.publish().check_serves(slot).is_ok());
     let event = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| {
         let is_header = record_key(row).and_then(crate::keys::collection_number).is_some();
-        match value {
-            Some(header) if is_header => {
-                let (meta, _) = decode_meta(header).ok()?;
-                let layout = layout_of(header)?;
-                if layout.tables.iter().count() > 1 {
-                    return Some("members moving to a new table");
-                }
-                (layout.root.id != 0 || layout.tables.iter().count() > 0).then_some(())?;
-                Some(match meta.value_type {
-                    ValueType::Hash => "hash has rows",
-                    ValueType::List => "list has rows",
-                    ValueType::Set => "set has rows",
-                    ValueType::SortedSet => "sorted set has rows",
-                    ValueType::Stream => "stream has rows",
-                    _ => "block string has rows",
-                })
+        if is_header && let Some(header) = value {
+            let (meta, _) = decode_meta(header).ok()?;
+            let layout = layout_of(header)?;
+            if layout.tables.iter().count() > 1 {
+                return Some("members moving to a new table");
             }
-            Some(page) if is_page(row) && page[0] > 0 => Some("tree has three levels"),
-            _ if !is_internal => None,
+            if layout.root.id == 0 && layout.tables.iter().count() == 0 {
+                return None;
+            }
+            return Some(match meta.value_type {
+                ValueType::Hash => "hash has rows",
+                ValueType::List => "list has rows",
+                ValueType::Set => "set has rows",
+                ValueType::SortedSet => "sorted set has rows",
+                ValueType::Stream => "stream has rows",
+                _ => "block string has rows",
+            });
+        }
+        if let Some(page) = value
+            && is_page(row)
+            && page[0] > 0
+        {
+            return Some("tree has three levels");
+        }
+        if !is_internal {
+            return None;
+        }
+        match value {
             None if is_page(row) => is_served(row).then_some("pages deleted in the background"),
             Some(_) => decode_member(row).map(|_| "collection elements imported"),
             None if is_header => is_served(row).then_some("collection expired"),

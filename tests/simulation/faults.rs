@@ -34,8 +34,10 @@ impl World {
         }
         let delay = self.sys.between(0, 2 * self.profile.interval_ms * MS);
         self.sys.after(delay, World::inject_next_fault);
-        let group = self.sys.pick(&self.workers.groups()).filter(|_| self.sys.may_fail());
-        if let (Some(fault), Some(group)) = (self.sys.pick(self.profile.faults), group) {
+        let group = self.sys.pick(&self.workers.groups());
+        let may_fail = group.is_some() && self.sys.may_fail();
+        let fault = self.sys.pick(self.profile.faults);
+        if may_fail && let (Some(fault), Some(group)) = (fault, group) {
             self.inject_fault(fault, group);
         }
     }
@@ -119,10 +121,12 @@ impl World {
             }
             Leave => {
                 let member_ids = self.workers.member_ids(group);
-                let victim = leader.filter(|_| self.sys.one_in(2)).or(self.sys.pick(&member_ids));
+                let targets_leader = leader.is_some() && self.sys.one_in(2);
+                let any_member = self.sys.pick(&member_ids);
+                let victim = if targets_leader { leader } else { any_member };
                 let settled =
                     member_ids.len() > 1 && self.operator.is_idle() && !self.has_leaving_member(group);
-                if let Some(index) = victim.filter(|_| settled).and_then(index_of) {
+                if settled && let Some(index) = victim.and_then(index_of) {
                     self.submit_task(Task::Command(TopologyCommand::DrainMember {
                         index,
                         accept_fewer_copies: true,
@@ -211,8 +215,13 @@ impl World {
                 let options = RebalanceOptions { accept_fewer_copies: self.sys.one_in(2) };
                 self.submit_task(Task::Command(TopologyCommand::Rebalance(Some(options))));
             }
-            _ if targets_masters => inject_node_fault(&mut self.sys, &mut self.masters, MASTERS, fault),
-            _ => inject_node_fault(&mut self.sys, &mut self.workers, group, fault),
+            _ => {
+                if targets_masters {
+                    inject_node_fault(&mut self.sys, &mut self.masters, MASTERS, fault);
+                } else {
+                    inject_node_fault(&mut self.sys, &mut self.workers, group, fault);
+                }
+            }
         }
     }
 
@@ -260,7 +269,10 @@ impl World {
     fn restart_follower_quickly(&mut self, group: u32) {
         let Some((leader, membership)) = self.workers.leader_membership(group) else { return };
         let others: Vec<u64> = membership.voters.into_iter().filter(|id| *id != leader).collect();
-        let Some(follower) = self.sys.pick(&others).filter(|_| others.len() > 1) else { return };
+        let Some(follower) = self.sys.pick(&others) else { return };
+        if others.len() < 2 {
+            return;
+        }
         let others = self.endpoints(group);
         // Stop writes and let messages in flight arrive, so that the isolated members do not fall behind.
         self.pause_writes(self.sys.now + 3200 * MS);
@@ -319,17 +331,11 @@ impl World {
             let source_and_target = |id: &u64| {
                 let (node, process) = world.workers.process(*id)?;
                 let progress = world.drivers.get(id)?.progress(node, process)?;
-                Some((
-                    *id,
-                    process
-                        .live
-                        .published
-                        .migrations
-                        .outgoing
-                        .as_ref()
-                        .filter(|_| progress.phase == phase)?
-                        .to,
-                ))
+                if progress.phase != phase {
+                    return None;
+                }
+                let outgoing = process.live.published.migrations.outgoing.as_ref()?;
+                Some((*id, outgoing.to))
             };
             let Some((source, target)) = world.workers.0.keys().find_map(source_and_target) else {
                 return false;
@@ -358,8 +364,11 @@ impl World {
 
 /// Injects a fault that affects a single node.
 fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, group: u32, fault: Fault) {
-    let leader = nodes.leader(group).map(|(node, _)| node.id).filter(|_| sys.one_in(3));
-    let Some(id) = leader.or(sys.pick(&nodes.member_ids(group))) else { return };
+    let leader = nodes.leader(group).map(|(node, _)| node.id);
+    let targets_leader = leader.is_some() && sys.one_in(3);
+    let any_member = sys.pick(&nodes.member_ids(group));
+    let victim = if targets_leader { leader } else { any_member };
+    let Some(id) = victim else { return };
     let Some(node) = nodes.0.get_mut(&id).filter(|node| node.process.is_some()) else { return };
     match fault {
         Kill => node.stop_and_restart(sys, StopKind::Kill),

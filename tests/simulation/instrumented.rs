@@ -239,7 +239,8 @@ impl StateMachine for Instrumented {
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
-        let (InstrumentedConfig { group, journal, bug, .. }, parts) = (&self.config, self.parts.take());
+        let InstrumentedConfig { group, journal, bug, .. } = &self.config;
+        let parts = self.parts.take();
         let (before, mut earlier_rows) =
             parts.unwrap_or_else(|| (self.keyspace.publish(), Default::default()));
         let id = payload.bytes.last_chunk::<8>().copied();
@@ -386,22 +387,21 @@ impl Evaluator<Instrumented> for Batch<'_> {
         let first = callers.responses.len();
         let is_evaluated = batch.evaluate_or_park(ticket, &tagged.request, effort, callers);
         let responses = &callers.responses[first..];
-        match (responses.iter().find(|(other, _)| Some(*other) == ticket), ticket) {
-            _ if !is_evaluated => self.journal.lock().deferred_requests += 1,
-            (Some((ticket, response)), _) => {
-                self.evaluated.extend(tagged.evaluated(response));
-                if let Some(leaks) = self.leaks.filter(|_| response.stop.is_none()) {
-                    let results = response.results.clone();
-                    leaks.lock().responses.push((*ticket, Response { results, ..Response::default() }));
-                }
+        if !is_evaluated {
+            self.journal.lock().deferred_requests += 1;
+        } else if let Some((ticket, response)) = responses.iter().find(|(other, _)| Some(*other) == ticket) {
+            self.evaluated.extend(tagged.evaluated(response));
+            if let Some(leaks) = self.leaks
+                && response.stop.is_none()
+            {
+                let results = response.results.clone();
+                leaks.lock().responses.push((*ticket, Response { results, ..Response::default() }));
             }
-            (None, Some(ticket)) => {
-                // If the command later times out, this is the point at which it found no element.
-                let results = vec![Ok(Outcome::Executed([Reply::NilArray].into()))];
-                self.evaluated.extend(tagged.evaluated(&Response { results, ..Response::default() }));
-                self.parked.insert(ticket, tagged.clone());
-            }
-            (None, None) => {}
+        } else if let Some(ticket) = ticket {
+            // If the command later times out, this is the point at which it found no element.
+            let results = vec![Ok(Outcome::Executed([Reply::NilArray].into()))];
+            self.evaluated.extend(tagged.evaluated(&Response { results, ..Response::default() }));
+            self.parked.insert(ticket, tagged.clone());
         }
         self.record_woken(responses);
         is_evaluated
@@ -451,7 +451,8 @@ struct WithoutMigrations<'a>(&'a dyn View);
 
 impl State for WithoutMigrations<'_> {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        Ok(self.0.get(row)?.filter(|_| row != MIGRATIONS_ROW))
+        let value = self.0.get(row)?;
+        Ok(if row == MIGRATIONS_ROW { None } else { value })
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {

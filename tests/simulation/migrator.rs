@@ -79,8 +79,9 @@ impl World {
         let Some((node, process)) = workers.process(id) else { return };
         let driver = drivers.entry(id).or_default();
         if process.status.role != RaftRole::Leader || driver.generation != node.generation {
-            (driver.generation, driver.pending, driver.migrator) =
-                (node.generation, None, Migrator::default());
+            driver.generation = node.generation;
+            driver.pending = None;
+            driver.migrator = Migrator::default();
         }
         if process.status.role != RaftRole::Leader || driver.pending.is_some() || node.paused_until > sys.now
         {
@@ -136,7 +137,10 @@ impl World {
         driver.pending = Some((request_id, to));
         let timeout = if sys.one_in(4) { sys.between(20, 200) } else { sys.between(200, 2000) };
         sys.after(timeout * MS, move |world| world.on_step_response(id, request_id, None));
-        let known = to.map_or(Some(id), |to| driver.leaders.get(&to).copied()).filter(|_| !sys.one_in(12));
+        let mut known = to.map_or(Some(id), |to| driver.leaders.get(&to).copied());
+        if known.is_some() && sys.one_in(12) {
+            known = None;
+        }
         let fallback = sys.pick(&workers.member_ids(to.unwrap_or(from)));
         let Some(member) = known.or(fallback) else { return };
         for delay in sys.send(Endpoint::Worker(id), Endpoint::Worker(member)) {

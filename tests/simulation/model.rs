@@ -240,11 +240,20 @@ impl Model {
         }
         let Outcome::Executed(replies) = outcome else { return None };
         ensure(replies.len() == transaction.commands.len())?;
-        transaction.commands.iter().zip(replies).try_for_each(|(command, reply)| match (command, reply) {
-            (Command::Script(_), _) => scripts::check(self, command, reply),
-            _ if command.keys().first().is_some_and(|key| keys::collection_number(key).is_some()) => {
-                self.collections.check(command, reply, invoked)
-            }
+        for (command, reply) in transaction.commands.iter().zip(replies) {
+            self.check_reply(command, reply, invoked)?;
+        }
+        Some(())
+    }
+
+    fn check_reply(&mut self, command: &Command, reply: &Reply, invoked: u64) -> Check {
+        if let Command::Script(_) = command {
+            return scripts::check(self, command, reply);
+        }
+        if command.keys().first().is_some_and(|key| keys::collection_number(key).is_some()) {
+            return self.collections.check(command, reply, invoked);
+        }
+        match (command, reply) {
             (Command::String(command), _) => self.check_string_command(command, reply, invoked),
             (Command::Key(command), _) => self.check_key_command(command, reply, invoked),
             (Command::Keyspace(KeyspaceCommand::List(query)), Reply::Page(page)) => {
@@ -259,7 +268,7 @@ impl Model {
                 Some(())
             }
             _ => None,
-        })
+        }
     }
 
     fn check_each(

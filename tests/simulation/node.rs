@@ -434,7 +434,9 @@ impl<M: SimMachine> Node<M> {
         }
         match done {
             Ok((outputs, snapshot)) if !self.disk.fault_triggered() => {
-                if let Some(process) = self.process.as_ref().filter(|_| sys.bug == Bug::PartAppliedEarly) {
+                if sys.bug == Bug::PartAppliedEarly
+                    && let Some(process) = &self.process
+                {
                     bug_hooks::apply_part_early(&process.member, &M::config(sys, self.group));
                 }
                 self.compare_entries(sys);
@@ -781,7 +783,9 @@ impl<M: SimMachine> Process<M> {
         let mut envelope = envelope::open(bytes, &self.sender)?;
         if bug == Bug::RollbackUnnoticed {
             let header = &mut envelope.header;
-            (header.your_watermark, header.commit, header.last) = Default::default();
+            header.your_watermark = Default::default();
+            header.commit = Default::default();
+            header.last = Default::default();
         }
         let core = self.member.core();
         let forge = |message| bug_hooks::forge_messages(bug, core.membership(), core.last_index(), message);

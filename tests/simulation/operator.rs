@@ -138,7 +138,7 @@ impl World {
                 };
                 let alive =
                     reports_at().filter(|(_, alive)| *alive).map(|(report, _)| report.index).collect();
-                let clone = group.filter(|_| replace.is_none());
+                let clone = if replace.is_none() { group } else { None };
                 let clone = clone.map(|group| topology.members(group).next().unwrap_or(group));
                 TopologyCommand::RegisterWorker {
                     request: RegisterRequest { clone, replace, ..request },
@@ -283,9 +283,11 @@ impl World {
         self.sys.after(next, move |world| world.send_heartbeat(worker));
         // During recovery, always use the leader so that no worker is declared dead for contacting a
         // follower.
-        let leader = self.masters.leader(MASTERS).map(|(node, _)| node.id);
+        let mut leader = self.masters.leader(MASTERS).map(|(node, _)| node.id);
         let fallback = self.sys.pick(&self.masters.member_ids(MASTERS));
-        let leader = leader.filter(|_| !self.sys.faults_enabled || !self.sys.one_in(4));
+        if leader.is_some() && self.sys.faults_enabled && self.sys.one_in(4) {
+            leader = None;
+        }
         let Some(master) = leader.or(fallback) else { return };
         for delay in self.sys.send(Endpoint::Worker(worker), Endpoint::Master(master)) {
             self.sys.after(delay, move |world| world.on_heartbeat(master, worker));

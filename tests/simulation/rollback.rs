@@ -47,7 +47,9 @@ impl World {
                 let delay = sys.between(0, 1000) * MS;
                 at(sys, node.id, delay, Node::<M>::start);
             }
-            if let Some(snapshot) = node.snapshot.take_if(|_| node.id == victim) {
+            if node.id == victim
+                && let Some(snapshot) = node.snapshot.take()
+            {
                 node.disk = snapshot;
                 node.is_rolled_back = true;
                 // The generations of the log are counted again from that of the snapshot.

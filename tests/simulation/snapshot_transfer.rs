@@ -65,7 +65,10 @@ impl<M: SimMachine> Node<M> {
         };
         for delay in sys.send(self.endpoint(), M::endpoint(to)) {
             let mut data = data.clone();
-            if let Some(bytes) = data.as_mut().filter(|_| sys.faults_enabled && sys.one_in(50)) {
+            if let Some(bytes) = data.as_mut()
+                && sys.faults_enabled
+                && sys.one_in(50)
+            {
                 sys.count("snapshot chunk corrupted");
                 let position = sys.random.up_to(bytes.len() - 1);
                 bytes[position] ^= 1;

@@ -51,7 +51,8 @@ impl World {
         // Reads fail only after an injected disk fault, which ends the process.
         let _ = state.scan(RECORDS.0, RECORDS.1, &mut |row, value| {
             if let (Some(key), Ok((meta, _))) = (record_key(row), decode_meta(value))
-                && let Some(chunks) = meta.chunks.filter(|_| published.check_serves(slot(key)).is_ok())
+                && let Some(chunks) = meta.chunks
+                && published.check_serves(slot(key)).is_ok()
             {
                 let count = meta.size.div_ceil(chunks.chunk_size.into()) as u32;
                 rows.extend((0..count).map(|number| (key.to_vec(), chunk(slot(key), chunks.upload, number))));

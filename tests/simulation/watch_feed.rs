@@ -30,9 +30,11 @@ pub fn has_watchers(bug: Bug) -> bool {
 
 /// Returns how long members retain their logs for watchers. The period is usually short, to force truncation.
 pub fn history_limits(seed: u64, bug: Bug) -> HistoryLimits {
+    if !has_watchers(bug) {
+        return HistoryLimits { millis: 0, bytes: u64::MAX };
+    }
     let mut random = SeededRng::new(!seed);
     let millis = match random.up_to(5) {
-        _ if !has_watchers(bug) => 0,
         0..=1 => 0,
         2 => HistoryLimits::default().millis,
         _ => 1000 + random.up_to(9000) as u64,

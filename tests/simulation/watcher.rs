@@ -385,8 +385,11 @@ impl Watcher {
                 Some(EventKind::Reset(reason)) => {
                     return Err(format!("was reset by group {group}: {reason:?}"));
                 }
-                _ if was_read && !reads(merge) => feed.sys.count("watch waited for a migration's source"),
-                _ => {}
+                _ => {
+                    if was_read && !reads(merge) {
+                        feed.sys.count("watch waited for a migration's source");
+                    }
+                }
             }
         }
         Ok(())
@@ -394,7 +397,9 @@ impl Watcher {
 
     /// Handles an event on the client.
     fn receive(&mut self, sys: &mut System, event: Event, is_listing: bool) -> Checked {
-        self.cursors = [self.cursors[1].take().filter(|_| self.is_synced()), Some(event.cursor.encode(&KEY))];
+        let previous = self.cursors[1].take();
+        self.cursors[0] = if self.is_synced() { previous } else { None };
+        self.cursors[1] = Some(event.cursor.encode(&KEY));
         let journal = sys.journal.clone();
         let history = &journal.lock().changes;
         match event.kind {
@@ -403,13 +408,16 @@ impl Watcher {
                 if self.mirror.apply_change(history, &change)? {
                     sys.count("watched key changed groups");
                 }
-                sys.count(match change.kind {
-                    _ if self.awaited.is_some() => "watched key changed during the listing",
-                    ChangeKind::Put if change.value.is_some() => "watched put with its value",
-                    ChangeKind::Put => "watched put without its value",
-                    ChangeKind::Delete => "watched delete",
-                    ChangeKind::Expire => "watched expiry",
-                });
+                if self.awaited.is_some() {
+                    sys.count("watched key changed during the listing");
+                } else {
+                    sys.count(match change.kind {
+                        ChangeKind::Put if change.value.is_some() => "watched put with its value",
+                        ChangeKind::Put => "watched put without its value",
+                        ChangeKind::Delete => "watched delete",
+                        ChangeKind::Expire => "watched expiry",
+                    });
+                }
             }
             EventKind::Synced => {
                 sys.count("watch synced");

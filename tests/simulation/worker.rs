@@ -261,14 +261,18 @@ impl Node<Instrumented> {
 
     /// [`Bug::ReplyBeforeCommit`]: evaluates a request, and returns its response if it changes nothing.
     fn reply_before_commit(&self, sys: &System, request: &kv::Request) -> Option<kv::Response> {
-        let process = self.process.as_ref().filter(|_| sys.bug == Bug::ReplyBeforeCommit)?;
+        if sys.bug != Bug::ReplyBeforeCommit {
+            return None;
+        }
+        let process = self.process.as_ref()?;
         let mut keyspace = Keyspace::load(&*process.member.state(), &sys.keyspace_config).ok()?;
         let time = keyspace.time();
         let term = process.status.term;
         let context = BatchContext::at(term, time);
         let mut batch = keyspace.begin_batch(&*process.live.view, context);
-        let response = batch.evaluate(request, Effort::Long);
-        response.filter(|_| batch.finish().is_ok_and(|proposal| !proposal.must_log))
+        let response = batch.evaluate(request, Effort::Long)?;
+        let proposal = batch.finish().ok()?;
+        if proposal.must_log { None } else { Some(response) }
     }
 
     /// Records the version that a reply acknowledges, and starts reading its chunked values.
@@ -288,9 +292,10 @@ impl Node<Instrumented> {
                     return;
                 };
                 sys.count("chunked value read");
-                let pin = Some(std::mem::take(&mut chunked.pin))
-                    .filter(|_| sys.bug != Bug::UnpinnedRead)
-                    .unwrap_or_default();
+                let mut pin = std::mem::take(&mut chunked.pin);
+                if sys.bug == Bug::UnpinnedRead {
+                    pin = Default::default();
+                }
                 let value = ChunkedValue { pin, ..chunked.clone() };
                 let term = if process.status.role == RaftRole::Leader { process.status.term } else { 0 };
                 let reader =
