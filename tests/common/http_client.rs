@@ -174,7 +174,10 @@ pub fn encode_request(
     if !has("host") {
         bytes.extend_from_slice(format!("Host: 127.0.0.1:{port}\r\n").as_bytes());
     }
-    if let Some(body) = body.filter(|_| !has("content-length") && !has("transfer-encoding")) {
+    if let Some(body) = body
+        && !has("content-length")
+        && !has("transfer-encoding")
+    {
         bytes.extend_from_slice(format!("Content-Length: {}\r\n", body.len()).as_bytes());
     }
     for (key, value) in headers {

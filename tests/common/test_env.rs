@@ -197,9 +197,13 @@ impl TestEnv {
     /// Adds a server to the cluster of `member`, with the same token file unless `args` names one.
     pub fn join(&self, member: &Node, args: &[&str]) -> Node {
         let peers = member.spec.peers();
-        let tokens = member.spec.option("--token-file").filter(|_| !args.contains(&"--token-file"));
+        let token_file = member.spec.option("--token-file");
         let mut args = [&["--peers", &peers], args].concat();
-        args.extend(tokens.iter().flat_map(|file| ["--token-file", file]));
+        if let Some(file) = &token_file
+            && !args.contains(&"--token-file")
+        {
+            args.extend(["--token-file", file.as_str()]);
+        }
         self.start("server", &args)
     }
 

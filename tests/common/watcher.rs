@@ -74,13 +74,15 @@ impl EventStream {
         let mut event = Event::default();
         loop {
             let line = self.read_body_line()?;
+            if line.is_empty() && !event.name.is_empty() {
+                return Ok(event);
+            }
             let (field, value) = line.split_once(':').unwrap_or((&line, ""));
             let value = value.strip_prefix(' ').unwrap_or(value);
             match field {
                 "event" => event.name = value.to_owned(),
                 "id" => event.id = Some(value.to_owned()),
                 "data" => event.data = serde_json::from_str(value).expect("the data is JSON"),
-                _ if line.is_empty() && !event.name.is_empty() => return Ok(event),
                 _ => {}
             }
         }

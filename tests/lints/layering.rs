@@ -271,7 +271,8 @@ fn check(name: &str, source: &str) -> Vec<String> {
         if path[0] == "unsafe" && !within(UNSAFE_MODULES) {
             violations.push(format!("src/{name}: `unsafe` is allowed only in {UNSAFE_MODULES:?}"));
         }
-        if let Some(target) = path.get(1).filter(|_| path[0] == "crate")
+        if path[0] == "crate"
+            && let Some(target) = path.get(1)
             && target != layer
             && !allowed
                 .iter()
@@ -301,7 +302,7 @@ fn check(name: &str, source: &str) -> Vec<String> {
             violations.push(format!("src/{name}: only {locations:?} may use `{}` ({text})", path[0]));
         }
         let is_used = |forbidden: &&&str| format!("::{text}::").contains(&format!("::{forbidden}::"));
-        if let Some(forbidden) = NONDETERMINISTIC_PATHS.iter().find(is_used).filter(|_| is_deterministic) {
+        if is_deterministic && let Some(forbidden) = NONDETERMINISTIC_PATHS.iter().find(is_used) {
             violations.push(format!("src/{name}: deterministic code must not use `{forbidden}` ({text})"));
         }
         if within(WAITING_MODULES)

@@ -14,7 +14,8 @@ const VALUE_SIZE: usize = 256 << 10;
 
 /// Starts a clone in the background and waits until it has received part of the snapshot.
 fn start_clone(spec: &NodeSpec) -> JoinHandle<Result<Node, CmdOutput>> {
-    let (spec, port) = (spec.clone(), spec.port);
+    let port = spec.port;
+    let spec = spec.clone();
     let startup = std::thread::spawn(move || spec.try_spawn());
     wait_until("the snapshot transfer is in progress", || {
         let snapshot = try_get(port, "/worker")?.json()["snapshot"].clone();

@@ -97,7 +97,9 @@ fn attackers_that_reconnect_do_not_lock_out_clients() {
     let done = AtomicBool::new(false);
     let evictions = AtomicUsize::new(0);
     let attack = |prefix: &str| {
-        while let Some(mut stream) = connect(server.port).ok().filter(|_| !done.load(Relaxed)) {
+        while let Ok(mut stream) = connect(server.port)
+            && !done.load(Relaxed)
+        {
             let _ = stream.write_all(prefix.as_bytes());
             let _ = stream.read_to_end(&mut Vec::new());
             evictions.fetch_add(1, Relaxed);

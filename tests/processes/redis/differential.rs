@@ -92,9 +92,11 @@ impl Frame {
         let is_unstable = |index: usize| match &items[..] {
             // A pending entry, with or without its consumer.
             [.., Frame::Scalar(':', _), Frame::Scalar(':', _)] => index + 2 == items.len(),
-            _ if NEWER_FIELDS.split(' ').any(|field| items[index].is(field)) => true,
-            _ => (UNSTABLE_FIELDS.split(' ').chain(NEWER_FIELDS.split(' ')))
-                .any(|field| index > 0 && items[index - 1].is(field)),
+            _ => {
+                let mut fields = UNSTABLE_FIELDS.split(' ').chain(NEWER_FIELDS.split(' '));
+                NEWER_FIELDS.split(' ').any(|field| items[index].is(field))
+                    || fields.any(|field| index > 0 && items[index - 1].is(field))
+            }
         };
         let kept = (0..items.len()).filter(|index| !is_unstable(*index));
         Frame::Aggregate(*kind, kept.map(|index| items[index].without_times()).collect())
@@ -119,9 +121,11 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
     let has = |argument: &str| command.iter().any(|candidate| candidate == argument);
     let shape =
         || reply.map_scalars(&|kind, bytes| if "$,".contains(kind) { Vec::new() } else { bytes.into() });
+    if has("random") {
+        return shape();
+    }
     match (&command[0][..], reply) {
         ("TIME" | "RANDOMKEY", _) => shape(),
-        _ if has("random") => shape(),
         // No collection has 1,000 elements, so a count of 1,000 returns all of them.
         ("HRANDFIELD" | "SRANDMEMBER" | "ZRANDMEMBER", _) if !has("1000") => shape(),
         ("HRANDFIELD" | "ZRANDMEMBER", _) => {
@@ -188,18 +192,19 @@ fn first_difference(pipeline: &[Command], ours: &[Frame], theirs: &[Frame]) -> O
                     return Some(difference);
                 }
             }
-            _ if agree(command, ours, theirs) => {}
             _ => {
-                return Some(format!(
-                    "{}: catstore replied {ours:?}, Redis replied {theirs:?}",
-                    show(command)
-                ));
+                if !agree(command, ours, theirs) {
+                    return Some(format!(
+                        "{}: catstore replied {ours:?}, Redis replied {theirs:?}",
+                        show(command)
+                    ));
+                }
             }
         }
-        match &command[0][..] {
-            "EXEC" | "DISCARD" => queued.clear(),
-            _ if theirs.is("QUEUED") => queued.push(command.clone()),
-            _ => {}
+        if matches!(&command[0][..], "EXEC" | "DISCARD") {
+            queued.clear();
+        } else if theirs.is("QUEUED") {
+            queued.push(command.clone());
         }
     }
     None
@@ -291,18 +296,18 @@ fn compare_random_commands(protocol: &str) {
     let mut history = VecDeque::new();
     for step in 1..=steps {
         let client = rng.below(2) as usize;
-        let (client, pipeline) = match step % 100 {
-            _ if step == steps => (client, dump()),
-            0 => (client, dump()),
-            1 => {
-                // Unlike in Redis, a flush can abort a transaction that watches a missing key.
-                for client in &mut clients[..SUBSCRIBER] {
-                    client.send(&[vec!["UNWATCH".into()]]);
-                }
-                (client, generate(&mut rng, FLUSH_COMMANDS))
+        let (client, pipeline) = if step == steps || step % 100 == 0 {
+            (client, dump())
+        } else if step % 100 == 1 {
+            // Unlike in Redis, a flush can abort a transaction that watches a missing key.
+            for client in &mut clients[..SUBSCRIBER] {
+                client.send(&[vec!["UNWATCH".into()]]);
             }
-            _ if step % 10 == 5 => (SUBSCRIBER, generate(&mut rng, SUBSCRIBER_COMMANDS)),
-            _ => (client, generate_pipeline(&mut rng)),
+            (client, generate(&mut rng, FLUSH_COMMANDS))
+        } else if step % 10 == 5 {
+            (SUBSCRIBER, generate(&mut rng, SUBSCRIBER_COMMANDS))
+        } else {
+            (client, generate_pipeline(&mut rng))
         };
         if client == SUBSCRIBER {
             let [ours, theirs] = clients[client].receive_messages();

@@ -159,7 +159,8 @@ fn hostile_scripts_need_at_most_half_of_the_native_stack() {
 
 #[test]
 fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
-    let (env, dir) = (TestEnv::new(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let env = TestEnv::new();
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let program = dir.path().join("catstore");
     let mut spec = env.node_spec("server", free_port(), &[]).env("SECRET", "1");
     fs::hard_link(&spec.program, &program).unwrap();

@@ -89,7 +89,9 @@ fn a_client_with_several_addresses_has_one_master_while_servers_fail_and_return(
     let mut masters = |group: &Group, running: usize| -> Vec<usize> {
         let settle = |(id, connections): (usize, &mut [_; 3])| {
             wait_until("the client has a master, and its spares", || {
-                reconnect(group, id, connections).filter(|_| connections.iter().flatten().count() == running)
+                let master = reconnect(group, id, connections)?;
+                let connected = connections.iter().flatten().count();
+                (connected == running).then_some(master)
             })
         };
         clients.iter_mut().enumerate().map(settle).collect()

@@ -30,8 +30,8 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
         // The commands are idempotent, and may time out on a loaded machine.
         wait_until("a pipeline succeeds", || {
             redis.send(&pipeline).unwrap();
-            let errors = (0..500).filter(|_| matches!(redis.read().unwrap(), Value::Error(_)));
-            (errors.count() == 0).then_some(())
+            let replies: Vec<Value> = (0..500).map(|_| redis.read().unwrap()).collect();
+            replies.iter().all(|reply| !matches!(reply, Value::Error(_))).then_some(())
         });
     }
 }

@@ -136,7 +136,8 @@ fn run_load(
             fleet.assert_running();
             let is_over = start.elapsed() >= duration;
             if is_over || reported_at.elapsed() >= PROGRESS_INTERVAL {
-                let (recent, cpu) = (load.timings.lock()[reported_requests..].to_vec(), total_cpu(fleet));
+                let recent = load.timings.lock()[reported_requests..].to_vec();
+                let cpu = total_cpu(fleet);
                 println!(
                     "minute {:.0}: {}; {:.2} cores; {}",
                     start.elapsed().as_secs_f64() / 60.0,

@@ -90,8 +90,11 @@ pub fn expire_keys(mut client: Client, rate: f64, prefix: &str) -> String {
     let mut live = VecDeque::new();
     let mut expiring = VecDeque::new();
     let mut expired = 0;
-    let mut names = (0..).map(|number: u64| format!("{prefix}{number}"));
-    while let Some(key) = names.next().filter(|_| client.pace(rate)) {
+    for number in 0u64.. {
+        if !client.pace(rate) {
+            break;
+        }
+        let key = format!("{prefix}{number}");
         let sent = Instant::now();
         if client.call(&["SET", &key, "held", "EX", &LEASE_TTL.as_secs().to_string()]).is_some() {
             live.push_back((key, sent, Instant::now()));

@@ -54,19 +54,19 @@ pub fn send_random_request(rng: &mut Rng, port: u16, token: Token) -> Option<Tcp
     let length = if is_truncated { rng.below(bytes.len() as u64) as usize } else { bytes.len() };
     // The node may reply and close before it has read everything.
     let _ = stream.write_all(&bytes[..length]);
-    match rng.below(8) {
-        0 => None,
-        1 => Some(stream),
-        _ if is_truncated => Some(stream),
-        _ => {
-            let mut stream = BufReader::new(stream);
-            for _ in 0..copies.min(20) {
-                let reply = read_reply(&mut stream, chosen.method == "HEAD").ok()?;
-                assert_ne!(reply.status, 500, "{} {:.100}", chosen.method, chosen.path);
-            }
-            None
-        }
+    let behavior = rng.below(8);
+    if behavior == 0 {
+        return None;
     }
+    if behavior == 1 || is_truncated {
+        return Some(stream);
+    }
+    let mut stream = BufReader::new(stream);
+    for _ in 0..copies.min(20) {
+        let reply = read_reply(&mut stream, chosen.method == "HEAD").ok()?;
+        assert_ne!(reply.status, 500, "{} {:.100}", chosen.method, chosen.path);
+    }
+    None
 }
 
 /// Picks from a small set of keys, so that reads and deletes find values. Sometimes returns a very long key.
