@@ -48,6 +48,7 @@ impl Router {
     }
 
     async fn serve_execute(&self, frame: rpc::RpcRequest, deadline: Instant) -> Result<rpc::RpcReply> {
+        // Decode and check the request, and charge its memory to its tenant.
         let ExecuteRequest { group, relay, mut request } = frame.decode::<Execute>()?;
         check_forwarded(&mut request)?;
         let tenant = request.caller.tenant();
@@ -67,6 +68,8 @@ impl Router {
         if self.host.identity().is_none_or(|identity| identity.group != group) {
             return Err(moved());
         }
+
+        // Execute it if this member may. Otherwise relay it to the leader, or name the leader.
         let result = match leader {
             Leader::Remote(leader) if !request.stale && relay => {
                 Box::pin(self.relay(group, leader, request, deadline)).await
@@ -93,6 +96,8 @@ impl Router {
                 return Err(error);
             }
         };
+
+        // Encode the reply, which holds its memory until it is sent. A lease lets the sender read streamed values.
         charge_response(tenant, &mut response, is_read_only)?;
         let reservation = response.memory.take();
         let lease = self.reader.leases.grant(&mut response);

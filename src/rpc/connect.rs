@@ -106,6 +106,7 @@ async fn perform_handshake(
     hello: Hello,
     key: Option<TokenKey>,
 ) -> io::Result<Result<Wire<Stream>>> {
+    // Introduce this node. The nonce keeps an earlier proof of the server from being replayed.
     let channel = hello.channel;
     let hello = Bytes::from(codec::encode(&Hello { nonce: nonce()?, ..hello }).map_err(io::Error::other)?);
     let mut wire = Wire::new(stream, MAX_HANDSHAKE_BYTES);
@@ -116,6 +117,8 @@ async fn perform_handshake(
     if let Err(error) = read_preamble(address, wire.stream()).await? {
         return Ok(Err(error));
     }
+
+    // If the server sends a challenge, prove that this node knows the token.
     let mut frame = wire.read_frame().await?;
     let mut challenge = Bytes::new();
     if frame.kind == Kind::Challenge {
@@ -125,6 +128,8 @@ async fn perform_handshake(
         wire.flush().await?;
         frame = wire.read_frame().await?;
     }
+
+    // The server accepts or rejects the connection. It must prove in turn that it knows the token, if there is one.
     match frame.kind {
         Kind::Welcome
             if key.is_some_and(|key| key.prove(Prover::Server, &hello, &challenge) != *frame.body) =>

@@ -427,6 +427,8 @@ impl<'a> Driver<'a> {
 
     fn handle(&mut self, frame: Frame) -> io::Result<()> {
         let connection = self.connection;
+
+        // A frame either ends one call, or concerns the whole connection.
         let result = match frame.kind {
             Kind::Reply => Ok(frame.body),
             Kind::Failure if frame.id == 0 => {
@@ -438,6 +440,7 @@ impl<'a> Driver<'a> {
             Kind::Failure => Err(CallError::Remote(frame.error()?)),
             Kind::Abandoned => Err(CallError::NoReply(frame.error()?.context(&connection.address))),
             Kind::KeepAlive => {
+                // A busy server extends the deadlines of all calls.
                 if frame.timeout_ms > 0 {
                     let extended = Instant::now() + Duration::from_millis(frame.timeout_ms.into());
                     connection
@@ -459,6 +462,8 @@ impl<'a> Driver<'a> {
             }
             _ => return Err(malformed("unexpected kind")),
         };
+
+        // The call is gone if it has timed out or was cancelled.
         let call = connection.state.lock().calls.remove(&frame.id);
         if let Some(call) = call {
             call.complete(Completion::Done(result));

@@ -100,6 +100,8 @@ pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
     // preempted, which delays all of its connections.
     let default_threads = || system::cpu_count() - 1;
     let threads = options.threads.unwrap_or_else(default_threads).max(1);
+
+    // Create what all network threads share.
     let permits = client_permits(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission =
         Arc::new(Admission::new(permits, node.options().tokens.is_some().then_some(AUTH_TIMEOUT)));
@@ -107,6 +109,7 @@ pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
     let sentinel_admission = Arc::new(Admission::new(permits / 10, None));
 
+    // Each network thread calls the factory to get a service of its own.
     let mut server = Server::build()
         .workers(threads)
         .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
@@ -135,6 +138,8 @@ pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
         }
         sentinel_server = Some(server.run());
     }
+
+    // One more thread drives both servers and enforces the limits on connections.
     let server = server.run();
     let handles = sentinel_server.iter().chain([&server]).map(Server::handle).collect();
     let thread = spawn_thread("http", {

@@ -349,6 +349,7 @@ pub fn decode_meta(row: &[u8]) -> Result<(Meta, usize)> {
 }
 
 fn parse(row: &[u8]) -> Option<(Meta, usize)> {
+    // All formats start with the same header and the content type.
     let (mut header, rest) = row.split_at_checked(HEADER_SIZE)?;
     let format = header.get_u8();
     let value_type = ValueType::from_tag(header.get_u8())?;
@@ -358,6 +359,8 @@ fn parse(row: &[u8]) -> Option<(Meta, usize)> {
     let checksum = header.get_u32_le();
     let length = header.get_u16_le();
     let (content_type, mut value) = rest.split_at_checked(length.into())?;
+
+    // The format decides what follows: the value itself, or a description of where it is.
     let mut offset = row.len() - value.len();
     let mut collection = None;
     let mut field_expiry = None;

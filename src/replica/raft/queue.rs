@@ -359,12 +359,15 @@ impl<M: StateMachine> FairQueue<M> {
         elapsed_us: &dyn Fn() -> u64,
         rejected: &mut Responses<M>,
     ) -> Option<Vec<(Ticket, M::Response)>> {
+        // The lane that has been skipped for the most batches goes first.
         let mut order = [INTERNAL, LIGHT, HEAVY];
         order.sort_by_key(|lane| Reverse(self.lanes[*lane].skipped));
         let responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
         let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
         // The requests that a long transaction has unblocked come before those that arrived while it ran.
         let has_resumed = std::mem::take(&mut self.is_turn_of_batch) && batch.resume_parked(&mut callers);
+
+        // Take requests from one lane after another until the batch closes.
         let mut attempts = 0;
         let mut is_empty = !has_resumed;
         let mut is_closed = has_resumed && batch.is_full();
@@ -380,6 +383,7 @@ impl<M: StateMachine> FairQueue<M> {
                 attempts += 1;
                 is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
                 let is_evaluated = queued.evaluate(batch, effort, &mut callers);
+                // Charge the time to the request's flow, even if the evaluation was abandoned.
                 let started_us = std::mem::replace(&mut finished_us, elapsed_us());
                 let id = flow_id(&queued.class);
                 let duration_us = finished_us.saturating_sub(started_us);
@@ -394,6 +398,7 @@ impl<M: StateMachine> FairQueue<M> {
                 if is_evaluated {
                     is_empty = false;
                 } else {
+                    // It needs more effort than this lane allows, so it starts over in the next one.
                     queued.abandoned_us += duration_us;
                     self.push_to(if effort == Effort::Light { HEAVY } else { LONG }, queued, rejected);
                 }

@@ -77,6 +77,8 @@ impl Lane {
         if now < self.resume_at {
             return Choice::Wait(self.resume_at);
         }
+
+        // Try the next member of this cycle, if its reply can arrive in time.
         if let Some((index, destination, relay)) = self.next_member(now, routes, stale) {
             let margin = if destination == Destination::Local { Duration::ZERO } else { REPLY_MARGIN };
             if now + margin >= deadline {
@@ -85,6 +87,8 @@ impl Lane {
             self.tried.push(index);
             return Choice::Send { destination, relay };
         }
+
+        // No member is left. Count the cycles in which none could be reached, and pause before the next.
         let has_usable_local_replica = routes.member_of(self.group).is_some_and(|local| !local.is_stuck);
         if self.has_reply || has_usable_local_replica {
             self.unreachable_cycles = 0;

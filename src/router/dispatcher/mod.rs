@@ -443,10 +443,13 @@ impl Dispatcher {
     /// Starts a round. Returns `None` if planning ended some transactions without sending anything, in which case
     /// the caller must plan again.
     fn plan_round(&mut self, now: Duration, routes: &Routes<'_>) -> Option<Action> {
+        // A new view supersedes the redirects.
         if self.view_version != routes.view.version() {
             self.view_version = routes.view.version();
             self.redirects.clear();
         }
+
+        // Decide what goes to which group. Attempts with unknown outcomes are resolved before anything else is sent.
         let mut portions = self.unresolved_portions();
         if portions.is_empty() && !self.plan_wait(now) {
             return None;
@@ -455,9 +458,13 @@ impl Dispatcher {
         if portions.is_empty() {
             portions = self.assign_parts(routes);
         }
+
+        // If many results wait for an earlier one, send only the portion with the oldest part.
         if self.buffered_bytes > MAX_BUFFERED_PORTIONS * self.options.limits.reply_bytes {
             portions.truncate(1);
         }
+
+        // Let the lane of each group choose a member, wait or give up.
         let mut attempts = SmallVec::new();
         let mut resume_at = None::<Duration>;
         let mut has_failed = false;
@@ -484,6 +491,8 @@ impl Dispatcher {
                 }
             }
         }
+
+        // Send what can be sent. Otherwise sleep until the first lane resumes.
         if !attempts.is_empty() {
             // A failure during planning may have cleared the deadline. Restore it, because the attempts' timeouts
             // were derived from it.
@@ -589,6 +598,8 @@ impl Dispatcher {
             self.needs_route_refresh |= !self.redirects.is_empty();
             return self.finish(index, Err(cross_slot()));
         }
+
+        // Remove the part. If it is itself a share, the state that gathers the replies exists already.
         let Some(part) = self.parts.remove(index) else { return };
         let Part { position, transaction, mut reply_indices, spans_groups, .. } = part;
         let result_index = position - self.delivered;
@@ -602,6 +613,8 @@ impl Dispatcher {
                 Box::new(gather_state)
             }
         };
+
+        // Sort the commands into one share per group.
         let mut shares = BTreeMap::<Option<u32>, Part>::new();
         for (command, reply_index) in commands.into_iter().zip(reply_indices) {
             let (group, is_in_one_group) = {
@@ -620,6 +633,8 @@ impl Dispatcher {
             share.transaction.commands.push(command);
             share.reply_indices.push(reply_index);
         }
+
+        // The shares take the place of the part, which preserves the order of the pipeline.
         gather_state.split_share(shares.len());
         self.store_gather_state(result_index, gather_state);
         for (offset, share) in shares.into_values().enumerate() {
@@ -745,6 +760,7 @@ impl Dispatcher {
             record_hints(&attempt, &result, self.options.stale, now, routes);
             match result {
                 AttemptResult::Executed { mut response, .. } => {
+                    // A receipt holds the results of the attempt whose reply was lost.
                     if matches!(attempt.purpose, Purpose::Resolve) && !response.results.is_empty() {
                         let Some(results) = self.settle_receipt(&attempt, response) else { continue };
                         response = Response { results, ..Response::default() };
@@ -814,6 +830,8 @@ impl Dispatcher {
         if executed > attempt.portion.len() {
             return self.fail_portion(&attempt.portion, &unexpected_reply());
         }
+
+        // Finish the parts that were executed. Progress gives the group a new lane and a new deadline.
         if executed > 0 {
             if self.options.stale {
                 self.lag_ms = self.lag_ms.zip(lag_ms).map(|(earlier, latest)| earlier.max(latest));
@@ -825,6 +843,8 @@ impl Dispatcher {
         for (index, result) in attempt.portion.iter().zip(results) {
             self.finish(*index, result);
         }
+
+        // If parts remain, the reason for the stop decides where and when they are sent again.
         let Some(&next) = attempt.portion.get(executed) else { return };
         // The group has just made progress, so the deadline of this round no longer applies to it.
         let made_progress = executed > 0;

@@ -187,6 +187,7 @@ impl Router {
         let mut new_owners = BTreeSet::new();
         let mut is_retry = false;
         loop {
+            // Ask the groups in the view, and those that the previous replies named as new owners.
             let groups = &self.groups_with_slots()? | &new_owners;
             let reads = stream::iter(groups).map(|group| {
                 let options = Options { timeout: deadline.remaining(), ..options };
@@ -209,6 +210,8 @@ impl Router {
                     add(&mut folded, &mut coverage, outcome.into_reply())?;
                 }
             }
+
+            // A migration between two replies can leave a slot out, or count it twice. In that case, start over.
             if coverage.is_exact() {
                 return Ok((folded, max_lag_ms));
             }

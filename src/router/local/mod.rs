@@ -64,7 +64,9 @@ impl Router {
         if request.caller.role == Role::Read && request.as_blocking().is_some() {
             return Box::pin(self.wait_as_reader(replica, request, deadline)).await;
         }
-        // The reason to stop after the last transaction of `request`.
+
+        // Compile the scripts first, and leave the transactions that are not ready for a later attempt.
+        // `final_stop` is the reason to stop after the last transaction of `request`.
         let mut final_stop = None;
         if needs_compiler(&request) {
             let ready = Box::pin(compile_scripts(replica, &request, deadline)).await?;
@@ -73,11 +75,15 @@ impl Router {
                 Arc::make_mut(&mut request).transactions.truncate(ready);
             }
         }
-        // Blocking commands must be queued in the order in which they arrive.
+
+        // Load the rows that the request needs, so that its evaluation does not wait for the disk.
+        // Blocking commands skip this, because they must be queued in the order in which they arrive.
         if self.should_prefetch() && request.as_blocking().is_none() {
             let timeout = deadline.remaining();
             Box::pin(self.prefetch(replica, &request, timeout)).await;
         }
+
+        // Answer the leading reads from a snapshot.
         let mut response = Response::default();
         // Reads that are followed by a write do not need a read-index round: the log entry confirms them.
         if starts_with_read(&request) && (request.stale || replica.has_lease() || request.is_read_only()) {
@@ -92,6 +98,8 @@ impl Router {
                 }
             }
         }
+
+        // Submit the rest to the replica thread, and note how long that thread waits meanwhile.
         if request.stale {
             Arc::make_mut(&mut request).stale = false;
         }
@@ -102,10 +110,14 @@ impl Router {
         let [fsync_after, replication_after] = replica.waited_us();
         committed.cost.fsync_us = (fsync_after - fsync_before) as u32;
         committed.cost.replication_us = (replication_after - replication_before) as u32;
+
+        // Messages are published only once their transactions have committed.
         if !committed.publications.messages.is_empty() {
             let _slow = GaugeGuard::new(&self.slow_operations);
             Box::pin(self.publish_committed(&mut committed)).await;
         }
+
+        // Put the results of the leading reads in front.
         if !response.results.is_empty() {
             committed.cost += response.cost;
             committed.results.splice(..0, response.results);
@@ -230,6 +242,7 @@ impl Router {
         mut deadline: Instant,
         share: Option<Reservation>,
     ) -> Result<Option<(Response, ReadProgress)>> {
+        // Wait for a turn in the pool for this kind of read.
         let budget = ReadBudget::escalated(&request);
         let pool = match budget {
             ReadBudget::Script => &pools::SCRIPT_THREADS,
@@ -243,6 +256,8 @@ impl Router {
         // Snapshots pin storage, so this one is taken only after the wait.
         let mut response = Response::default();
         let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
+
+        // Read on another thread. Scripts keep that thread until their turn is over.
         let replica = Arc::clone(replica);
         let cancelled = Arc::clone(&cancellation.0);
         let work = move || {

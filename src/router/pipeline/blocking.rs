@@ -43,6 +43,8 @@ impl Router {
                 dispatcher.poll(now, routes)
             });
             self.learn_from(&mut dispatcher);
+
+            // Take the step that the dispatcher has planned. An interruption abandons the step, and it plans again.
             let step = async {
                 match action {
                     Action::Send(attempts) => {

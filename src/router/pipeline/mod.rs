@@ -208,9 +208,12 @@ impl Pipeline<'_> {
             // Local reads never wait, so a long pipeline could otherwise starve the thread's other connections.
             tokio::task::yield_now().await;
         }
+
+        // A node that leads its group tries to do without the dispatcher.
         let router = self.router;
         let is_plain = self.dispatcher.is_none() && self.options.group.is_none() && !self.options.stale;
         if is_plain && let Some(replica) = router.leading_replica() {
+            // Answer the leading reads on this thread, if possible.
             if is_first && starts_with_read(&self.request) {
                 if router.should_prefetch() {
                     let started = Instant::now();
@@ -222,6 +225,8 @@ impl Pipeline<'_> {
                     return Some(results);
                 }
             }
+
+            // If the group owns all keys, execute the whole pipeline in one attempt.
             let count = self.request.transactions.len();
             // The protocol adapters limit the size of a single command. Anything larger must not reach the queue.
             let is_valid = |transaction: &Transaction| {
@@ -250,6 +255,8 @@ impl Pipeline<'_> {
                 }
             }
         }
+
+        // Route everything else, including what the direct attempt has left.
         Box::pin(self.dispatch()).await
     }
 
@@ -281,11 +288,15 @@ impl Pipeline<'_> {
     async fn dispatch(&mut self) -> Option<Vec<Result<Outcome>>> {
         let Pipeline { router, options, request: Request { caller, transactions, .. }, .. } = self;
         let router = *router;
+
+        // The dispatcher exists already after an earlier call, or after a direct attempt that fell back.
         let dispatcher = self.dispatcher.get_or_insert_with(|| {
             let mut dispatcher = Dispatcher::new(caller.clone(), std::mem::take(transactions), *options);
             dispatcher.reject(|transaction| router.check_transaction(caller, transaction));
             Box::new(dispatcher)
         });
+
+        // Perform the actions that it plans, until it has results to deliver.
         let mut pending = None;
         loop {
             let view = router.host.view();
@@ -316,6 +327,7 @@ impl Pipeline<'_> {
                 }
                 Action::Sleep(duration) => tokio::time::sleep(duration).await,
                 Action::Deliver(mut results) => {
+                    // The caller accounts for these results. Only those that stay buffered are charged here.
                     self.reservations.clear();
                     if dispatcher.buffered_bytes() > UNCHARGED_BYTES {
                         let mut reservation = pools::REPLIES.empty(caller.tenant());

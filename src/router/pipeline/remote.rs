@@ -68,6 +68,8 @@ impl Router {
         max_silence: Duration,
     ) -> AttemptResult {
         self.forwards.fetch_add(1, Ordering::Relaxed);
+
+        // Large and blocking requests have their own methods, so that they do not hold up the others.
         let transactions = request.request.transactions.iter();
         let bytes: usize = transactions.clone().map(Transaction::size).sum();
         let is_large = bytes > MAX_SHARED_BYTES
@@ -80,6 +82,8 @@ impl Router {
         } else {
             self.client.call_while_alive::<Execute>(address, request, deadline, max_silence).await
         };
+
+        // Translate the result for the dispatcher, which must know whether the request may have been executed.
         match result {
             Ok(ExecuteResponse::Executed { mut response, leader, lease }) => {
                 if let Some(lease) = lease {

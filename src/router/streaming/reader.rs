@@ -202,6 +202,7 @@ impl Reader {
         read: R,
         permits: Option<&'static Pool>,
     ) -> Result<R::Response> {
+        // A pin with a lease is held by another node.
         if let Some(PinLease { address, id }) = &pin.lease {
             let request = Leased { lease: *id, tenant, read };
             return match self.client.call::<R>(address, &request, Instant::now() + REMOTE_READ_TIMEOUT).await
@@ -211,6 +212,8 @@ impl Reader {
                 Err(error) => Err(Error::new(ErrorCode::Unreachable, error.error().to_string())),
             };
         }
+
+        // Read on a blocking thread, and retry while the data is in transit.
         let mut backoff = Backoff::up_to(REPAIR_POLL_INTERVAL).within(REPAIR_TIMEOUT);
         loop {
             let permit = match permits {

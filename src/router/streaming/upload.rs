@@ -159,6 +159,8 @@ impl Router {
     ) -> Result<(Reply, u64)> {
         let Put { key, content_type, ttl_ms, condition, id } = put;
         let upload = UploadId::new(Tenant::STREAMED, &key, &format!("{:016x}", random_u64()?));
+
+        // Write the chunks as they arrive, several at a time. Each holds its memory until it is written.
         let rest = stream::try_unfold(reader, |mut reader| async move {
             Ok::<_, Error>(reader.next_chunk().await?.map(|chunk| (chunk, reader)))
         });
@@ -182,6 +184,8 @@ impl Router {
             }
             return Err(error);
         }
+
+        // One last transaction checks the condition and makes the value visible.
         let checksum = Some(checksum.finalize());
         let ttl = Ttl::from_millis(ttl_ms);
         let finish = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };

@@ -35,6 +35,7 @@ pub struct ParsedBatch {
 
 /// Handles `POST /batch`.
 pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
+    // Parse the body into one transaction.
     let id = call.unconditional_request_id("use a check operation in the batch instead")?;
     let options = call.options()?;
     let database = call.database.0;
@@ -50,6 +51,8 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     if is_check.len() * VERSION_BYTES > UNCHARGED_BYTES {
         response_memory.grow(is_check.len() * VERSION_BYTES)?;
     }
+
+    // Execute it. Its commands and preconditions are numbered separately, so map them back to the operations.
     match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) => {
             let mut versions = replies.into_iter().map(|reply| match reply {

@@ -82,6 +82,8 @@ impl Handler {
         let _in_flight = GaugeGuard::new(&node.metrics.http_in_flight);
         let connection: &Arc<OpenConnection> = request.conn_data().expect("set by on_connect");
         let read_ahead: &Arc<ReadAhead> = request.conn_data().expect("set by on_connect");
+
+        // Drop a connection that keeps sending requests without being admitted.
         if !connection.is_admitted()
             && connection.count_request_without_permit() > MAX_REQUESTS_WITHOUT_PERMIT
         {
@@ -93,6 +95,7 @@ impl Handler {
         connection.set_busy(true);
         let serving = read_ahead.begin_request(content_length(&request).unwrap_or(0) as usize);
 
+        // Authorize the request, and run its endpoint.
         let mut cost = Cost::default();
         let mut elapsed = Duration::ZERO;
         let (endpoint, mut response) = match self.authorize(&request, connection) {
@@ -105,6 +108,7 @@ impl Handler {
                     Err(error) => (error::respond(&error), Some(error)),
                 };
                 elapsed = started.elapsed();
+                // Offer it to the slow log and the samples.
                 if endpoint.is_observed() || endpoint.operation == Operation::Command && error.is_some() {
                     let status = response.status().as_u16();
                     let summary = error.as_ref().map(Error::summary).unwrap_or_default();
@@ -130,6 +134,8 @@ impl Handler {
             }
             Err(error) => (&endpoint::OTHER, error::respond(&error)),
         };
+
+        // Add the common headers. The epoch tells a client whether its routes are out of date.
         respond::add_security_headers(&mut response, endpoint.is_cacheable());
         let is_authenticated = !endpoint.is_public() && response.status() != StatusCode::UNAUTHORIZED;
         if is_authenticated
@@ -139,11 +145,15 @@ impl Handler {
             response.headers_mut().insert(CLUSTER, cluster);
             response.headers_mut().insert(EPOCH, node.view().epoch.into());
         }
+
+        // Decide whether the connection stays open.
         let has_permit = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
         // After an upgrade offer, actix parses no further requests on the connection.
         if !has_permit || node.is_stopping() || node.is_cut_off() || request.head().upgrade() {
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
+
+        // Count the request, even if it was rejected.
         {
             let mut statistics = node.activity.statistics.lock();
             let is_observed = endpoint.is_observed();
@@ -170,6 +180,8 @@ impl Handler {
             // Public endpoints do not use the caller.
             return Ok(Authorized { endpoint, rest: "", caller: Caller::admin() });
         }
+
+        // Identify the caller. Monitoring must work even when no client permit is left.
         let mut caller = auth::login_http(&self.node, connection, header(request, AUTHORIZATION))?;
         if let Err(error) = connection.admit_client(caller.tenant())
             && !MONITORING_PATHS.contains(&uri.path())
@@ -179,9 +191,13 @@ impl Handler {
         for cluster in headers.get_all(CLUSTER) {
             self.check_cluster(cluster)?;
         }
+
+        // Find the endpoint, and check the request against it.
         let (endpoint, rest) = endpoint::find(method.as_str(), uri.path())?;
         caller.check_role(endpoint.role)?;
         check_condition_lengths(request)?;
+
+        // Until a restore has finished, only its own requests may touch keys.
         if let (Err(error), Access::Read | Access::Write) = (self.node.check_restored(), endpoint.access)
             && endpoint.operation != Operation::Load
             && !percent_encoding::percent_decode_str(rest).decode_utf8_lossy().contains(STAGING_INFIX)
@@ -189,6 +205,7 @@ impl Handler {
             return Err(error);
         }
 
+        // Refuse what a page of another site could have made a browser send.
         let host = host(request);
         // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.
         let is_admin = endpoint.role == Role::Admin;

@@ -67,6 +67,8 @@ async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -
     let method = call.request.method();
     let cursor = call.query.text("cursor")?;
     let limit = page_limit(call)?;
+
+    // The type of the key is not known yet. Read it as a string, or only its metadata for `HEAD`.
     let transaction = match *method {
         Method::HEAD => Transaction::single(KeyCommand::Stat(key.clone())),
         _ => Transaction::single(match offsets {
@@ -76,6 +78,8 @@ async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -
     };
     let options = call.options()?.stale(stale);
     let (outcome, mut lag) = call.node.router.execute_with_lag(call.caller, transaction, options).await?;
+
+    // Build the response from what was found. A collection takes a second read.
     let mut response = match outcome.into_reply() {
         Reply::Nil => error::respond(&not_found(&key)),
         reply if is_collection(&reply) => {
@@ -89,6 +93,8 @@ async fn read_part(call: &mut Call<'_>, key: Key, offsets: Option<(i64, i64)>) -
             if let Some(ttl) = value.ttl_ms {
                 response.headers_mut().insert(respond::TTL, ttl.into());
             }
+
+            // Attach the bytes that the headers call for. The group may have cut out the range already.
             match (value.data, range) {
                 (ValueData::Inline(bytes), Some(range)) if bytes.len() as u64 == range.end - range.start => {
                     response.set_body(BoxBody::new(bytes.0))

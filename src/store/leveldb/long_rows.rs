@@ -174,6 +174,8 @@ pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visit
         if start >= end {
             continue;
         }
+
+        // Scan this level up to its next branch.
         let mut flow = ControlFlow::Continue(());
         let mut resume = None;
         let mut child = None;
@@ -273,6 +275,7 @@ impl Writer<'_> {
 
     /// Sets a row, or deletes it.
     fn write(&mut self, row: &[u8], value: Option<&[u8]>) -> Result<()> {
+        // Descend to the level of the row. An insertion splits the node whose label differs from it.
         let mut level = Level::ROOT;
         let mut branches = Vec::new();
         let existed = loop {
@@ -290,6 +293,8 @@ impl Writer<'_> {
                 Kind::Leaf(_) | Kind::Branch { .. } => self.split(&level, row, node)?,
             }
         };
+
+        // Change the leaf.
         let rest = &row[level.depth..];
         match value {
             Some(value) => self.put(&level, rest, Kind::Leaf(value))?,
@@ -298,6 +303,8 @@ impl Writer<'_> {
             }
             None => {}
         }
+
+        // Update the count of its branch. A branch that becomes empty is subtracted from the one above it.
         let delta = i64::from(value.is_some()) - i64::from(existed);
         if delta == 0 {
             return Ok(());

@@ -514,6 +514,8 @@ impl SegmentLog {
         let Some(segment) = self.segments.back_mut() else { return Err(io::ErrorKind::NotFound.into()) };
         let number = segment.number;
         let offset = segment.end;
+
+        // Encode the metadata, then the data of the entries, and pad the frame to whole blocks.
         frame::encode(&mut buffer, salt(self.secret, number, offset), meta)?;
         let data = offset + buffer.len() as u32;
         let mut begin = offset;
@@ -531,6 +533,8 @@ impl SegmentLog {
         }
         let end = (begin + buffer.len() as u32).next_multiple_of(BLOCK_SIZE as u32);
         buffer.resize((end - begin) as usize, 0);
+
+        // A small frame that extends the file also writes zeros ahead, so that the next syncs need not change its size.
         if end > segment.length
             && end - offset <= SMALL_WRITE_SIZE as u32
             && segment.length < self.segment_size
@@ -538,6 +542,8 @@ impl SegmentLog {
             let room = self.segment_size.saturating_sub(offset) as usize;
             buffer.resize(PREALLOCATION_SIZE.min(room).max(buffer.len()), 0);
         }
+
+        // Write what is buffered, and note where the entries are.
         segment.file.write_at(&buffer, begin.into())?;
         segment.length = segment.length.max(begin + buffer.len() as u32);
         segment.end = end;

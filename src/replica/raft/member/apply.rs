@@ -201,6 +201,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     fn apply(&mut self, now: u64, entry: &Entry) -> Result<()> {
         self.snapshot = None;
         let at = Position { index: entry.index, term: entry.term };
+
+        // Let the state machine derive the effect of the entry. It sees a membership change as an empty entry.
         let Applied { effect, digest, needs_compaction } = match entry.get_entry_type() {
             EntryType::EntryNormal => {
                 let payload =
@@ -213,6 +215,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.machine.apply(&*self.state, at, &Payload::default())?
             }
         };
+
+        // Store the effect, in the current generation or as a new one.
         match effect {
             Effect::Write(mut batch) => {
                 // A term begins with an empty entry, which takes this path.
@@ -232,6 +236,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.unflushed = 0;
             }
         }
+
+        // Members compare their digests, so each takes its view at exactly this entry.
         if let Some(DigestInstruction { id, members }) = digest
             && members.contains(&self.core.id())
         {

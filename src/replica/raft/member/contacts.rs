@@ -61,6 +61,7 @@ struct Contact {
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Handles an envelope from member `from`.
     pub fn receive(&mut self, now: u64, from: u64, header: &Header, messages: Vec<Message>) {
+        // Only an envelope that names this member's session counts. A new or uninformed sender is owed an answer.
         let is_answer = header.your_session == self.session();
         if !is_answer
             || self.contacts.heard.get(&from).is_none_or(|known| known.header.session != header.session)
@@ -71,6 +72,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         self.record_contact(now, from, header);
+
+        // Compare the histories before Raft sees a message. A diverged member or an old copy must stop.
         if header.you_conflict || self.conflicts_with(header) {
             if self.yields_to(now, header) {
                 let detail = format!(
@@ -95,6 +98,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // The greetings of a leader that has stepped down must not hold off the election.
         let is_relied_on = header.leads_quorum || self.core.is_leader();
         self.core.excuse_silence(from, if is_relied_on { now + header.health.max_silence_ms() } else { 0 });
+
+        // Pass the messages to Raft, except those of candidates that this member must not elect.
         for message in messages {
             let is_candidacy = matches!(
                 message.get_msg_type(),

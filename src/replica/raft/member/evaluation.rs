@@ -135,11 +135,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
+        // Requests do not time out while the group is merely busy or throttled.
         let is_peer_throttled = now < self.peer_throttled_until;
         if self.is_busy() || self.core.is_leader() && (is_peer_throttled || self.is_throttled()) {
             self.min_deadline = self.min_deadline.max(now + BUSY_GRACE_MS);
         }
         self.continue_long(now)?;
+
+        // Reject the queued requests that are cancelled or can no longer finish in time.
         let time = self.time(now, wall_clock);
         let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
         let is_cancelled = &|ticket| host.is_cancelled(ticket);
@@ -148,6 +151,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
         self.queue.end_cooldown_if_due(now);
+
+        // Go on only if this member can propose now, and has something to evaluate.
         if !self.can_evaluate() {
             return Ok(());
         }
@@ -163,11 +168,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
         }
+
+        // A long transaction starts only when all earlier entries have been applied.
         if self.in_flight.is_empty()
             && let Some(queued) = self.queue.pop_long(&cutoff, &mut self.outputs.responses)
         {
             return self.start_long(now, time, queued);
         }
+
+        // Evaluate a batch against the applied state and the entries that are still in flight.
         let snapshot = self.snapshot()?;
         let start_us = host.now_us();
         let elapsed_us = &|| host.now_us().saturating_sub(start_us);
@@ -184,6 +193,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let responses = self.queue.fill(&mut batch, &cutoff, elapsed_us, &mut self.outputs.responses);
         let proposal = batch.finish().map_err(|error| self.root_cause(error))?;
         let evaluation_ms = elapsed_us() / 1000;
+
+        // Propose the batch, unless nothing was evaluated.
         if let Some(responses) = responses {
             let earlier = self.in_flight.len();
             self.propose(now, proposal, responses);

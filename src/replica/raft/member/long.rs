@@ -126,6 +126,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub(super) fn continue_long(&mut self, now: u64) -> Result<()> {
         let Some(long) = &mut self.long else { return Ok(()) };
         let is_deposed = self.core.term() != long.term || self.core.check_may_propose().is_err();
+
+        // Collect the result of the evaluation. A deposed leader cancels it, but must still wait for it to end.
         if let Stage::Evaluating { result, ticket, cancellation } = &mut long.stage {
             let is_cancelled = cancellation.0.fetch_or(is_deposed, Relaxed) || is_deposed;
             let Some(Evaluated { fork, proposal, responses }) = result.poll()? else { return Ok(()) };
@@ -144,6 +146,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 Err(error) => return Err(self.root_cause(error)),
             }
         }
+
+        // Propose the result, one part in each call. The responses wait for the last part.
         if !is_deposed && !self.can_propose_long() {
             return Ok(());
         }

@@ -227,6 +227,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Handles a message from another member.
     fn step(&mut self, now: u64, mut message: Message) {
+        // Take off the trailer, which carries the group clock or the limits of a follower.
         if has_trailer(&message)
             && let Some((context, trailer)) = message.context.split_last_chunk()
         {
@@ -247,6 +248,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 _ => {}
             }
         }
+
+        // Drop entries for which the disk or the write buffer has no room.
         if message.get_msg_type() == MessageType::MsgAppend && self.space.must_wait(false) {
             // The entries might not fit until the history has been released. The leader will resend them.
             return;
@@ -350,6 +353,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // from a follower, and then read the earlier state from the leader.
         let has_unpublished = self.core.is_leader() && !self.in_flight.is_empty() || self.is_busy();
         self.max_commit = if has_unpublished { self.machine.position().index } else { u64::MAX };
+
+        // Continue with committed entries, snapshots and reads that earlier rounds have left.
         self.catch_up(now).map_err(|error| self.root_cause(error))?;
         // The generation must not be replaced while a task writes to it.
         let may_install = self.applying.is_none();
@@ -358,6 +363,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         self.reads.start_round(now, &mut self.core);
         self.offer_if_requested(now)?;
+
+        // Persist, send and apply until Raft has nothing more to do.
         loop {
             self.publish(host);
             self.sync_log(now, host)?;
@@ -370,6 +377,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // A snapshot that Raft did not accept immediately is obsolete.
         self.incoming
             .take_if(|incoming| may_install && incoming.built.is_some() && self.published.leader != 0);
+
+        // Release the confirmed reads whose index has been applied.
         let mut outputs = std::mem::take(&mut self.outputs);
         let is_leader = self.core.status().leader == self.core.id();
         // The parts of this leader's own transaction may be committed, but nobody has been told yet.
@@ -379,6 +388,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.machine.position().index
         };
         outputs.reads.extend(self.reads.take_ready(is_leader, readable));
+
+        // Note when the state was last known to be current, which bounds the lag of stale reads.
         if self.fresh.leader_commit.is_some_and(|(commit, _)| commit <= self.machine.position().index) {
             self.fresh.at = self.fresh.leader_commit.map(|(_, at)| at);
         }
@@ -386,6 +397,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             // Under the lease, no other member can have committed anything.
             self.fresh = Freshness { at: Some(now), leader_commit: None };
         }
+
+        // Ask for a flush once a restart would have too much of the log to replay.
         if self.unflushed >= self.config.flush_bytes && !self.flushing {
             self.flushing = true;
             self.unflushed = 0;

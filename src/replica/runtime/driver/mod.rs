@@ -416,6 +416,7 @@ where
 
     /// Runs one round: a tick if it is due, at most one batch, and all work that Raft has ready.
     fn step(&mut self) -> Result<()> {
+        // Publish the group clock for the threads that read snapshots.
         let (now, wall_clock) = read_both();
         let clock = self.member.time(now, wall_clock).clock;
         // The milliseconds of the two clocks end at different moments, so their difference alternates between two values.
@@ -428,6 +429,8 @@ where
         if Instant::now() >= self.next_tick {
             self.tick(now)?;
         }
+
+        // Evaluate a batch, and let Raft persist, send and apply entries.
         let shared = &*self.inbox.shared;
         let mut host = DriverHost {
             shared,
@@ -439,6 +442,8 @@ where
         self.member.evaluate(now, wall_clock, &mut host)?;
         let evaluated_at = now_ms();
         let outputs = self.member.run(now, &mut host)?;
+
+        // Record how long that took.
         let evaluation = evaluated_at - now;
         let rest = now_ms() - evaluated_at;
         static WARNINGS: RateLimit = RateLimit::new(Duration::from_secs(30));
@@ -447,6 +452,8 @@ where
         }
         shared.fsync_us.store(thread_sync_us() + self.waited_for_sync_us, Ordering::Relaxed);
         shared.watchdog.step_completed(self.member.core().log().sync_count());
+
+        // Estimate the number of concurrent writers, for `linger`.
         if !outputs.responses.is_empty() {
             let arrived = shared.submissions.lock().requests.len();
             self.writers = outputs.responses.len() + self.member.queued() + arrived;
@@ -455,6 +462,8 @@ where
         if outputs.entries > 0 {
             self.publish_membership();
         }
+
+        // Publish the new state before the responses, so that a client can read what it has written.
         self.publish(&outputs)?;
         self.dispatch(outputs);
         self.apply_relocations()?;
@@ -586,6 +595,7 @@ where
 
     /// Delivers the responses of a round and starts its background tasks.
     fn dispatch(&mut self, outputs: Outputs<M::Response, G::Builder>) {
+        // Answer the callers first.
         for (ticket, response) in outputs.responses {
             if let Some(Ok(response)) = respond(&mut self.callers, ticket, response) {
                 M::abandon(response);
@@ -594,6 +604,8 @@ where
         for (ticket, confirmation) in outputs.reads {
             respond(&mut self.readers, ticket, confirmation);
         }
+
+        // Update the snapshots that other members can fetch.
         for id in outputs.released {
             let released = self.inbox.shared.offers.lock().remove(&id);
             // Dropped outside of the lock, because it may close a generation.
@@ -603,6 +615,8 @@ where
             log::info!("offering snapshot {:016x} at entry {}", offer.name.id, offer.name.index);
             self.inbox.shared.offers.lock().insert(offer.name.id, offer);
         }
+
+        // Start the work that runs on other threads.
         if let Some(fetch) = outputs.fetch {
             self.start_transfer(fetch);
         }
@@ -616,6 +630,8 @@ where
         if outputs.needs_compaction {
             self.request_compaction();
         }
+
+        // Tell a waiting shutdown that it may go on.
         if self.leaving.is_some()
             && self.member.can_shut_down(now_ms())
             && let Some(done) = self.leaving.take()
