@@ -344,10 +344,10 @@ fn transport_error(address: &str, is_write: bool, error: ureq::Error, timeout: D
         }
         error => format!("{address} did not respond: {error}"),
     };
-    let error = match is_write {
-        true => unknown_outcome(format!("{detail}; the write may have been applied")),
-        false => Error::new(ErrorCode::Unreachable, detail)
-            .hint("run `catstore status` to see which nodes are down"),
+    let error = if is_write {
+        unknown_outcome(format!("{detail}; the write may have been applied"))
+    } else {
+        Error::new(ErrorCode::Unreachable, detail).hint("run `catstore status` to see which nodes are down")
     };
     AttemptError { no_response: true, ..error.into() }
 }

@@ -49,9 +49,12 @@ pub fn blocking<T: Send + 'static>(
 ) -> impl Future<Output = Result<T>> {
     let task = tokio::task::spawn_blocking(work);
     async move {
-        task.await.unwrap_or_else(|error| match error.is_panic() {
-            true => Err(Error::new(ErrorCode::Internal, format!("a blocking task failed: {error}"))),
-            false => Err(Error::new(ErrorCode::Overloaded, "the node is stopping")),
+        task.await.unwrap_or_else(|error| {
+            if error.is_panic() {
+                Err(Error::new(ErrorCode::Internal, format!("a blocking task failed: {error}")))
+            } else {
+                Err(Error::new(ErrorCode::Overloaded, "the node is stopping"))
+            }
         })
     }
 }

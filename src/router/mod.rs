@@ -340,10 +340,9 @@ impl Router {
 
 /// Returns the leader according to `replica`, and whether the replica is stuck and may have missed a leader change.
 fn leadership(replica: &Replica<Keyspace>) -> (Leader, bool) {
-    match replica.is_thread_stuck() {
-        // A stuck member that is the only voter keeps its lease, and can still serve reads.
-        true if replica.has_lease() => (Leader::Local, false),
-        true => (Leader::Unknown, true),
-        false => (replica.leader(), false),
+    if !replica.is_thread_stuck() {
+        return (replica.leader(), false);
     }
+    // A stuck member that is the only voter keeps its lease, and can still serve reads.
+    if replica.has_lease() { (Leader::Local, false) } else { (Leader::Unknown, true) }
 }

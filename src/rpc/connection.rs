@@ -145,9 +145,10 @@ impl ConnectionState {
     }
 
     fn not_sent(&self, reason: &Error) -> Completion {
-        match self.established {
-            true => Completion::Reconnect(reason.clone()),
-            false => Completion::Done(Err(CallError::NotSent(reason.clone()))),
+        if self.established {
+            Completion::Reconnect(reason.clone())
+        } else {
+            Completion::Done(Err(CallError::NotSent(reason.clone())))
         }
     }
 }
@@ -443,12 +444,9 @@ impl<'a> Driver<'a> {
                 // A busy server extends the deadlines of all calls.
                 if frame.timeout_ms > 0 {
                     let extended = Instant::now() + Duration::from_millis(frame.timeout_ms.into());
-                    connection
-                        .state
-                        .lock()
-                        .calls
-                        .values_mut()
-                        .for_each(|call| call.deadline = call.deadline.max(extended));
+                    for call in connection.state.lock().calls.values_mut() {
+                        call.deadline = call.deadline.max(extended);
+                    }
                 }
                 if !std::mem::take(&mut self.rejected) {
                     connection.observe(Ok(()));
@@ -479,7 +477,9 @@ impl<'a> Driver<'a> {
         let is_sending = written != before.1 && self.wire.backlog() >= LARGE_FRAME_BYTES;
         let is_receiving = unread != before.2 && unread >= LARGE_FRAME_BYTES;
         if is_sending || is_receiving {
-            self.connection.state.lock().calls.values_mut().for_each(|call| call.deadline += now - before.0);
+            for call in self.connection.state.lock().calls.values_mut() {
+                call.deadline += now - before.0;
+            }
         }
         let mut state = self.connection.state.lock();
         state.heard_at = Some(self.last_received);

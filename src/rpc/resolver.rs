@@ -39,9 +39,12 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
         (*began + if name.addresses.is_empty() { LOOKUP_TIMEOUT } else { PATIENCE }, ended.clone())
     });
     let _ = timeout_at(deadline, ended.changed()).await;
-    with_name(address, |name| match name.addresses.is_empty() {
-        true => Err(io::Error::other(name.error.as_deref().unwrap_or("name resolution timed out"))),
-        false => Ok(name.addresses.clone()),
+    with_name(address, |name| {
+        if name.addresses.is_empty() {
+            Err(io::Error::other(name.error.as_deref().unwrap_or("name resolution timed out")))
+        } else {
+            Ok(name.addresses.clone())
+        }
     })
 }
 

@@ -263,7 +263,9 @@ impl node::Listener for Listener {
 
     fn stop(self: Box<Self>) {
         // The call sends the command; the future only waits for it.
-        self.handles.iter().for_each(|handle| drop(handle.stop(false)));
+        for handle in &self.handles {
+            drop(handle.stop(false));
+        }
         wait_until(Instant::now() + COMMAND_TIMEOUT, || self.thread.is_finished());
     }
 }

@@ -75,13 +75,14 @@ impl DataDir {
         // Check before locking, so that no lock file is left in an unrelated directory.
         let identity_path = path.join(identity::FILE_NAME);
         if !identity_path.exists() && has_unrelated_files(&path)? {
-            return Err(match [LOG_DIR, STATE_DIR].iter().any(|name| path.join(name).exists()) {
-                true => corruption_error(&identity_path, "the file is missing"),
-                false => Error::new(
+            return Err(if [LOG_DIR, STATE_DIR].iter().any(|name| path.join(name).exists()) {
+                corruption_error(&identity_path, "the file is missing")
+            } else {
+                Error::new(
                     ErrorCode::IncompatibleDataDir,
                     format!("{} is not a catstore data directory", path.display()),
                 )
-                .hint("choose another --data directory"),
+                .hint("choose another --data directory")
             });
         }
         let locks = fs_util::lock_dir(&path)?;

@@ -95,7 +95,9 @@ pub fn repair(state: &dyn State, relocate: &mut RelocateFn<'_>, fetch: &mut Fetc
         let relocated = relocate(relocations);
         writer.commit();
         relocated?;
-        rows.iter().for_each(|row| values.finish_repair(row, None));
+        for row in &rows {
+            values.finish_repair(row, None);
+        }
     }
     Ok(rows.len())
 }
@@ -265,10 +267,9 @@ fn relocate_files(
         // Prefetching overlaps the reads, which is about ten times faster than issuing them one by one.
         let mut upcoming = found.iter();
         let mut prefetch = |count| {
-            upcoming
-                .by_ref()
-                .take(count)
-                .for_each(|(pointer, length, ..)| values.prefetch(*pointer, *length));
+            for (pointer, length, ..) in upcoming.by_ref().take(count) {
+                values.prefetch(*pointer, *length);
+            }
         };
         prefetch(PREFETCH_DEPTH);
         let mut relocations = Vec::new();

@@ -160,12 +160,13 @@ impl ValueLog {
         };
         let mut resolved = record::inline_buffer(&value[..header_length], length);
         let read = self.read(pointer, length, &mut resolved).and_then(|()| {
-            match record::checksum_matches(&resolved, header_length) {
-                true => Ok(()),
-                false => Err(self.corrupt_file(
+            if record::checksum_matches(&resolved, header_length) {
+                Ok(())
+            } else {
+                Err(self.corrupt_file(
                     pointer,
                     format!("checksum mismatch in the value at offset {}", pointer.offset),
-                )),
+                ))
             }
         });
         match read {
@@ -269,12 +270,13 @@ impl ValueLog {
         let file = self.open(pointer.file).map_err(read_error)?;
         let end = bytes.len() + length;
         file.read_append_at(bytes, length, pointer.offset.into()).map_err(read_error)?;
-        match bytes.len() == end {
-            true => Ok(()),
-            false => Err(self.corrupt_file(
+        if bytes.len() == end {
+            Ok(())
+        } else {
+            Err(self.corrupt_file(
                 pointer,
                 format!("the file ends before offset {}", pointer.offset as usize + length),
-            )),
+            ))
         }
     }
 

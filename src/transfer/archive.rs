@@ -452,9 +452,10 @@ impl EntryReader<'_> {
         if self.size > 0 {
             return Err(corrupt_archive(&format!("it is truncated within {}", self.name)));
         }
-        match entry.checksum(self.crc.clone().finalize()) == self.expected {
-            true => Ok(()),
-            false => Err(corrupt_archive(&format!("{} does not match its checksum", self.name))),
+        if entry.checksum(self.crc.clone().finalize()) == self.expected {
+            Ok(())
+        } else {
+            Err(corrupt_archive(&format!("{} does not match its checksum", self.name)))
         }
     }
 }

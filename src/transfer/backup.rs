@@ -179,9 +179,10 @@ impl Output {
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match self.compresses {
-            true => self.append(&gzip::member(bytes)?)?,
-            false => self.append(bytes)?,
+        if self.compresses {
+            self.append(&gzip::member(bytes)?)?;
+        } else {
+            self.append(bytes)?;
         }
         Ok(bytes.len())
     }

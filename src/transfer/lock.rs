@@ -146,11 +146,10 @@ impl<'a> HeldLock<'a> {
 
     /// Fails if the lock has been lost.
     pub fn check(&self) -> Result<()> {
-        match persist(|| self.is_claimed_by(&self.lock.claim))? {
-            true => Ok(()),
-            false => {
-                Err(Error::new(ErrorCode::Locked, "another process has taken over or released the lock"))
-            }
+        if persist(|| self.is_claimed_by(&self.lock.claim))? {
+            Ok(())
+        } else {
+            Err(Error::new(ErrorCode::Locked, "another process has taken over or released the lock"))
         }
     }
 

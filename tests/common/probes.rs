@@ -141,10 +141,12 @@ impl Subscription {
         for (publisher, sent) in acknowledged {
             let received: BTreeSet<u64> =
                 self.received.get(publisher).into_iter().flatten().copied().collect();
-            let end = match self.is_open {
-                true => u64::MAX,
-                false if publisher.starts_with(TRANSACTIONS) => 0,
-                false => received.last().copied().unwrap_or(0),
+            let end = if self.is_open {
+                u64::MAX
+            } else if publisher.starts_with(TRANSACTIONS) {
+                0
+            } else {
+                received.last().copied().unwrap_or(0)
             };
             let due = sent.iter().filter(|number| (self.first..end).contains(number));
             missing.extend(
@@ -248,9 +250,10 @@ fn publish(shared: &Shared, port: u16, in_transaction: bool) {
         sleep_ms(INTERVAL_MS);
         let number = shared.next_message.fetch_add(1, SeqCst);
         let command = format!("PUBLISH {CHANNEL} {name}:{number}");
-        let reply = match in_transaction {
-            true => connection.query(&["MULTI", "INCR probe:messages", &command, "EXEC"]),
-            false => connection.query(&[&command]),
+        let reply = if in_transaction {
+            connection.query(&["MULTI", "INCR probe:messages", &command, "EXEC"])
+        } else {
+            connection.query(&[&command])
         };
         if reply.is_ok() {
             shared.acknowledged.lock().entry(name.clone()).or_default().push(number);

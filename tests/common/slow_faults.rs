@@ -35,9 +35,10 @@ pub fn set_cpu_quota(node: &Node, percent: Option<u64>) {
     let Some(procs_file) = &node.spec.cgroup_procs else { return };
     let quota = percent.map(|percent| (QUOTA_PERIOD_US * percent / 100).to_string());
     let v2_file = procs_file.with_file_name("cpu.max");
-    let written = match v2_file.exists() {
-        true => fs::write(v2_file, quota.as_deref().unwrap_or("max")),
-        false => fs::write(procs_file.with_file_name("cpu.cfs_quota_us"), quota.as_deref().unwrap_or("-1")),
+    let written = if v2_file.exists() {
+        fs::write(v2_file, quota.as_deref().unwrap_or("max"))
+    } else {
+        fs::write(procs_file.with_file_name("cpu.cfs_quota_us"), quota.as_deref().unwrap_or("-1"))
     };
     written.expect("set the CPU quota");
 }

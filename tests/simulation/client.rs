@@ -222,12 +222,13 @@ impl Client {
     pub fn check_liveness(&self, now: u64) -> Result<(), String> {
         let idle_ms = (now - self.last_completed) / MS;
         let pending = self.replays.len();
-        match idle_ms > 10_000 || pending > 0 {
-            true => Err(format!(
+        if idle_ms > 10_000 || pending > 0 {
+            Err(format!(
                 "client {} last completed an operation {idle_ms} ms ago; {pending} replays are pending",
                 self.number
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -98,9 +98,10 @@ fn check_membership<M: SimMachine>(
     }
     let applied = nodes.running(group).map(|(_, process)| process.member.machine().position().index);
     let applied: BTreeSet<u64> = applied.collect();
-    match applied.first().zip(applied.last()).is_some_and(|(first, last)| first + 40 < *last) {
-        true => Err(format!("a member of group {group} is behind at the end: {applied:?}")),
-        false => Ok(()),
+    if applied.first().zip(applied.last()).is_some_and(|(first, last)| first + 40 < *last) {
+        Err(format!("a member of group {group} is behind at the end: {applied:?}"))
+    } else {
+        Ok(())
     }
 }
 
@@ -157,12 +158,13 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
     let incomplete = needed.iter().find(|(upload, count)| chunks.get(*upload) != Some(*count));
     // Chunks of abandoned uploads are collected long after the simulation ends.
     let orphaned = chunks.keys().filter(|upload| !needed.contains_key(*upload)).count() as u64;
-    match counted == found && incomplete.is_none() && orphaned <= unreferenced && unexpected.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
+    if counted == found && incomplete.is_none() && orphaned <= unreferenced && unexpected.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
             "counters (keys, bytes, expiring, expiries, requests, uploads) are {counted:?}, rows give \
              {found:?}; incomplete value: {incomplete:?}; orphaned uploads: {orphaned}; \
              unexpected rows: {unexpected:?}"
-        )),
+        ))
     }
 }

@@ -396,8 +396,8 @@ impl<M: SimMachine> Node<M> {
         let now = self.clock.ms(sys.now);
         let wall_ms = self.clock.wall_ms(sys.now);
         let before = bug_hooks::log_metadata(process.member.core().log());
-        // The clock of a long transaction is from an earlier round.
         let last_index = process.member.core().last_index();
+        // The clock of a long transaction is from an earlier round.
         let is_long = process.member.is_busy();
         let done = catch_crash(|| process.round(now, wall_ms, &mut recorder));
         let core = process.member.core();

@@ -429,16 +429,18 @@ impl World {
                 workers.chain(masters).filter(|(.., entry)| entry.removal_reason.is_none())
             {
                 let id = raft_id(index);
-                let contact = match is_worker {
-                    true => self.operator.heartbeats.get(&(master, index)).map(|(at, _)| *at),
-                    false => (id == master || active.contains(&id)).then_some(now),
+                let contact = if is_worker {
+                    self.operator.heartbeats.get(&(master, index)).map(|(at, _)| *at)
+                } else {
+                    (id == master || active.contains(&id)).then_some(now)
                 };
                 let seen = self.operator.last_seen.entry((master, is_worker, index)).or_insert(now);
                 *seen = contact.map_or(*seen, |contact| contact.max(*seen));
                 let dead = now - *seen > if entry.dead { LIVENESS_TIMEOUT } else { self.operator.dead_after };
-                commands.extend((dead != entry.dead).then_some(match is_worker {
-                    true => TopologyCommand::SetWorkerDead { index, dead },
-                    false => TopologyCommand::SetMasterDead { index, dead },
+                commands.extend((dead != entry.dead).then_some(if is_worker {
+                    TopologyCommand::SetWorkerDead { index, dead }
+                } else {
+                    TopologyCommand::SetMasterDead { index, dead }
                 }));
             }
             let reports = planning::collect_reports(&topology, self.operator.reports_at(now, master));

@@ -29,9 +29,10 @@ impl<'a> Generator<'a> {
         history: &'a mut History,
         versions: &'a [Option<u64>; KEY_COUNT],
     ) -> Generator<'a> {
-        let candidates = match sys.one_in(2) {
-            true => keys::in_same_slot(sys.random.up_to(KEY_COUNT - 1)),
-            false => (0..KEY_COUNT).collect(),
+        let candidates = if sys.one_in(2) {
+            keys::in_same_slot(sys.random.up_to(KEY_COUNT - 1))
+        } else {
+            (0..KEY_COUNT).collect()
         };
         Generator { sys, history, candidates, versions }
     }

@@ -93,9 +93,10 @@ fn disk_use_is_bounded_while_data_is_overwritten() {
         for pass in 0..=OVERWRITES {
             let mut keys = all_keys.clone();
             for position in 0..count {
-                match is_uniform && pass > 0 {
-                    true => keys[position] = rng.below(count as u64) as usize,
-                    false => keys.swap(position, rng.below(position as u64 + 1) as usize),
+                if is_uniform && pass > 0 {
+                    keys[position] = rng.below(count as u64) as usize
+                } else {
+                    keys.swap(position, rng.below(position as u64 + 1) as usize)
                 }
             }
             keys.iter().for_each(|key| last_pass[*key] = pass);

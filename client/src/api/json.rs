@@ -230,9 +230,10 @@ impl Serialize for JsonBytes {
 
 impl<'de> Deserialize<'de> for JsonBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<JsonBytes, D::Error> {
-        match deserializer.is_human_readable() {
-            true => deserializer.deserialize_any(JsonBytesVisitor),
-            false => deserializer.deserialize_bytes(JsonBytesVisitor),
+        if deserializer.is_human_readable() {
+            deserializer.deserialize_any(JsonBytesVisitor)
+        } else {
+            deserializer.deserialize_bytes(JsonBytesVisitor)
         }
     }
 }

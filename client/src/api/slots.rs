@@ -187,9 +187,10 @@ impl SlotTable {
     pub fn validate(&self) -> Result<(), String> {
         let is_valid = |range: &SlotRange| range.first <= range.last && range.last < SLOT_COUNT;
         let is_disjoint = |pair: &[SlotRange]| pair[0].last < pair[1].first;
-        match self.ranges.iter().all(is_valid) && self.ranges.windows(2).all(is_disjoint) {
-            true => Ok(()),
-            false => Err(format!("slots overlap or are out of range: {:?}", self.ranges)),
+        if self.ranges.iter().all(is_valid) && self.ranges.windows(2).all(is_disjoint) {
+            Ok(())
+        } else {
+            Err(format!("slots overlap or are out of range: {:?}", self.ranges))
         }
     }
 }

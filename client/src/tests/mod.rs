@@ -311,12 +311,11 @@ fn write_is_retried_on_the_new_owner_of_a_moved_slot() {
     after.epoch = 2;
     let mut moved = false;
     let old = MockNode::with_listener(listener, old, move |request| {
-        match request.line.starts_with("GET /cluster") {
-            true => view_response(if moved { &after } else { &before }),
-            false => {
-                moved = true;
-                problem_response("421 Misdirected Request", ErrorCode::Moved, "")
-            }
+        if request.line.starts_with("GET /cluster") {
+            view_response(if moved { &after } else { &before })
+        } else {
+            moved = true;
+            problem_response("421 Misdirected Request", ErrorCode::Moved, "")
         }
     });
     assert!(put(&client(&old.address)).is_ok());
@@ -358,9 +357,12 @@ fn read_fails_over_from_an_unresponsive_node() {
 
 #[test]
 fn slow_reads_report_the_timeout_and_retries() {
-    let owner = single_node_cluster(|request| match request.line.starts_with("GET /kv/B ") {
-        true => problem_response("503 Service Unavailable", ErrorCode::NoQuorum, ""),
-        false => MockAction::Hang,
+    let owner = single_node_cluster(|request| {
+        if request.line.starts_with("GET /kv/B ") {
+            problem_response("503 Service Unavailable", ErrorCode::NoQuorum, "")
+        } else {
+            MockAction::Hang
+        }
     });
     let reports = Arc::new(Mutex::new(Vec::new()));
     let shared = reports.clone();
@@ -382,9 +384,12 @@ fn slow_reads_report_the_timeout_and_retries() {
 fn reads_return_the_value_and_its_metadata() {
     let checksum = crc32fast::hash(b"happy");
     let headers = format!("ETag: \"3\"\r\nContent-Type: a/b\r\nCatstore-Checksum: crc32={checksum:08x}\r\n");
-    let node = single_node_cluster(move |request| match request.line.contains("/kv/A") {
-        true => respond("200 OK", &headers, "happy"),
-        false => problem_response("404 Not Found", ErrorCode::NotFound, ""),
+    let node = single_node_cluster(move |request| {
+        if request.line.contains("/kv/A") {
+            respond("200 OK", &headers, "happy")
+        } else {
+            problem_response("404 Not Found", ErrorCode::NotFound, "")
+        }
     });
     let client = client(&node.address);
     let value = client.get("A").unwrap().unwrap();
@@ -474,11 +479,13 @@ fn connect_needs_only_one_reachable_seed() {
 
 #[test]
 fn compare_and_swap_requires_a_matching_version() {
-    let node =
-        single_node_cluster(|request| match request.head.to_ascii_lowercase().contains("if-match: \"3\"") {
-            true => respond("200 OK", ETAG_HEADER, ""),
-            false => problem_response("412 Precondition Failed", ErrorCode::ConditionFailed, ""),
-        });
+    let node = single_node_cluster(|request| {
+        if request.head.to_ascii_lowercase().contains("if-match: \"3\"") {
+            respond("200 OK", ETAG_HEADER, "")
+        } else {
+            problem_response("412 Precondition Failed", ErrorCode::ConditionFailed, "")
+        }
+    });
     let client = client(&node.address);
     assert_eq!(client.compare_and_swap("A", Some(3), "x").unwrap().map(|stored| stored.version), Some(7));
     assert_eq!(client.compare_and_swap("A", None, "x").unwrap(), None);

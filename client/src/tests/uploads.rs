@@ -52,9 +52,10 @@ impl MockStore {
         let content: Vec<u8> = self.chunks.values().flatten().copied().collect();
         let expected =
             format!("POST {path}&size={LARGE_SIZE}&checksum={:08x}&ttl=60000ms ", crc32fast::hash(&content));
-        match line.starts_with(&expected) && content.len() == LARGE_SIZE {
-            true => respond("201 Created", ETAG_HEADER, ""),
-            false => problem_response("409 Conflict", ErrorCode::Conflict, ""),
+        if line.starts_with(&expected) && content.len() == LARGE_SIZE {
+            respond("201 Created", ETAG_HEADER, "")
+        } else {
+            problem_response("409 Conflict", ErrorCode::Conflict, "")
         }
     }
 }

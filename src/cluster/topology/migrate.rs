@@ -173,14 +173,14 @@ impl Topology {
     }
 
     fn check_group(&self, group: u32) -> Result<(), TopologyReply> {
-        match self.group_ids().contains(&group) {
-            true if self.group(group).dissolved => reject(format!("group {group} was dissolved"), SEE_STATUS),
-            true => Ok(()),
-            false => {
-                let active = format_ids(self.active_groups());
-                reject(format!("there is no group {group}"), format!("active groups: {active}"))
-            }
+        if !self.group_ids().contains(&group) {
+            let active = format_ids(self.active_groups());
+            return reject(format!("there is no group {group}"), format!("active groups: {active}"));
         }
+        if self.group(group).dissolved {
+            return reject(format!("group {group} was dissolved"), SEE_STATUS);
+        }
+        Ok(())
     }
 
     /// Rejects IDs that were never allocated. The IDs of finished migrations are accepted.

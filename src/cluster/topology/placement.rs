@@ -114,11 +114,15 @@ mod tests {
         ) {
             let mut topology = with_three_replicas();
             for (number, (domain, moves_now)) in domains.into_iter().zip(moves_now).enumerate() {
-                register(&mut topology, match has_zones {
-                    true => Location { zone: Some(domain.to_string()), host: number.to_string() },
-                    false => Location { zone: None, host: domain.to_string() },
-                });
-                let _ = moves_now && move_one(&mut topology);
+                let location = if has_zones {
+                    Location { zone: Some(domain.to_string()), host: number.to_string() }
+                } else {
+                    Location { zone: None, host: domain.to_string() }
+                };
+                register(&mut topology, location);
+                if moves_now {
+                    move_one(&mut topology);
+                }
             }
             prop_assert!((0..20).any(|_| !move_one(&mut topology)));
             prop_assert_eq!(topology.group_sizes().into_values().collect::<Vec<_>>(), [3, 3, 3]);

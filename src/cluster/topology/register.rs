@@ -153,13 +153,15 @@ impl Topology {
         let lost = replaced.filter(|lost| is_server || request.replace == Some(*lost) || is_safe(*lost));
         let occupant = node_at_address(&self.workers, request).filter(|(index, _)| lost != Some(*index));
         if let Some((index, data)) = occupant {
-            let advice = match *data == request.data {
-                true if replaced == Some(index) => format!(
+            let advice = if *data != request.data {
+                format!("use --data {data}, or --replace {index} if its data is lost")
+            } else if replaced == Some(index) {
+                format!(
                     "its data is no longer there and its group has no quorum without it, so restore the data, \
                      start the other members and retry, or use --replace {index} to see the remaining options"
-                ),
-                true => format!("its data is no longer there, so restore it or use --replace {index}"),
-                false => format!("use --data {data}, or --replace {index} if its data is lost"),
+                )
+            } else {
+                format!("its data is no longer there, so restore it or use --replace {index}")
             };
             return reject(
                 format!("worker {index} is registered at this address with data directory {data}"),

@@ -172,11 +172,10 @@ fn server_of<'a>(status: &'a MasterStatus, master: &MasterStatusEntry) -> Option
 }
 
 fn master_label(status: &MasterStatus, master: &MasterStatusEntry) -> String {
-    match master.server {
-        true => {
-            short_name(&master.address, status.masters.iter().map(|other| other.address.as_str())).to_owned()
-        }
-        false => format!("master {}", master.index),
+    if master.server {
+        short_name(&master.address, status.masters.iter().map(|other| other.address.as_str())).to_owned()
+    } else {
+        format!("master {}", master.index)
     }
 }
 
@@ -343,9 +342,10 @@ fn upgrade_note(status: &MasterStatus) -> Option<String> {
         .chain(masters.map(|master| (master_label(status, master), master.newest_version)))
         .partition(|(_, version)| *version > status.cluster_version);
     let names: Vec<String> = old.into_iter().map(|(name, _)| name).collect();
-    let condition = match names.is_empty() {
-        true => "every node is up and every group is healthy".to_owned(),
-        false => format!("the new release also runs on {}", names.join(", ")),
+    let condition = if names.is_empty() {
+        "every node is up and every group is healthy".to_owned()
+    } else {
+        format!("the new release also runs on {}", names.join(", "))
     };
     (!upgraded.is_empty()).then(|| {
         format!("upgrading: the cluster keeps version {} until {condition}\n", status.cluster_version)
@@ -359,9 +359,10 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
         || groups.iter().filter(|group| group.slots > 0 && group.keys.is_some()).map(|group| group.archive);
     let age_ms = archives().flatten().map(|archive| archive.age_ms).max()?;
     let age = text::format_seconds(age_ms / 1000);
-    let mut line = match archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
-        true => format!("continuous backup: restorable up to {age} ago"),
-        false => format!("continuous backup: not restorable yet after {age}"),
+    let mut line = if archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
+        format!("continuous backup: restorable up to {age} ago")
+    } else {
+        format!("continuous backup: not restorable yet after {age}")
     };
     let gaps = archives().flatten().map(|archive| archive.gaps).max().filter(|gaps| *gaps > 0);
     line.extend(gaps.map(|gaps| format!("; it has had {}", text::pluralize(gaps, "gap"))));

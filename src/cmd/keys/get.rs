@@ -103,10 +103,13 @@ impl Args {
 
     fn download<'a>(&self, client: &'a Client, resume_point: ResumePoint) -> Result<Download<'a>> {
         let key = arg_bytes(&self.key);
-        client.download(key, self.stale, resume_point)?.ok_or_else(|| match self.stale {
-            true => key_not_found(self.database.db, key)
-                .hint("a lagging replica may not have it yet; retry without --stale"),
-            false => key_not_found(self.database.db, key),
+        client.download(key, self.stale, resume_point)?.ok_or_else(|| {
+            if self.stale {
+                key_not_found(self.database.db, key)
+                    .hint("a lagging replica may not have it yet; retry without --stale")
+            } else {
+                key_not_found(self.database.db, key)
+            }
         })
     }
 

@@ -180,9 +180,10 @@ impl Args {
         let started = Instant::now();
         let snapshot = download(&import, &mut Link::open(&source, Request::Snapshot)?)?;
         self.print(&Files::of_snapshot(snapshot)?.import(import, client.as_ref())?, started)?;
-        match self.dry_run && !survey.warnings.is_empty() {
-            true => Err(Error::new(ErrorCode::Conflict, "the source uses features that catstore lacks")),
-            false => Ok(()),
+        if self.dry_run && !survey.warnings.is_empty() {
+            Err(Error::new(ErrorCode::Conflict, "the source uses features that catstore lacks"))
+        } else {
+            Ok(())
         }
     }
 

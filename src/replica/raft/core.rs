@@ -645,11 +645,10 @@ impl<L: RaftLog> Core<L> {
             && self.applied.1 == raft.term
             && self.membership.voters_outgoing.is_empty()
             && self.membership.voters.contains(&raft.id);
-        match settled {
-            true if self.is_sole_voter() => u64::MAX,
-            true => self.lease.until(raft.term),
-            false => 0,
+        if !settled {
+            return 0;
         }
+        if self.is_sole_voter() { u64::MAX } else { self.lease.until(raft.term) }
     }
 
     fn role(&self) -> RaftRole {

@@ -263,7 +263,9 @@ impl<M: StateMachine> FairQueue<M> {
 
     /// Ends the cooldown if it has elapsed.
     pub fn end_cooldown_if_due(&mut self, now: u64) {
-        self.lanes[HEAVY..].iter_mut().for_each(|lane| lane.is_cooling_down = now < self.cooldown_until);
+        for lane in &mut self.lanes[HEAVY..] {
+            lane.is_cooling_down = now < self.cooldown_until;
+        }
     }
 
     fn cool_down_if_slow(&mut self, class: &RequestClass, now: u64, duration_ms: u64) {

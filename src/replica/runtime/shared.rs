@@ -240,7 +240,9 @@ impl<M: StateMachine> Shared<M> {
         let offers = std::mem::take(&mut *self.offers.lock());
         drop(offers);
         let held = std::mem::take(&mut *self.held.lock());
-        held.iter().filter_map(Weak::upgrade).for_each(|cell| drop(cell.lock().take()));
+        for cell in held.iter().filter_map(Weak::upgrade) {
+            *cell.lock() = None;
+        }
     }
 
     pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {

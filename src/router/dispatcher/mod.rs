@@ -812,7 +812,9 @@ impl Dispatcher {
         self.lanes.retain(|lane| lane.group() != attempt.group);
         let results = response.into_reply().and_then(|reply| decode_results(&reply));
         let results = results.inspect_err(|error| self.fail_portion(&attempt.portion, error)).ok()?;
-        attempt.portion.iter().for_each(|index| self.parts[*index].unresolved = None);
+        for index in &attempt.portion {
+            self.parts[*index].unresolved = None;
+        }
         Some(results).filter(|results| !results.is_empty())
     }
 
@@ -941,7 +943,9 @@ impl Dispatcher {
     }
 
     fn fail_portion(&mut self, portion: &[usize], error: &Error) {
-        portion.iter().for_each(|index| self.finish(*index, Err(error.clone())));
+        for index in portion {
+            self.finish(*index, Err(error.clone()));
+        }
     }
 }
 

@@ -72,7 +72,9 @@ impl Router {
     pub async fn count(&self, caller: &Caller, options: Options) -> Result<DatabaseCounts> {
         let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
             Reply::Counts(counts) => {
-                totals.iter_mut().zip(counts.databases).for_each(|(total, count)| *total += count);
+                for (total, count) in totals.iter_mut().zip(counts.databases) {
+                    *total += count;
+                }
                 coverage.add(&counts.slots, counts.migrated_to)
             }
             reply => Err(reply.unexpected()),

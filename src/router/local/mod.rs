@@ -134,9 +134,10 @@ impl Router {
         deadline: Instant,
     ) -> Result<Response> {
         let max_keys = replica.snapshot()?.published.config.light.rows as usize;
-        let rejected = match request.transactions[0].keys().count() > max_keys {
-            true => Response { results: vec![Err(kv::too_expensive_for_a_reader())], ..Response::default() },
-            false => replica.submit(Arc::clone(&request), deadline).await?,
+        let rejected = if request.transactions[0].keys().count() > max_keys {
+            Response { results: vec![Err(kv::too_expensive_for_a_reader())], ..Response::default() }
+        } else {
+            replica.submit(Arc::clone(&request), deadline).await?
         };
         if !matches!(&rejected.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded) {
             return Ok(rejected);

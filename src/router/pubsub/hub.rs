@@ -171,7 +171,9 @@ impl Hub {
         let monitors = self.monitors.read().clone();
         let mut mailboxes = self.mailboxes.lock().clone();
         mailboxes.retain(|id, _| !monitors.contains_key(id));
-        recipients.among(&mailboxes).for_each(|mailbox| mailbox.close());
+        for mailbox in recipients.among(&mailboxes) {
+            mailbox.close();
+        }
     }
 
     /// Returns how many subscriptions `message` matches. A pattern counts once, and also if it exceeds `max_steps`.
@@ -256,10 +258,9 @@ impl Hub {
         mailboxes.sort_by_cached_key(|mailbox| Reverse(mailbox.backlog()));
         // The margin keeps this from running for every message.
         let is_short = || !pool.admits(tenant, bytes + pool.limit() / 16);
-        mailboxes
-            .iter()
-            .take_while(|mailbox| is_short() && mailbox.backlog() > 0)
-            .for_each(|mailbox| mailbox.close());
+        for mailbox in mailboxes.iter().take_while(|mailbox| is_short() && mailbox.backlog() > 0) {
+            mailbox.close();
+        }
         memory.set_unchecked(bytes);
         memory
     }
@@ -449,7 +450,9 @@ impl Subscriber {
 impl Drop for Subscriber {
     fn drop(&mut self) {
         for topic in Topic::ALL {
-            self.subscriptions[topic as usize].keys().for_each(|name| self.hub.remove(topic, name, self.id));
+            for name in self.subscriptions[topic as usize].keys() {
+                self.hub.remove(topic, name, self.id);
+            }
         }
         if self.is_monitor() {
             self.hub.update_monitors(|monitors| drop(monitors.remove(&self.id)));

@@ -64,7 +64,9 @@ impl Hub {
     /// Closes the mailboxes that can receive notifications, because some may have been missed.
     pub(super) fn disconnect_listeners(&self) {
         for listeners in self.listeners.lock().values() {
-            listeners.mailboxes.values().for_each(|mailbox| mailbox.close());
+            for mailbox in listeners.mailboxes.values() {
+                mailbox.close();
+            }
         }
     }
 
@@ -94,7 +96,9 @@ impl Hub {
         let Some(listeners) = tenants.get_mut(&tenant) else { return };
         let is_too_long = listeners.memory.amount() >= scale_to_memory(MAX_BACKLOG_BYTES);
         if is_too_long || listeners.memory.grow(messages.iter().map(Message::size).sum()).is_err() {
-            listeners.mailboxes.values().for_each(|mailbox| mailbox.close());
+            for mailbox in listeners.mailboxes.values() {
+                mailbox.close();
+            }
             return listeners.discard_backlog();
         }
         listeners.backlog.extend(messages);

@@ -126,7 +126,9 @@ impl Table {
                 Registration::Confirmed(known) => outdated.extend((change.version > *known).then_some(*id)),
             }
         }
-        outdated.into_iter().for_each(|id| self.invalidate(id, &change.key));
+        for id in outdated {
+            self.invalidate(id, &change.key);
+        }
     }
 
     /// Returns the prefixes of `name` that a client has asked for.
@@ -146,7 +148,9 @@ impl Table {
         let Some(client) = self.clients.get_mut(&id) else { return };
         client.send(Invalidation::Everything);
         client.key_memory.set_unchecked(0);
-        std::mem::take(&mut client.keys).iter().for_each(|key| self.unregister(id, key));
+        for key in std::mem::take(&mut client.keys).iter() {
+            self.unregister(id, key);
+        }
     }
 
     /// Removes a client and its prefixes, but not its keys.
@@ -167,7 +171,9 @@ impl Tracking {
     /// Tells every client to discard its cache.
     pub(super) fn flush(&self) {
         let mut table = self.0.lock();
-        table.clients.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| table.flush(id));
+        for id in table.clients.keys().copied().collect::<Vec<_>>() {
+            table.flush(id);
+        }
     }
 
     /// Tells the clients about `changes`. The keys that match one prefix share a message.
@@ -323,7 +329,9 @@ impl Drop for Tracker {
     fn drop(&mut self) {
         let mut table = self.tracking.0.lock();
         let keys = table.take_client(self.id).into_iter().flat_map(|client| client.keys);
-        keys.for_each(|key| table.unregister(self.id, &key));
+        for key in keys {
+            table.unregister(self.id, &key);
+        }
     }
 }
 

@@ -124,7 +124,9 @@ impl Ring {
     /// Discards all records and continues at `position`.
     pub(super) fn restart(&mut self, incarnation: u64, position: FeedPosition) {
         self.wake_all(self.end);
-        self.subscribers.values_mut().for_each(|subscriber| subscriber.armed_at = None);
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.armed_at = None;
+        }
         self.incarnation = incarnation;
         self.start = position;
         self.end = position;
@@ -245,10 +247,12 @@ impl Ring {
             let filter = &subscriber.filter;
             self.armed.of(filter).entry(filter.prefix.clone()).or_default().insert(id);
         }
-        match batch.next > from {
-            true => Read::Batch(batch),
-            false if is_current => Read::Idle,
-            false => Read::Missing,
+        if batch.next > from {
+            Read::Batch(batch)
+        } else if is_current {
+            Read::Idle
+        } else {
+            Read::Missing
         }
     }
 }

@@ -45,6 +45,8 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let deletion = PrefixDeletion { prefix, after, limit };
     let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);
     let mut deleted = call.audited(what, delete).await?;
-    deleted.after.iter_mut().for_each(|after| call.database.strip(&mut after.0));
+    if let Some(after) = &mut deleted.after {
+        call.database.strip(&mut after.0);
+    }
     Ok(respond::json(&deleted, false))
 }

@@ -275,7 +275,9 @@ pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
     // Serializing a full page takes milliseconds.
     let serialize = move || {
         let keys = page.keys.iter_mut().map(|listed| &mut listed.key).chain(&mut page.after);
-        keys.for_each(|key| database.strip(&mut key.0));
+        for key in keys {
+            database.strip(&mut key.0);
+        }
         Ok(serde_json::to_vec(&page).unwrap_or_default())
     };
     let json = blocking(serialize).await?;

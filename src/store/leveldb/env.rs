@@ -56,9 +56,10 @@ unsafe extern "C" fn catstore_read_table(
         buffer.write_bytes(0, *length);
         std::slice::from_raw_parts_mut(buffer, *length)
     };
-    errno_of(match page_cache::is_probing() {
-        true => page_cache::read_cached(table, bytes, offset).map_err(io::Error::from),
-        false => table.read_at(bytes, offset).map(|count| *length = count),
+    errno_of(if page_cache::is_probing() {
+        page_cache::read_cached(table, bytes, offset).map_err(io::Error::from)
+    } else {
+        table.read_at(bytes, offset).map(|count| *length = count)
     })
 }
 

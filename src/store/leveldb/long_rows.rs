@@ -186,9 +186,10 @@ pub(super) fn scan(keys: &dyn RawKeys, from: &[u8], to: &[u8], visit: &mut Visit
             }
             let stride = &key[level.prefix.len()..];
             let spilled = read_spilled(keys, key, stored)?;
-            let Node { label, kind } = match stride.len() == level.width {
-                true => Node::decode(spilled.as_deref().unwrap_or(stored))?,
-                false => Node { label: &[], kind: Kind::Leaf(stored) },
+            let Node { label, kind } = if stride.len() == level.width {
+                Node::decode(spilled.as_deref().unwrap_or(stored))?
+            } else {
+                Node { label: &[], kind: Kind::Leaf(stored) }
             };
             row.truncate(level.depth);
             row.extend_from_slice(stride);

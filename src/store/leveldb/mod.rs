@@ -458,7 +458,9 @@ impl LevelDbState {
         let first = long_rows::unused_key_after(from);
         let last = long_rows::unused_key_after(to);
         let mut bounds = Writebatch::new();
-        [&first, &last].into_iter().for_each(|key| bounds.delete(RawKey::of(key)));
+        for key in [&first, &last] {
+            bounds.delete(RawKey::of(key));
+        }
         // An error is latched, and the next write reports it.
         let _ = self.write_keys(&bounds, false);
         self.database.compact(&RawKey::of(from), &RawKey::of(&last));
@@ -561,7 +563,9 @@ impl State for LevelDbState {
     fn write_large(&self, batch: WriteBatch) -> Result<()> {
         self.count_changes(&batch);
         self.put(&batch, false)?;
-        batch.changes.into_iter().for_each(|(row, _)| drop(self.cache.remove(&row[..])));
+        for (row, _) in batch.changes {
+            self.cache.remove(&row[..]);
+        }
         Ok(())
     }
 

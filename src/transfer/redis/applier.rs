@@ -319,9 +319,10 @@ impl<'a> Applier<'a> {
     fn send(&mut self, range: std::ops::Range<usize>) -> Result<()> {
         let end_of = |count: usize| count.checked_sub(1).map_or(0, |index| self.pending[index].end);
         let steps = &self.steps[end_of(range.start)..end_of(range.end)];
-        let (offset, selected) = match range.end == self.pending.len() {
-            true => (self.position.offset, self.position.selected),
-            false => self.pending[range.end - 1].position,
+        let (offset, selected) = if range.end == self.pending.len() {
+            (self.position.offset, self.position.selected)
+        } else {
+            self.pending[range.end - 1].position
         };
         let progress = Progress::At(Position { offset, selected, ..self.position.clone() });
         let is_divisible = range.len() > 1;

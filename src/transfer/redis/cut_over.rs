@@ -159,10 +159,11 @@ impl<'a> CutOver<'a> {
             only.map_or(master.position_of(lock).is_some(), |database| imports(lock, database))
         });
         if locks.is_empty() {
-            return Err(match all.completed.iter().any(|lock| master.position_of(lock).is_some()) {
-                true => conflict(format!("the import from {} has been cut over already", source.address)),
-                false => conflict(format!("no import has a copy of {}", source.address))
-                    .hint("run `catstore import URL --follow` until it is in step, also after a failover or a restart"),
+            return Err(if all.completed.iter().any(|lock| master.position_of(lock).is_some()) {
+                conflict(format!("the import from {} has been cut over already", source.address))
+            } else {
+                conflict(format!("no import has a copy of {}", source.address))
+                    .hint("run `catstore import URL --follow` until it is in step, also after a failover or a restart")
             });
         }
         if !options.are_writers_stopped && !options.ignores_other_databases {
@@ -248,11 +249,10 @@ impl<'a> CutOver<'a> {
             std::thread::sleep(QUIET_TIME);
         }
         // This also notices a restart, which would have undone the settings.
-        match self.catch_up(deadline)? == last_write {
-            true => Ok(()),
-            false => {
-                Err(conflict("something still writes to the source").hint("find it with `redis-cli monitor`"))
-            }
+        if self.catch_up(deadline)? == last_write {
+            Ok(())
+        } else {
+            Err(conflict("something still writes to the source").hint("find it with `redis-cli monitor`"))
         }
     }
 

@@ -101,10 +101,7 @@ impl Follower<'_> {
     fn run(&mut self, link: Option<Link>) -> Result<std::convert::Infallible> {
         let mut link = link.map_or_else(|| Link::open(self.source, Request::Everything), Ok)?;
         loop {
-            let mut spool = match link.is_full {
-                true => self.copy(link)?,
-                false => Spool::start(self.source, link)?,
-            };
+            let mut spool = if link.is_full { self.copy(link)? } else { Spool::start(self.source, link)? };
             link = self.apply(&mut spool)?;
             (self.import.report)("the source no longer has the writes that were missed; copying it again");
         }
@@ -132,9 +129,12 @@ impl Follower<'_> {
         (self.import.report)(&format!("copying a snapshot of {}", format_bytes(snapshot.length)));
         // The earlier copy is kept until its replacement is known to be complete.
         snapshot.read_snapshot(&self.import, None, &|| Ok(()))?.0.check_complete()?;
-        let proceed = || match spool.is_superseded() {
-            true => Err(Error::new(ErrorCode::Conflict, "the snapshot has been superseded")),
-            false => Ok(()),
+        let proceed = || {
+            if spool.is_superseded() {
+                Err(Error::new(ErrorCode::Conflict, "the snapshot has been superseded"))
+            } else {
+                Ok(())
+            }
         };
         let import = self.import;
         match self.applier.load(&replication_id, offset, |loader| {

@@ -32,9 +32,10 @@ pub fn spool_error(error: io::Error) -> Error {
 /// Fails if `used` bytes are more than what is still free next to `file`. That is left to others, such as a worker.
 pub fn check_space(file: &File, used: u64) -> Result<()> {
     let space = rustix::fs::fstatvfs(file).map_err(|error| spool_error(error.into()))?;
-    match used <= space.f_bavail.saturating_mul(space.f_frsize) {
-        true => Ok(()),
-        false => Err(spool_error(io::Error::other("it would take more than half of the free space"))),
+    if used <= space.f_bavail.saturating_mul(space.f_frsize) {
+        Ok(())
+    } else {
+        Err(spool_error(io::Error::other("it would take more than half of the free space")))
     }
 }
 
@@ -268,9 +269,10 @@ impl Receiver {
     }
 
     fn check_open(&self) -> Result<()> {
-        match self.shared.state.lock().is_closed {
-            true => Err(Error::new(ErrorCode::Closed, "the import has ended")),
-            false => Ok(()),
+        if self.shared.state.lock().is_closed {
+            Err(Error::new(ErrorCode::Closed, "the import has ended"))
+        } else {
+            Ok(())
         }
     }
 }

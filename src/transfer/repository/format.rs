@@ -148,9 +148,10 @@ impl Segment {
     }
 
     pub fn verify(&self, timeline: TimelineId, object: &[u8]) -> Result<()> {
-        match hash(&Segment { hash: 0, ..*self }.path(timeline), object) == self.hash {
-            true => Ok(()),
-            false => Err(altered(&self.path(timeline))),
+        if hash(&Segment { hash: 0, ..*self }.path(timeline), object) == self.hash {
+            Ok(())
+        } else {
+            Err(altered(&self.path(timeline)))
         }
     }
 

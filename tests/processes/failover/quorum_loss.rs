@@ -35,10 +35,8 @@ fn minority_rejects_requests_and_loses_no_writes() {
         fleet.wait_for_catch_up();
         let leader = fleet.leader();
         let followers = fleet.followers(fleet.leader());
-        let (survivor, lost) = match leader_survives {
-            true => (leader, followers),
-            false => (followers[0], vec![leader, followers[1]]),
-        };
+        let (survivor, lost) =
+            if leader_survives { (leader, followers) } else { (followers[0], vec![leader, followers[1]]) };
         lost.iter().for_each(|index| fleet.members[*index].kill());
         std::thread::scope(|scope| {
             scope.spawn(|| assert_unavailable(&fleet.members[survivor]));

@@ -121,10 +121,7 @@ fn long_transactions() {
         loop {
             let started = Instant::now();
             assert_eq!(redis.call(&["EVAL", script, "0", &rounds.to_string()]), Value::Integer(1));
-            match started.elapsed() > Duration::from_secs(7) {
-                true => break,
-                false => rounds *= 1.4,
-            }
+            if started.elapsed() > Duration::from_secs(7) { break } else { rounds *= 1.4 }
         }
     });
 }

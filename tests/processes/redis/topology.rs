@@ -35,13 +35,14 @@ fn each_handshake_shows_a_topology_that_redis_could_have() {
 
         assert_eq!(greet(node, JEDIS).1, [Value::ok(), Value::ok()]);
 
-        let expected = match index == leader {
-            true => ["role master".to_owned(), "connected_slaves:2".into(), "master ".into()],
-            false => [
+        let expected = if index == leader {
+            ["role master".to_owned(), "connected_slaves:2".into(), "master ".into()]
+        } else {
+            [
                 "role replica".into(),
                 format!("master_port:{leader_port}"),
                 format!("slave 127.0.0.1 {leader_port}"),
-            ],
+            ]
         };
         wait_until("HELLO, INFO and ROLE name the leader", || {
             let (_, replies) = greet(node, LETTUCE);

@@ -44,9 +44,10 @@ fn corrupt_random_file(dir: &Path, rng: &mut Rng) -> String {
     let offset = rng.below(written) as usize;
     let bit = rng.below(8);
     let truncate = rng.below(4) == 0;
-    match truncate {
-        true => bytes.truncate(offset),
-        false => bytes[offset] ^= 1 << bit,
+    if truncate {
+        bytes.truncate(offset);
+    } else {
+        bytes[offset] ^= 1 << bit;
     }
     fs::write(file, &bytes).unwrap();
     format!("{}: bit {bit} of byte {offset} of {written}, truncated: {truncate}", file.display())

@@ -75,9 +75,9 @@ fn build(redis: &mut Redis, rng: &mut Rng) -> (Vec<&'static str>, Vec<&'static s
             add_item(redis, rng, (command, command), lengths);
         }
     }
-    // It is close to the limit of 64 MiB.
     let command = COMMANDS[rng.below(5) as usize];
     let name = length(rng);
+    // It is close to the limit of 64 MiB.
     add_item(redis, rng, (command, "huge"), (name, 63 * MIB - name));
     add_item(redis, rng, (command, "huge"), (1, 1));
 

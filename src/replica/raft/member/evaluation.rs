@@ -199,9 +199,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             let earlier = self.in_flight.len();
             self.propose(now, proposal, responses);
             // Exclude the evaluation time from the commit latency.
-            self.in_flight
-                .range_mut(earlier..)
-                .for_each(|entry| entry.proposed_at = Some(now + evaluation_ms));
+            for entry in self.in_flight.range_mut(earlier..) {
+                entry.proposed_at = Some(now + evaluation_ms);
+            }
         }
         Ok(())
     }

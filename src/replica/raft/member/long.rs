@@ -195,7 +195,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if let Some(Long { stage: Stage::Evaluating { result, .. }, .. }) = &mut self.long {
             result.wait();
         }
-        self.applying.iter_mut().for_each(|applying| applying.result.wait());
+        if let Some(applying) = &mut self.applying {
+            applying.result.wait();
+        }
     }
 
     /// Returns the size of the largest effects that every member can apply.

@@ -278,13 +278,16 @@ fn slow_index_delays_writes_without_blocking_the_member() {
     }
     for (slow, does_drain) in [(&[1][..], true), (&[2, 3], true), (&[1], false), (&[2, 3], false)] {
         DRAINS.take();
-        let mut group = Group::configured(3, |config| match slow.contains(&config.id) {
-            true => MemberConfig {
-                memtable_bytes: 20_000,
-                spawn: |drain| DRAINS.with_borrow_mut(|drains| drains.push(drain)),
-                ..config
-            },
-            false => config,
+        let mut group = Group::configured(3, |config| {
+            if slow.contains(&config.id) {
+                MemberConfig {
+                    memtable_bytes: 20_000,
+                    spawn: |drain| DRAINS.with_borrow_mut(|drains| drains.push(drain)),
+                    ..config
+                }
+            } else {
+                config
+            }
         });
         group.ticks_until(|group| {
             let membership = group.members[&1].core().membership();

@@ -298,9 +298,10 @@ where
         // Check for throttling before calling `poll_submissions`. In the opposite order, throttling could end
         // between the two calls, and the thread would sleep without being woken by new submissions.
         let max_wait = if self.member.is_throttled() { THROTTLE_POLL } else { Duration::MAX };
-        let timeout = match self.poll_submissions() || self.member.has_work() {
-            true => Duration::ZERO,
-            false => deadline.remaining().min(max_wait),
+        let timeout = if self.poll_submissions() || self.member.has_work() {
+            Duration::ZERO
+        } else {
+            deadline.remaining().min(max_wait)
         };
         let core = self.member.core();
         let next_index = self.member.machine().position().index + 1;
@@ -401,8 +402,12 @@ where
             respond(&mut self.callers, ticket, Err(error));
         }
         let unknown = Error::unknown_outcome(format!("{reason}; the write may have been applied"));
-        self.callers.drain().for_each(|(_, caller)| drop(caller.send(Err(unknown.clone()))));
-        self.readers.drain().for_each(|(_, reader)| drop(reader.send(Err(rejection.clone()))));
+        for (_, caller) in self.callers.drain() {
+            let _ = caller.send(Err(unknown.clone()));
+        }
+        for (_, reader) in self.readers.drain() {
+            let _ = reader.send(Err(rejection.clone()));
+        }
         let mut close = None;
         for job in self.jobs.try_iter() {
             match job {
@@ -620,7 +625,9 @@ where
         if let Some(fetch) = outputs.fetch {
             self.start_transfer(fetch);
         }
-        outputs.tasks.into_iter().for_each(|task| self.start_task(task));
+        for task in outputs.tasks {
+            self.start_task(task);
+        }
         for task in outputs.digests {
             self.start_digest(task);
         }
