@@ -16,7 +16,8 @@ impl Expiry {
     /// Converts the time to the group clock.
     pub(crate) fn resolve(self, txn: &Txn<'_>) -> u64 {
         match self {
-            Expiry::In(delay) => txn.now().saturating_add_signed(delay),
+            // Backups and replies hold the time as an `i64`.
+            Expiry::In(delay) => txn.now().saturating_add_signed(delay).min(i64::MAX as u64),
             Expiry::At(time) => time.saturating_sub(txn.wall_clock_offset()).max(0).unsigned_abs(),
         }
     }

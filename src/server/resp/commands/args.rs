@@ -2,7 +2,6 @@
 
 use crate::access::Tenant;
 use crate::api::slots::DATABASE_COUNT;
-use crate::clock::wall_clock_ms;
 use crate::codec::Blob;
 use crate::kv::{CommandError, Expiry, Key, ScanOptions, parse_double, parse_integer};
 use crate::server::resp::errors::SYNTAX;
@@ -10,6 +9,10 @@ use crate::server::resp::session::Session;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::ops::Range;
+
+/// The start of 2026 in Unix milliseconds. Redis rejects a delay that overflows when it is added to the current time.
+/// Parsers read no clock, so they add it to this time, and accept every delay that Redis does.
+pub(super) const EARLIEST_NOW_MS: i64 = 1_767_225_600_000;
 
 /// The arguments of a request. Index 0 is the command name.
 pub(in crate::server::resp) struct Args<'a> {
@@ -163,7 +166,7 @@ impl<'a> Args<'a> {
         let time = self.integer(index)?.checked_mul(factor);
         let expiry = match unit {
             TimeUnit::UnixSeconds | TimeUnit::UnixMilliseconds => time.map(Expiry::At),
-            _ => time.filter(|time| time.checked_add(wall_clock_ms() as i64).is_some()).map(Expiry::In),
+            _ => time.filter(|time| time.checked_add(EARLIEST_NOW_MS).is_some()).map(Expiry::In),
         };
         expiry.ok_or_else(|| self.invalid_expiry())
     }

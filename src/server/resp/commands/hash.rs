@@ -1,9 +1,8 @@
 //! Commands on hashes.
 
-use super::args::TimeUnit;
+use super::args::{EARLIEST_NOW_MS, TimeUnit};
 use super::{Args, ONE_KEY, ParseResult, Spec, data, excerpt};
 use crate::api::Condition;
-use crate::clock::wall_clock_ms;
 use crate::codec::Blob;
 use crate::kv::number::MAX_FLOAT_LEN;
 use crate::kv::{CommandError, ExpireFlags, Expiry, HashCommand, Ttl};
@@ -111,7 +110,7 @@ fn field_expiry(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<Expiry,
     }
     let expiry = args.expiry(index, unit)?;
     let time = match expiry {
-        Expiry::In(delay) => delay.saturating_add(wall_clock_ms() as i64),
+        Expiry::In(delay) => delay.saturating_add(EARLIEST_NOW_MS),
         Expiry::At(time) => time,
     };
     if time <= MAX_EXPIRY_MS { Ok(expiry) } else { Err(args.invalid_expiry()) }

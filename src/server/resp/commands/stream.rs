@@ -1,7 +1,7 @@
 //! Commands on streams.
 
+use super::args::EARLIEST_NOW_MS;
 use super::{Args, NO_KEYS, ONE_KEY, ParseResult, Spec, data, excerpt};
-use crate::clock::wall_clock_ms;
 use crate::kv::types::stream::{
     AutoClaim, Claim, DeliveryTime, GroupAction, NewId, PendingQuery, ReadPosition, StreamId, StreamInfo,
     StreamRead, Threshold, Trim,
@@ -289,7 +289,7 @@ fn block_timeout(text: &[u8]) -> Result<u64, CommandError> {
     match parse_integer(text) {
         None => fail("ERR timeout is not an integer or out of range"),
         Some(..0) => fail("ERR timeout is negative"),
-        Some(timeout) if timeout.checked_add(wall_clock_ms() as i64).is_none() => {
+        Some(timeout) if timeout.checked_add(EARLIEST_NOW_MS).is_none() => {
             fail("ERR timeout is out of range")
         }
         Some(timeout) => Ok(timeout as u64),
