@@ -4,10 +4,9 @@
 
 use catstore::internals::access::{Caller, Tenant};
 use catstore::internals::kv::{
-    self, Command, Keyspace, Request, Script, ScriptCommand, ScriptConfig, Transaction,
+    self, Command, Keyspace, Request, Script, ScriptCommand, ScriptConfig, Transaction, execute_script_call,
 };
 use catstore::internals::replica::{BatchContext, Effort, Evaluator as _, GroupTime, StateMachine as _};
-use catstore::internals::server::resp::execute_script_call;
 use catstore::internals::store::state::{Generations as _, State};
 use catstore_client::api::slots::SlotTable;
 use catstore_client::error::ErrorCode;

@@ -28,7 +28,7 @@
 //!
 //! # Adding a command
 //!
-//! Add a variant and a function to the file of its data type in [`types`].
+//! Add its row, its variant and its code to the file of its data type in [`types`]. `CONTRIBUTING.md` has an example.
 
 pub mod changes;
 pub mod dump;
@@ -73,10 +73,11 @@ pub use types::internal::InternalCommand;
 pub use types::key::{ExpireFlags, KeyCommand};
 pub use types::keyspace::{KeyspaceCommand, ListQuery, MAX_PAGE_BYTES};
 pub use types::list::ListCommand;
-pub use types::script_call::{KeyScan, ScriptCall};
+pub use types::script_call::{ScriptCall, execute_script_call, parse_script_call};
 pub use types::set::SetCommand;
 pub use types::sorted_set::SortedSetCommand;
 pub use types::stream::StreamCommand;
 pub use types::string::{Set, StringCommand};
+pub use types::table::{has_command, parse_replicated};
 pub use types::ttl::{Expiry, Ttl};
 pub use types::upload::{FinishUpload, UploadCommand};

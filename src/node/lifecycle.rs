@@ -71,8 +71,8 @@ pub trait Listener {
 ///
 /// Fails if the options are invalid, the port or the data directory is unusable, the directory belongs to another name or
 /// cluster, or the cluster rejects the node. A new worker also fails if no master is reachable.
-pub fn run(options: NodeOptions, listen: Listen, handler: crate::kv::ScriptHandler) -> Result<Exit> {
-    let node = &Node::new(options, handler)?;
+pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
+    let node = &Node::new(options)?;
     raise_open_file_limit();
     stderr::init_non_blocking()
         .map_err(|error| Error::new(ErrorCode::Io, "cannot start the log thread").cause(error))?;

@@ -95,13 +95,13 @@ pub struct Node {
 }
 
 impl Node {
-    fn new(options: NodeOptions, handler: kv::ScriptHandler) -> Result<Arc<Node>> {
+    fn new(options: NodeOptions) -> Result<Arc<Node>> {
         options.check()?;
         let shared = Arc::new(Shared::new(options)?);
         let options = &shared.options;
         let max_value = options.worker.as_ref().map_or(u64::MAX, |worker| worker.max_value);
         let scripts = kv::ScriptConfig {
-            handler: (!options.no_scripts).then_some(handler),
+            handler: (!options.no_scripts).then_some(kv::execute_script_call),
             real_time: true,
             isolates_compiler: true,
         };

@@ -37,11 +37,6 @@ use tokio::net::TcpStream;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
 
-/// Parses the commands that scripts call.
-pub const SCRIPT_HANDLER: crate::kv::ScriptHandler = super::resp::execute_script_call;
-
-pub use super::resp::{has_command, parse_replicated};
-
 /// Length of the kernel's queue of connections that have not been accepted yet.
 const BACKLOG: i32 = 4096;
 const MAX_CLIENT_PERMITS: usize = 50_000;
@@ -105,7 +100,7 @@ pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
     let permits = client_permits(getrlimit(Resource::Nofile).current, system::memory_limit());
     let admission =
         Arc::new(Admission::new(permits, node.options().tokens.is_some().then_some(AUTH_TIMEOUT)));
-    let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command, parse_replicated));
+    let handler = Arc::new(http::Handler::new(Arc::clone(node), resp::run_command));
     // Sentinel connections are never admitted, so the oldest ones make room for new ones.
     let sentinel_admission = Arc::new(Admission::new(permits / 10, None));
 

@@ -14,4 +14,4 @@ mod listener;
 pub mod resp;
 mod socket;
 
-pub use listener::{SCRIPT_HANDLER, has_command, listen, parse_replicated};
+pub use listener::listen;

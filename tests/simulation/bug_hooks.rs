@@ -121,7 +121,7 @@ pub fn call_without_sets(
 ) -> Result<Reply, Failure> {
     match &arguments[0][..] {
         b"SET" => Ok(Reply::Ok),
-        _ => catstore::internals::server::SCRIPT_HANDLER(txn, scope, arguments),
+        _ => kv::execute_script_call(txn, scope, arguments),
     }
 }
 

@@ -5,7 +5,6 @@ use crate::scripts::Program;
 use crate::workload::Generator;
 use bytes::Bytes;
 use catstore::internals::codec::Blob;
-use catstore::internals::kv::rdb;
 use catstore::internals::kv::types::list::End;
 use catstore::internals::kv::types::serialization::Restore;
 use catstore::internals::kv::types::sorted_set::Extreme;
@@ -13,7 +12,7 @@ use catstore::internals::kv::{
     Command, ExpireFlags, Key, KeyCommand, ListCommand, ScriptCall, SortedSetCommand, StreamCommand,
     Transaction,
 };
-use catstore::internals::server::resp::parse_script_call;
+use catstore::internals::kv::{parse_script_call, rdb};
 use catstore_client::api::{Item, JsonBytes, KeyType};
 use std::io::Cursor;
 

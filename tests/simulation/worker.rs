@@ -17,7 +17,6 @@ use catstore::internals::kv::{
 use catstore::internals::replica::{
     BatchContext, Effort, Evaluator, RaftRole, Snapshot, StateMachine, Ticket,
 };
-use catstore::internals::server::SCRIPT_HANDLER;
 use catstore::internals::store::record::checksum;
 use catstore_client::error::{Error, ErrorCode, Result};
 use std::sync::Arc;
@@ -55,8 +54,11 @@ struct ChunkReader {
 /// Returns random keyspace settings. For most seeds, the budgets are so small that ordinary transactions exceed
 /// them.
 pub fn random_config(sys: &mut System) -> kv::Config {
-    let handler =
-        if sys.bug == Bug::ScriptWriteLost { crate::bug_hooks::call_without_sets } else { SCRIPT_HANDLER };
+    let handler = if sys.bug == Bug::ScriptWriteLost {
+        crate::bug_hooks::call_without_sets
+    } else {
+        kv::execute_script_call
+    };
     let scripts = kv::ScriptConfig { handler: Some(handler), real_time: false, isolates_compiler: false };
     let defaults = kv::Config { scripts, ..kv::Config::default() };
     if sys.one_in(4) {

@@ -10,7 +10,7 @@ use crate::kv::MAX_VALUE_SIZE;
 use crate::node::{
     self, Exit, MasterOptions, NodeOptions, SentinelOptions, WorkerOptions, address, recover_topology,
 };
-use crate::server::{SCRIPT_HANDLER, listen};
+use crate::server::listen;
 use crate::stderr;
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
@@ -328,7 +328,7 @@ impl MasterArgs {
 
 /// Runs a node, and then the same command line again in this process, if the node asks for it.
 fn run(options: NodeOptions) -> Result<()> {
-    match node::run(options, listen, SCRIPT_HANDLER)? {
+    match node::run(options, listen)? {
         Exit::Done => Ok(()),
         Exit::StartAgain | Exit::SetAside => {
             stderr::flush();

@@ -4,7 +4,6 @@ use crate::api::slots::DATABASE_COUNT;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
 use crate::error::{Error, ErrorCode, Result};
-use crate::server::{has_command, parse_replicated};
 use crate::text;
 use crate::transfer::lock;
 use crate::transfer::rdb::{Imported, Selection};
@@ -125,7 +124,6 @@ impl Args {
                     with_expired: false,
                 },
                 source,
-                parse: parse_replicated,
                 progress: progress::bytes_bar,
                 report: |line| {
                     output::set_status_line(None);
@@ -160,7 +158,7 @@ impl Args {
         }
         let import = self.import(address, source.database)?;
         let mut session = source.connect()?;
-        let mut survey = survey(&mut session, has_command)?;
+        let mut survey = survey(&mut session)?;
         let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
         let skew = client.as_ref().and_then(|client| compare_clocks(client, &mut session).err());
         drop(session);

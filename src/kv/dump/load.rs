@@ -8,13 +8,14 @@ use crate::api::{Item, KeyType};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
-use crate::kv::model::{CommandError, Key, RequestLimits, STRICT_REQUEST_KEYS};
+use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
 use crate::kv::types::command::Command;
 use crate::kv::types::hash::HashCommand;
 use crate::kv::types::items::Element;
 use crate::kv::types::key::{ExpireFlags, KeyCommand};
 use crate::kv::types::lock::LockCommand;
 use crate::kv::types::string::{Set, StringCommand};
+use crate::kv::types::table::parse_replicated;
 use crate::kv::types::ttl::Expiry;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -65,9 +66,6 @@ pub enum LoadStep {
     },
 }
 
-/// Parses a [`LoadStep::Command`], and returns `None` if it writes nothing. Only the Redis adapter knows the syntax.
-pub type CommandParser = fn(u8, &[Bytes]) -> Result<Option<Command>, CommandError>;
-
 /// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be counted before
 /// they are decoded, because an empty one takes 32 times more memory than input.
 fn count_strings(load: &[u8]) -> usize {
@@ -88,9 +86,9 @@ fn count_strings(load: &[u8]) -> usize {
 /// # Errors
 ///
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
-pub fn parse(mut load: &[u8], limits: &RequestLimits, parser: CommandParser) -> Result<(usize, Transaction)> {
+pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transaction)> {
     let transaction = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::default() };
-    let mut builder = Builder { transaction, target: None, rejects_repeats: false, parser };
+    let mut builder = Builder { transaction, target: None, rejects_repeats: false };
     let (mut steps, mut field_bytes) = (0, 0usize);
     while !load.is_empty() {
         field_bytes = field_bytes.saturating_add(count_strings(load).saturating_mul(Item::size_of([0])));
@@ -116,7 +114,6 @@ struct Builder {
     transaction: Transaction,
     target: Option<(Key, KeyType)>,
     rejects_repeats: bool,
-    parser: CommandParser,
 }
 
 impl Builder {
@@ -177,7 +174,7 @@ impl Builder {
                 let arguments: Vec<Bytes> = arguments.into_iter().map(|argument| argument.0).collect();
                 self.transaction
                     .commands
-                    .extend((self.parser)(database, &arguments).map_err(|error| invalid(&error.text()))?);
+                    .extend(parse_replicated(database, &arguments).map_err(|error| invalid(&error.text()))?);
             }
             _ => return Err(invalid("a step of the load does not fit its key")),
         }
@@ -215,7 +212,7 @@ mod tests {
         let items = items.into_iter().map(|item| LoadStep::Item(Element(item)));
         let steps = [LoadStep::Replace(b"a".to_vec().into(), key_type)].into_iter().chain(items);
         let load: Vec<u8> = steps.flat_map(|step| crate::codec::encode(&step).unwrap()).collect();
-        parse(&load, &RequestLimits::strict(0), |_, _| Ok(None)).map(|(_, transaction)| transaction)
+        parse(&load, &RequestLimits::strict(0)).map(|(_, transaction)| transaction)
     }
 
     #[test]
@@ -239,7 +236,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..14u8, 0..60)) {
-            let _ = parse(&load, &RequestLimits::strict(0), |_, _| Ok(None));
+            let _ = parse(&load, &RequestLimits::strict(0));
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::api::{CollectionPage, Item};
 use crate::kv::types::export::PageQuery;
-use crate::server::resp::parse_script_call;
+use crate::kv::types::script_call::parse_script_call;
 use bytes::Bytes;
 use std::cell::Cell;
 

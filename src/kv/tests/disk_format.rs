@@ -8,7 +8,7 @@ use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
 use crate::kv::migration::Step;
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction};
 use crate::kv::model::migrations::{InPhase, OutPhase, Source, TargetState, TransferPosition};
-use crate::server::resp::parse_script_call;
+use crate::kv::types::script_call::parse_script_call;
 use crate::store::disk::SystemDisk;
 use crate::store::log::{LogWrite, RaftLog as _, SEGMENT_SIZE};
 use crate::store::record::{self, Meta, ValueType};

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::txn::ScriptHandler;
-use crate::server::resp::execute_script_call;
+use crate::kv::types::script_call::execute_script_call;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 

@@ -199,8 +199,8 @@ pub struct ScriptConfig {
     pub isolates_compiler: bool,
 }
 
-/// Executes a `redis.call`, whose argument list is never empty. The node supplies this function, because only the Redis
-/// adapter knows the syntax of the commands.
+/// Executes a `redis.call`, whose argument list is never empty. This hook lets `script` call `types`, the layer
+/// above it. Only tests use a function other than [`execute_script_call`](crate::kv::execute_script_call).
 pub type ScriptHandler = fn(&mut Txn<'_>, &mut ScriptScope, &[Bytes]) -> Result<Reply, Failure>;
 
 /// The state that the calls of one script share.

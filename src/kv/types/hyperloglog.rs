@@ -4,6 +4,7 @@
 //! registers that are either run-length encoded (*sparse*) or packed into 6 bits each (*dense*). The estimator is from
 //! Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
 
+use super::spec::{ALL_KEYS, CommandSpec, ONE_KEY, spec};
 use crate::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::blocks::Editor;
@@ -25,6 +26,18 @@ const MAX_POINT_UPDATES: usize = 8;
 
 const WRONG_TYPE: CommandError = CommandError::new("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPT: CommandError = CommandError::new("INVALIDOBJ Corrupted HLL object detected");
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("pfadd", -2, "write denyoom fast", ONE_KEY.with("RW insert"), |args| {
+        Ok(HyperLogLogCommand::Add { key: args.key(1)?, elements: args.blobs(2) }.into())
+    }),
+    spec("pfcount", -2, "readonly", ALL_KEYS.with("RW access"), |args| {
+        Ok(HyperLogLogCommand::Count(args.keys(1..args.len())?).into())
+    }),
+    spec("pfmerge", -2, "write denyoom", ALL_KEYS.with_first("RW access insert", "RO access"), |args| {
+        Ok(HyperLogLogCommand::Merge { destination: args.key(1)?, sources: args.keys(2..args.len())? }.into())
+    }),
+];
 
 /// A command on HyperLogLogs.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -1,16 +1,18 @@
 //! Commands that apply to keys of any type.
 
+use super::args::{Args, SYNTAX, TimeUnit, excerpt, wrong_arity};
 use super::command::{Command, Gather};
 use super::export::PageQuery;
 use super::items::{self, Element};
 use super::serialization::{self, Restore};
 use super::set::SetReader;
 use super::sort::Sort;
+use super::spec::{ALL_KEYS, CommandSpec, KeySpec, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use super::ttl::Expiry;
 use crate::api::{Condition, KeyType};
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
-use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, ValueData};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Order, Reply, ValueData};
 use crate::kv::txn::Txn;
 use crate::kv::txn::blocks::visible_meta;
 use crate::kv::txn::dictionary::{MAX_LISTPACK_FIELDS, MAX_LISTPACK_VALUE};
@@ -21,6 +23,45 @@ use smallvec::smallvec;
 
 /// The per-key overhead, in bytes, that `MEMORY USAGE` adds to the size of a value.
 const KEY_OVERHEAD: i64 = 64;
+
+const READ: &str = "readonly fast";
+const WRITE: &str = "write fast";
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("copy", -3, "write denyoom", TWO_KEYS.with_first("RO access", "OW update"), parse_copy),
+    spec("del", -2, "write", ALL_KEYS.with("RM delete"), parse_delete),
+    spec("dump", 2, "readonly", ONE_KEY, |args| Ok(KeyCommand::Dump(args.key(1)?).into())),
+    spec("exists", -2, READ, ALL_KEYS.with("RO"), parse_exists),
+    spec("expire", -3, WRITE, ONE_KEY.with("RW update"), |args| parse_expire(args, TimeUnit::Seconds)),
+    spec("expireat", -3, WRITE, ONE_KEY.with("RW update"), |args| parse_expire(args, TimeUnit::UnixSeconds)),
+    spec("expiretime", 2, READ, ONE_KEY, |args| parse_ttl(args, TimeUnit::UnixSeconds)),
+    spec("memory", -2, "readonly", KeySpec::new(2, 2, 1).with("RO"), parse_memory),
+    spec("move", 3, WRITE, ONE_KEY, parse_move_key),
+    spec("object", -2, "readonly", KeySpec::new(2, 2, 1).with("RO"), parse_object).with_help(OBJECT_HELP),
+    spec("persist", 2, WRITE, ONE_KEY.with("RW update"), |args| Ok(KeyCommand::Persist(args.key(1)?).into())),
+    spec("pexpire", -3, WRITE, ONE_KEY.with("RW update"), |args| parse_expire(args, TimeUnit::Milliseconds)),
+    spec("pexpireat", -3, WRITE, ONE_KEY.with("RW update"), |args| {
+        parse_expire(args, TimeUnit::UnixMilliseconds)
+    }),
+    spec("pexpiretime", 2, READ, ONE_KEY, |args| parse_ttl(args, TimeUnit::UnixMilliseconds)),
+    spec("pttl", 2, READ, ONE_KEY, |args| parse_ttl(args, TimeUnit::Milliseconds)),
+    spec("rename", 3, "write", TWO_KEYS.with_first("RW access delete", "OW update"), |args| {
+        parse_rename(args, true)
+    }),
+    spec("renamenx", 3, WRITE, TWO_KEYS.with_first("RW access delete", "OW insert"), |args| {
+        parse_rename(args, false)
+    }),
+    spec("restore", -4, "write denyoom", ONE_KEY.with("OW update"), parse_restore),
+    spec("restore-asking", -4, "write denyoom asking", ONE_KEY.with("OW update"), parse_restore),
+    spec("sort", -2, "write denyoom movablekeys", ONE_KEY.with_first("RO access", "OW update"), |args| {
+        parse_sort(args, true)
+    }),
+    spec("sort_ro", -2, "readonly movablekeys", ONE_KEY, |args| parse_sort(args, false)),
+    spec("touch", -2, READ, ALL_KEYS.with("RO"), parse_exists),
+    spec("ttl", 2, READ, ONE_KEY, |args| parse_ttl(args, TimeUnit::Seconds)),
+    spec("type", 2, READ, ONE_KEY.with("RO"), |args| Ok(KeyCommand::Type(args.key(1)?).into())),
+    spec("unlink", -2, WRITE, ALL_KEYS.with("RM delete"), parse_delete),
+];
 
 /// A command on keys of any type.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -254,6 +295,183 @@ impl KeyCommand {
             }
         }
     }
+}
+
+const OBJECT_HELP: &str = "OBJECT <subcommand> [<arg> ...]. Subcommands are:
+ENCODING <key>
+    Return the encoding that Redis would typically use for the value of <key>.
+IDLETIME <key>
+    Return the number of seconds since <key> was last written.
+REFCOUNT <key>
+    Accepted for compatibility. Returns 1 if <key> exists.";
+
+/// `COPY source destination [DB database] [REPLACE]`
+fn parse_copy(args: &Args<'_>) -> ParseResult {
+    let (mut database, mut replace, mut index) = (args.database, false, 3);
+    while index < args.len() {
+        match &args.option(index)[..] {
+            "REPLACE" => replace = true,
+            "DB" if index + 1 < args.len() => {
+                index += 1;
+                database = args.database_at(index)?;
+            }
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    let (from, to) = (args.key(1)?, args.key_in(database, 2)?);
+    if from == to {
+        return Err(CommandError::new("ERR source and destination objects are the same"));
+    }
+    Ok(KeyCommand::Copy { from, to, replace }.into())
+}
+
+fn parse_delete(args: &Args<'_>) -> ParseResult {
+    Ok(KeyCommand::Delete(args.keys(1..args.len())?).into())
+}
+
+fn parse_exists(args: &Args<'_>) -> ParseResult {
+    Ok(KeyCommand::Exists(args.keys(1..args.len())?).into())
+}
+
+/// `EXPIRE key time [NX | XX] [GT | LT]` and its variants.
+fn parse_expire(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
+    let mut flags = ExpireFlags { nx: false, xx: false, gt: false, lt: false };
+    for index in 3..args.len() {
+        match &args.option(index)[..] {
+            "NX" => flags.nx = true,
+            "XX" => flags.xx = true,
+            "GT" => flags.gt = true,
+            "LT" => flags.lt = true,
+            _ => return Err(format!("ERR Unsupported option {}", excerpt(args.get(index))).into()),
+        }
+    }
+    if flags.nx && (flags.xx || flags.gt || flags.lt) {
+        return Err(CommandError::new("ERR NX and XX, GT or LT options at the same time are not compatible"));
+    }
+    if flags.gt && flags.lt {
+        return Err(CommandError::new("ERR GT and LT options at the same time are not compatible"));
+    }
+    Ok(KeyCommand::Expire { expiry: args.expiry(2, unit)?, key: args.key(1)?, flags }.into())
+}
+
+/// `MEMORY USAGE key`
+fn parse_memory(args: &Args<'_>) -> ParseResult {
+    match &args.option(1)[..] {
+        "USAGE" => Ok(KeyCommand::MemoryUsage(args.key(2)?).into()),
+        _ => Err(args.unknown_subcommand()),
+    }
+}
+
+/// `MOVE key database`
+fn parse_move_key(args: &Args<'_>) -> ParseResult {
+    let database = args.database_at(2)?;
+    if database == args.database {
+        return Err(CommandError::new("ERR source and destination objects are the same"));
+    }
+    Ok(KeyCommand::Move { from: args.key(1)?, to: args.key_in(database, 1)? }.into())
+}
+
+/// `OBJECT ENCODING | FREQ | IDLETIME | REFCOUNT key`
+fn parse_object(args: &Args<'_>) -> ParseResult {
+    match &args.option(1)[..] {
+        "ENCODING" if args.len() == 3 => Ok(KeyCommand::Encoding(args.key(2)?).into()),
+        "REFCOUNT" if args.len() == 3 => Ok(KeyCommand::ReferenceCount(args.key(2)?).into()),
+        "IDLETIME" if args.len() == 3 => Ok(KeyCommand::IdleTime(args.key(2)?).into()),
+        "FREQ" if args.len() == 3 => Err(CommandError::new(
+            "ERR An LFU maxmemory policy is not selected, access frequency not tracked.",
+        )),
+        name @ ("ENCODING" | "FREQ" | "IDLETIME" | "REFCOUNT") => {
+            Err(wrong_arity(&format!("object|{}", name.to_lowercase())))
+        }
+        _ => Err(args.unknown_subcommand()),
+    }
+}
+
+fn parse_rename(args: &Args<'_>, replace: bool) -> ParseResult {
+    Ok(KeyCommand::Rename { from: args.key(1)?, to: args.key(2)?, replace }.into())
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ frequency]`. Nothing is evicted, so the last two
+/// have no effect.
+fn parse_restore(args: &Args<'_>) -> ParseResult {
+    let (mut replace, mut unit, mut eviction, mut index) = (false, TimeUnit::Milliseconds, None, 4);
+    while index < args.len() {
+        let option = args.option(index);
+        match &option[..] {
+            "REPLACE" => replace = true,
+            "ABSTTL" => unit = TimeUnit::UnixMilliseconds,
+            "IDLETIME" | "FREQ"
+                if index + 1 < args.len() && *eviction.get_or_insert(option.clone()) == option =>
+            {
+                index += 1;
+                match (&option[..], args.integer(index)?) {
+                    ("IDLETIME", 0..) | ("FREQ", 0..=255) => {}
+                    ("FREQ", _) => {
+                        return Err(CommandError::new("ERR Invalid FREQ value, must be >= 0 and <= 255"));
+                    }
+                    _ => return Err(CommandError::new("ERR Invalid IDLETIME value, must be >= 0")),
+                }
+            }
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    let expiry = args.integer(2).and_then(|ttl| match ttl {
+        ..0 => Err(CommandError::new("ERR Invalid TTL value, must be >= 0")),
+        0 => Ok(None),
+        1.. => args.expiry(2, unit).map(Some),
+    });
+    Ok(KeyCommand::Restore(Box::new(Restore { key: args.key(1)?, payload: args.blob(3), expiry, replace }))
+        .into())
+}
+
+/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA] [STORE destination]`
+fn parse_sort(args: &Args<'_>, may_store: bool) -> ParseResult {
+    let mut sort = Sort {
+        key: args.key(1)?,
+        by: None,
+        get: Vec::new(),
+        order: Order::Ascending,
+        alphabetic: false,
+        offset: 0,
+        limit: u64::MAX,
+        destination: None,
+    };
+    let mut index = 2;
+    while index < args.len() {
+        let (option, remaining) = (args.option(index), args.len() - index - 1);
+        index += 1;
+        match &option[..] {
+            "ASC" => sort.order = Order::Ascending,
+            "DESC" => sort.order = Order::Descending,
+            "ALPHA" => sort.alphabetic = true,
+            "LIMIT" if remaining >= 2 => {
+                sort.offset = args.integer(index)?.try_into().unwrap_or(0);
+                sort.limit = args.integer(index + 1)?.try_into().unwrap_or(u64::MAX);
+                index += 2;
+            }
+            "STORE" if may_store && remaining >= 1 => {
+                (sort.destination, index) = (Some(args.key(index)?), index + 1)
+            }
+            // Once a pattern has turned sorting off, it stays off.
+            "BY" if remaining >= 1 => {
+                sort.by = sort.by.filter(|earlier| !earlier.contains(&b'*')).or(Some(args.blob(index)));
+                index += 1;
+            }
+            "GET" if remaining >= 1 => {
+                sort.get.push(args.blob(index));
+                index += 1;
+            }
+            _ => return Err(SYNTAX),
+        }
+    }
+    Ok(KeyCommand::Sort(Box::new(sort)).into())
+}
+
+fn parse_ttl(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
+    let key = args.key(1)?;
+    Ok(KeyCommand::Ttl { key, absolute: unit.is_absolute(), milliseconds: unit.is_milliseconds() }.into())
 }
 
 /// Replies with the number of keys for which `action` returns `true`.

@@ -2,6 +2,8 @@
 //!
 //! A list is a [tree](crate::kv::tree) of elements without keys, so an index is a rank.
 
+use super::args::{Args, MultiPop, SYNTAX, pop_count, wrong_arity};
+use super::spec::{CommandSpec, KEYS_AND_TIMEOUT, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use crate::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Order, Reply, Selection, malformed};
 use crate::kv::txn::collection::{Collection, HeaderState};
@@ -10,6 +12,59 @@ use crate::store::record::{ValueType, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::{ControlFlow, Range};
+
+const PUSH: &str = "write denyoom fast";
+const BLOCKING_POP: &str = "write blocking";
+const BLOCKING_MOVE: &str = "write denyoom blocking";
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("blmove", 6, BLOCKING_MOVE, TWO_KEYS.with_first("RW access delete", "RW insert"), |args| {
+        parse_move_element(args, parse_end(args, 3)?, parse_end(args, 4)?, Some(5))
+    }),
+    spec("blmpop", -5, "write blocking movablekeys", MOVABLE_KEYS.with("RW access delete"), |args| {
+        parse_pop_many(args, true)
+    }),
+    spec("blpop", -3, BLOCKING_POP, KEYS_AND_TIMEOUT.with("RW access delete"), |args| {
+        parse_blocking_pop(args, End::Left)
+    }),
+    spec("brpop", -3, BLOCKING_POP, KEYS_AND_TIMEOUT.with("RW access delete"), |args| {
+        parse_blocking_pop(args, End::Right)
+    }),
+    spec("brpoplpush", 4, BLOCKING_MOVE, TWO_KEYS.with_first("RW access delete", "RW insert"), |args| {
+        parse_move_element(args, End::Right, End::Left, Some(3))
+    }),
+    spec("lindex", 3, "readonly", ONE_KEY, |args| {
+        Ok(ListCommand::Get { key: args.key(1)?, index: args.integer(2).ok() }.into())
+    }),
+    spec("linsert", 5, "write denyoom", ONE_KEY.with("RW insert"), parse_insert),
+    spec("llen", 2, "readonly fast", ONE_KEY.with("RO"), |args| Ok(ListCommand::Length(args.key(1)?).into())),
+    spec("lmove", 5, "write denyoom", TWO_KEYS.with_first("RW access delete", "RW insert"), |args| {
+        parse_move_element(args, parse_end(args, 3)?, parse_end(args, 4)?, None)
+    }),
+    spec("lmpop", -4, "write movablekeys", MOVABLE_KEYS.with("RW access delete"), |args| {
+        parse_pop_many(args, false)
+    }),
+    spec("lpop", -2, "write fast", ONE_KEY.with("RW access delete"), |args| parse_pop(args, End::Left)),
+    spec("lpos", -3, "readonly", ONE_KEY, parse_position),
+    spec("lpush", -3, PUSH, ONE_KEY.with("RW insert"), |args| parse_push(args, End::Left, false)),
+    spec("lpushx", -3, PUSH, ONE_KEY.with("RW insert"), |args| parse_push(args, End::Left, true)),
+    spec("lrange", 4, "readonly", ONE_KEY, |args| {
+        Ok(ListCommand::Range { start: args.integer(2)?, stop: args.integer(3)?, key: args.key(1)? }.into())
+    }),
+    spec("lrem", 4, "write", ONE_KEY.with("RW delete"), parse_remove),
+    spec("lset", 4, "write denyoom", ONE_KEY.with("RW update"), |args| {
+        Ok(ListCommand::Set { key: args.key(1)?, index: args.integer(2).ok(), element: args.blob(3) }.into())
+    }),
+    spec("ltrim", 4, "write", ONE_KEY.with("RW delete"), |args| {
+        Ok(ListCommand::Trim { start: args.integer(2)?, stop: args.integer(3)?, key: args.key(1)? }.into())
+    }),
+    spec("rpop", -2, "write fast", ONE_KEY.with("RW access delete"), |args| parse_pop(args, End::Right)),
+    spec("rpoplpush", 3, "write denyoom", TWO_KEYS.with_first("RW access delete", "RW insert"), |args| {
+        parse_move_element(args, End::Right, End::Left, None)
+    }),
+    spec("rpush", -3, PUSH, ONE_KEY.with("RW insert"), |args| parse_push(args, End::Right, false)),
+    spec("rpushx", -3, PUSH, ONE_KEY.with("RW insert"), |args| parse_push(args, End::Right, true)),
+];
 
 /// One of the two ends of a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,6 +288,101 @@ impl ListCommand {
             }
         }
     }
+}
+
+fn parse_end(args: &Args<'_>, index: usize) -> Result<End, CommandError> {
+    match &args.option(index)[..] {
+        "LEFT" => Ok(End::Left),
+        "RIGHT" => Ok(End::Right),
+        _ => Err(SYNTAX),
+    }
+}
+
+/// Returns the end of the list to start from, given the sign of a count or rank.
+fn end_from_sign(number: i64) -> End {
+    if number < 0 { End::Right } else { End::Left }
+}
+
+fn unlimited_if_zero(limit: u64) -> u64 {
+    if limit == 0 { u64::MAX } else { limit }
+}
+
+fn parse_push(args: &Args<'_>, end: End, only_if_exists: bool) -> ParseResult {
+    let elements = (2..args.len()).map(|index| args.blob(index)).collect();
+    Ok(ListCommand::Push { key: args.key(1)?, end, elements, only_if_exists }.into())
+}
+
+fn parse_pop(args: &Args<'_>, end: End) -> ParseResult {
+    if args.len() > 3 {
+        return Err(wrong_arity(&args.name()));
+    }
+    Ok(ListCommand::Pop { count: pop_count(args)?, key: args.key(1)?, end }.into())
+}
+
+fn parse_blocking_pop(args: &Args<'_>, end: End) -> ParseResult {
+    let last = args.len() - 1;
+    let timeout_ms = Some(args.timeout_ms(last)?);
+    Ok(ListCommand::PopFirst { keys: args.keys(1..last)?, end, count: None, timeout_ms }.into())
+}
+
+fn parse_pop_many(args: &Args<'_>, blocks: bool) -> ParseResult {
+    let MultiPop { keys, end, count, timeout_ms } = MultiPop::parse(args, blocks, parse_end)?;
+    Ok(ListCommand::PopFirst { keys, end, count: Some(count), timeout_ms }.into())
+}
+
+fn parse_move_element(args: &Args<'_>, from: End, to: End, timeout_index: Option<usize>) -> ParseResult {
+    let timeout_ms = timeout_index.map(|index| args.timeout_ms(index)).transpose()?;
+    Ok(ListCommand::Move { source: args.key(1)?, destination: args.key(2)?, from, to, timeout_ms }.into())
+}
+
+/// `LINSERT key BEFORE|AFTER pivot element`
+fn parse_insert(args: &Args<'_>) -> ParseResult {
+    let side = match &args.option(2)[..] {
+        "BEFORE" => End::Left,
+        "AFTER" => End::Right,
+        _ => return Err(SYNTAX),
+    };
+    Ok(ListCommand::Insert { key: args.key(1)?, side, pivot: args.blob(3), element: args.blob(4) }.into())
+}
+
+/// `LREM key count element`
+fn parse_remove(args: &Args<'_>) -> ParseResult {
+    let count = args.integer(2)?;
+    let (from, max_matches) = (end_from_sign(count), unlimited_if_zero(count.unsigned_abs()));
+    let search = Search { from, max_matches, ..Search::first(args.blob(3)) };
+    Ok(ListCommand::Remove { key: args.key(1)?, search }.into())
+}
+
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`
+fn parse_position(args: &Args<'_>) -> ParseResult {
+    const ZERO_RANK: CommandError = CommandError::new(
+        "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to \
+         start from the end of the list",
+    );
+    let (mut search, mut as_array) = (Search::first(args.blob(2)), false);
+    for index in (3..args.len()).step_by(2) {
+        let limit = |error| args.at_least(index + 1, 0, error).map(unlimited_if_zero);
+        match &args.option(index)[..] {
+            _ if index + 1 == args.len() => return Err(SYNTAX),
+            "RANK" => {
+                let rank = args.integer(index + 1)?;
+                if rank == i64::MIN {
+                    return Err(format!(
+                        "ERR value is out of range, value must between {} and {}",
+                        -i64::MAX,
+                        i64::MAX
+                    )
+                    .into());
+                }
+                search.skip = rank.unsigned_abs().checked_sub(1).ok_or(ZERO_RANK)?;
+                search.from = end_from_sign(rank);
+            }
+            "COUNT" => (search.max_matches, as_array) = (limit("ERR COUNT can't be negative")?, true),
+            "MAXLEN" => search.max_compared = limit("ERR MAXLEN can't be negative")?,
+            _ => return Err(SYNTAX),
+        }
+    }
+    Ok(ListCommand::Position { key: args.key(1)?, search, as_array }.into())
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -1,12 +1,17 @@
-//! The commands, with one file per data type. Each variant documents its reply.
+//! The commands, with one file per data type.
+//!
+//! A type's file has its table of Redis commands, an enum whose variants document their replies, the parsers, and the code.
+//! `spec` defines the rows of those tables, `args` is what a parser reads, and `table` finds a row by name.
 
 pub mod archive;
+pub(crate) mod args;
 pub mod bitmap;
 pub mod command;
 pub mod export;
 pub mod geo;
 pub mod hash;
 pub mod hyperloglog;
+pub(crate) mod info;
 pub mod internal;
 pub mod items;
 pub mod key;
@@ -14,13 +19,17 @@ pub mod keyspace;
 pub mod list;
 pub mod lock;
 pub mod pieces;
+mod publish;
+pub mod scan;
 pub mod script_call;
 pub mod serialization;
 pub mod set;
 pub mod sort;
 pub mod sorted_set;
+pub(crate) mod spec;
 pub mod stream;
 pub mod string;
 pub mod subsequence;
+pub mod table;
 pub mod ttl;
 pub mod upload;

@@ -1,15 +1,24 @@
 //! The commands that a script can call.
 
+use super::args::{Args, wrong_arity};
 use super::command::Command;
 use super::export::key_type;
+use super::info::{REDIS_VERSION, format_section, selects_section};
 use super::keyspace::{KeyspaceCommand, ListQuery, owns_database, visible_counts};
+use super::scan::{KeyScan, parse_scan};
+use super::spec::arity_allows;
+use super::table;
 use crate::api::slots::{split_database, stored_key};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
 use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size, malformed};
 use crate::kv::txn::{ScriptScope, Txn};
+use bytes::Bytes;
 use std::sync::Arc;
+
+const WRONG_ARITY: CommandError =
+    CommandError::new("ERR Wrong number of args calling Redis command from script");
 
 /// A parsed `redis.call`.
 #[derive(Debug, Clone, PartialEq)]
@@ -32,15 +41,70 @@ pub enum ScriptCall {
     Info(String, bool),
 }
 
-/// The arguments of `SCAN`.
-#[derive(Debug, Clone, PartialEq)]
-pub struct KeyScan {
-    pub cursor: u64,
-    pub pattern: Blob,
-    /// The number of keys to examine, at least 1.
-    pub count: usize,
-    /// If set, only keys whose type has this name are returned.
-    pub type_name: Option<Blob>,
+/// The [`ScriptHandler`](crate::kv::txn::ScriptHandler) of a worker.
+pub fn execute_script_call(
+    txn: &mut Txn<'_>,
+    scope: &mut ScriptScope,
+    arguments: &[Bytes],
+) -> Result<Reply, Failure> {
+    parse_script_call(scope.database, arguments)?.execute(txn, scope)
+}
+
+/// Parses the arguments of `redis.call`. Fails if the command is unknown or not available to scripts, or if its
+/// arguments are invalid.
+pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
+    let args = Args::in_script(arguments, database);
+    let Some(spec) = table::find(args.get(0)) else { return parse_server_command(&args) };
+    if !arity_allows(spec.arity, args.len()) {
+        return Err(WRONG_ARITY);
+    }
+    (spec.parse)(&args).map(ScriptCall::Command)
+}
+
+/// Parses a command that the server would answer itself if a client sent it.
+fn parse_server_command(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
+    match (&args.name()[..], args.len()) {
+        ("ping", 1) => Ok(ScriptCall::Reply(Reply::Status("PONG".into()))),
+        ("ping" | "echo", 2) => Ok(ScriptCall::Reply(Reply::Bytes(args.blob(1)))),
+        ("ping", _) => Err(wrong_arity("ping")),
+        ("select", 2) => args.database_at(1).map(ScriptCall::Select),
+        ("time", 1) => Ok(ScriptCall::Time),
+        ("keys", 2) => Ok(ScriptCall::Keys(args.blob(1))),
+        ("scan", 2..) => parse_scan(args).map(ScriptCall::Scan),
+        ("dbsize", 1) => Ok(ScriptCall::Size),
+        ("randomkey", 1) => Ok(ScriptCall::RandomKey),
+        ("info", _) => parse_info(args),
+        ("echo" | "select" | "time" | "keys" | "scan" | "dbsize" | "randomkey", _) => Err(WRONG_ARITY),
+        (name, _) => Err(unavailable(name)),
+    }
+}
+
+/// Returns the error for a command that scripts cannot call.
+fn unavailable(name: &str) -> CommandError {
+    if table::is_listed(table::NOSCRIPT_COMMANDS, name) {
+        CommandError::new("ERR This Redis command is not allowed from script")
+    } else if table::is_listed(table::OTHER_SERVER_COMMANDS, name) {
+        // Redis would run it, so this is a limit of ours.
+        CommandError::limit(format_args!("the {name} command is not allowed from script"))
+    } else {
+        CommandError::new("ERR Unknown Redis command called from script")
+    }
+}
+
+/// `INFO` in a script, which has only the fields that do not depend on the node.
+fn parse_info(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
+    args.check_count()?;
+    let server = format!("redis_version:{REDIS_VERSION} server_name:catstore redis_mode:standalone");
+    let sections = [
+        ("Server", &*server),
+        ("Memory", "maxmemory:0 maxmemory_policy:noeviction"),
+        ("Replication", "role:master"),
+        ("Cluster", "cluster_enabled:0"),
+        ("Keyspace", ""),
+    ];
+    let selected = sections.into_iter().filter(|(title, _)| selects_section(args, title));
+    let texts: Vec<String> = selected.map(|(title, fields)| format_section(title, fields)).collect();
+    Ok(ScriptCall::Info(texts.join("\r\n"), selects_section(args, "Keyspace")))
 }
 
 impl ScriptCall {

@@ -1,8 +1,10 @@
 //! Commands on sets. See the `dictionary` module for the storage layout.
 
+use super::args::{Args, SYNTAX};
+use super::spec::{ALL_KEYS, CommandSpec, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
-use crate::kv::model::{Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
+use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
 use crate::kv::txn::dictionary::{Dictionary, Field};
 use crate::kv::txn::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
@@ -12,6 +14,47 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 type Members<'k> = Dictionary<'k, true>;
+
+const READ: &str = "readonly fast";
+const STORE: &str = "write denyoom";
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("sadd", -3, "write denyoom fast", ONE_KEY.with("RW insert"), |args| {
+        Ok(SetCommand::Add { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("scard", 2, READ, ONE_KEY.with("RO"), |args| Ok(SetCommand::Length(args.key(1)?).into())),
+    spec("sdiff", -2, "readonly", ALL_KEYS, |args| parse_combine(args, SetOperation::Difference)),
+    spec("sdiffstore", -3, STORE, ALL_KEYS.with_first("OW update", "RO access"), |args| {
+        parse_store(args, SetOperation::Difference)
+    }),
+    spec("sinter", -2, "readonly", ALL_KEYS, |args| parse_combine(args, SetOperation::Intersection)),
+    spec("sintercard", -3, "readonly movablekeys", MOVABLE_KEYS, parse_intersection_length),
+    spec("sinterstore", -3, STORE, ALL_KEYS.with_first("OW update", "RO access"), |args| {
+        parse_store(args, SetOperation::Intersection)
+    }),
+    spec("sismember", 3, READ, ONE_KEY.with("RO"), |args| {
+        Ok(SetCommand::Contains { key: args.key(1)?, member: args.blob(2) }.into())
+    }),
+    spec("smembers", 2, "readonly", ONE_KEY, |args| Ok(SetCommand::Members(args.key(1)?).into())),
+    spec("smismember", -3, READ, ONE_KEY, |args| {
+        Ok(SetCommand::ContainsMany { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("smove", 4, "write fast", TWO_KEYS.with_first("RW access delete", "RW insert"), |args| {
+        Ok(SetCommand::Move { from: args.key(1)?, to: args.key(2)?, member: args.blob(3) }.into())
+    }),
+    spec("spop", -2, "write fast", ONE_KEY.with("RW access delete"), parse_pop),
+    spec("srandmember", -2, "readonly", ONE_KEY, parse_random),
+    spec("srem", -3, "write fast", ONE_KEY.with("RW delete"), |args| {
+        Ok(SetCommand::Remove { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("sscan", -3, "readonly", ONE_KEY, |args| {
+        Ok(SetCommand::Scan { options: args.scan_options()?, key: args.key(1)? }.into())
+    }),
+    spec("sunion", -2, "readonly", ALL_KEYS, |args| parse_combine(args, SetOperation::Union)),
+    spec("sunionstore", -3, STORE, ALL_KEYS.with_first("OW update", "RO access"), |args| {
+        parse_store(args, SetOperation::Union)
+    }),
+];
 
 /// A command on sets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -193,6 +236,49 @@ impl SetCommand {
             }),
         }
     }
+}
+
+fn parse_combine(args: &Args<'_>, operation: SetOperation) -> ParseResult {
+    Ok(SetCommand::Combine { operation, keys: args.keys(1..args.len())?, destination: None }.into())
+}
+
+fn parse_store(args: &Args<'_>, operation: SetOperation) -> ParseResult {
+    let destination = Some(args.key(1)?);
+    Ok(SetCommand::Combine { operation, keys: args.keys(2..args.len())?, destination }.into())
+}
+
+/// `SINTERCARD numkeys key [key ...] [LIMIT limit]`
+fn parse_intersection_length(args: &Args<'_>) -> ParseResult {
+    let count = args.at_least(1, 1, "ERR numkeys should be greater than 0")?;
+    if count > args.len() as u64 - 2 {
+        return Err(CommandError::new("ERR Number of keys can't be greater than number of args"));
+    }
+    let (end, mut limit) = (2 + count as usize, 0);
+    for index in (end..args.len()).step_by(2) {
+        if args.option(index) != "LIMIT" || index + 1 == args.len() {
+            return Err(SYNTAX);
+        }
+        limit = args.at_least(index + 1, 0, "ERR LIMIT can't be negative")?;
+    }
+    Ok(SetCommand::IntersectionLength { keys: args.keys(2..end)?, limit }.into())
+}
+
+/// `SPOP key [count]`
+fn parse_pop(args: &Args<'_>) -> ParseResult {
+    let count = match args.len() {
+        2 => None,
+        3 => Some(args.at_least(2, 0, "ERR value is out of range, must be positive")?),
+        _ => return Err(SYNTAX),
+    };
+    Ok(SetCommand::Pop { key: args.key(1)?, count }.into())
+}
+
+/// `SRANDMEMBER key [count]`
+fn parse_random(args: &Args<'_>) -> ParseResult {
+    if args.len() > 3 {
+        return Err(SYNTAX);
+    }
+    Ok(SetCommand::Random { count: args.random_count("")?.map(|(count, _)| count), key: args.key(1)? }.into())
 }
 
 /// A read-only view of a set. A missing key is treated as an empty set.

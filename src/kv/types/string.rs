@@ -1,6 +1,9 @@
 //! Commands on strings.
 
+use super::args::{Args, SYNTAX, TimeUnit, wrong_arity};
 use super::command::{Command, Gather};
+use super::key::KeyCommand;
+use super::spec::{ALL_KEYS, CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use super::subsequence::{self, SubsequenceOutput};
 use super::ttl::Ttl;
 use crate::api::Condition;
@@ -14,6 +17,48 @@ use crate::store::record::{Meta, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::Range;
+
+const READ: &str = "readonly fast";
+const WRITE: &str = "write denyoom fast";
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("append", 3, WRITE, ONE_KEY.with("RW insert"), parse_append),
+    spec("decr", 2, WRITE, ONE_KEY, |args| parse_increment(args, -1)),
+    spec("decrby", 3, WRITE, ONE_KEY, parse_decrement_by),
+    spec("delex", -2, "write fast", ONE_KEY.with("RW delete"), parse_delete_if),
+    spec("get", 2, READ, ONE_KEY, |args| Ok(StringCommand::Get(args.key(1)?).into())),
+    spec("getdel", 2, "write fast", ONE_KEY.with("RW access delete"), |args| {
+        Ok(StringCommand::GetDelete(args.key(1)?).into())
+    }),
+    spec("getex", -2, "write fast", ONE_KEY, parse_get_expire),
+    spec("getrange", 4, "readonly", ONE_KEY, parse_get_range),
+    spec("getset", 3, WRITE, ONE_KEY, |args| {
+        Ok(Set { get: true, ..Set::new(args.key(1)?, args.blob(2)) }.into())
+    }),
+    spec("incr", 2, WRITE, ONE_KEY, |args| parse_increment(args, 1)),
+    spec("incrby", 3, WRITE, ONE_KEY, |args| parse_increment(args, args.integer(2)?)),
+    spec("incrbyfloat", 3, WRITE, ONE_KEY, parse_increment_float),
+    spec("lcs", -3, "readonly", TWO_KEYS, parse_common_subsequence),
+    spec("mget", -2, READ, ALL_KEYS, |args| Ok(StringCommand::GetMany(args.keys(1..args.len())?).into())),
+    spec("mset", -3, "write denyoom", KeySpec::new(1, -1, 2).with("OW update"), |args| {
+        Ok(StringCommand::SetMany(parse_pairs(args)?).into())
+    }),
+    spec("msetex", -4, "write denyoom movablekeys", MOVABLE_KEYS.with("OW update"), parse_set_many_expire),
+    spec("msetnx", -3, "write denyoom", KeySpec::new(1, -1, 2).with("OW insert"), parse_set_many_if_absent),
+    spec("psetex", 4, "write denyoom", ONE_KEY.with("OW update"), |args| {
+        parse_set_with_ttl(args, TimeUnit::Milliseconds)
+    })
+    .with_uploads(),
+    spec("set", -3, "write denyoom", ONE_KEY.with("OW update"), parse_set).with_uploads(),
+    spec("setex", 4, "write denyoom", ONE_KEY.with("OW update"), |args| {
+        parse_set_with_ttl(args, TimeUnit::Seconds)
+    })
+    .with_uploads(),
+    spec("setnx", 3, WRITE, ONE_KEY.with("OW insert"), parse_set_many_if_absent).with_uploads(),
+    spec("setrange", 4, "write denyoom", ONE_KEY.with("RW update"), parse_set_range),
+    spec("strlen", 2, READ, ONE_KEY.with("RO"), |args| Ok(StringCommand::Length(args.key(1)?).into())),
+    spec("substr", 4, "readonly", ONE_KEY, parse_get_range),
+];
 
 /// A command on string values.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -233,6 +278,167 @@ impl StringCommand {
             Self::CommonSubsequence(keys, output) => subsequence::execute(txn, keys, *output),
         }
     }
+}
+
+fn parse_append(args: &Args<'_>) -> ParseResult {
+    Ok(StringCommand::Append { key: args.key(1)?, value: args.blob(2) }.into())
+}
+
+fn parse_increment(args: &Args<'_>, by: i64) -> ParseResult {
+    Ok(StringCommand::Increment { key: args.key(1)?, by }.into())
+}
+
+fn parse_decrement_by(args: &Args<'_>) -> ParseResult {
+    parse_increment(
+        args,
+        args.integer(2)?.checked_neg().ok_or(CommandError::new("ERR decrement would overflow"))?,
+    )
+}
+
+fn parse_increment_float(args: &Args<'_>) -> ParseResult {
+    Ok(StringCommand::IncrementFloat { key: args.key(1)?, by: args.blob(2) }.into())
+}
+
+/// `DELEX key [IFEQ value]`
+fn parse_delete_if(args: &Args<'_>) -> ParseResult {
+    match (&args.option(2)[..], args.len()) {
+        (_, 2) => Ok(KeyCommand::Delete(vec![args.key(1)?]).into()),
+        ("IFEQ", 4) => Ok(StringCommand::DeleteIfEqual { key: args.key(1)?, value: args.blob(3) }.into()),
+        _ => Err(SYNTAX),
+    }
+}
+
+/// `GETEX key [EX seconds | PX milliseconds | EXAT time | PXAT time | PERSIST]`
+fn parse_get_expire(args: &Args<'_>) -> ParseResult {
+    let option = args.option(2);
+    let ttl = match (TimeUnit::of_option(&option), args.len()) {
+        (_, 2) => return Ok(StringCommand::Get(args.key(1)?).into()),
+        (_, 3) if option == "PERSIST" => Ok(Ttl::Never),
+        (Some(unit), 4) => parse_ttl(args, 3, unit),
+        _ => return Err(SYNTAX),
+    };
+    Ok(StringCommand::GetExpire { key: args.key(1)?, ttl }.into())
+}
+
+fn parse_get_range(args: &Args<'_>) -> ParseResult {
+    Ok(StringCommand::GetRange { start: args.integer(2)?, end: args.integer(3)?, key: args.key(1)? }.into())
+}
+
+fn parse_set_range(args: &Args<'_>) -> ParseResult {
+    let offset =
+        u64::try_from(args.integer(2)?).map_err(|_| CommandError::new("ERR offset is out of range"))?;
+    Ok(StringCommand::SetRange { key: args.key(1)?, offset, value: args.blob(3) }.into())
+}
+
+/// `SET key value [NX | XX | IFEQ value] [GET] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
+fn parse_set(args: &Args<'_>) -> ParseResult {
+    parse_set_options(args, 3, Set::new(args.key(1)?, args.blob(2))).map(Set::into)
+}
+
+/// Adds the options of `SET` from `index` on to `set`.
+#[inline]
+fn parse_set_options(args: &Args<'_>, mut index: usize, mut set: Set) -> Result<Set, CommandError> {
+    // As in Redis, an option may be repeated, and the time is parsed only after the syntax has been checked.
+    let mut expiry = None;
+    while index < args.len() {
+        let (option, has_operand) = (args.option(index), index + 1 < args.len());
+        let allows =
+            |condition| [Condition::Any, condition].contains(&set.condition) && set.if_value.is_none();
+        match (&option[..], TimeUnit::of_option(&option)) {
+            ("NX", _) if allows(Condition::Absent) => set.condition = Condition::Absent,
+            ("XX", _) if allows(Condition::Exists) => set.condition = Condition::Exists,
+            ("IFEQ", _) if allows(Condition::Any) && has_operand => {
+                index += 1;
+                set.if_value = Some(args.blob(index));
+            }
+            ("GET", _) => set.get = true,
+            ("KEEPTTL", _) if expiry.is_none() => set.ttl = Ttl::Keep,
+            (_, Some(unit))
+                if has_operand
+                    && set.ttl != Ttl::Keep
+                    && expiry.is_none_or(|(_, earlier)| earlier == unit) =>
+            {
+                index += 1;
+                expiry = Some((index, unit));
+            }
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    if let Some((index, unit)) = expiry {
+        set.ttl = parse_ttl(args, index, unit)?;
+    }
+    Ok(set)
+}
+
+/// `SETEX` and `PSETEX`.
+fn parse_set_with_ttl(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
+    Ok(Set { ttl: parse_ttl(args, 2, unit)?, ..Set::new(args.key(1)?, args.blob(3)) }.into())
+}
+
+fn parse_set_many_if_absent(args: &Args<'_>) -> ParseResult {
+    Ok(StringCommand::SetManyIfAbsent(parse_pairs(args)?).into())
+}
+
+fn parse_pairs(args: &Args<'_>) -> Result<Vec<(Key, Blob)>, CommandError> {
+    if args.len().is_multiple_of(2) {
+        return Err(wrong_arity(&args.name()));
+    }
+    (1..args.len()).step_by(2).map(|index| Ok((args.key(index)?, args.blob(index + 1)))).collect()
+}
+
+/// `MSETEX count key value ... [NX | XX] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
+fn parse_set_many_expire(args: &Args<'_>) -> ParseResult {
+    let count = args.at_least(1, 1, "ERR invalid numkeys value")?;
+    if count > args.rest(2).len() as u64 / 2 {
+        return Err(CommandError::new("ERR wrong number of key-value pairs"));
+    }
+    let end = 2 + 2 * count as usize;
+    let Set { get: false, if_value: None, ttl, condition, .. } =
+        parse_set_options(args, end, Set::new(args.key(2)?, Blob::default()))?
+    else {
+        return Err(SYNTAX);
+    };
+    let pairs = (2..end).step_by(2).map(|index| Ok((args.key(index)?, args.blob(index + 1))));
+    Ok(StringCommand::SetManyExpire { pairs: pairs.collect::<Result<_, CommandError>>()?, ttl, condition }
+        .into())
+}
+
+/// Parses the TTL of a value that is being stored. The TTL must be positive.
+fn parse_ttl(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<Ttl, CommandError> {
+    if args.integer(index)? <= 0 {
+        return Err(args.invalid_expiry());
+    }
+    args.expiry(index, unit).map(Ttl::Until)
+}
+
+/// `LCS key key [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`
+fn parse_common_subsequence(args: &Args<'_>) -> ParseResult {
+    let (mut length, mut indexes, mut with_lengths, mut min_len, mut index) = (false, false, false, 0, 3);
+    while index < args.len() {
+        match &args.option(index)[..] {
+            "LEN" => length = true,
+            "IDX" => indexes = true,
+            "WITHMATCHLEN" => with_lengths = true,
+            "MINMATCHLEN" if index + 1 < args.len() => {
+                index += 1;
+                min_len = args.integer(index)?.try_into().unwrap_or(0);
+            }
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    let output = match (length, indexes) {
+        (true, true) => {
+            return Err(CommandError::new(
+                "ERR If you want both the length and indexes, please just use IDX.",
+            ));
+        }
+        (true, false) => SubsequenceOutput::Length,
+        (false, true) => SubsequenceOutput::Matches { min_len, with_lengths },
+        (false, false) => SubsequenceOutput::Bytes,
+    };
+    Ok(StringCommand::CommonSubsequence([args.key(1)?, args.key(2)?], output).into())
 }
 
 fn get(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {

@@ -77,7 +77,7 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
 }
 
 /// Handles `POST /admin/load`. The response to an empty load is the size of the largest item that a load may have.
-pub(super) async fn load(mut call: Call<'_>, parser: load::CommandParser) -> Result<HttpResponse> {
+pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if let Some(purpose) = call.query.bytes("purpose") {
         call.audited(format!("load keys; the client says: {}", crate::text::excerpt(&purpose)), async {
             Ok(())
@@ -88,7 +88,7 @@ pub(super) async fn load(mut call: Call<'_>, parser: load::CommandParser) -> Res
     let options = call.options()?;
     let limits = call.node.router.request_limits(call.caller);
     let (transaction, _memory) =
-        parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits, parser)).await?;
+        parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits)).await?;
     if transaction.commands.is_empty() {
         return Ok(respond::json(&limits.item_bytes(), false));
     }

@@ -10,7 +10,7 @@ use crate::access::{Caller, Role, printable};
 use crate::activity::Execution;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::Cost;
-use crate::kv::dump::load::{CommandParser, STAGING_INFIX};
+use crate::kv::dump::load::STAGING_INFIX;
 use crate::latency::micros;
 use crate::limits::{GaugeGuard, pools};
 use crate::node::{Node, ReportKind, starting_error};
@@ -49,7 +49,6 @@ pub struct Handler {
     node: Arc<Node>,
     guard: Guard,
     run_command: CommandRunner,
-    parse_command: CommandParser,
 }
 
 /// A request that has passed all checks.
@@ -68,9 +67,9 @@ pub fn on_connect(socket: &Socket, data: &mut Extensions) {
 
 impl Handler {
     /// Creates a handler for `node`.
-    pub fn new(node: Arc<Node>, run_command: CommandRunner, parse_command: CommandParser) -> Handler {
+    pub fn new(node: Arc<Node>, run_command: CommandRunner) -> Handler {
         let guard = Guard::new(node.options().tokens.is_some(), node.host_names.iter().cloned());
-        Handler { node, guard, run_command, parse_command }
+        Handler { node, guard, run_command }
     }
 
     /// Serves a request on a connection that was initialized by [`on_connect`]. Never fails: errors become
@@ -266,7 +265,7 @@ impl Handler {
             Operation::DeletePrefix => Box::pin(delete_prefix::execute(call)).await,
             Operation::Watch => Box::pin(watch::execute(call)).await,
             Operation::Batch => Box::pin(batch::execute(call)).await,
-            Operation::Load => Box::pin(batch::load(call, self.parse_command)).await,
+            Operation::Load => Box::pin(batch::load(call)).await,
             Operation::ShorthandGet => Box::pin(shorthand::get(call)).await,
             Operation::ShorthandPut => Box::pin(shorthand::put(call)).await,
             Operation::ShorthandPutFile => Box::pin(shorthand::put_file(call)).await,

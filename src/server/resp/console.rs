@@ -1,10 +1,11 @@
 //! Executes a single command for an HTTP client, such as the command line of the web UI.
 
-use super::commands::{self, Args, CommandResult, Handler, Spec, excerpt};
-use super::errors::{from_error, wrong_arity};
+use super::commands::{self, CommandResult, Handler, Spec};
+use super::errors::from_error;
 use super::journal::{self, Call, Journal};
 use super::session::Session;
 use crate::access::Caller;
+use crate::kv::types::args::{excerpt, wrong_arity};
 use crate::kv::{Cost, Outcome, Reply, Transaction};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options, metered};
@@ -49,7 +50,7 @@ pub(in crate::server) fn run_command(
 
 async fn execute(session: &mut Session, spec: &'static Spec, arguments: &[Bytes]) -> CommandResult {
     let (caller, args, name) =
-        (session.caller()?, Args::new(arguments, session), commands::full_name(spec, arguments));
+        (session.caller()?, session.args(arguments), commands::full_name(spec, arguments));
     caller.check_role(spec.role).map_err(|error| from_error(&error))?;
     let has_state = spec.allows_anonymous
         || matches!(spec.handler, Handler::Control(_))

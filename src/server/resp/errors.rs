@@ -4,7 +4,6 @@ use crate::api::Cause;
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 
-pub(super) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
 pub(super) const NO_AUTH: CommandError =
     CommandError::new("NOAUTH Authentication required.").with_kind(CommandErrorKind::Unauthorized);
 
@@ -27,11 +26,6 @@ pub(super) fn from_error(error: &Error) -> CommandError {
         _ => ("ERR", CommandErrorKind::Other),
     };
     CommandError::from(format!("{prefix} {error}")).with_kind(kind)
-}
-
-/// The error for a command with too few or too many arguments.
-pub(super) fn wrong_arity(command: &str) -> CommandError {
-    format!("ERR wrong number of arguments for '{command}' command").into()
 }
 
 /// Returns the error of a command, or an error in the reply to `EXEC`, preferably one for the slow log.

@@ -3,7 +3,7 @@
 //! Which commands are slow or sampled is known only after they have run. A journal therefore keeps the arguments of a
 //! pipeline until then, and parses them again for the few that need a description.
 
-use super::commands::{self, Args, Handler, Spec};
+use super::commands::{self, Handler, Spec};
 use super::errors::{cause_of, status_of};
 use super::parser::Arguments;
 use super::session::Session;
@@ -222,7 +222,7 @@ impl Received<'_> {
         let (Handler::Data(parse), ..=MAX_ARGUMENTS) = (self.call.spec.handler, self.count) else {
             return None;
         };
-        parse(&Args::new(self.arguments, self.session).in_database(self.call.database)).ok()
+        parse(&self.session.args(self.arguments).in_database(self.call.database)).ok()
     }
 
     fn audience(&self, sender: &Caller, is_whole: bool) -> Audience {

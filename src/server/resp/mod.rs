@@ -25,6 +25,5 @@ mod session;
 mod transaction;
 mod transport;
 
-pub use commands::{execute_script_call, has_command, parse_replicated, parse_script_call};
 pub(super) use connection::serve;
 pub(super) use console::run_command;

@@ -9,14 +9,14 @@
 //! Some clients believe the first Sentinel that answers. So a node names the last leader during an election, and closes
 //! the connection if it has none to name or is cut off.
 
-use super::commands::{VERSION, excerpt};
 use super::encoder::{Encoder, Step, copy_bulk, write_number};
-use super::errors::wrong_arity;
 use super::parser::{Arguments, Parser};
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::api::{ClusterView, MemberView};
 use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
+use crate::kv::types::args::{excerpt, wrong_arity};
+use crate::kv::types::info::REDIS_VERSION;
 use crate::kv::{CommandError, CommandErrorKind, Reply, glob};
 use crate::node::{Node, SentinelOptions, address, spawn_thread};
 use crate::parallel::parallel_map;
@@ -265,7 +265,7 @@ impl Sentinel {
     fn info(&self) -> String {
         let names = self.names.lock().clone();
         let mut text = format!(
-            "# Server\r\nredis_version:{VERSION}\r\nredis_mode:sentinel\r\n\r\n# Sentinel\r\nsentinel_masters:{}\r\n",
+            "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n# Sentinel\r\nsentinel_masters:{}\r\n",
             names.len()
         );
         for (number, name) in names.iter().enumerate() {
@@ -421,7 +421,7 @@ impl Client<'_> {
         self.resp3 = resp3;
         Ok(Reply::Map(vec![
             (bulk("server"), bulk("redis")),
-            (bulk("version"), bulk(VERSION)),
+            (bulk("version"), bulk(REDIS_VERSION)),
             (bulk("proto"), Reply::Integer(2 + i64::from(resp3))),
             (bulk("id"), Reply::Integer(self.socket.connection.id as i64)),
             (bulk("mode"), bulk("sentinel")),

@@ -6,10 +6,12 @@ use crate::access::{Caller, Role, Tenant};
 use crate::clock;
 use crate::codec::Blob;
 use crate::kv::CommandError;
+use crate::kv::types::args::Args;
 use crate::node::Node;
 use crate::router::Options;
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
+use bytes::Bytes;
 use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
@@ -133,6 +135,11 @@ impl Session {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
+    }
+
+    /// Wraps the arguments of one of this client's requests.
+    pub(super) fn args<'a>(&self, arguments: &'a [Bytes]) -> Args<'a> {
+        Args::new(arguments, self.database, self.tenant(), !self.node.options().no_scripts)
     }
 
     /// Returns the options of this client's commands.

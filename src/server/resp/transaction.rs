@@ -4,7 +4,7 @@
 //! preconditions. Commands that operate on the whole keyspace cannot be part of a transaction, so they are
 //! rejected unless they are the only data access in the `MULTI`.
 
-use super::commands::{self, Args, CommandResult, Control, Handler, Spec};
+use super::commands::{self, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
 use super::journal::Call;
 use super::parser::Arguments;
@@ -163,7 +163,7 @@ impl TransactionState {
     ) -> Result<(), CommandError> {
         // As in Redis, a forbidden key is reported now, and an invalid argument only by `EXEC`.
         let caller = session.caller()?;
-        let args = || Args::new(arguments, session).in_database(self.call(session, spec).database);
+        let args = || session.args(arguments).in_database(self.call(session, spec).database);
         if let Handler::Data(parse) = spec.handler
             && !caller.has_all_keys()
             && let Ok(command) = parse(&args())
@@ -241,7 +241,7 @@ impl TransactionState {
             return None;
         }
         let parse = |(spec, arguments): &(&Spec, Arguments)| match spec.handler {
-            Handler::Data(parse) => parse(&Args::new(arguments, session)).ok(),
+            Handler::Data(parse) => parse(&session.args(arguments)).ok(),
             _ => None,
         };
         let commands = queue.commands.iter().map(parse).collect::<Option<_>>()?;
@@ -270,7 +270,7 @@ impl TransactionState {
     pub(super) fn queued_commands(&self, session: &Session) -> Vec<(&'static Spec, Command)> {
         let (mut session, mut commands) = (session.clone(), Vec::new());
         for (spec, arguments) in self.queue.iter().flat_map(|queue| &queue.commands) {
-            let args = Args::new(arguments, &session);
+            let args = session.args(arguments);
             match spec.handler {
                 Handler::Data(parse) => commands.extend(parse(&args).map(|command| (*spec, command))),
                 Handler::Session(select) if spec.name == "select" => drop(select(&mut session, &args)),
@@ -326,7 +326,7 @@ impl TransactionState {
         // The keys outlive the request, so they must not keep the input buffer alive.
         let arguments: Arguments =
             arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
-        let mut keys = Args::new(&arguments, session).keys(1..arguments.len())?;
+        let mut keys = session.args(&arguments).keys(1..arguments.len())?;
         keys.sort_unstable();
         keys.dedup();
         keys.retain(|key| !self.watched.contains_key(key));
@@ -410,7 +410,7 @@ async fn execute_queued(
     transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {
         let reply = match spec.handler {
-            Handler::Data(parse) => match parse(&Args::new(&arguments, session)) {
+            Handler::Data(parse) => match parse(&session.args(&arguments)) {
                 Ok(command) => {
                     // The sources of scripts are kept alive too, and `EVALSHA` can name one in a few bytes.
                     let script = command.script().filter(|script| !scripts.contains(script.digest()));

@@ -9,8 +9,8 @@ use crate::api::slots::DATABASE_COUNT;
 use crate::client::Client;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::Lock;
 use crate::kv::dump::load::LoadStep;
+use crate::kv::{Lock, parse_replicated};
 use crate::text;
 use crate::transfer::loader::{Loader, encode};
 use crate::transfer::lock::{self, HeldLock, persist};
@@ -142,7 +142,7 @@ impl Import<'_> {
             }
             None => {}
         }
-        let is_write = (self.parse)(database, if changes.is_empty() { &command } else { &changes });
+        let is_write = parse_replicated(database, if changes.is_empty() { &command } else { &changes });
         let is_write = is_write.map_err(|error| refuse(&error.text()))?.is_some();
         if !changes.is_empty() {
             command = changes;

@@ -8,7 +8,7 @@ use super::connection::read_command;
 use crate::access::Databases;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::TransactionLimits;
+use crate::kv::{TransactionLimits, parse_replicated};
 use crate::transfer::loader::Loader;
 use crate::transfer::lock;
 use crate::transfer::rdb::{self, Imported, Selection};
@@ -159,7 +159,7 @@ impl Files {
                 Action::Write(database, command) => {
                     writes += 1;
                     // `MOVE` and `COPY` write to a database that they name.
-                    let keys = (import.parse)(database, &command).ok().flatten();
+                    let keys = parse_replicated(database, &command).ok().flatten();
                     databases
                         .extend(keys.iter().flat_map(|command| command.keys()).map(|key| key.database()));
                     databases.sort_unstable();

@@ -16,7 +16,6 @@ mod spool;
 pub mod survey;
 
 use super::rdb::Selection;
-use crate::kv::dump::load::CommandParser;
 use indicatif::ProgressBar;
 
 /// What to import, and how to report on it.
@@ -25,7 +24,6 @@ pub struct Import<'a> {
     pub selection: Selection<'a>,
     /// Names the source in messages and in the audit log. It must hold no secret.
     pub source: &'a str,
-    pub parse: CommandParser,
     /// Creates a progress bar from a label and a number of bytes.
     pub progress: fn(&str, u64) -> ProgressBar,
     /// Prints a line.

@@ -4,6 +4,7 @@ use super::source::Session;
 use crate::access::Databases;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::has_command;
 use crate::kv::types::lock::GroupLocks;
 use crate::transfer::lock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +25,10 @@ pub struct Survey {
     pub notes: Vec<String>,
 }
 
-/// Asks a server for its statistics. `has_command` tells whether catstore has a command.
-pub fn survey(session: &mut Session, has_command: fn(&str) -> bool) -> Result<Survey> {
+/// Asks a server for its statistics.
+pub fn survey(session: &mut Session) -> Result<Survey> {
     let mut survey = match session.info("everything") {
-        Ok(info) => evaluate(&info, has_command),
+        Ok(info) => evaluate(&info),
         Err(error) if error.code() == ErrorCode::Forbidden => Survey {
             notes: vec![format!("cannot check which features are in use: {error}")],
             ..Survey::default()
@@ -72,7 +73,7 @@ pub fn compare_clocks(client: &Client, session: &mut Session) -> Result<()> {
     }
 }
 
-fn evaluate(info: &BTreeMap<String, String>, has_command: fn(&str) -> bool) -> Survey {
+fn evaluate(info: &BTreeMap<String, String>) -> Survey {
     let field = |name| info.get(name).map_or("", String::as_str);
     let with_prefix =
         |prefix| info.iter().filter_map(move |(name, value)| Some((name.strip_prefix(prefix)?, value)));

@@ -4,13 +4,42 @@ mod geohash;
 
 pub use geohash::{Point, Shape};
 
-use super::sorted_set::{self, Interval, Member, ScoreBound, SortedSet};
+use super::args::{Args, SYNTAX, excerpt};
+use super::sorted_set::{self, AddOptions, Interval, Member, ScoreBound, SortedSet, SortedSetCommand};
+use super::spec::{CommandSpec, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use crate::codec::Blob;
+use crate::kv::model::number::parse_double;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply};
 use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::ControlFlow;
+
+const READ: &str = "readonly";
+const MAY_STORE: &str = "write denyoom movablekeys";
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("geoadd", -5, "write denyoom", ONE_KEY.with("RW update"), parse_add),
+    spec("geodist", -4, READ, ONE_KEY, parse_distance),
+    spec("geohash", -2, READ, ONE_KEY, |args| {
+        Ok(GeoCommand::Hashes { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("geopos", -2, READ, ONE_KEY, |args| {
+        Ok(GeoCommand::Positions { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("georadius", -6, MAY_STORE, ONE_KEY.with_first("RO access", "OW update"), |args| {
+        parse_search(args, Form::AroundPoint, true)
+    }),
+    spec("georadius_ro", -6, READ, ONE_KEY, |args| parse_search(args, Form::AroundPoint, false)),
+    spec("georadiusbymember", -5, MAY_STORE, ONE_KEY.with_first("RO access", "OW update"), |args| {
+        parse_search(args, Form::AroundMember, true)
+    }),
+    spec("georadiusbymember_ro", -5, READ, ONE_KEY, |args| parse_search(args, Form::AroundMember, false)),
+    spec("geosearch", -7, READ, ONE_KEY, |args| parse_search(args, Form::Search, false)),
+    spec("geosearchstore", -8, "write denyoom", TWO_KEYS.with_first("OW update", "RO access"), |args| {
+        parse_search(args, Form::Search, true)
+    }),
+];
 
 /// A command that reads a geospatial index.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -111,6 +140,164 @@ impl GeoCommand {
             }
         }
     }
+}
+
+/// How a command gives the area to search.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// `key longitude latitude radius unit`
+    AroundPoint,
+    /// `key member radius unit`
+    AroundMember,
+    /// With options.
+    Search,
+}
+
+/// `GEOADD key [NX | XX] [CH] longitude latitude member ...`
+fn parse_add(args: &Args<'_>) -> ParseResult {
+    let (mut options, mut first) = (AddOptions::default(), 2);
+    loop {
+        match &args.option(first)[..] {
+            "NX" => options.only_new = true,
+            "XX" => options.only_existing = true,
+            "CH" => options.count_updated = true,
+            _ => break,
+        }
+        first += 1;
+    }
+    if first == args.len()
+        || !(args.len() - first).is_multiple_of(3)
+        || options.only_new && options.only_existing
+    {
+        return Err(SYNTAX);
+    }
+    let member = |index| Ok((parse_point(args, index)?.score(), args.blob(index + 2)));
+    let members = (first..args.len()).step_by(3).map(member).collect::<Result<_, CommandError>>()?;
+    Ok(SortedSetCommand::Add { key: args.key(1)?, options, members }.into())
+}
+
+/// `GEODIST key member member [unit]`
+fn parse_distance(args: &Args<'_>) -> ParseResult {
+    let unit = match args.len() {
+        4 => 1.0,
+        5 => parse_unit(args, 4)?,
+        _ => return Err(SYNTAX),
+    };
+    Ok(GeoCommand::Distance { key: args.key(1)?, members: [args.blob(2), args.blob(3)], unit }.into())
+}
+
+fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
+    let is_legacy = form != Form::Search;
+    let (mut center, mut area, mut destination, mut index) = match form {
+        Form::AroundPoint => {
+            (Some(Center::Point(parse_point(args, 2)?)), Some(parse_circle(args, 4)?), None, 6)
+        }
+        Form::AroundMember => (Some(Center::Member(args.blob(2))), Some(parse_circle(args, 3)?), None, 5),
+        Form::Search if may_store => (None, None, Some(1), 3),
+        Form::Search => (None, None, None, 2),
+    };
+    let key = args.key(if destination.is_some() { 2 } else { 1 })?;
+    let (mut distances, mut scores, mut positions, mut stores_distances) = (false, false, false, false);
+    let (mut order, mut count, mut any) = (None, None, false);
+    while index < args.len() {
+        let (option, remaining) = (args.option(index), args.len() - index - 1);
+        index += 1;
+        match &option[..] {
+            "WITHDIST" => distances = true,
+            "WITHHASH" => scores = true,
+            "WITHCOORD" => positions = true,
+            "ANY" => any = true,
+            "ASC" => order = Some(Order::Ascending),
+            "DESC" => order = Some(Order::Descending),
+            "COUNT" if remaining >= 1 => {
+                args.integer(index)?;
+                (count, index) = (Some(args.at_least(index, 1, "ERR COUNT must be > 0")?), index + 1);
+            }
+            "STORE" | "STOREDIST" if is_legacy && may_store && remaining >= 1 => {
+                (destination, stores_distances, index) = (Some(index), option == "STOREDIST", index + 1);
+            }
+            _ if is_legacy => return Err(SYNTAX),
+            "STOREDIST" if may_store => stores_distances = true,
+            "FROMMEMBER" if remaining >= 1 && !matches!(center, Some(Center::Point(_))) => {
+                (center, index) = (Some(Center::Member(args.blob(index))), index + 1);
+            }
+            "FROMLONLAT" if remaining >= 2 && !matches!(center, Some(Center::Member(_))) => {
+                (center, index) = (Some(Center::Point(parse_point(args, index)?)), index + 2);
+            }
+            "BYRADIUS" if remaining >= 2 && !matches!(area, Some((Shape::Rectangle { .. }, _))) => {
+                (area, index) = (Some(parse_circle(args, index)?), index + 2);
+            }
+            "BYBOX" if remaining >= 3 && !matches!(area, Some((Shape::Circle { .. }, _))) => {
+                (area, index) = (Some(parse_rectangle(args, index)?), index + 3);
+            }
+            _ => return Err(SYNTAX),
+        }
+    }
+    let output = match destination {
+        Some(_) if distances || scores || positions => {
+            let subject = if is_legacy { "STORE option in GEORADIUS" } else { "GEOSEARCHSTORE" };
+            return Err(format!(
+                "ERR {subject} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
+            )
+            .into());
+        }
+        Some(index) => GeoOutput::Store { key: args.key(index)?, distances: stores_distances, is_legacy },
+        None => GeoOutput::Members { distances, scores, positions },
+    };
+    let missing =
+        |options: &str| format!("ERR exactly one of {options} can be specified for {}", excerpt(args.get(0)));
+    let center = center.ok_or_else(|| missing("FROMMEMBER or FROMLONLAT"))?;
+    let (shape, unit) = area.ok_or_else(|| missing("BYRADIUS and BYBOX"))?;
+    if any && count.is_none() {
+        return Err(CommandError::new("ERR the ANY argument requires COUNT argument"));
+    }
+    let order = order.or((count.is_some() && !any).then_some(Order::Ascending));
+    let search = GeoSearch { key, center, shape, unit, order, count: count.unwrap_or(u64::MAX), any, output };
+    Ok(GeoCommand::Search(Box::new(search)).into())
+}
+
+fn parse_number(args: &Args<'_>, index: usize, error: &'static str) -> Result<f64, CommandError> {
+    parse_double(args.get(index)).ok_or(CommandError::new(error))
+}
+
+/// Parses `longitude latitude`.
+fn parse_point(args: &Args<'_>, index: usize) -> Result<Point, CommandError> {
+    const INVALID: &str = "ERR value is not a valid float";
+    let (longitude, latitude) =
+        (parse_number(args, index, INVALID)?, parse_number(args, index + 1, INVALID)?);
+    let point = Some(Point { longitude, latitude }).filter(|point| point.is_valid());
+    point.ok_or_else(|| format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
+}
+
+/// Returns the length of a unit in meters.
+fn parse_unit(args: &Args<'_>, index: usize) -> Result<f64, CommandError> {
+    match &args.option(index)[..] {
+        "M" => Ok(1.0),
+        "KM" => Ok(1000.0),
+        "FT" => Ok(0.3048),
+        "MI" => Ok(1609.34),
+        _ => Err(CommandError::new("ERR unsupported unit provided. please use M, KM, FT, MI")),
+    }
+}
+
+/// Parses `radius unit`, and returns the shape and the unit.
+fn parse_circle(args: &Args<'_>, index: usize) -> Result<(Shape, f64), CommandError> {
+    let radius = parse_number(args, index, "ERR need numeric radius")?;
+    if radius < 0.0 {
+        return Err(CommandError::new("ERR radius cannot be negative"));
+    }
+    parse_unit(args, index + 1).map(|unit| (Shape::Circle { radius: radius * unit }, unit))
+}
+
+/// Parses `width height unit`, and returns the shape and the unit.
+fn parse_rectangle(args: &Args<'_>, index: usize) -> Result<(Shape, f64), CommandError> {
+    let width = parse_number(args, index, "ERR need numeric width")?;
+    let height = parse_number(args, index + 1, "ERR need numeric height")?;
+    if width < 0.0 || height < 0.0 {
+        return Err(CommandError::new("ERR height or width cannot be negative"));
+    }
+    parse_unit(args, index + 2)
+        .map(|unit| (Shape::Rectangle { width: width * unit, height: height * unit }, unit))
 }
 
 fn locate(txn: &Txn<'_>, set: &SortedSet<'_>, name: &[u8]) -> Result<Option<Point>, Failure> {

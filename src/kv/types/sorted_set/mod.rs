@@ -15,14 +15,95 @@ pub(in crate::kv) use export::export;
 pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
 pub(super) use table::{Member, SortedSet};
 
+use super::args::{Args, MultiPop, SYNTAX, pop_count, wrong_arity};
+use super::spec::{CommandSpec, KEYS_AND_TIMEOUT, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use crate::codec::Blob;
-use crate::kv::model::number::format_double;
+use crate::kv::model::number::{format_double, parse_double};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
 use crate::kv::txn::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
+use range::{By, parse_interval, parse_range_query};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::ops::ControlFlow;
+
+const READ: &str = "readonly fast";
+const ADD: &str = "write denyoom fast";
+const BLOCKING_POP: &str = "write blocking fast";
+const COMBINE: &str = "readonly movablekeys";
+const STORE: &str = "write denyoom movablekeys";
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("bzmpop", -5, "write blocking movablekeys", MOVABLE_KEYS.with("RW access delete"), |args| {
+        parse_pop_many(args, true)
+    }),
+    spec("bzpopmax", -3, BLOCKING_POP, KEYS_AND_TIMEOUT.with("RW access delete"), |args| {
+        parse_blocking_pop(args, Extreme::Max)
+    }),
+    spec("bzpopmin", -3, BLOCKING_POP, KEYS_AND_TIMEOUT.with("RW access delete"), |args| {
+        parse_blocking_pop(args, Extreme::Min)
+    }),
+    spec("zadd", -4, ADD, ONE_KEY.with("RW update"), |args| parse_add(args, false)),
+    spec("zcard", 2, READ, ONE_KEY.with("RO"), |args| Ok(SortedSetCommand::Length(args.key(1)?).into())),
+    spec("zcount", 4, READ, ONE_KEY, |args| parse_count(args, By::Score)),
+    spec("zdiff", -3, COMBINE, MOVABLE_KEYS, |args| parse_combine(args, Operation::Difference, MEMBERS)),
+    spec("zdiffstore", -4, STORE, ONE_KEY.with_first("OW update", "RO access"), |args| {
+        parse_store(args, Operation::Difference)
+    }),
+    spec("zincrby", 4, ADD, ONE_KEY, |args| parse_add(args, true)),
+    spec("zinter", -3, COMBINE, MOVABLE_KEYS, |args| parse_combine(args, Operation::Intersection, MEMBERS)),
+    spec("zintercard", -3, COMBINE, MOVABLE_KEYS, |args| {
+        parse_combine(args, Operation::Intersection, Output::Count { limit: u64::MAX })
+    }),
+    spec("zinterstore", -4, STORE, ONE_KEY.with_first("OW update", "RO access"), |args| {
+        parse_store(args, Operation::Intersection)
+    }),
+    spec("zlexcount", 4, READ, ONE_KEY, |args| parse_count(args, By::Lex)),
+    spec("zmpop", -4, "write movablekeys", MOVABLE_KEYS.with("RW access delete"), |args| {
+        parse_pop_many(args, false)
+    }),
+    spec("zmscore", -3, READ, ONE_KEY, |args| {
+        Ok(SortedSetCommand::Scores { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("zpopmax", -2, "write fast", ONE_KEY.with("RW access delete"), |args| parse_pop(args, Extreme::Max)),
+    spec("zpopmin", -2, "write fast", ONE_KEY.with("RW access delete"), |args| parse_pop(args, Extreme::Min)),
+    spec("zrandmember", -2, "readonly", ONE_KEY, |args| {
+        Ok(SortedSetCommand::Random { count: args.random_count("WITHSCORES")?, key: args.key(1)? }.into())
+    }),
+    spec("zrange", -4, "readonly", ONE_KEY, |args| parse_range(args, None, None)),
+    spec("zrangebylex", -4, "readonly", ONE_KEY, |args| parse_range(args, Some(By::Lex), Some(false))),
+    spec("zrangebyscore", -4, "readonly", ONE_KEY, |args| parse_range(args, Some(By::Score), Some(false))),
+    spec(
+        "zrangestore",
+        -5,
+        "write denyoom",
+        TWO_KEYS.with_first("OW update", "RO access"),
+        parse_store_range,
+    ),
+    spec("zrank", -3, READ, ONE_KEY, |args| parse_rank(args, Extreme::Min)),
+    spec("zrem", -3, "write fast", ONE_KEY.with("RW delete"), |args| {
+        Ok(SortedSetCommand::Remove { key: args.key(1)?, members: args.blobs(2) }.into())
+    }),
+    spec("zremrangebylex", 4, "write", ONE_KEY.with("RW delete"), |args| parse_remove_range(args, By::Lex)),
+    spec("zremrangebyrank", 4, "write", ONE_KEY.with("RW delete"), |args| parse_remove_range(args, By::Rank)),
+    spec("zremrangebyscore", 4, "write", ONE_KEY.with("RW delete"), |args| {
+        parse_remove_range(args, By::Score)
+    }),
+    spec("zrevrange", -4, "readonly", ONE_KEY, |args| parse_range(args, Some(By::Rank), Some(true))),
+    spec("zrevrangebylex", -4, "readonly", ONE_KEY, |args| parse_range(args, Some(By::Lex), Some(true))),
+    spec("zrevrangebyscore", -4, "readonly", ONE_KEY, |args| parse_range(args, Some(By::Score), Some(true))),
+    spec("zrevrank", -3, READ, ONE_KEY, |args| parse_rank(args, Extreme::Max)),
+    spec("zscan", -3, "readonly", ONE_KEY, |args| {
+        Ok(SortedSetCommand::Scan { options: args.scan_options()?, key: args.key(1)? }.into())
+    }),
+    spec("zscore", 3, READ, ONE_KEY, |args| {
+        Ok(SortedSetCommand::Score { key: args.key(1)?, member: args.blob(2) }.into())
+    }),
+    spec("zunion", -3, COMBINE, MOVABLE_KEYS, |args| parse_combine(args, Operation::Union, MEMBERS)),
+    spec("zunionstore", -4, STORE, ONE_KEY.with_first("OW update", "RO access"), |args| {
+        parse_store(args, Operation::Union)
+    }),
+];
 
 /// One of the two ends of a sorted set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,6 +344,157 @@ impl SortedSetCommand {
             Self::Scan { key, options } => scan(txn, key, options),
         }
     }
+}
+
+const MEMBERS: Output = Output::Members { with_scores: false };
+
+/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]`
+fn parse_add(args: &Args<'_>, increment: bool) -> ParseResult {
+    let (mut options, mut first) = (AddOptions { increment, ..AddOptions::default() }, 2);
+    loop {
+        match &args.option(first)[..] {
+            "NX" => options.only_new = true,
+            "XX" => options.only_existing = true,
+            "GT" => options.only_greater = true,
+            "LT" => options.only_less = true,
+            "CH" => options.count_updated = true,
+            "INCR" => options.increment = true,
+            _ => break,
+        }
+        first += 1;
+    }
+    let remaining = args.len() - first;
+    if remaining == 0 || !remaining.is_multiple_of(2) {
+        return Err(SYNTAX);
+    }
+    if options.only_new && options.only_existing {
+        return Err(CommandError::new("ERR XX and NX options at the same time are not compatible"));
+    }
+    if u8::from(options.only_new) + u8::from(options.only_greater) + u8::from(options.only_less) > 1 {
+        return Err(CommandError::new("ERR GT, LT, and/or NX options at the same time are not compatible"));
+    }
+    if options.increment && remaining > 2 {
+        return Err(CommandError::new("ERR INCR option supports a single increment-element pair"));
+    }
+    let pair = |index| Some((parse_double(args.get(index))?, args.blob(index + 1)));
+    let members =
+        (first..args.len()).step_by(2).map(pair).collect::<Option<_>>().ok_or(CommandError::NOT_A_FLOAT)?;
+    Ok(SortedSetCommand::Add { key: args.key(1)?, options, members }.into())
+}
+
+fn parse_rank(args: &Args<'_>, from: Extreme) -> ParseResult {
+    let with_score = match args.len() {
+        3 => false,
+        4 if args.option(3) == "WITHSCORE" => true,
+        4 => return Err(SYNTAX),
+        _ => return Err(wrong_arity(&args.name())),
+    };
+    Ok(SortedSetCommand::Rank { key: args.key(1)?, member: args.blob(2), from, with_score }.into())
+}
+
+fn parse_count(args: &Args<'_>, by: By) -> ParseResult {
+    Ok(SortedSetCommand::Count { interval: parse_interval(args, by, 2, 3)?, key: args.key(1)? }.into())
+}
+
+fn parse_remove_range(args: &Args<'_>, by: By) -> ParseResult {
+    Ok(SortedSetCommand::RemoveRange { interval: parse_interval(args, by, 2, 3)?, key: args.key(1)? }.into())
+}
+
+fn parse_pop(args: &Args<'_>, end: Extreme) -> ParseResult {
+    if args.len() > 3 {
+        return Err(SYNTAX);
+    }
+    Ok(SortedSetCommand::Pop { count: pop_count(args)?, key: args.key(1)?, end }.into())
+}
+
+fn parse_blocking_pop(args: &Args<'_>, end: Extreme) -> ParseResult {
+    let last = args.len() - 1;
+    let timeout_ms = Some(args.timeout_ms(last)?);
+    Ok(SortedSetCommand::PopFirst { keys: args.keys(1..last)?, end, count: None, timeout_ms }.into())
+}
+
+fn parse_pop_many(args: &Args<'_>, blocks: bool) -> ParseResult {
+    let MultiPop { keys, end, count, timeout_ms } =
+        MultiPop::parse(args, blocks, |args, index| match &args.option(index)[..] {
+            "MIN" => Ok(Extreme::Min),
+            "MAX" => Ok(Extreme::Max),
+            _ => Err(SYNTAX),
+        })?;
+    Ok(SortedSetCommand::PopFirst { keys, end, count: Some(count), timeout_ms }.into())
+}
+
+fn parse_range(args: &Args<'_>, by: Option<By>, reverse: Option<bool>) -> ParseResult {
+    let (query, with_scores) = parse_range_query(args, false, by, reverse)?;
+    Ok(SortedSetCommand::Range { key: args.key(1)?, query, with_scores }.into())
+}
+
+fn parse_store_range(args: &Args<'_>) -> ParseResult {
+    let (query, _) = parse_range_query(args, true, None, None)?;
+    Ok(SortedSetCommand::StoreRange { destination: args.key(1)?, source: args.key(2)?, query }.into())
+}
+
+fn parse_store(args: &Args<'_>, operation: Operation) -> ParseResult {
+    parse_combine(args, operation, Output::Store(args.key(1)?))
+}
+
+/// Parses `[destination] numkeys key [key ...]` and the options.
+fn parse_combine(args: &Args<'_>, operation: Operation, output: Output) -> ParseResult {
+    let first_key = 2 + usize::from(matches!(output, Output::Store(_)));
+    let key_count = args.integer(first_key - 1)?;
+    if key_count < 1 {
+        return Err(format!("ERR at least 1 input key is needed for '{}' command", args.name()).into());
+    }
+    if key_count > (args.len() - first_key) as i64 {
+        return Err(SYNTAX);
+    }
+    let first_option = first_key + key_count as usize;
+    let inputs = args.keys(first_key..first_option)?.into_iter().map(|key| (key, 1.0)).collect();
+    let mut combination = Combination { operation, inputs, aggregate: Aggregate::Sum };
+    let output = parse_combine_options(args, first_option, &mut combination, output);
+    Ok(SortedSetCommand::Combine { combination, output }.into())
+}
+
+/// Parses `[WEIGHTS weight ...] [AGGREGATE SUM | MIN | MAX] [WITHSCORES] [LIMIT limit]`, where applicable.
+fn parse_combine_options(
+    args: &Args<'_>,
+    mut index: usize,
+    combination: &mut Combination,
+    mut output: Output,
+) -> Result<Output, CommandError> {
+    let merges_scores =
+        combination.operation != Operation::Difference && !matches!(output, Output::Count { .. });
+    while index < args.len() {
+        let operands = args.len() - index - 1;
+        match (&args.option(index)[..], &mut output) {
+            ("WEIGHTS", _) if merges_scores && operands >= combination.inputs.len() => {
+                for (_, weight) in &mut combination.inputs {
+                    index += 1;
+                    *weight = parse_double(args.get(index))
+                        .ok_or(CommandError::new("ERR weight value is not a float"))?;
+                }
+            }
+            ("AGGREGATE", _) if merges_scores => {
+                index += 1;
+                combination.aggregate = match &args.option(index)[..] {
+                    "SUM" => Aggregate::Sum,
+                    "MIN" => Aggregate::Min,
+                    "MAX" => Aggregate::Max,
+                    _ => return Err(SYNTAX),
+                };
+            }
+            ("WITHSCORES", Output::Members { with_scores }) => *with_scores = true,
+            ("LIMIT", Output::Count { limit }) if operands > 0 => {
+                index += 1;
+                *limit = match args.at_least(index, 0, "ERR LIMIT can't be negative")? {
+                    0 => u64::MAX,
+                    limit => limit,
+                };
+            }
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    Ok(output)
 }
 
 fn integer(count: u64) -> Reply {

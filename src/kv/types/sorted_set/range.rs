@@ -3,8 +3,10 @@
 use super::position::{encode_score, position, successor};
 use super::table::SortedSet;
 use crate::codec::Blob;
-use crate::kv::model::{Failure, Order};
+use crate::kv::model::number::parse_score_bound;
+use crate::kv::model::{CommandError, Failure, Order};
 use crate::kv::txn::Txn;
+use crate::kv::types::args::{Args, SYNTAX};
 use crate::kv::types::list::index_range;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -123,4 +125,86 @@ impl SortedSet<'_> {
         }
         Ok(low)
     }
+}
+
+/// What the bounds of a range refer to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum By {
+    Rank,
+    Score,
+    Lex,
+}
+
+/// Parses the arguments at the indexes `min` and `max` as a range.
+pub(super) fn parse_interval(
+    args: &Args<'_>,
+    by: By,
+    min: usize,
+    max: usize,
+) -> Result<Interval, CommandError> {
+    Ok(match by {
+        By::Rank => Interval::Rank(args.integer(min)?, args.integer(max)?),
+        By::Score => {
+            Interval::Score(parse_score_endpoint(args.get(min))?, parse_score_endpoint(args.get(max))?)
+        }
+        By::Lex => Interval::Lex(parse_lex_endpoint(args.blob(min))?, parse_lex_endpoint(args.blob(max))?),
+    })
+}
+
+fn parse_score_endpoint(text: &[u8]) -> Result<ScoreBound, CommandError> {
+    let exclusive = text.strip_prefix(b"(");
+    let score = parse_score_bound(exclusive.unwrap_or(text))
+        .ok_or(CommandError::new("ERR min or max is not a float"))?;
+    Ok(ScoreBound { score, exclusive: exclusive.is_some() })
+}
+
+fn parse_lex_endpoint(text: Blob) -> Result<LexBound, CommandError> {
+    match &text[..] {
+        b"-" => Ok(LexBound::Lowest),
+        b"+" => Ok(LexBound::Highest),
+        [b'[', ..] => Ok(LexBound::Included(Blob(text.0.slice(1..)))),
+        [b'(', ..] => Ok(LexBound::Excluded(Blob(text.0.slice(1..)))),
+        _ => Err(CommandError::new("ERR min or max not valid string range item")),
+    }
+}
+
+/// Parses `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`, and returns whether scores
+/// were requested. `by` and `reverse` are set if the name of the command implies them.
+pub(super) fn parse_range_query(
+    args: &Args<'_>,
+    stores: bool,
+    mut by: Option<By>,
+    mut reverse: Option<bool>,
+) -> Result<(RangeQuery, bool), CommandError> {
+    let start = 2 + usize::from(stores);
+    let (mut index, mut with_scores, mut offset, mut limit) = (start + 2, false, 0, -1);
+    while index < args.len() {
+        match &args.option(index)[..] {
+            "WITHSCORES" if !stores => with_scores = true,
+            "LIMIT" if index + 2 < args.len() => {
+                (offset, limit) = (args.integer(index + 1)?, args.integer(index + 2)?);
+                index += 2;
+            }
+            "REV" if reverse.is_none() => reverse = Some(true),
+            "BYLEX" if by.is_none() => by = Some(By::Lex),
+            "BYSCORE" if by.is_none() => by = Some(By::Score),
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    let (by, reverse) = (by.unwrap_or(By::Rank), reverse.unwrap_or(false));
+    if limit != -1 && by == By::Rank {
+        return Err(CommandError::new(
+            "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",
+        ));
+    }
+    if with_scores && by == By::Lex {
+        return Err(CommandError::new(
+            "ERR syntax error, WITHSCORES not supported in combination with BYLEX",
+        ));
+    }
+    let (min, max) = if reverse && by != By::Rank { (start + 1, start) } else { (start, start + 1) };
+    // A negative offset skips all members, and a negative count means no limit.
+    let [offset, limit] = [offset, limit].map(|number| u64::try_from(number).unwrap_or(u64::MAX));
+    Ok((RangeQuery { interval: parse_interval(args, by, min, max)?, reverse, offset, limit }, with_scores))
 }

@@ -1,13 +1,18 @@
 //! Adding, reading and removing entries.
 
-use super::id::{StreamId, ranks_of_ids};
-use super::{Deferred, Header, NO_SUCH_KEY, Stream, decode, encode, integer};
+use super::id::{StreamId, parse_id, parse_id_part, parse_interval_end, parse_interval_start, ranks_of_ids};
+use super::{
+    Deferred, Header, NO_SUCH_KEY, Stream, StreamCommand, decode, encode, fail, integer, parse_clamped,
+    parse_non_negative, zero_is_unlimited,
+};
 use crate::codec::Blob;
 use crate::kv::model::{
     CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, check_value_size, malformed,
 };
 use crate::kv::tree::Element;
 use crate::kv::txn::{KeyEntry, Txn};
+use crate::kv::types::args::{Args, SYNTAX, wrong_arity};
+use crate::kv::types::spec::ParseResult;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -336,4 +341,140 @@ impl Header {
         let is_known = id < self.last_id && id <= first && self.max_deleted < first;
         is_known.then(|| self.entries_added.saturating_sub(len) + u64::from(id == first))
     }
+}
+
+/// The number of entries that approximate trimming removes at most, unless there is a `LIMIT`.
+const DEFAULT_TRIM_LIMIT: u64 = 10_000;
+
+/// The options of `XADD` and `XTRIM`.
+#[derive(Default)]
+struct TrimOptions {
+    threshold: Option<Threshold>,
+    approximate: bool,
+    limit: Option<u64>,
+    no_create: bool,
+}
+
+impl TrimOptions {
+    /// Parses the options, and returns them with the index of the first non-option argument.
+    fn parse(args: &Args<'_>, is_add: bool) -> Result<(TrimOptions, usize), CommandError> {
+        let (mut options, mut index) = (TrimOptions::default(), 2);
+        while index < args.len() {
+            let remaining = args.len() - index - 1;
+            match &args.option(index)[..] {
+                strategy @ ("MAXLEN" | "MINID") if remaining > 0 => {
+                    if options.threshold.is_some() {
+                        return fail(
+                            "ERR syntax error, MAXLEN and MINID options at the same time are not compatible",
+                        );
+                    }
+                    index += 1;
+                    if remaining > 1 && matches!(args.get(index), b"~" | b"=") {
+                        options.approximate = args.get(index) == b"~";
+                        index += 1;
+                    }
+                    options.threshold = Some(match strategy {
+                        "MINID" => Threshold::MinId(parse_id(args.get(index))?),
+                        _ => Threshold::MaxLength(parse_non_negative(
+                            args,
+                            index,
+                            "ERR The MAXLEN argument must be >= 0.",
+                        )?),
+                    });
+                }
+                "LIMIT" if remaining > 0 => {
+                    index += 1;
+                    options.limit =
+                        Some(parse_non_negative(args, index, "ERR The LIMIT argument must be >= 0.")?);
+                }
+                "NOMKSTREAM" if is_add => options.no_create = true,
+                _ if is_add => break,
+                _ => return Err(SYNTAX),
+            }
+            index += 1;
+        }
+        // Redis replaces `~` with the exact result, but leaves the limit in place.
+        if args.is_replicated {
+            options.limit = None;
+        }
+        Ok((options, index))
+    }
+
+    fn trim(&self) -> Result<Option<Trim>, CommandError> {
+        match (self.threshold, self.limit) {
+            (None, Some(1..)) => {
+                fail("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
+            }
+            (_, Some(_)) if !self.approximate => {
+                fail("ERR syntax error, LIMIT cannot be used without the special ~ option")
+            }
+            (threshold, limit) => {
+                let limit = self.approximate.then(|| zero_is_unlimited(limit.unwrap_or(DEFAULT_TRIM_LIMIT)));
+                Ok(threshold.map(|threshold| Trim { threshold, limit }))
+            }
+        }
+    }
+}
+
+/// `XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value [field value ...]`
+pub(super) fn parse_add(args: &Args<'_>) -> ParseResult {
+    let (options, index) = TrimOptions::parse(args, true)?;
+    let id = match args.get(index) {
+        text if text == b"*" || index == args.len() => NewId::Automatic,
+        [ms @ .., b'-', b'*'] => NewId::NextIn(parse_id_part(ms)?),
+        text => NewId::Exact(parse_id(text)?),
+    };
+    let trim = options.trim()?;
+    let fields: Vec<_> = (index + 1..args.len()).map(|index| args.blob(index)).collect();
+    if fields.is_empty() || !fields.len().is_multiple_of(2) {
+        return Err(wrong_arity("xadd"));
+    }
+    if id == NewId::Exact(StreamId::MIN) {
+        return fail("ERR The ID specified in XADD must be greater than 0-0");
+    }
+    Ok(StreamCommand::Add { key: args.key(1)?, id, fields, create: !options.no_create, trim }.into())
+}
+
+/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]`
+pub(super) fn parse_trim(args: &Args<'_>) -> ParseResult {
+    const NO_STRATEGY: CommandError =
+        CommandError::new("ERR syntax error, XTRIM must be called with a trimming strategy");
+    let (options, _) = TrimOptions::parse(args, false)?;
+    if options.threshold.is_none() && options.limit == Some(0) {
+        return Err(NO_STRATEGY);
+    }
+    Ok(StreamCommand::Trim(args.key(1)?, options.trim()?.ok_or(NO_STRATEGY)?).into())
+}
+
+/// `XRANGE key start end [COUNT count]` and `XREVRANGE key end start [COUNT count]`
+pub(super) fn parse_range(args: &Args<'_>, reverse: bool) -> ParseResult {
+    let (start, end) = if reverse { (3, 2) } else { (2, 3) };
+    let (ids, mut count) =
+        (parse_interval_start(args.get(start))?..=parse_interval_end(args.get(end))?, u64::MAX);
+    for index in (4..args.len()).step_by(2) {
+        if args.option(index) != "COUNT" || index + 1 == args.len() {
+            return Err(SYNTAX);
+        }
+        count = parse_clamped(args, index + 1)?;
+    }
+    Ok(StreamCommand::Range { key: args.key(1)?, ids, reverse, count }.into())
+}
+
+/// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`
+pub(super) fn parse_set_id(args: &Args<'_>) -> ParseResult {
+    let (last_id, mut entries_added, mut max_deleted) = (parse_id(args.get(2))?, None, StreamId::MIN);
+    for index in (4..=args.len()).step_by(2) {
+        match &args.option(index - 1)[..] {
+            _ if index == args.len() => return Err(SYNTAX),
+            "ENTRIESADDED" => {
+                entries_added = Some(parse_non_negative(args, index, "ERR entries_added must be positive")?)
+            }
+            "MAXDELETEDID" => max_deleted = parse_id(args.get(index))?,
+            _ => return Err(SYNTAX),
+        }
+        if last_id < max_deleted {
+            return fail("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id");
+        }
+    }
+    Ok(StreamCommand::SetId { key: args.key(1)?, last_id, entries_added, max_deleted }.into())
 }

@@ -1,12 +1,16 @@
 //! Consumer groups, their consumers, and the elements that record deliveries.
 
-use super::id::{StreamId, TreeKey, ranks_of_ids, with_number};
-use super::{Deferred, Stream, decode, encode, integer};
+use super::id::{StreamId, TreeKey, parse_bound, parse_id, ranks_of_ids, with_number};
+use super::{
+    Deferred, Stream, StreamCommand, decode, encode, fail, integer, subcommand_arity, subcommand_syntax,
+};
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{CommandError, Failure, Key, MAX_KEY_LEN, Order, Reply, malformed};
 use crate::kv::tree::Element;
 use crate::kv::txn::Txn;
+use crate::kv::types::args::Args;
+use crate::kv::types::spec::ParseResult;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, Range, RangeInclusive};
 
@@ -440,4 +444,62 @@ pub(super) fn no_group(key: &Key, name: &[u8]) -> Failure {
 pub(super) fn no_key_or_group(key: &Key, name: &[u8], context: &str) -> Failure {
     let (key, name) = (excerpt(key.name()), excerpt(name));
     Failure::Command(format!("NOGROUP No such key '{key}' or consumer group '{name}'{context}").into())
+}
+
+pub(super) const XGROUP_HELP: &str = "XGROUP <subcommand> [<arg> ...]. Subcommands are:
+CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]
+    Create a consumer group. MKSTREAM also creates a missing stream.
+CREATECONSUMER <key> <group> <consumer>
+    Create a consumer.
+DELCONSUMER <key> <group> <consumer>
+    Remove a consumer and its pending entries.
+DESTROY <key> <group>
+    Remove a consumer group.
+SETID <key> <group> <id|$> [ENTRIESREAD <count>]
+    Set the last delivered ID of a consumer group.";
+
+/// `XGROUP subcommand key group ...`
+pub(super) fn parse_group(args: &Args<'_>) -> ParseResult {
+    let action = match (&args.option(1)[..], args.len()) {
+        ("CREATE", 5..) => parse_group_position(args, true)?,
+        ("SETID", 5..) => parse_group_position(args, false)?,
+        ("DESTROY", 4) => GroupAction::Destroy,
+        ("CREATECONSUMER", 5) => GroupAction::CreateConsumer(args.blob(4)),
+        ("DELCONSUMER", 5) => GroupAction::DeleteConsumer(args.blob(4)),
+        ("CREATE" | "SETID" | "DESTROY" | "CREATECONSUMER" | "DELCONSUMER" | "HELP", _) => {
+            return Err(subcommand_arity(args));
+        }
+        _ => return Err(args.unknown_subcommand()),
+    };
+    Ok(StreamCommand::Group(args.key(2)?, args.blob(3), action).into())
+}
+
+/// `XGROUP CREATE | SETID key group id | $ [MKSTREAM] [ENTRIESREAD count]`
+fn parse_group_position(args: &Args<'_>, create: bool) -> Result<GroupAction, CommandError> {
+    let (mut create_stream, mut entries_read, mut index) = (false, None, 5);
+    while index < args.len() {
+        match &args.option(index)[..] {
+            "MKSTREAM" if create => create_stream = true,
+            "ENTRIESREAD" if index + 1 < args.len() => {
+                index += 1;
+                entries_read = match args.integer(index)? {
+                    ..-1 => return fail("ERR value for ENTRIESREAD must be positive or -1"),
+                    count => u64::try_from(count).ok(),
+                };
+            }
+            _ => return Err(subcommand_syntax(args)),
+        }
+        index += 1;
+    }
+    let position = match args.get(4) {
+        _ if args.len() > 8 => Err(subcommand_syntax(args)),
+        b"$" => Ok(None),
+        text if create => parse_id(text).map(Some),
+        text => parse_bound(text, 0).map(Some),
+    };
+    Ok(if create {
+        GroupAction::Create { position, entries_read, create_stream }
+    } else {
+        GroupAction::SetId { position, entries_read }
+    })
 }

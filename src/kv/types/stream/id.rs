@@ -1,8 +1,9 @@
 //! Entry IDs, and the keys that they form in the tree of a stream.
 
 use super::Stream;
-use crate::kv::model::{Failure, Reply, malformed};
+use crate::kv::model::{CommandError, Failure, Reply, malformed};
 use crate::kv::txn::Txn;
+use crate::kv::types::args::Args;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
@@ -99,4 +100,53 @@ pub(super) fn ranks_of_ids(
     let start = stream.tree.lower_bound(txn, &ids.start().key(prefix))?;
     let end = stream.tree.search(txn, &ids.end().key(prefix))?.map_or_else(|rank| rank, |rank| rank + 1);
     Ok(start..end.max(start))
+}
+
+const INVALID_ID: CommandError =
+    CommandError::new("ERR Invalid stream ID specified as stream command argument");
+
+pub(super) fn parse_id_part(text: &[u8]) -> Result<u64, CommandError> {
+    str::from_utf8(text.trim_ascii_start()).ok().and_then(|text| text.parse().ok()).ok_or(INVALID_ID)
+}
+
+/// Parses `<ms>[-<sequence>]`.
+fn parse_id_with_default(text: &[u8], default_sequence: u64) -> Result<StreamId, CommandError> {
+    const MAX_LEN: usize = 127;
+    if text.len() > MAX_LEN {
+        return Err(INVALID_ID);
+    }
+    let mut parts = text.splitn(2, |byte| *byte == b'-').map(parse_id_part);
+    Ok(StreamId {
+        ms: parts.next().ok_or(INVALID_ID)??,
+        sequence: parts.next().unwrap_or(Ok(default_sequence))?,
+    })
+}
+
+pub(super) fn parse_id(text: &[u8]) -> Result<StreamId, CommandError> {
+    parse_id_with_default(text, 0)
+}
+
+pub(super) fn parse_ids(args: &Args<'_>, first: usize) -> Result<Vec<StreamId>, CommandError> {
+    args.rest(first).iter().map(|text| parse_id(text)).collect()
+}
+
+/// Parses an ID, `-` or `+`.
+pub(super) fn parse_bound(text: &[u8], default_sequence: u64) -> Result<StreamId, CommandError> {
+    match text {
+        b"-" => Ok(StreamId::MIN),
+        b"+" => Ok(StreamId::MAX),
+        _ => parse_id_with_default(text, default_sequence),
+    }
+}
+
+pub(super) fn parse_interval_start(text: &[u8]) -> Result<StreamId, CommandError> {
+    let Some(text) = text.strip_prefix(b"(") else { return parse_bound(text, 0) };
+    parse_id(text)?.next().ok_or(CommandError::new("ERR invalid start ID for the interval"))
+}
+
+pub(super) fn parse_interval_end(text: &[u8]) -> Result<StreamId, CommandError> {
+    let Some(text) = text.strip_prefix(b"(") else { return parse_bound(text, u64::MAX) };
+    parse_id_with_default(text, u64::MAX)?
+        .previous()
+        .ok_or(CommandError::new("ERR invalid end ID for the interval"))
 }

@@ -2,10 +2,15 @@
 
 use super::group::{Consumer, Group, no_group};
 use super::id::StreamId;
-use super::{Deferred, NO_SUCH_KEY, Stream, entries, integer};
+use super::{
+    Deferred, NO_SUCH_KEY, Stream, StreamCommand, entries, integer, subcommand_arity, subcommand_syntax,
+    zero_is_unlimited,
+};
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Key, Order, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::types::args::Args;
+use crate::kv::types::spec::ParseResult;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
@@ -169,4 +174,31 @@ fn full_group(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group, count: u64) -> 
         ("consumers", Reply::Array(consumers)),
     ]);
     Ok(fields)
+}
+
+pub(super) const XINFO_HELP: &str = "XINFO <subcommand> [<arg> ...]. Subcommands are:
+CONSUMERS <key> <group>
+    Return the consumers of a group.
+GROUPS <key>
+    Return the consumer groups of a stream.
+STREAM <key> [FULL [COUNT <count>]]
+    Return information about a stream.";
+
+/// `XINFO STREAM key [FULL [COUNT count]]`, `XINFO GROUPS key` and `XINFO CONSUMERS key group`
+pub(super) fn parse_info(args: &Args<'_>) -> ParseResult {
+    const DEFAULT_COUNT: u64 = 10;
+    let is_full = args.option(3) == "FULL";
+    let info = match (&args.option(1)[..], args.len()) {
+        ("STREAM", 3) => Ok(StreamInfo::Summary),
+        ("STREAM", 4) if is_full => Ok(StreamInfo::Full(DEFAULT_COUNT)),
+        ("STREAM", 6) if is_full && args.option(4) == "COUNT" => args
+            .integer(5)
+            .map(|count| StreamInfo::Full(u64::try_from(count).map_or(DEFAULT_COUNT, zero_is_unlimited))),
+        ("STREAM", 4..) => Err(subcommand_syntax(args)),
+        ("GROUPS", 3) => Ok(StreamInfo::Groups),
+        ("CONSUMERS", 4) => Ok(StreamInfo::Consumers(args.blob(3))),
+        ("STREAM" | "GROUPS" | "CONSUMERS" | "HELP", _) => return Err(subcommand_arity(args)),
+        _ => return Err(args.unknown_subcommand()),
+    };
+    Ok(StreamCommand::Info(args.key(2)?, info).into())
 }

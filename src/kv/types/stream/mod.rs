@@ -29,12 +29,16 @@ pub use info::StreamInfo;
 pub(super) use load::load;
 pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
 
+use super::args::{Args, EARLIEST_NOW_MS, SYNTAX, excerpt, wrong_arity};
+use super::spec::{CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseResult, spec};
 use crate::codec::{self, Blob};
+use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;
 use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::store::record::ValueType;
 use group::Group;
+use id::{parse_id, parse_ids};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
@@ -45,6 +49,34 @@ const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
 /// An argument that may have failed to parse. As in Redis, the error is reported only after the key has been looked
 /// up.
 pub type Deferred<T> = Result<T, CommandError>;
+
+pub(super) const COMMANDS: &[CommandSpec] = &[
+    spec("xack", -4, "write fast", ONE_KEY.with("RW update"), |args| {
+        Ok(StreamCommand::Acknowledge(args.key(1)?, args.blob(2), parse_ids(args, 3)).into())
+    }),
+    spec("xadd", -5, "write denyoom fast", ONE_KEY.with("RW update"), entries::parse_add),
+    spec("xautoclaim", -6, "write fast", ONE_KEY.with("RW delete"), pending::parse_auto_claim),
+    spec("xclaim", -6, "write fast", ONE_KEY.with("RW update"), |args| {
+        Ok(StreamCommand::Claim(args.key(1)?, args.blob(2), pending::parse_claim(args)).into())
+    }),
+    spec("xdel", -3, "write fast", ONE_KEY.with("RW delete"), |args| {
+        Ok(StreamCommand::Delete(args.key(1)?, parse_ids(args, 2)).into())
+    }),
+    spec("xgroup", -2, "write", KeySpec::new(2, 2, 1), group::parse_group).with_help(group::XGROUP_HELP),
+    spec("xinfo", -2, "readonly", KeySpec::new(2, 2, 1), info::parse_info).with_help(info::XINFO_HELP),
+    spec("xlen", 2, "readonly fast", ONE_KEY.with("RO"), |args| {
+        Ok(StreamCommand::Length(args.key(1)?).into())
+    }),
+    spec("xpending", -3, "readonly", ONE_KEY, pending::parse_pending),
+    spec("xrange", -4, "readonly", ONE_KEY, |args| entries::parse_range(args, false)),
+    spec("xread", -4, "readonly blocking movablekeys", MOVABLE_KEYS, |args| parse_read(args, false)),
+    spec("xreadgroup", -7, "write blocking movablekeys", MOVABLE_KEYS.with("RO access"), |args| {
+        parse_read(args, true)
+    }),
+    spec("xrevrange", -4, "readonly", ONE_KEY, |args| entries::parse_range(args, true)),
+    spec("xsetid", -3, "write denyoom fast", ONE_KEY.with("RW update"), entries::parse_set_id),
+    spec("xtrim", -4, "write", ONE_KEY.with("RW delete"), entries::parse_trim),
+];
 
 /// A command on streams. An entry is returned as an array of its ID and an array of its fields and values.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -248,6 +280,114 @@ impl StreamCommand {
             Self::Info(key, info) => info::execute(txn, key, info),
         }
     }
+}
+
+fn fail<T>(text: &'static str) -> Result<T, CommandError> {
+    Err(CommandError::new(text))
+}
+
+/// Parses an integer, clamping negative values to 0.
+fn parse_clamped(args: &Args<'_>, index: usize) -> Result<u64, CommandError> {
+    Ok(args.integer(index)?.max(0) as u64)
+}
+
+fn parse_non_negative(args: &Args<'_>, index: usize, error: &'static str) -> Result<u64, CommandError> {
+    u64::try_from(args.integer(index)?).or(fail(error))
+}
+
+fn zero_is_unlimited(count: u64) -> u64 {
+    if count == 0 { u64::MAX } else { count }
+}
+
+/// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]`. `XREADGROUP` also takes
+/// `GROUP group consumer` and `NOACK`.
+fn parse_read(args: &Args<'_>, in_group: bool) -> ParseResult {
+    let (mut count, mut consumer, mut auto_acknowledge, mut block_ms) = (u64::MAX, None, false, None);
+    let mut index = 1;
+    let stream_count = loop {
+        let remaining = args.len().saturating_sub(index + 1);
+        index += match (&args.option(index)[..], remaining) {
+            ("BLOCK", 1..) => {
+                block_ms = Some(parse_block_timeout(args.get(index + 1))?);
+                2
+            }
+            ("COUNT", 1..) => {
+                count = zero_is_unlimited(parse_clamped(args, index + 1)?);
+                2
+            }
+            ("STREAMS", 1..) if remaining.is_multiple_of(2) => break remaining / 2,
+            ("STREAMS", 1..) => {
+                let expected = if in_group { "ID or '>'" } else { "ID, '+', or '$'" };
+                let name = args.name();
+                return Err(format!(
+                    "ERR Unbalanced '{name}' list of streams: for each stream key an {expected} must be specified."
+                )
+                .into());
+            }
+            (option @ "GROUP", 2..) | (option @ "NOACK", _) if !in_group => {
+                let text = format!(
+                    "ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
+                );
+                return Err(text.into());
+            }
+            ("GROUP", 2..) => {
+                consumer = Some((args.blob(index + 1), args.blob(index + 2)));
+                3
+            }
+            ("NOACK", _) => {
+                auto_acknowledge = true;
+                1
+            }
+            _ => return Err(SYNTAX),
+        };
+    };
+    if in_group && consumer.is_none() {
+        return fail("ERR Missing GROUP option for XREADGROUP");
+    }
+    let streams = (index + 1..=index + stream_count)
+        .map(|index| Ok((args.key(index)?, parse_read_position(args.get(index + stream_count), in_group))))
+        .collect::<Result<_, CommandError>>()?;
+    let read = StreamRead { streams, count, consumer, auto_acknowledge, block_ms, waiting: false };
+    Ok(StreamCommand::Read(Box::new(read)).into())
+}
+
+fn parse_block_timeout(text: &[u8]) -> Result<u64, CommandError> {
+    match parse_integer(text) {
+        None => fail("ERR timeout is not an integer or out of range"),
+        Some(..0) => fail("ERR timeout is negative"),
+        Some(timeout) if timeout.checked_add(EARLIEST_NOW_MS).is_none() => {
+            fail("ERR timeout is out of range")
+        }
+        Some(timeout) => Ok(timeout as u64),
+    }
+}
+
+fn parse_read_position(text: &[u8], in_group: bool) -> Result<ReadPosition, CommandError> {
+    match (text, in_group) {
+        (b"$", false) | (b">", true) => Ok(ReadPosition::New),
+        (b"+", false) => Ok(ReadPosition::Last),
+        (b"$" | b"+", true) => Err(format!(
+            "ERR The {0} ID is meaningless in the context of XREADGROUP: you want to read the history of this \
+             consumer by specifying a proper ID, or use the > ID to get new messages. The {0} ID would just \
+             return an empty result set.",
+            excerpt(text)
+        )
+        .into()),
+        (b">", false) => fail(
+            "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+        ),
+        _ => parse_id(text).map(ReadPosition::After),
+    }
+}
+
+fn subcommand_arity(args: &Args<'_>) -> CommandError {
+    wrong_arity(&format!("{}|{}", args.name(), args.option(1).to_ascii_lowercase()))
+}
+
+fn subcommand_syntax(args: &Args<'_>) -> CommandError {
+    let (command, subcommand) = (args.option(0), excerpt(args.get(1)));
+    format!("ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP.")
+        .into()
 }
 
 impl StreamRead {

@@ -1,12 +1,15 @@
 //! Delivering, acknowledging, listing and claiming the entries of a consumer group.
 
-use super::entries;
 use super::group::{Group, no_key_or_group};
-use super::id::StreamId;
+use super::id::{StreamId, parse_id, parse_interval_end, parse_interval_start};
 use super::{Deferred, Stream, StreamRead, integer};
+use super::{StreamCommand, entries, fail, parse_clamped};
 use crate::codec::Blob;
+use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Order, Reply};
 use crate::kv::txn::Txn;
+use crate::kv::types::args::{Args, SYNTAX, excerpt};
+use crate::kv::types::spec::ParseResult;
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -332,4 +335,84 @@ pub(super) fn auto_claim(
 
 fn claimed_reply(txn: &Txn<'_>, id: StreamId, fields: &Blob, ids_only: bool) -> Result<Reply, Failure> {
     if ids_only { id.reply(txn) } else { entries::reply(txn, id, fields) }
+}
+
+/// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`
+pub(super) fn parse_pending(args: &Args<'_>) -> ParseResult {
+    let query = match args.len() {
+        3 => None,
+        6..=9 => {
+            let (min_idle_ms, index) =
+                if args.option(3) == "IDLE" { (parse_clamped(args, 4)?, 5) } else { (0, 3) };
+            if args.len() < index + 3 {
+                return Err(SYNTAX);
+            }
+            Some(Box::new(PendingQuery {
+                count: parse_clamped(args, index + 2)?,
+                ids: parse_interval_start(args.get(index))?..=parse_interval_end(args.get(index + 1))?,
+                min_idle_ms,
+                consumer: (index + 3 < args.len()).then(|| args.blob(index + 3)),
+            }))
+        }
+        _ => return Err(SYNTAX),
+    };
+    Ok(StreamCommand::Pending(args.key(1)?, args.blob(2), query).into())
+}
+
+/// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME time] [RETRYCOUNT count] [FORCE] [JUSTID]
+/// [LASTID id]`
+pub(super) fn parse_claim(args: &Args<'_>) -> Result<Box<Claim>, CommandError> {
+    let mut claim = Box::new(Claim {
+        consumer: args.blob(3),
+        min_idle_ms: parse_clamped(args, 4).or(fail("ERR Invalid min-idle-time argument for XCLAIM"))?,
+        ids: args.rest(5).iter().map_while(|text| parse_id(text).ok()).collect(),
+        ..Claim::default()
+    });
+    let mut indexes = 5 + claim.ids.len()..args.len();
+    while let Some(index) = indexes.next() {
+        let option = args.option(index);
+        let operand = if matches!(&option[..], "FORCE" | "JUSTID") { None } else { indexes.next() };
+        let integer = |index| {
+            let invalid = || CommandError::from(format!("ERR Invalid {option} option argument for XCLAIM"));
+            parse_integer(args.get(index)).ok_or_else(invalid)
+        };
+        match (&option[..], operand) {
+            ("FORCE", _) => claim.force = true,
+            ("JUSTID", _) => claim.ids_only = true,
+            ("IDLE", Some(operand)) => claim.time = Some(DeliveryTime::Ago(integer(operand)?)),
+            ("TIME", Some(operand)) => claim.time = Some(DeliveryTime::At(integer(operand)?)),
+            ("RETRYCOUNT", Some(operand)) => claim.delivery_count = u64::try_from(integer(operand)?).ok(),
+            ("LASTID", Some(operand)) => claim.last_delivered = parse_id(args.get(operand))?,
+            _ => return Err(format!("ERR Unrecognized XCLAIM option '{}'", excerpt(args.get(index))).into()),
+        }
+    }
+    Ok(claim)
+}
+
+/// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`
+pub(super) fn parse_auto_claim(args: &Args<'_>) -> ParseResult {
+    const MAX_COUNT: i64 = i64::MAX / 16;
+    let mut claim = Box::new(AutoClaim {
+        consumer: args.blob(3),
+        min_idle_ms: parse_clamped(args, 4).or(fail("ERR Invalid min-idle-time argument for XAUTOCLAIM"))?,
+        start: parse_interval_start(args.get(5))?,
+        count: 100,
+        ids_only: false,
+    });
+    let mut index = 6;
+    while index < args.len() {
+        match &args.option(index)[..] {
+            "COUNT" if index + 1 < args.len() => {
+                index += 1;
+                let Ok(count @ 1..=MAX_COUNT) = args.integer(index) else {
+                    return fail("ERR COUNT must be > 0");
+                };
+                claim.count = count as u64;
+            }
+            "JUSTID" => claim.ids_only = true,
+            _ => return Err(SYNTAX),
+        }
+        index += 1;
+    }
+    Ok(StreamCommand::AutoClaim(args.key(1)?, args.blob(2), claim).into())
 }

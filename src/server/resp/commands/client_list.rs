@@ -1,12 +1,14 @@
 //! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. They cover the connections to this node that use the same token as the
 //! caller, or all of them for an admin.
 
-use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, excerpt, row};
+use super::{CommandResult, Handler, Spec, bulk, row};
 use crate::activity::clients::{Connected, Progress, Settings};
+use crate::kv::types::args::{Args, SYNTAX, excerpt};
+use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, Reply};
 use crate::limits::{blocking, pools};
 use crate::server::resp::blocked::Unblock;
-use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 use std::collections::BTreeSet;
 

@@ -1,9 +1,10 @@
 //! The Redis Cluster commands. Every node serves all keys, so cluster clients see a single shard.
 
 use super::topology::{host_and_port, offset, shard_members};
-use super::{Args, CommandResult, Spec, bulk, fields, session};
+use super::{CommandResult, Spec, bulk, fields, session};
 use crate::api::slots::{SLOT_COUNT, slot};
 use crate::api::{ClusterView, GroupView, MemberView};
+use crate::kv::types::args::{Args, excerpt};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Mode, Session};
@@ -132,7 +133,7 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
             match members.iter().position(|member| node_id(view, member.index).as_bytes() == args.get(2)) {
                 Some(0) => Reply::Array((1..members.len()).map(|index| bulk(describe(index))).collect()),
                 Some(_) => return Err(CommandError::new("ERR The specified node is not a master")),
-                None => return Err(format!("ERR Unknown node {}", super::excerpt(args.get(2))).into()),
+                None => return Err(format!("ERR Unknown node {}", excerpt(args.get(2))).into()),
             }
         }
         _ => return Err(args.unknown_subcommand()),

@@ -1,15 +1,16 @@
 //! Commands on the client's connection.
 
 use super::topology::Standing;
-use super::{
-    Args, CommandResult, Handler, NO_KEYS, Spec, bulk, client_list, excerpt, fields, row, session, tracking,
-};
+use super::{CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
 use crate::clock::Instant;
 use crate::error::ErrorCode;
+use crate::kv::types::args::{Args, SYNTAX, excerpt, wrong_arity};
+use crate::kv::types::info::REDIS_VERSION;
+use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::server::auth;
 use crate::server::resp::blocked::Unblock;
-use crate::server::resp::errors::{SYNTAX, from_error, wrong_arity};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
 use std::sync::Arc;
@@ -28,8 +29,6 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("select", 2, "loading stale fast", select),
 ];
 
-/// The Redis version that catstore reports. Clients use it to decide which commands to send.
-pub(in crate::server::resp) const VERSION: &str = "7.4.0";
 const DEFAULT_USER: &[u8] = b"default";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
@@ -101,7 +100,7 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
     (session.name, session.resp3) = (name, resp3);
     Ok(fields([
         ("server", bulk("redis")),
-        ("version", bulk(VERSION)),
+        ("version", bulk(REDIS_VERSION)),
         ("proto", Reply::Integer(if resp3 { 3 } else { 2 })),
         ("id", Reply::Integer(session.id)),
         ("mode", bulk(session.mode.get().as_str())),

@@ -1,15 +1,17 @@
 //! The `HELP` subcommand of every command that has subcommands. The replies use the layout of Redis, but list
 //! only what catstore supports.
 
-use super::{Args, CommandResult, Spec, session};
+use super::{CommandResult, Spec, session};
 use crate::kv::Reply;
+use crate::kv::types::args::Args;
+use crate::kv::types::table;
 use crate::server::resp::session::Session;
 
 /// Stands in for the table entry of a command that is called with `HELP`. It accesses no keys, even if the
 /// command's other subcommands do.
 pub(super) static HELP: Spec = session("help", 2, "loading stale", reply);
 
-/// The help text of each command, by lower-case name.
+/// The help text of each command that the server answers at least in part, by lower-case name.
 const TEXTS: &[(&str, &str)] = &[
     (
         "client",
@@ -130,16 +132,6 @@ USAGE <key>
     Return the approximate number of bytes that <key> and its value occupy.",
     ),
     (
-        "object",
-        "OBJECT <subcommand> [<arg> ...]. Subcommands are:
-ENCODING <key>
-    Return the encoding that Redis would typically use for the value of <key>.
-IDLETIME <key>
-    Return the number of seconds since <key> was last written.
-REFCOUNT <key>
-    Accepted for compatibility. Returns 1 if <key> exists.",
-    ),
-    (
         "pubsub",
         "PUBSUB <subcommand> [<arg> ...]. Subcommands are:
 CHANNELS [<pattern>]
@@ -175,37 +167,18 @@ LEN
 RESET
     Remove them.",
     ),
-    (
-        "xgroup",
-        "XGROUP <subcommand> [<arg> ...]. Subcommands are:
-CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]
-    Create a consumer group. MKSTREAM also creates a missing stream.
-CREATECONSUMER <key> <group> <consumer>
-    Create a consumer.
-DELCONSUMER <key> <group> <consumer>
-    Remove a consumer and its pending entries.
-DESTROY <key> <group>
-    Remove a consumer group.
-SETID <key> <group> <id|$> [ENTRIESREAD <count>]
-    Set the last delivered ID of a consumer group.",
-    ),
-    (
-        "xinfo",
-        "XINFO <subcommand> [<arg> ...]. Subcommands are:
-CONSUMERS <key> <group>
-    Return the consumers of a group.
-GROUPS <key>
-    Return the consumer groups of a stream.
-STREAM <key> [FULL [COUNT <count>]]
-    Return information about a stream.",
-    ),
 ];
 
 /// The last lines of every help text.
 const FOOTER: [&str; 2] = ["HELP", "    Print this help."];
 
 /// Returns the help text of a command that has subcommands.
-pub(super) const fn text(command: &[u8]) -> Option<&'static str> {
+fn text(command: &[u8]) -> Option<&'static str> {
+    server_text(command).or_else(|| table::find(command)?.help)
+}
+
+/// Looks up a command in [`TEXTS`].
+pub(super) const fn server_text(command: &[u8]) -> Option<&'static str> {
     let mut texts = TEXTS;
     while let [(name, text), rest @ ..] = texts {
         if command.eq_ignore_ascii_case(name.as_bytes()) {

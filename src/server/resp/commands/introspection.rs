@@ -1,8 +1,10 @@
 //! `COMMAND`, which describes the command table.
 
-use super::{Args, CommandResult, Handler, Spec, TOPICS, all, bulk, fields, find, has_flag};
+use super::{CommandResult, Handler, Spec, TOPICS, all, bulk, fields, find, has_flag};
+use crate::kv::types::args::{Args, SYNTAX};
+use crate::kv::types::spec::KeySpec;
 use crate::kv::{CommandError, Reply, glob};
-use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
 /// Maximum number of steps for matching all names against a pattern.
@@ -10,51 +12,8 @@ const MAX_FILTER_STEPS: u64 = 1 << 18;
 /// The flags of a key take several times as much memory as its argument.
 const MAX_KEYS_WITH_FLAGS: usize = 4096;
 
-/// How commands use their first key and their other keys, in the terms of Redis's key specifications. A command that is
-/// not listed has `RO access` if it is read-only, and `RW access update` otherwise.
-const KEY_FLAGS: &[(&str, &str, &str)] = &[
-    (
-        "RO",
-        "RO",
-        "exists hexists hlen hstrlen llen memory object scard sismember strlen touch type watch xlen zcard",
-    ),
-    ("RO access", "RO access", "xreadgroup"),
-    ("RO access", "OW update", "copy georadius georadiusbymember sort"),
-    ("RW access", "RW access", "pfcount"),
-    ("RW access insert", "RO access", "pfmerge"),
-    ("RW access delete", "RW insert", "blmove brpoplpush lmove rpoplpush smove"),
-    ("RW access delete", "OW update", "rename"),
-    ("RW access delete", "OW insert", "renamenx"),
-    (
-        "RW access delete",
-        "RW access delete",
-        "blmpop blpop brpop bzmpop bzpopmax bzpopmin getdel hgetdel lmpop lpop rpop spop zmpop zpopmax zpopmin",
-    ),
-    ("RW insert", "RW insert", "append hsetnx linsert lpush lpushx pfadd rpush rpushx sadd"),
-    (
-        "RW update",
-        "RO access",
-        "expire expireat geoadd hexpire hexpireat hmset hpersist hpexpire hpexpireat hset hsetex \
-         lset persist pexpire pexpireat setrange xack xadd xclaim \
-         xsetid zadd",
-    ),
-    (
-        "RW delete",
-        "RW delete",
-        "delex hdel lrem ltrim srem xautoclaim xdel xtrim zrem zremrangebylex zremrangebyrank zremrangebyscore",
-    ),
-    ("OW insert", "OW insert", "msetnx setnx"),
-    ("OW update", "OW update", "mset msetex psetex restore restore-asking set setex"),
-    (
-        "OW update",
-        "RO access",
-        "bitop geosearchstore sdiffstore sinterstore sunionstore zdiffstore zinterstore zrangestore zunionstore",
-    ),
-    ("RM delete", "RM delete", "del unlink"),
-];
-
 pub(super) fn command(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    let subject = Args::new(args.rest(2), session);
+    let subject = session.args(args.rest(2));
     Ok(match (&args.option(1)[..], args.len()) {
         ("", _) | ("INFO", 2) => Reply::Array(all().map(describe).collect()),
         ("INFO", _) => {
@@ -78,24 +37,24 @@ fn words(text: &'static str) -> Vec<Reply> {
 
 /// Returns the ACL categories of a command.
 fn categories(spec: &Spec) -> impl Iterator<Item = &'static str> {
-    let topic = TOPICS.iter().find(|(.., specs)| specs.iter().any(|other| other.name == spec.name));
+    let topic = TOPICS.iter().find(|topic| topic.specs.iter().any(|other| other.name == spec.name));
     let by_flag =
         ["write", "admin", "fast", "blocking"].into_iter().filter(|flag| has_flag(spec.flags, flag));
     let others = [
         has_flag(spec.flags, "readonly").then_some("read"),
         (!has_flag(spec.flags, "fast")).then_some("slow"),
     ];
-    by_flag.chain(others.into_iter().flatten()).chain(topic.and_then(|(_, category, _)| *category))
+    by_flag.chain(others.into_iter().flatten()).chain(topic.and_then(|topic| topic.category))
 }
 
 /// Returns the reply of `COMMAND INFO`. It has no tips and no subcommands, and specifies only keys at fixed positions.
 fn describe(spec: &Spec) -> Reply {
-    let (first, last, step) = spec.keys;
+    let KeySpec { first, last, step, .. } = spec.keys;
     let specification = |kind, details| fields([("type", bulk(kind)), ("spec", details)]);
     let range = [("lastkey", if last < 0 { last } else { last - first }), ("keystep", step), ("limit", 0)];
     let keys = (first > 0).then(|| {
         fields([
-            ("flags", Reply::Set(words(key_flags(spec.name).0))),
+            ("flags", Reply::Set(words(key_flags(spec).0))),
             ("begin_search", specification("index", fields([("index", Reply::Integer(first))]))),
             (
                 "find_keys",
@@ -118,11 +77,9 @@ fn describe(spec: &Spec) -> Reply {
 }
 
 /// Returns the flags of a command's first key, and of its other keys.
-fn key_flags(name: &str) -> (&'static str, &'static str) {
-    let is_read = find(name.as_bytes()).is_some_and(|spec| has_flag(spec.flags, "readonly"));
-    let usual = if is_read { "RO access" } else { "RW access update" };
-    let listed = KEY_FLAGS.iter().find(|(.., names)| names.split(' ').any(|listed| listed == name));
-    listed.map_or((usual, usual), |(first, others, _)| (*first, *others))
+fn key_flags(spec: &Spec) -> (&'static str, &'static str) {
+    let usual = if has_flag(spec.flags, "readonly") { "RO access" } else { "RW access update" };
+    spec.keys.flags.unwrap_or((usual, usual))
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
@@ -162,8 +119,10 @@ fn keys_of(args: &Args<'_>) -> Result<(&'static Spec, Vec<Reply>), CommandError>
         (Handler::Data(parse), _) if has_flag(spec.flags, "movablekeys") => {
             parse(args).map_err(invalid)?.keys().iter().map(|key| bulk(key.name())).collect()
         }
-        (_, (0, ..)) => return Err(CommandError::new("ERR The command has no key arguments")),
-        (_, (first, last, step)) => {
+        (_, KeySpec { first: 0, .. }) => {
+            return Err(CommandError::new("ERR The command has no key arguments"));
+        }
+        (_, KeySpec { first, last, step, .. }) => {
             let last = if last < 0 { args.len() as i64 + last } else { last };
             (first..=last)
                 .step_by(step as usize)
@@ -191,7 +150,7 @@ fn keys_with_flags(args: &Args<'_>) -> CommandResult {
         ("xgroup", _) => "xdel",
         (name, _) => name,
     };
-    let (first, others) = key_flags(equivalent);
+    let (first, others) = key_flags(find(equivalent.as_bytes()).unwrap_or(spec));
     let flags = std::iter::once(first).chain(std::iter::repeat(others));
     let with_flags = |(key, flags)| Reply::Array(vec![key, Reply::Set(words(flags))]);
     Ok(Reply::Array(keys.into_iter().zip(flags).map(with_flags).collect()))

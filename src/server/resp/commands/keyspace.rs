@@ -1,17 +1,20 @@
 //! Commands that involve every group: `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `KEYS`, `RANDOMKEY` and `SCAN`.
 
-use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row};
+use super::{CommandResult, Handler, Spec, bulk, row};
 use crate::access::Caller;
 use crate::api::slots::{database_prefix, split_database, stored_key};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
-use crate::kv::{CommandError, KeyScan, ListQuery, MAX_KEY_LEN, Reply};
+use crate::kv::types::args::{Args, SYNTAX};
+use crate::kv::types::scan::{KeyScan, MAX_PAGE_KEYS, parse_scan};
+use crate::kv::types::spec::NO_KEYS;
+use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::{blocking, pools};
 use crate::node::Node;
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::server::auth::{audited, with_restore_point};
-use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 use crate::system::random_u64;
 use std::time::Duration;
@@ -39,8 +42,6 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// The memory that a key in a `KEYS` reply takes in addition to its name.
 const KEY_OVERHEAD: usize = 64;
-/// Maximum number of keys that are fetched at a time.
-const MAX_PAGE_KEYS: usize = 10_000;
 /// Maximum length of a pattern. This is enough to escape every byte of the longest key.
 const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_LEN;
 /// Maximum number of pattern matching steps per page. A page holds at most 1 MiB of keys.
@@ -75,24 +76,6 @@ async fn keys(session: &Session, args: &Args<'_>) -> CommandResult {
 
 async fn random_key(session: &Session) -> CommandResult {
     KeyLister::new(session)?.random_key().await.map_err(|error| from_error(&error))
-}
-
-/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-pub(super) fn parse_scan(args: &Args<'_>) -> Result<KeyScan, CommandError> {
-    let cursor = std::str::from_utf8(args.get(1)).ok().and_then(|text| text.parse::<u64>().ok());
-    let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
-    let (mut pattern, mut count, mut type_name) = ("*".into(), 10, None);
-    for index in (2..args.len()).step_by(2) {
-        match &args.option(index)[..] {
-            _ if index + 1 == args.len() => return Err(SYNTAX),
-            "MATCH" => pattern = args.blob(index + 1),
-            "COUNT" => count = args.integer(index + 1)?,
-            "TYPE" => type_name = Some(args.blob(index + 1)),
-            _ => return Err(SYNTAX),
-        }
-    }
-    let count = usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?.min(MAX_PAGE_KEYS);
-    Ok(KeyScan { cursor, pattern, count, type_name })
 }
 
 async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {

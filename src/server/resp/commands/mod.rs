@@ -1,41 +1,26 @@
-//! The command table. Each submodule has the rows and parsers for one data type or topic.
-//!
-//! To add a command on keys, add its row and parser here, and its [`Command`] variant and semantics to the
-//! matching file of [`crate::kv::types`].
+//! The command table. It joins the data commands of [`crate::kv::types`] with the server's own commands, for which each
+//! submodule has the rows and the code of one topic.
 
-mod args;
-mod bitmap;
 mod client_list;
 mod cluster;
 mod connection;
-mod geo;
-mod hash;
 mod help;
-mod hyperloglog;
 mod introspection;
-mod key;
 mod keyspace;
-mod list;
 mod pubsub;
-mod replicated;
 mod script;
 mod server;
-mod set;
-mod sorted_set;
 mod statistics;
-mod stream;
-mod string;
 mod topology;
 mod tracking;
 
-pub(super) use args::{Args, excerpt};
-pub(super) use connection::VERSION;
-pub use replicated::{has_command, parse_replicated};
-pub use script::{execute_script_call, parse_script_call};
 pub(super) use script::{fetch_script, lacks_script};
 
 use super::session::Session;
 use crate::access::Role;
+use crate::kv::types::args::{Args, excerpt};
+use crate::kv::types::spec::{ALL_KEYS, CommandSpec, KeySpec, NO_KEYS, ParseResult, arity_allows};
+use crate::kv::types::table::{DATA_TOPICS, get_ignoring_case};
 use crate::kv::{Command, CommandError, Reply};
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
@@ -44,10 +29,9 @@ use std::sync::LazyLock;
 
 /// The reply to a command.
 pub(super) type CommandResult = Result<Reply, CommandError>;
-/// A parsed command on keys.
-type ParseResult = Result<Command, CommandError>;
 
 /// A row of the command table.
+#[derive(Clone)]
 pub(super) struct Spec {
     /// The name in lower case.
     pub name: &'static str,
@@ -55,12 +39,14 @@ pub(super) struct Spec {
     arity: i64,
     /// The flags that `COMMAND INFO` reports, separated by spaces.
     flags: &'static str,
-    keys: KeyPositions,
+    keys: KeySpec,
     /// The role that the client's token needs.
     pub role: Role,
     /// Whether the command is accepted before authentication. Such commands are not queued by `MULTI`.
     pub allows_anonymous: bool,
     pub has_subcommands: bool,
+    /// See [`CommandSpec::may_upload`].
+    pub may_upload: bool,
     pub handler: Handler,
 }
 
@@ -89,21 +75,7 @@ pub(super) enum Control {
     Unwatch,
 }
 
-/// The index of a command's first key, of its last key (negative counts from the end), and the step between
-/// keys.
-type KeyPositions = (i64, i64, i64);
-const NO_KEYS: KeyPositions = (0, 0, 0);
-const ONE_KEY: KeyPositions = (1, 1, 1);
-const TWO_KEYS: KeyPositions = (1, 2, 1);
-const ALL_KEYS: KeyPositions = (1, -1, 1);
-
-const fn row(
-    name: &'static str,
-    arity: i64,
-    flags: &'static str,
-    keys: KeyPositions,
-    handler: Handler,
-) -> Spec {
+const fn row(name: &'static str, arity: i64, flags: &'static str, keys: KeySpec, handler: Handler) -> Spec {
     let accesses_keys = matches!(handler, Handler::Data(_) | Handler::Keyspace(_));
     let role = if accesses_keys && !has_flag(flags, "readonly") { Role::Write } else { Role::Read };
     Spec {
@@ -113,7 +85,8 @@ const fn row(
         keys,
         role,
         allows_anonymous: has_flag(flags, "no_auth"),
-        has_subcommands: help::text(name.as_bytes()).is_some(),
+        has_subcommands: help::server_text(name.as_bytes()).is_some(),
+        may_upload: false,
         handler,
     }
 }
@@ -123,7 +96,7 @@ const fn data(
     name: &'static str,
     arity: i64,
     flags: &'static str,
-    keys: KeyPositions,
+    keys: KeySpec,
     parse: fn(&Args<'_>) -> ParseResult,
 ) -> Spec {
     row(name, arity, flags, keys, Handler::Data(parse))
@@ -155,21 +128,11 @@ const TRANSACTION_COMMANDS: &[Spec] = &[
     row("exec", 1, "noscript loading stale", NO_KEYS, Handler::Control(Control::Exec)),
     row("multi", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Multi)),
     row("unwatch", 1, "noscript loading stale fast", NO_KEYS, Handler::Control(Control::Unwatch)),
-    row("watch", -2, "noscript loading stale fast", ALL_KEYS, Handler::Control(Control::Watch)),
+    row("watch", -2, "noscript loading stale fast", ALL_KEYS.with("RO"), Handler::Control(Control::Watch)),
 ];
 
-/// The tables of all topics, with their titles in `docs/redis.md` and their ACL categories in Redis.
-const TOPICS: &[(&str, Option<&str>, &[Spec])] = &[
-    ("Strings", Some("string"), string::COMMANDS),
-    ("Hashes", Some("hash"), hash::COMMANDS),
-    ("Lists", Some("list"), list::COMMANDS),
-    ("Sets", Some("set"), set::COMMANDS),
-    ("Sorted sets", Some("sortedset"), sorted_set::COMMANDS),
-    ("Streams", Some("stream"), stream::COMMANDS),
-    ("Bitmaps", Some("bitmap"), bitmap::COMMANDS),
-    ("HyperLogLog", Some("hyperloglog"), hyperloglog::COMMANDS),
-    ("Geospatial", Some("geo"), geo::COMMANDS),
-    ("Keys and expiry", Some("keyspace"), key::COMMANDS),
+/// The tables of the server's own commands, with their titles in `docs/redis.md` and their ACL categories in Redis.
+const SERVER_TOPICS: &[(&str, Option<&str>, &[Spec])] = &[
     ("Keyspace", Some("keyspace"), keyspace::COMMANDS),
     ("Pub/sub", Some("pubsub"), pubsub::COMMANDS),
     ("Scripts", Some("scripting"), script::COMMANDS),
@@ -180,20 +143,37 @@ const TOPICS: &[(&str, Option<&str>, &[Spec])] = &[
     ("Cluster", None, cluster::COMMANDS),
 ];
 
+struct Topic {
+    title: &'static str,
+    category: Option<&'static str>,
+    specs: Vec<Spec>,
+}
+
+/// All commands by topic. Pub/sub has both data commands and commands of the server.
+static TOPICS: LazyLock<Vec<Topic>> = LazyLock::new(|| {
+    let mut topics = Vec::new();
+    for &(title, category, specs) in DATA_TOPICS {
+        topics.push(Topic { title, category, specs: specs.iter().map(Spec::of_data_command).collect() });
+    }
+    for &(title, category, specs) in SERVER_TOPICS {
+        match topics.iter_mut().find(|topic| topic.title == title) {
+            Some(topic) => topic.specs.extend_from_slice(specs),
+            None => topics.push(Topic { title, category, specs: specs.to_vec() }),
+        }
+    }
+    topics
+});
+
 /// All commands.
 fn all() -> impl Iterator<Item = &'static Spec> {
-    TOPICS.iter().flat_map(|(.., specs)| *specs)
+    TOPICS.iter().flat_map(|topic| &topic.specs)
 }
 
 /// Finds a command by name, ignoring case.
 pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     static BY_NAME: LazyLock<HashMap<&[u8], &Spec>> =
         LazyLock::new(|| all().map(|spec| (spec.name.as_bytes(), spec)).collect());
-    let mut buffer = [0; 24];
-    let lower_case = buffer.get_mut(..name.len())?;
-    lower_case.copy_from_slice(name);
-    lower_case.make_ascii_lowercase();
-    BY_NAME.get(&*lower_case).copied()
+    get_ignoring_case(&BY_NAME, name)
 }
 
 /// Returns the command's own row, unless its subcommand is executed in another way.
@@ -227,7 +207,7 @@ pub(super) async fn execute_locally(
     spec: &Spec,
     arguments: &[Bytes],
 ) -> CommandResult {
-    let args = Args::new(arguments, session);
+    let args = session.args(arguments);
     match spec.handler {
         Handler::Session(run) => run(session, &args),
         Handler::Offloaded(run) | Handler::Keyspace(run) => run(session, &args).await,
@@ -238,9 +218,16 @@ pub(super) async fn execute_locally(
 }
 
 impl Spec {
+    fn of_data_command(command: &CommandSpec) -> Spec {
+        let mut spec = data(command.name, command.arity, command.flags, command.keys, command.parse);
+        spec.has_subcommands |= command.help.is_some();
+        spec.may_upload = command.may_upload;
+        spec
+    }
+
     /// Returns the position of the first key among the arguments, if it is fixed.
     pub(super) fn first_key(&self) -> Option<usize> {
-        (self.keys.0 > 0).then_some(self.keys.0 as usize)
+        (self.keys.first > 0).then_some(self.keys.first as usize)
     }
 
     pub(super) fn is_administrative(&self) -> bool {
@@ -254,7 +241,7 @@ impl Spec {
 
     /// Whether the command takes `count` arguments, including its name.
     pub(super) fn accepts(&self, count: usize) -> bool {
-        if self.arity < 0 { count as i64 >= -self.arity } else { count as i64 == self.arity }
+        arity_allows(self.arity, count)
     }
 }
 
@@ -271,6 +258,7 @@ fn fields<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::types::table::{NOSCRIPT_COMMANDS, OTHER_SERVER_COMMANDS};
 
     const TABLE_START: &str = "<!-- Generated: UPDATE_DOCS=1 cargo test --lib documented_command_table -->\n";
     const TABLE_END: &str = "<!-- End of the generated table -->\n";
@@ -288,9 +276,30 @@ mod tests {
     }
 
     #[test]
+    fn scripts_and_import_know_the_names_of_the_server_commands() {
+        for (listed, noscript) in [(NOSCRIPT_COMMANDS, true), (OTHER_SERVER_COMMANDS, false)] {
+            let specs = SERVER_TOPICS.iter().flat_map(|(.., specs)| *specs);
+            let mut names: Vec<_> = specs
+                .filter(|spec| has_flag(spec.flags, "noscript") == noscript)
+                .map(|spec| spec.name)
+                .collect();
+            names.sort_unstable();
+            assert_eq!(listed, names.join(" "));
+        }
+    }
+
+    #[test]
+    fn every_command_is_found_by_its_name() {
+        for spec in all() {
+            let found = find(spec.name.to_ascii_uppercase().as_bytes());
+            assert!(found.is_some_and(|found| std::ptr::eq(found, spec)), "{}", spec.name);
+        }
+    }
+
+    #[test]
     fn documented_command_table_is_current() {
         let mut table = "| Category | Commands |\n|---|---|\n".to_owned();
-        for (title, _, specs) in TOPICS {
+        for Topic { title, specs, .. } in TOPICS.iter() {
             let mut commands: Vec<_> = specs.iter().collect();
             commands.sort_by_key(|spec| spec.name);
             let commands: Vec<_> = commands.into_iter().map(describe).collect();

@@ -1,18 +1,19 @@
 //! Pub/sub commands. Commands that change subscriptions are executed by the `connection` module instead.
 
-use super::{Args, CommandResult, Handler, NO_KEYS, ONE_KEY, ParseResult, Spec, data, row, session};
+use super::{CommandResult, Handler, Spec, row, session};
 use crate::access::Role;
 use crate::codec::Blob;
-use crate::kv::{Command, CommandError, Message, Reply};
+use crate::kv::types::args::{Args, wrong_arity};
+use crate::kv::types::spec::NO_KEYS;
+use crate::kv::{CommandError, Reply};
 use crate::router::Topic;
-use crate::server::resp::errors::{from_error, wrong_arity};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
 const SUBSCRIPTION: &str = "pubsub noscript loading stale";
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("psubscribe", -2, SUBSCRIPTION, in_transaction),
-    data("publish", 3, "pubsub loading stale fast", NO_KEYS, |args| publish(args, false)),
     Spec {
         role: Role::Read,
         ..row(
@@ -24,7 +25,6 @@ pub(super) const COMMANDS: &[Spec] = &[
         )
     },
     session("punsubscribe", -1, SUBSCRIPTION, in_transaction),
-    data("spublish", 3, "pubsub loading stale fast", ONE_KEY, |args| publish(args, true)),
     session("ssubscribe", -2, SUBSCRIPTION, in_transaction),
     session("sunsubscribe", -1, SUBSCRIPTION, in_transaction),
     session("subscribe", -2, SUBSCRIPTION, in_transaction),
@@ -35,10 +35,6 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// reply to `EXEC` cannot represent.
 pub(super) fn in_transaction(_: &mut Session, _: &Args<'_>) -> CommandResult {
     Err(CommandError::new("ERR Command not allowed inside a transaction"))
-}
-
-fn publish(args: &Args<'_>, is_sharded: bool) -> ParseResult {
-    Ok(Command::Publish(Message { channel: args.blob(1), payload: args.blob(2), is_sharded }))
 }
 
 /// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT` and their sharded forms, for the whole cluster.

@@ -1,20 +1,16 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`, and the parser for the commands that scripts call.
+//! `EVAL`, `EVALSHA` and `SCRIPT`.
 //!
 //! The node that a client is connected to caches the source of the client's scripts, and sends the source to the
 //! leader with each call. The leader then runs the script in [`crate::kv`].
 
-use super::{
-    Args, CommandResult, Handler, NO_KEYS, ParseResult, Spec, bulk, data, find, has_flag, row, session,
-};
+use super::{CommandResult, Handler, Spec, bulk, data, row, session};
 use crate::clock::Instant;
-use crate::kv::{
-    Command, CommandError, Failure, Reply, SCRIPTS_DISABLED, Script, ScriptCall, ScriptCommand, ScriptScope,
-    Txn,
-};
+use crate::kv::types::args::{Args, wrong_arity};
+use crate::kv::types::spec::{NO_KEYS, ParseResult};
+use crate::kv::{Command, CommandError, Reply, SCRIPTS_DISABLED, Script, ScriptCommand};
 use crate::router::{compile_script, script_cache};
-use crate::server::resp::errors::{from_error, wrong_arity};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
-use bytes::Bytes;
 
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
 const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
@@ -129,39 +125,4 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
 /// Redis functions are not supported, so `FUNCTION FLUSH` succeeds as a no-op.
 fn function(_: &mut Session, args: &Args<'_>) -> CommandResult {
     if args.option(1) == "FLUSH" { Ok(Reply::Ok) } else { Err(args.unknown_subcommand()) }
-}
-
-/// The [`ScriptHandler`](crate::kv::ScriptHandler) of a worker.
-pub fn execute_script_call(
-    txn: &mut Txn<'_>,
-    scope: &mut ScriptScope,
-    arguments: &[Bytes],
-) -> Result<Reply, Failure> {
-    parse_script_call(scope.database, arguments)?.execute(txn, scope)
-}
-
-/// Parses the arguments of `redis.call`. Fails if the command is unknown or not available to scripts, or if its
-/// arguments are invalid.
-pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
-    const NOT_ALLOWED: CommandError = CommandError::new("ERR This Redis command is not allowed from script");
-    let args = Args::in_script(arguments, database);
-    let spec = find(args.get(0)).ok_or(CommandError::new("ERR Unknown Redis command called from script"))?;
-    if !spec.accepts(args.len()) {
-        return Err(CommandError::new("ERR Wrong number of args calling Redis command from script"));
-    }
-    match (spec.name, spec.handler) {
-        _ if has_flag(spec.flags, "noscript") => Err(NOT_ALLOWED),
-        (_, Handler::Data(parse)) => parse(&args).map(ScriptCall::Command),
-        ("ping", _) if args.len() == 1 => Ok(ScriptCall::Reply(Reply::Status("PONG".into()))),
-        ("ping", _) if args.len() > 2 => Err(wrong_arity("ping")),
-        ("ping" | "echo", _) => Ok(ScriptCall::Reply(Reply::Bytes(args.blob(1)))),
-        ("select", _) => args.database_at(1).map(ScriptCall::Select),
-        ("time", _) => Ok(ScriptCall::Time),
-        ("keys", _) => Ok(ScriptCall::Keys(args.blob(1))),
-        ("scan", _) => super::keyspace::parse_scan(&args).map(ScriptCall::Scan),
-        ("dbsize", _) => Ok(ScriptCall::Size),
-        ("randomkey", _) => Ok(ScriptCall::RandomKey),
-        ("info", _) => super::server::info_in_script(&args),
-        (name, _) => Err(CommandError::limit(format_args!("the {name} command is not allowed from script"))),
-    }
 }

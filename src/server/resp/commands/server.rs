@@ -1,15 +1,17 @@
 //! Commands that describe the node.
 
-use super::connection::VERSION;
 use super::statistics::{self, SlowLogSetting};
 use super::topology::{host_and_port, is_read_only, replication_info};
-use super::{Args, CommandResult, Handler, NO_KEYS, Spec, bulk, row, session};
+use super::{CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
-use crate::kv::{CommandError, NotifyFlags, Reply, ScriptCall, glob};
+use crate::kv::types::args::{Args, excerpt, wrong_arity};
+use crate::kv::types::info::{REDIS_VERSION, format_section, selects_section};
+use crate::kv::types::spec::NO_KEYS;
+use crate::kv::{CommandError, NotifyFlags, Reply, glob};
 use crate::router::{Options, script_cache};
-use crate::server::resp::errors::{from_error, wrong_arity};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Mode, Session};
 use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
@@ -38,7 +40,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     },
     session("latency", -2, "admin noscript loading stale", latency),
     session("lolwut", -1, "readonly fast", |_, _| {
-        Ok(bulk(format!(" /\\_/\\\n( o.o )\ncatstore, as Redis ver. {VERSION}\n")))
+        Ok(bulk(format!(" /\\_/\\\n( o.o )\ncatstore, as Redis ver. {REDIS_VERSION}\n")))
     }),
     session("monitor", 1, "admin noscript loading stale", super::pubsub::in_transaction),
     session("slowlog", -2, "admin loading stale", statistics::slow_log),
@@ -99,9 +101,7 @@ fn latency(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("DOCTOR", 2) => {
             Ok(bulk("catstore has no latency monitor. Run `catstore top` or `catstore slowlog`.\n"))
         }
-        ("GRAPH", 3) => {
-            Err(format!("ERR No samples available for event '{}'", super::excerpt(args.get(2))).into())
-        }
+        ("GRAPH", 3) => Err(format!("ERR No samples available for event '{}'", excerpt(args.get(2))).into()),
         (name @ ("LATEST" | "HISTORY" | "DOCTOR" | "GRAPH"), _) => {
             Err(wrong_arity(&format!("latency|{}", name.to_lowercase())))
         }
@@ -119,7 +119,7 @@ fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
 async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
     let (mut notifications, mut slow_log) = (None, Vec::new());
     for pair in args.rest(2).chunks_exact(2) {
-        let (name, value) = (super::excerpt(&pair[0]).to_ascii_lowercase(), &pair[1]);
+        let (name, value) = (excerpt(&pair[0]).to_ascii_lowercase(), &pair[1]);
         if name == NOTIFICATIONS_SETTING {
             notifications = Some(NotifyFlags::parse(value).ok_or_else(|| {
                 format!(
@@ -129,7 +129,7 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
             })?);
         } else if let Some(setting) = SlowLogSetting::parse(&name, value)? {
             session.check_admin()?;
-            slow_log.push((setting, format!("CONFIG SET {name} {}", super::excerpt(value))));
+            slow_log.push((setting, format!("CONFIG SET {name} {}", excerpt(value))));
         } else if !settings(ENCODING_SETTINGS).any(|(known, _)| known == name)
             && !settings(SETTINGS).any(|(known, current)| known == name && current.as_bytes() == value)
         {
@@ -196,38 +196,6 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Map(found))
 }
 
-/// Returns whether the arguments of `INFO` select the section `title`.
-fn selects_section(args: &Args<'_>, title: &str) -> bool {
-    let is_default = !matches!(title, "Commandstats" | "Latencystats");
-    let selects = |name: String| match &name[..] {
-        "ALL" | "EVERYTHING" => true,
-        "DEFAULT" => is_default,
-        name => name.eq_ignore_ascii_case(title),
-    };
-    args.len() == 1 && is_default || (1..args.len()).any(|index| selects(args.option(index)))
-}
-
-fn format_section(title: &str, fields: &str) -> String {
-    let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
-    format!("# {title}\r\n{lines}")
-}
-
-/// `INFO` in a script, which has only the fields that do not depend on the node.
-pub(super) fn info_in_script(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
-    args.check_count()?;
-    let server = format!("redis_version:{VERSION} server_name:catstore redis_mode:standalone");
-    let sections = [
-        ("Server", &*server),
-        ("Memory", "maxmemory:0 maxmemory_policy:noeviction"),
-        ("Replication", "role:master"),
-        ("Cluster", "cluster_enabled:0"),
-        ("Keyspace", ""),
-    ];
-    let selected = sections.into_iter().filter(|(title, _)| selects_section(args, title));
-    let texts: Vec<String> = selected.map(|(title, fields)| format_section(title, fields)).collect();
-    Ok(ScriptCall::Info(texts.join("\r\n"), selects_section(args, "Keyspace")))
-}
-
 /// `INFO [SECTION ...]`. Fields that catstore does not track, or cannot currently determine, are omitted.
 async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
@@ -256,7 +224,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
     let (node, load) = (&session.node, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
     Some(match title {
         "Server" => format!(
-            "redis_version:{VERSION} server_name:catstore redis_mode:{} os:Linux arch_bits:{} \
+            "redis_version:{REDIS_VERSION} server_name:catstore redis_mode:{} os:Linux arch_bits:{} \
              process_id:{} run_id:{:040x} tcp_port:{} server_time_usec:{} uptime_in_seconds:{} uptime_in_days:{}",
             session.mode.get().as_str(),
             usize::BITS,

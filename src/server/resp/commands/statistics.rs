@@ -1,10 +1,10 @@
 //! `SLOWLOG`, and the parts of `INFO`, `LATENCY` and `CONFIG` that concern the activity of this node's clients.
 
-use super::{Args, CommandResult, bulk, fields};
+use super::{CommandResult, bulk, fields};
 use crate::activity::slow_log::{Log, Logged, MAX_ENTRIES};
 use crate::activity::{RequestStats, Statistics};
+use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::{CommandError, Reply, parse_integer};
-use crate::server::resp::errors::wrong_arity;
 use crate::server::resp::session::Session;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

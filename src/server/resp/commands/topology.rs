@@ -9,8 +9,9 @@
 //! | `INFO server` or `INFO cluster`, before `CLUSTER` | The default, in which `CLUSTER` then fails |
 //! | `CONFIG GET replica-read-only` | One of the nodes that the client connects to is its master (`node/affinity.rs`). The others are read-only replicas. |
 
-use super::{Args, CommandResult, Spec, bulk, session};
+use super::{CommandResult, Spec, bulk, session};
 use crate::api::{ClusterView, MemberView};
+use crate::kv::types::args::Args;
 use crate::kv::{CommandError, Reply};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Mode, Replication, Session};

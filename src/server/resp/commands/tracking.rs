@@ -1,10 +1,11 @@
 //! The subcommands of `CLIENT` for client-side caching. They change the session, and the connection then acts on that.
 
-use super::{Args, CommandResult, bulk, excerpt, fields};
+use super::{CommandResult, bulk, fields};
 use crate::codec::Blob;
+use crate::kv::types::args::{Args, SYNTAX, excerpt};
 use crate::kv::{CommandError, Reply};
 use crate::server::resp::clients;
-use crate::server::resp::errors::{SYNTAX, from_error};
+use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Session, Tracking, TrackingMode};
 use std::sync::Arc;
 

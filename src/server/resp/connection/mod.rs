@@ -10,8 +10,8 @@ use self::pipeline::{PendingReply, Pipeline};
 use self::pubsub::{SubscriptionChange, next_delivery};
 use self::tracking::{ActiveTracking, next_invalidation};
 use super::clients::{ListedClient, id_of_connection};
-use super::commands::{self, Args, Control, Handler, Spec, excerpt};
-use super::errors::{NO_AUTH, SYNTAX, error_of, from_error, wrong_arity};
+use super::commands::{self, Control, Handler, Spec};
+use super::errors::{NO_AUTH, error_of, from_error};
 use super::journal::{self, Call, Journal};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::pause;
@@ -22,6 +22,7 @@ use crate::activity::clients::{Progress, Settings};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
 use crate::error::Result;
+use crate::kv::types::args::{SYNTAX, excerpt, wrong_arity};
 use crate::kv::{
     Command, CommandError, CommandErrorKind, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl,
 };
@@ -399,7 +400,7 @@ impl Client {
         may_fetch: bool,
     ) -> Option<Request> {
         let lacks_script =
-            |session: &Session| may_fetch && commands::lacks_script(spec, &Args::new(arguments, session));
+            |session: &Session| may_fetch && commands::lacks_script(spec, &session.args(arguments));
         let (transaction, pending) = match spec.handler {
             _ if self.transaction.queues(spec) => {
                 if lacks_script(&self.session) {
@@ -409,7 +410,7 @@ impl Client {
                 self.pipeline.push(PendingReply::Ready(queued.unwrap_or_else(Reply::Error)));
                 return None;
             }
-            Handler::Data(parse) => match parse(&Args::new(arguments, &self.session)) {
+            Handler::Data(parse) => match parse(&self.session.args(arguments)) {
                 Err(_) if lacks_script(&self.session) => return Some(Request::UnknownScript),
                 Err(error) => return Some(Request::Invalid(error)),
                 Ok(Command::Publish(message)) => {
@@ -523,7 +524,7 @@ impl Client {
                 return Ok(());
             }
             Request::UnknownScript => {
-                commands::fetch_script(&self.session, &Args::new(&arguments, &self.session)).await;
+                commands::fetch_script(&self.session, &self.session.args(&arguments)).await;
                 self.transport.pending_request_bytes = 0;
                 let Some(request) = self.enqueue(call.spec, &arguments, size_of_request(&arguments), false)
                 else {
@@ -616,8 +617,7 @@ impl Client {
         if let Some(caller) = &self.session.caller {
             // Checked before parsing, which allocates for each argument. The router checks the exact limits.
             if size > UNCHARGED_BYTES {
-                let is_upload = matches!(spec.name, "set" | "setex" | "psetex" | "setnx");
-                let bytes = if is_upload { 0 } else { size - arguments.len() * size_of::<Bytes>() };
+                let bytes = if spec.may_upload { 0 } else { size - arguments.len() * size_of::<Bytes>() };
                 let limits = self.session.node.router.request_limits(caller);
                 limits.check_arguments(arguments.len(), bytes).map_err(|error| from_error(&error))?;
             }

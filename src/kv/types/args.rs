@@ -1,35 +1,38 @@
 //! Typed access to the arguments of a request.
 
+use super::ttl::Expiry;
 use crate::access::Tenant;
 use crate::api::slots::DATABASE_COUNT;
 use crate::codec::Blob;
-use crate::kv::{CommandError, Expiry, Key, ScanOptions, parse_double, parse_integer};
-use crate::server::resp::errors::SYNTAX;
-use crate::server::resp::session::Session;
+use crate::kv::model::number::{parse_double, parse_integer};
+use crate::kv::model::{CommandError, Key};
+use crate::kv::txn::hashed::ScanOptions;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::ops::Range;
 
+pub(crate) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
+
 /// The start of 2026 in Unix milliseconds. Redis rejects a delay that overflows when it is added to the current time.
 /// Parsers read no clock, so they add it to this time, and accept every delay that Redis does.
-pub(super) const EARLIEST_NOW_MS: i64 = 1_767_225_600_000;
+pub(crate) const EARLIEST_NOW_MS: i64 = 1_767_225_600_000;
 
 /// The arguments of a request. Index 0 is the command name.
-pub(in crate::server::resp) struct Args<'a> {
+pub(crate) struct Args<'a> {
     arguments: &'a [Bytes],
     /// The database that keys refer to.
-    pub(super) database: u8,
+    pub(crate) database: u8,
     /// The client's token, which owns the scripts that it loads.
-    pub(super) tenant: Tenant,
+    pub(crate) tenant: Tenant,
     /// Whether the request is allowed to load or run a script.
-    pub(super) allows_scripts: bool,
+    pub(crate) allows_scripts: bool,
     /// Whether the command comes from the replication stream or the append-only file of Redis.
-    pub(super) is_replicated: bool,
+    pub(crate) is_replicated: bool,
 }
 
 /// How a time argument is expressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum TimeUnit {
+pub(crate) enum TimeUnit {
     Seconds,
     Milliseconds,
     UnixSeconds,
@@ -38,7 +41,7 @@ pub(super) enum TimeUnit {
 
 impl TimeUnit {
     /// Returns the unit of `EX`, `PX`, `EXAT` or `PXAT`.
-    pub(super) fn of_option(option: &str) -> Option<TimeUnit> {
+    pub(crate) fn of_option(option: &str) -> Option<TimeUnit> {
         match option {
             "EX" => Some(TimeUnit::Seconds),
             "PX" => Some(TimeUnit::Milliseconds),
@@ -48,75 +51,83 @@ impl TimeUnit {
         }
     }
 
-    pub(super) fn is_absolute(self) -> bool {
+    pub(crate) fn is_absolute(self) -> bool {
         matches!(self, TimeUnit::UnixSeconds | TimeUnit::UnixMilliseconds)
     }
 
-    pub(super) fn is_milliseconds(self) -> bool {
+    pub(crate) fn is_milliseconds(self) -> bool {
         matches!(self, TimeUnit::Milliseconds | TimeUnit::UnixMilliseconds)
     }
 }
 
 /// Returns the first 128 bytes of an argument as text, for matching options and for error messages.
-pub(in crate::server::resp) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
+pub(crate) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&argument[..argument.len().min(128)])
 }
 
+/// The error for a command with too few or too many arguments.
+pub(crate) fn wrong_arity(command: &str) -> CommandError {
+    format!("ERR wrong number of arguments for '{command}' command").into()
+}
+
 impl<'a> Args<'a> {
-    pub(in crate::server::resp) fn new(arguments: &'a [Bytes], session: &Session) -> Args<'a> {
-        let tenant = session.tenant();
-        let allows_scripts = !session.node.options().no_scripts;
-        Args { arguments, database: session.database, tenant, allows_scripts, is_replicated: false }
+    pub(crate) fn new(
+        arguments: &'a [Bytes],
+        database: u8,
+        tenant: Tenant,
+        allows_scripts: bool,
+    ) -> Args<'a> {
+        Args { arguments, database, tenant, allows_scripts, is_replicated: false }
     }
 
-    pub(in crate::server::resp) fn in_database(self, database: u8) -> Args<'a> {
+    pub(crate) fn in_database(self, database: u8) -> Args<'a> {
         Args { database, ..self }
     }
 
     /// Wraps the arguments of a command that is called from a script.
-    pub(super) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
+    pub(crate) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
         Args { arguments, database, tenant: Tenant::ADMIN, allows_scripts: false, is_replicated: false }
     }
 
-    pub(super) fn replicated(arguments: &'a [Bytes], database: u8) -> Args<'a> {
+    pub(crate) fn replicated(arguments: &'a [Bytes], database: u8) -> Args<'a> {
         Args { is_replicated: true, ..Args::in_script(arguments, database) }
     }
 
     /// The number of arguments, including the command name.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.arguments.len()
     }
 
     /// The argument at `index`, or an empty slice if there is none.
-    pub(super) fn get(&self, index: usize) -> &'a [u8] {
+    pub(crate) fn get(&self, index: usize) -> &'a [u8] {
         self.arguments.get(index).map_or(&[], |argument| argument)
     }
 
     /// The arguments from `index` on.
-    pub(super) fn rest(&self, index: usize) -> &'a [Bytes] {
+    pub(crate) fn rest(&self, index: usize) -> &'a [Bytes] {
         self.arguments.get(index..).unwrap_or_default()
     }
 
     /// The argument at `index`, without copying it.
-    pub(super) fn blob(&self, index: usize) -> Blob {
+    pub(crate) fn blob(&self, index: usize) -> Blob {
         Blob(self.arguments.get(index).cloned().unwrap_or_default())
     }
 
     /// The argument at `index` in upper case, for matching options and subcommands.
-    pub(super) fn option(&self, index: usize) -> String {
+    pub(crate) fn option(&self, index: usize) -> String {
         excerpt(self.get(index)).to_ascii_uppercase()
     }
 
     /// The command name in lower case.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         excerpt(self.get(0)).to_ascii_lowercase()
     }
 
-    pub(super) fn key(&self, index: usize) -> Result<Key, CommandError> {
+    pub(crate) fn key(&self, index: usize) -> Result<Key, CommandError> {
         self.key_in(self.database, index)
     }
 
-    pub(super) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
+    pub(crate) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
         match Key::new(database, self.blob(index)) {
             Err(_) if database == 0 => Err(CommandError::limit("key length must be at most 4096 bytes")),
             Err(_) => Err(CommandError::limit("key length must be at most 4093 bytes in this database")),
@@ -127,22 +138,22 @@ impl<'a> Args<'a> {
         }
     }
 
-    pub(in crate::server::resp) fn keys(&self, indexes: Range<usize>) -> Result<Vec<Key>, CommandError> {
+    pub(crate) fn keys(&self, indexes: Range<usize>) -> Result<Vec<Key>, CommandError> {
         indexes.map(|index| self.key(index)).collect()
     }
 
-    pub(super) fn integer(&self, index: usize) -> Result<i64, CommandError> {
+    pub(crate) fn integer(&self, index: usize) -> Result<i64, CommandError> {
         parse_integer(self.get(index)).ok_or(CommandError::NOT_AN_INTEGER)
     }
 
     /// Parses the argument at `index` as an integer of at least `min`. Any other text fails with `error`.
-    pub(super) fn at_least(&self, index: usize, min: u64, error: &'static str) -> Result<u64, CommandError> {
+    pub(crate) fn at_least(&self, index: usize, min: u64, error: &'static str) -> Result<u64, CommandError> {
         let integer = parse_integer(self.get(index)).and_then(|integer| u64::try_from(integer).ok());
         integer.filter(|integer| *integer >= min).ok_or(CommandError::new(error))
     }
 
     /// Parses the timeout of a blocking command and converts it from seconds to milliseconds. 0 means no limit.
-    pub(super) fn timeout_ms(&self, index: usize) -> Result<u64, CommandError> {
+    pub(crate) fn timeout_ms(&self, index: usize) -> Result<u64, CommandError> {
         let seconds = parse_double(self.get(index))
             .ok_or(CommandError::new("ERR timeout is not a float or out of range"))?;
         let timeout = (seconds * 1000.0).ceil();
@@ -155,13 +166,13 @@ impl<'a> Args<'a> {
     }
 
     /// Parses the argument at `index` as a database number.
-    pub(in crate::server::resp) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
+    pub(crate) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
         let database = u8::try_from(self.integer(index)?).ok().filter(|database| *database < DATABASE_COUNT);
         database.ok_or(CommandError::new("ERR DB index is out of range"))
     }
 
     /// Parses the argument at `index` as an expiry time, which may be in the past.
-    pub(super) fn expiry(&self, index: usize, unit: TimeUnit) -> Result<Expiry, CommandError> {
+    pub(crate) fn expiry(&self, index: usize, unit: TimeUnit) -> Result<Expiry, CommandError> {
         let factor = if unit.is_milliseconds() { 1 } else { 1000 };
         let time = self.integer(index)?.checked_mul(factor);
         let expiry = match unit {
@@ -172,17 +183,17 @@ impl<'a> Args<'a> {
     }
 
     /// The arguments from `index` on, without copying them.
-    pub(super) fn blobs(&self, index: usize) -> Vec<Blob> {
+    pub(crate) fn blobs(&self, index: usize) -> Vec<Blob> {
         self.rest(index).iter().cloned().map(Blob).collect()
     }
 
     /// Parses `cursor [MATCH pattern] [COUNT count]`, which follows the key.
-    pub(super) fn scan_options(&self) -> Result<ScanOptions, CommandError> {
+    pub(crate) fn scan_options(&self) -> Result<ScanOptions, CommandError> {
         self.scan_options_with(None).map(|(options, _)| options)
     }
 
     /// Like [`Args::scan_options`], but also returns whether the option `flag` is present.
-    pub(super) fn scan_options_with(&self, flag: Option<&str>) -> Result<(ScanOptions, bool), CommandError> {
+    pub(crate) fn scan_options_with(&self, flag: Option<&str>) -> Result<(ScanOptions, bool), CommandError> {
         let cursor = std::str::from_utf8(self.get(2)).ok().and_then(|text| text.parse().ok());
         let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
         let mut options = ScanOptions { cursor, pattern: None, count: 10 };
@@ -211,7 +222,7 @@ impl<'a> Args<'a> {
 
     /// Parses the `[count [option]]` arguments that follow the key, where `with` is the name of the option, such as
     /// `WITHVALUES`. Returns the count and whether the option is present.
-    pub(super) fn random_count(&self, with: &str) -> Result<Option<(i64, bool)>, CommandError> {
+    pub(crate) fn random_count(&self, with: &str) -> Result<Option<(i64, bool)>, CommandError> {
         if self.len() < 3 {
             return Ok(None);
         }
@@ -231,17 +242,17 @@ impl<'a> Args<'a> {
         Ok(Some((count, has_option)))
     }
 
-    pub(super) fn invalid_expiry(&self) -> CommandError {
+    pub(crate) fn invalid_expiry(&self) -> CommandError {
         format!("ERR invalid expire time in '{}' command", self.name()).into()
     }
 
-    pub(super) fn unknown_subcommand(&self) -> CommandError {
+    pub(crate) fn unknown_subcommand(&self) -> CommandError {
         format!("ERR unknown subcommand '{}'. Try {} HELP.", excerpt(self.get(1)), self.option(0)).into()
     }
 
     /// Rejects a request with too many arguments. Used by commands whose reply size or running time grows with the
     /// number of arguments.
-    pub(super) fn check_count(&self) -> Result<(), CommandError> {
+    pub(crate) fn check_count(&self) -> Result<(), CommandError> {
         const MAX_ARGUMENTS: usize = 1024;
         if self.len() - 1 > MAX_ARGUMENTS {
             return Err(CommandError::limit(format_args!(
@@ -250,4 +261,41 @@ impl<'a> Args<'a> {
         }
         Ok(())
     }
+}
+
+/// The arguments of `LMPOP`, `ZMPOP` and their blocking forms.
+pub(super) struct MultiPop<E> {
+    pub keys: Vec<Key>,
+    pub end: E,
+    pub count: u64,
+    pub timeout_ms: Option<u64>,
+}
+
+impl<E> MultiPop<E> {
+    /// Parses `[timeout] numkeys key [key ...] end [COUNT count]`.
+    pub(super) fn parse(
+        args: &Args<'_>,
+        blocks: bool,
+        parse_end: fn(&Args<'_>, usize) -> Result<E, CommandError>,
+    ) -> Result<MultiPop<E>, CommandError> {
+        let first_key = 2 + usize::from(blocks);
+        let key_count = args.at_least(first_key - 1, 1, "ERR numkeys should be greater than 0")?;
+        let end_index = first_key + key_count.min(args.len() as u64) as usize;
+        let end = parse_end(args, end_index)?;
+        let (mut count, mut next) = (1, end_index + 1);
+        if args.option(next) == "COUNT" && next + 1 < args.len() {
+            count = args.at_least(next + 1, 1, "ERR count should be greater than 0")?;
+            next += 2;
+        }
+        if next < args.len() {
+            return Err(SYNTAX);
+        }
+        let timeout_ms = blocks.then(|| args.timeout_ms(1)).transpose()?;
+        Ok(MultiPop { keys: args.keys(first_key..end_index)?, end, count, timeout_ms })
+    }
+}
+
+/// Parses the optional count of `LPOP`, `ZPOPMIN` and the like.
+pub(super) fn pop_count(args: &Args<'_>) -> Result<Option<u64>, CommandError> {
+    (args.len() > 2).then(|| args.at_least(2, 0, "ERR value is out of range, must be positive")).transpose()
 }
