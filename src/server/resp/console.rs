@@ -1,6 +1,6 @@
 //! Executes a single command for an HTTP client, such as the command line of the web UI.
 
-use super::commands::{self, CommandResult, Handler, Spec};
+use super::commands::{self, Behavior, CommandResult, Handler, Spec};
 use super::errors::from_error;
 use super::journal::{self, Call, Journal};
 use super::session::Session;
@@ -54,8 +54,7 @@ async fn execute(session: &mut Session, spec: &'static Spec, arguments: &[Bytes]
     caller.check_role(spec.role).map_err(|error| from_error(&error))?;
     let has_state = spec.allows_anonymous
         || matches!(spec.handler, Handler::Control(_))
-        || matches!(name, "select" | "monitor" | "client|reply" | "client|setname" | "client|tracking")
-        || name.ends_with("subscribe");
+        || spec.has(Behavior::NeedsOwnConnection);
     if has_state {
         return Err(format!("ERR '{name}' needs a Redis connection of its own").into());
     }

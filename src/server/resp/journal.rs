@@ -11,7 +11,7 @@ use crate::access::{Caller, Role};
 use crate::activity::{Audience, Commands, Execution, Summary, shorten};
 use crate::api::slots::stored_key;
 use crate::api::{Cause, Sender};
-use crate::kv::{Command, CommandError, Cost, MAX_KEY_LEN};
+use crate::kv::{Command, CommandError, Cost, KeyCommand, MAX_KEY_LEN};
 use crate::latency::micros;
 use bytes::Bytes;
 use std::fmt::Write as _;
@@ -180,13 +180,12 @@ impl Pending<'_> {
 impl Commands for Pending<'_> {
     fn summarize(&self, index: usize) -> Summary {
         let request = self.request(index);
-        let audience = match request.call.spec.name {
+        let audience = if request.call.spec.is_exec() {
             // A transaction is known by the key of its first command.
-            "exec" => {
-                let first = (0..index).rev().take_while(|index| self.lines[*index].call.is_queued).last();
-                self.request(first.unwrap_or(index)).audience(self.caller, false)
-            }
-            _ => request.audience(self.caller, true),
+            let first = (0..index).rev().take_while(|index| self.lines[*index].call.is_queued).last();
+            self.request(first.unwrap_or(index)).audience(self.caller, false)
+        } else {
+            request.audience(self.caller, true)
         };
         Summary {
             audience,
@@ -234,18 +233,13 @@ impl Received<'_> {
             );
         };
         // Scripts and the patterns of `SORT` name further keys.
-        let is_confined = is_whole && command.script().is_none() && !self.call.spec.name.starts_with("sort");
+        let is_confined =
+            is_whole && !matches!(command, Command::Script(_) | Command::Key(KeyCommand::Sort(_)));
         Audience::new(sender, command.keys().into_iter().map(|key| &key[..]), is_confined)
     }
 
     fn without_secrets(&self) -> impl Iterator<Item = &[u8]> {
-        let shown = match self.call.spec.name {
-            "auth" => 1,
-            "hello" if self.arguments.get(1).is_some_and(|version| version.len() > 1) => 1,
-            "hello" => 2,
-            "config" => 3,
-            _ => usize::MAX,
-        };
+        let shown = (self.call.spec.public_arguments)(self.arguments);
         self.arguments
             .iter()
             .enumerate()

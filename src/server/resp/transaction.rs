@@ -4,7 +4,7 @@
 //! preconditions. Commands that operate on the whole keyspace cannot be part of a transaction, so they are
 //! rejected unless they are the only data access in the `MULTI`.
 
-use super::commands::{self, CommandResult, Control, Handler, Spec};
+use super::commands::{self, Behavior, CommandResult, Control, Handler, Spec};
 use super::errors::from_error;
 use super::journal::Call;
 use super::parser::Arguments;
@@ -139,7 +139,10 @@ impl TransactionState {
     pub(super) fn reject(&mut self, name: &[u8]) {
         match &mut self.queue {
             Some(queue) => *queue = Queue { rejected: true, database: queue.database, ..Queue::default() },
-            None => self.watch_failed |= name.eq_ignore_ascii_case(b"watch"),
+            None => {
+                let handler = commands::find(name).map(|spec| spec.handler);
+                self.watch_failed |= matches!(handler, Some(Handler::Control(Control::Watch)));
+            }
         }
         self.release_unused_memory();
     }
@@ -174,7 +177,7 @@ impl TransactionState {
                 .try_for_each(|key| caller.check_key(key))
                 .map_err(|error| from_error(&error))?;
         }
-        if spec.name == "select"
+        if spec.has(Behavior::SelectsDatabase)
             && let (Ok(database), Some(queue)) = (args().database_at(1), &mut self.queue)
         {
             // If this failed only in `EXEC`, the commands after it would run in the wrong database.
@@ -258,12 +261,10 @@ impl TransactionState {
 
     /// Returns whether a queued command changes which keys are tracked.
     pub(super) fn changes_tracking(&self) -> bool {
-        self.queue.iter().flat_map(|queue| &queue.commands).any(|(spec, arguments)| {
-            let is_subcommand = |name: &&str| {
-                arguments.get(1).is_some_and(|given| given.eq_ignore_ascii_case(name.as_bytes()))
-            };
-            spec.name == "client" && ["tracking", "caching"].iter().any(is_subcommand)
-        })
+        self.queue
+            .iter()
+            .flat_map(|queue| &queue.commands)
+            .any(|(spec, _)| spec.has(Behavior::ChangesTracking))
     }
 
     /// Returns the queued commands on keys, in the databases that they will run in.
@@ -273,7 +274,9 @@ impl TransactionState {
             let args = session.args(arguments);
             match spec.handler {
                 Handler::Data(parse) => commands.extend(parse(&args).map(|command| (*spec, command))),
-                Handler::Session(select) if spec.name == "select" => drop(select(&mut session, &args)),
+                Handler::Session(select) if spec.has(Behavior::SelectsDatabase) => {
+                    drop(select(&mut session, &args))
+                }
                 _ => {}
             }
         }

@@ -1,7 +1,7 @@
 //! Commands on the client's connection.
 
 use super::topology::Standing;
-use super::{CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
+use super::{Behavior, CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
 use crate::clock::Instant;
 use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, SYNTAX, excerpt, wrong_arity};
@@ -13,25 +13,54 @@ use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{ReplyMode, Session};
+use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
 const ANONYMOUS: &str = "noscript loading stale fast no_auth";
+const CLIENT: Spec = session("client", -2, "noscript loading stale", client);
 
 pub(super) const COMMANDS: &[Spec] = &[
-    session("auth", -2, ANONYMOUS, authenticate),
-    session("client", -2, "noscript loading stale", client),
-    session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))),
-    session("hello", -1, ANONYMOUS, hello),
-    row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args)))),
-    session("quit", -1, ANONYMOUS, quit),
-    session("reset", 1, ANONYMOUS, reset),
-    session("select", 2, "loading stale fast", select),
+    session("auth", -2, ANONYMOUS, authenticate).with_secrets_after(|_| 1),
+    CLIENT.with(&[Behavior::IgnoresPause, Behavior::KeepsCachingOverride]),
+    session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))).with(&[Behavior::JoinsPipeline]),
+    session("hello", -1, ANONYMOUS, hello).with_secrets_after(public_hello_arguments),
+    row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args)))).with(
+        &[
+            Behavior::JoinsPipeline,
+            Behavior::AllowedWhileSubscribed,
+            Behavior::PongsWhileSubscribed,
+            Behavior::AwaitsInvalidations,
+        ],
+    ),
+    session("quit", -1, ANONYMOUS, quit).with(&[Behavior::AllowedWhileSubscribed]),
+    session("reset", 1, ANONYMOUS, reset)
+        .with(&[Behavior::AllowedWhileSubscribed, Behavior::ResetsConnection]),
+    session("select", 2, "loading stale fast", select).with(&[
+        Behavior::JoinsPipeline,
+        Behavior::SelectsDatabase,
+        Behavior::NeedsOwnConnection,
+    ]),
 ];
 
 const DEFAULT_USER: &[u8] = b"default";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
+
+/// Returns the row that stands in for that of `CLIENT`, if `subcommand` has one.
+pub(super) fn client_row(subcommand: &[u8]) -> Option<&'static Spec> {
+    static CACHING: Spec = CLIENT.with(&[Behavior::ChangesTracking]);
+    static SETTING: Spec = CLIENT.with(&[Behavior::NeedsOwnConnection]);
+    static TRACKING: Spec = CLIENT.with(&[Behavior::ChangesTracking, Behavior::NeedsOwnConnection]);
+    let rows = [
+        ("caching", &CACHING),
+        ("list", &client_list::LIST),
+        ("reply", &SETTING),
+        ("setname", &SETTING),
+        ("tracking", &TRACKING),
+    ];
+    rows.into_iter().find(|(name, _)| subcommand.eq_ignore_ascii_case(name.as_bytes())).map(|(_, spec)| spec)
+}
 
 /// `PING` is the health check of Redis clients and proxies, so it fails whenever `/health` does. Like any other command,
 /// it first waits for an election.
@@ -110,6 +139,11 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ),
         ("modules", Reply::Array(Vec::new())),
     ]))
+}
+
+/// Only the protocol version of `HELLO` is public. A longer argument in its place may be a password.
+fn public_hello_arguments(arguments: &[Bytes]) -> usize {
+    if arguments.get(1).is_some_and(|version| version.len() > 1) { 1 } else { 2 }
 }
 
 fn quit(session: &mut Session, _: &Args<'_>) -> CommandResult {

@@ -1,6 +1,6 @@
 //! `COMMAND`, which describes the command table.
 
-use super::{CommandResult, Handler, Spec, TOPICS, all, bulk, fields, find, has_flag};
+use super::{Behavior, CommandResult, Handler, Spec, TOPICS, all, bulk, fields, find, has_flag};
 use crate::kv::types::args::{Args, SYNTAX};
 use crate::kv::types::spec::KeySpec;
 use crate::kv::{CommandError, Reply, glob};
@@ -111,11 +111,11 @@ fn keys_of(args: &Args<'_>) -> Result<(&'static Spec, Vec<Reply>), CommandError>
         return Err(CommandError::new("ERR Invalid number of arguments specified for command"));
     }
     let invalid = |_| CommandError::new("ERR Invalid arguments specified for command");
+    if spec.has(Behavior::RunsScript) {
+        let count = args.integer(2).map_err(invalid)?.try_into().unwrap_or(0);
+        return Ok((spec, args.blobs(3).into_iter().take(count).map(Reply::Bytes).collect()));
+    }
     let names = match (spec.handler, spec.keys) {
-        _ if spec.name.starts_with("eval") => {
-            let count = args.integer(2).map_err(invalid)?.try_into().unwrap_or(0);
-            args.blobs(3).into_iter().take(count).map(Reply::Bytes).collect()
-        }
         (Handler::Data(parse), _) if has_flag(spec.flags, "movablekeys") => {
             parse(args).map_err(invalid)?.keys().iter().map(|key| bulk(key.name())).collect()
         }

@@ -22,6 +22,7 @@ use crate::kv::types::args::{Args, excerpt};
 use crate::kv::types::spec::{ALL_KEYS, CommandSpec, KeySpec, NO_KEYS, ParseResult, arity_allows};
 use crate::kv::types::table::{DATA_TOPICS, get_ignoring_case};
 use crate::kv::{Command, CommandError, Reply};
+use crate::router;
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use futures_util::future::LocalBoxFuture;
@@ -48,6 +49,40 @@ pub(super) struct Spec {
     /// See [`CommandSpec::may_upload`].
     pub may_upload: bool,
     pub handler: Handler,
+    behaviors: &'static [Behavior],
+    /// Returns how many leading arguments of a request may be logged. The others may be secret.
+    pub public_arguments: fn(&[Bytes]) -> usize,
+}
+
+/// What a connection must do for a command, besides calling its handler.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Behavior {
+    /// It does not depend on earlier commands, so it need not wait for their commit.
+    JoinsPipeline,
+    /// RESP2's subscribed mode allows it.
+    AllowedWhileSubscribed,
+    /// In subscribed mode, its reply is a `pong` message.
+    PongsWhileSubscribed,
+    /// Pending invalidations are delivered before its reply.
+    AwaitsInvalidations,
+    /// It changes which keys are tracked.
+    ChangesTracking,
+    /// It does not use up a preceding `CLIENT CACHING`.
+    KeepsCachingOverride,
+    /// `CLIENT PAUSE` does not hold it back.
+    IgnoresPause,
+    /// It may be the question after which a client chooses a master.
+    MayChooseRole,
+    /// It ends the transaction and the subscriptions.
+    ResetsConnection,
+    /// The commands that are queued after it run in the database of its first argument.
+    SelectsDatabase,
+    /// It only affects later commands, so the console rejects it.
+    NeedsOwnConnection,
+    /// Its arguments are a script, the number of keys, and the keys.
+    RunsScript,
+    /// It names a script that this node may have to fetch from another.
+    NamesScriptByDigest,
 }
 
 /// How a command is executed.
@@ -63,6 +98,17 @@ pub(super) enum Handler {
     Keyspace(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
     /// Controls a transaction.
     Control(Control),
+    /// Changes the connection's subscriptions.
+    Subscription(SubscriptionChange),
+    /// Turns the connection into a monitor.
+    Monitor,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SubscriptionChange {
+    pub topic: router::Topic,
+    /// Whether the subscriptions are added rather than removed.
+    pub subscribes: bool,
 }
 
 /// The commands that control a transaction.
@@ -88,6 +134,8 @@ const fn row(name: &'static str, arity: i64, flags: &'static str, keys: KeySpec,
         has_subcommands: help::server_text(name.as_bytes()).is_some(),
         may_upload: false,
         handler,
+        behaviors: &[],
+        public_arguments: <[Bytes]>::len,
     }
 }
 
@@ -178,11 +226,15 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
 
 /// Returns the command's own row, unless its subcommand is executed in another way.
 pub(super) fn for_subcommand(spec: &'static Spec, arguments: &[Bytes]) -> &'static Spec {
-    match arguments {
-        _ if !spec.has_subcommands => spec,
-        _ if help::is_requested(arguments) => &help::HELP,
-        [_, _] if spec.name == "memory" => &server::MEMORY,
-        [_, name, ..] if spec.name == "client" && name.eq_ignore_ascii_case(b"list") => &client_list::LIST,
+    if !spec.has_subcommands {
+        return spec;
+    }
+    if help::is_requested(arguments) {
+        return &help::HELP;
+    }
+    match (spec.name, arguments) {
+        ("memory", [_, _]) => &server::MEMORY,
+        ("client", [_, subcommand, ..]) => connection::client_row(subcommand).unwrap_or(spec),
         _ => spec,
     }
 }
@@ -213,6 +265,11 @@ pub(super) async fn execute_locally(
         Handler::Offloaded(run) | Handler::Keyspace(run) => run(session, &args).await,
         // This is only reached by `UNWATCH` inside a transaction. `EXEC` clears the watched keys anyway.
         Handler::Control(_) => Ok(Reply::Ok),
+        // Outside of a transaction, the connection executes these. They send several replies, which the reply to `EXEC`
+        // cannot represent.
+        Handler::Subscription(_) | Handler::Monitor => {
+            Err(CommandError::new("ERR Command not allowed inside a transaction"))
+        }
         Handler::Data(_) => Err(format!("ERR '{}' cannot be executed here", spec.name).into()),
     }
 }
@@ -223,6 +280,22 @@ impl Spec {
         spec.has_subcommands |= command.help.is_some();
         spec.may_upload = command.may_upload;
         spec
+    }
+
+    const fn with(self, behaviors: &'static [Behavior]) -> Spec {
+        Spec { behaviors, ..self }
+    }
+
+    const fn with_secrets_after(self, public_arguments: fn(&[Bytes]) -> usize) -> Spec {
+        Spec { public_arguments, ..self }
+    }
+
+    pub(super) fn has(&self, behavior: Behavior) -> bool {
+        self.behaviors.contains(&behavior)
+    }
+
+    pub(super) fn is_exec(&self) -> bool {
+        matches!(self.handler, Handler::Control(Control::Exec))
     }
 
     /// Returns the position of the first key among the arguments, if it is fixed.

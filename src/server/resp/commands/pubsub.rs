@@ -1,19 +1,17 @@
 //! Pub/sub commands. Commands that change subscriptions are executed by the `connection` module instead.
 
-use super::{CommandResult, Handler, Spec, row, session};
+use super::{Behavior, CommandResult, Handler, Spec, SubscriptionChange, row};
 use crate::access::Role;
 use crate::codec::Blob;
+use crate::kv::Reply;
 use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::types::spec::NO_KEYS;
-use crate::kv::{CommandError, Reply};
 use crate::router::Topic;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
-const SUBSCRIPTION: &str = "pubsub noscript loading stale";
-
 pub(super) const COMMANDS: &[Spec] = &[
-    session("psubscribe", -2, SUBSCRIPTION, in_transaction),
+    subscription("psubscribe", Topic::Pattern, true),
     Spec {
         role: Role::Read,
         ..row(
@@ -24,17 +22,18 @@ pub(super) const COMMANDS: &[Spec] = &[
             Handler::Keyspace(|session, args| Box::pin(pubsub(session, args))),
         )
     },
-    session("punsubscribe", -1, SUBSCRIPTION, in_transaction),
-    session("ssubscribe", -2, SUBSCRIPTION, in_transaction),
-    session("sunsubscribe", -1, SUBSCRIPTION, in_transaction),
-    session("subscribe", -2, SUBSCRIPTION, in_transaction),
-    session("unsubscribe", -1, SUBSCRIPTION, in_transaction),
+    subscription("punsubscribe", Topic::Pattern, false),
+    subscription("ssubscribe", Topic::ShardChannel, true),
+    subscription("sunsubscribe", Topic::ShardChannel, false),
+    subscription("subscribe", Topic::Channel, true),
+    subscription("unsubscribe", Topic::Channel, false),
 ];
 
-/// Rejects a subscription command inside `MULTI`. Such commands send one reply per channel or pattern, which the
-/// reply to `EXEC` cannot represent.
-pub(super) fn in_transaction(_: &mut Session, _: &Args<'_>) -> CommandResult {
-    Err(CommandError::new("ERR Command not allowed inside a transaction"))
+const fn subscription(name: &'static str, topic: Topic, subscribes: bool) -> Spec {
+    let arity = if subscribes { -2 } else { -1 };
+    let handler = Handler::Subscription(SubscriptionChange { topic, subscribes });
+    row(name, arity, "pubsub noscript loading stale", NO_KEYS, handler)
+        .with(&[Behavior::AllowedWhileSubscribed, Behavior::NeedsOwnConnection])
 }
 
 /// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT` and their sharded forms, for the whole cluster.

@@ -3,7 +3,7 @@
 //! The node that a client is connected to caches the source of the client's scripts, and sends the source to the
 //! leader with each call. The leader then runs the script in [`crate::kv`].
 
-use super::{CommandResult, Handler, Spec, bulk, data, row, session};
+use super::{Behavior, CommandResult, Handler, Spec, bulk, data, row, session};
 use crate::clock::Instant;
 use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::types::spec::{NO_KEYS, ParseResult};
@@ -12,14 +12,16 @@ use crate::router::{compile_script, script_cache};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
+const BY_TEXT: &[Behavior] = &[Behavior::RunsScript];
+const BY_DIGEST: &[Behavior] = &[Behavior::RunsScript, Behavior::NamesScriptByDigest];
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
 const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
 
 pub(super) const COMMANDS: &[Spec] = &[
-    data("eval", -3, WRITES, NO_KEYS, |args| eval(args, by_text, false)),
-    data("eval_ro", -3, READS, NO_KEYS, |args| eval(args, by_text, true)),
-    data("evalsha", -3, WRITES, NO_KEYS, |args| eval(args, by_digest, false)),
-    data("evalsha_ro", -3, READS, NO_KEYS, |args| eval(args, by_digest, true)),
+    data("eval", -3, WRITES, NO_KEYS, |args| eval(args, by_text, false)).with(BY_TEXT),
+    data("eval_ro", -3, READS, NO_KEYS, |args| eval(args, by_text, true)).with(BY_TEXT),
+    data("evalsha", -3, WRITES, NO_KEYS, |args| eval(args, by_digest, false)).with(BY_DIGEST),
+    data("evalsha_ro", -3, READS, NO_KEYS, |args| eval(args, by_digest, true)).with(BY_DIGEST),
     session("function", -2, "noscript", function),
     row(
         "script",
@@ -35,7 +37,7 @@ const DIGESTS_PER_QUERY: usize = 1024;
 
 /// Returns whether a request invokes a script by a digest that this node does not know.
 pub(in crate::server::resp) fn lacks_script(spec: &Spec, args: &Args<'_>) -> bool {
-    spec.name.starts_with("evalsha")
+    spec.has(Behavior::NamesScriptByDigest)
         && args.allows_scripts
         && script_cache::get(args.tenant, args.get(1)).is_none()
 }

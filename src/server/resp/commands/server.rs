@@ -2,7 +2,7 @@
 
 use super::statistics::{self, SlowLogSetting};
 use super::topology::{host_and_port, is_read_only, replication_info};
-use super::{CommandResult, Handler, Spec, bulk, row, session};
+use super::{Behavior, CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
@@ -27,7 +27,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         "admin noscript loading stale",
         NO_KEYS,
         Handler::Offloaded(|session, args| Box::pin(config(session, args))),
-    ),
+    )
+    .with(&[Behavior::MayChooseRole])
+    .with_secrets_after(|_| 3),
     Spec {
         role: Role::Read,
         ..row(
@@ -42,7 +44,8 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("lolwut", -1, "readonly fast", |_, _| {
         Ok(bulk(format!(" /\\_/\\\n( o.o )\ncatstore, as Redis ver. {REDIS_VERSION}\n")))
     }),
-    session("monitor", 1, "admin noscript loading stale", super::pubsub::in_transaction),
+    row("monitor", 1, "admin noscript loading stale", NO_KEYS, Handler::Monitor)
+        .with(&[Behavior::NeedsOwnConnection]),
     session("slowlog", -2, "admin loading stale", statistics::slow_log),
     session("time", 1, "loading stale fast", time),
 ];

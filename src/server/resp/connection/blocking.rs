@@ -6,7 +6,7 @@ use crate::access::Role;
 use crate::kv::{Command, CommandError, Reply};
 use crate::limits::GaugeGuard;
 use crate::server::resp::blocked::{Registration, Unblock};
-use crate::server::resp::commands;
+use crate::server::resp::commands::{self, Behavior};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::pause::{self, Scope};
 use bytes::Bytes;
@@ -34,9 +34,9 @@ impl Client {
         let scope = match commands::find(&arguments[0]).filter(|_| self.session.caller.is_some()) {
             None => return Ok(()),
             // An operator must be able to end the pause.
-            Some(spec) if spec.allows_anonymous || spec.name == "client" => return Ok(()),
+            Some(spec) if spec.allows_anonymous || spec.has(Behavior::IgnoresPause) => return Ok(()),
             Some(spec) if spec.role == Role::Write => Scope::Writes,
-            Some(spec) if spec.name == "exec" && self.transaction.has_writes() => Scope::Writes,
+            Some(spec) if spec.is_exec() && self.transaction.has_writes() => Scope::Writes,
             Some(_) => Scope::All,
         };
         if pause::end_of(scope).is_none() {

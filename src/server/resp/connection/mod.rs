@@ -7,10 +7,10 @@ mod pubsub;
 mod tracking;
 
 use self::pipeline::{PendingReply, Pipeline};
-use self::pubsub::{SubscriptionChange, next_delivery};
+use self::pubsub::next_delivery;
 use self::tracking::{ActiveTracking, next_invalidation};
 use super::clients::{ListedClient, id_of_connection};
-use super::commands::{self, Control, Handler, Spec};
+use super::commands::{self, Behavior, Control, Handler, Spec};
 use super::errors::{NO_AUTH, error_of, from_error};
 use super::journal::{self, Call, Journal};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
@@ -356,7 +356,7 @@ impl Client {
                     }
                     if overrode_caching && !self.transaction.is_open() {
                         self.session.overrides_caching &=
-                            self.last_command.is_some_and(|spec| spec.name == "client");
+                            self.last_command.is_some_and(|spec| spec.has(Behavior::KeepsCachingOverride));
                     }
                     if self.session.reply_mode == ReplyMode::Skipping {
                         self.session.reply_mode = ReplyMode::On;
@@ -467,7 +467,7 @@ impl Client {
     #[inline(never)]
     fn answer_in_pipeline(&mut self, spec: &'static Spec, arguments: &Arguments, size: usize) -> bool {
         let is_plain = self.subscriber.is_none() && self.tracking.is_none() && size <= UNCHARGED_BYTES;
-        if !matches!(spec.name, "select" | "ping" | "echo") || !is_plain || self.pipeline.is_empty() {
+        if !spec.has(Behavior::JoinsPipeline) || !is_plain || self.pipeline.is_empty() {
             return false;
         }
         let Some(reply) = commands::execute_locally(&mut self.session, spec, arguments).now_or_never() else {
@@ -549,10 +549,10 @@ impl Client {
             }
             Request::Upload(command) => metered(&mut cost, Box::pin(self.upload(&command)).as_mut()).await,
             Request::Local(spec) => {
-                if let Some(change) =
-                    SubscriptionChange::of(spec.name).filter(|_| !self.transaction.is_open())
+                if let Handler::Subscription(change) = spec.handler
+                    && !self.transaction.is_open()
                 {
-                    let error = Box::pin(self.change_subscriptions(change, &arguments)).await?;
+                    let error = Box::pin(self.change_subscriptions(spec.name, change, &arguments)).await?;
                     self.journal.record_single(
                         &self.session,
                         (call, arguments),
@@ -563,11 +563,11 @@ impl Client {
                     self.transport.pending_request_bytes = 0;
                     return Ok(());
                 }
-                if spec.name == "ping" && self.tracking.is_some() {
+                if spec.has(Behavior::AwaitsInvalidations) && self.tracking.is_some() {
                     self.session.node.router.await_invalidations().await;
                     self.deliver_invalidations().await?;
                 }
-                let changes_tracking = spec.name == "exec" && self.transaction.changes_tracking();
+                let changes_tracking = spec.is_exec() && self.transaction.changes_tracking();
                 let reply = metered(&mut cost, pin!(self.execute(spec, &arguments))).await;
                 self.session.await_interrupted().await;
                 let updated = self.update_tracking().await;
@@ -578,7 +578,7 @@ impl Client {
             }
         };
         let reply = reply.unwrap_or_else(Reply::Error);
-        let error = error_of(&reply, call.spec.name == "exec");
+        let error = error_of(&reply, call.spec.is_exec());
         self.journal.record_single(&self.session, (call, arguments), (started.elapsed(), &cost), error);
         self.publish_settings();
         self.transport.pending_request_bytes = 0;
@@ -612,7 +612,7 @@ impl Client {
             return Err(wrong_arity(spec.name));
         }
         if self.subscriber.is_some() {
-            self.check_subscribed_mode(spec.name)?;
+            self.check_subscribed_mode(spec)?;
         }
         if let Some(caller) = &self.session.caller {
             // Checked before parsing, which allocates for each argument. The router checks the exact limits.
@@ -633,13 +633,13 @@ impl Client {
 
     /// Executes a request that is not part of a pipeline.
     async fn execute(&mut self, spec: &'static Spec, arguments: &Arguments) -> Result<Reply, CommandError> {
-        if spec.name == "config" {
+        if spec.has(Behavior::MayChooseRole) {
             Box::pin(self.choose_role(arguments)).await;
         }
-        if spec.name == "reset" {
+        if spec.has(Behavior::ResetsConnection) {
             (self.transaction, self.subscriber) = (TransactionState::default(), None);
         }
-        if spec.name == "ping" && arguments.len() <= 2 && self.is_subscribed_mode() {
+        if spec.has(Behavior::PongsWhileSubscribed) && arguments.len() <= 2 && self.is_subscribed_mode() {
             let text = arguments.get(1).cloned().unwrap_or_default();
             return Ok(Reply::Array(vec![Reply::Bytes("pong".into()), Reply::Bytes(text.into())]));
         }
@@ -650,7 +650,7 @@ impl Client {
                 self.session.closing |= reply.is_none();
                 reply.unwrap_or(Err(ABANDONED))
             }
-            _ if spec.name == "monitor" => self.monitor(),
+            Handler::Monitor => self.monitor(),
             _ => commands::execute_locally(&mut self.session, spec, arguments).await,
         }
     }

@@ -3,7 +3,8 @@
 use super::Client;
 use crate::codec::Blob;
 use crate::kv::{CommandError, Reply};
-use crate::router::{Delivery, Subscriber, Topic};
+use crate::router::{Delivery, Subscriber};
+use crate::server::resp::commands::{Behavior, Handler, Spec, SubscriptionChange};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::parser::Arguments;
 use std::io;
@@ -12,29 +13,6 @@ use std::io;
 const PUSHES_PER_TURN: usize = 256;
 const MONITOR_AND_SUBSCRIBER: CommandError =
     CommandError::new("ERR a connection cannot both subscribe and monitor");
-
-/// A command that changes the subscriptions.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct SubscriptionChange {
-    name: &'static str,
-    topic: Topic,
-    subscribes: bool,
-}
-
-impl SubscriptionChange {
-    pub(super) fn of(name: &'static str) -> Option<SubscriptionChange> {
-        let (topic, subscribes) = match name {
-            "subscribe" => (Topic::Channel, true),
-            "unsubscribe" => (Topic::Channel, false),
-            "psubscribe" => (Topic::Pattern, true),
-            "punsubscribe" => (Topic::Pattern, false),
-            "ssubscribe" => (Topic::ShardChannel, true),
-            "sunsubscribe" => (Topic::ShardChannel, false),
-            _ => return None,
-        };
-        Some(SubscriptionChange { name, topic, subscribes })
-    }
-}
 
 /// Waits until `subscriber` has something to deliver. Cancel safe.
 pub(super) async fn next_delivery(subscriber: Option<&Subscriber>) {
@@ -65,16 +43,14 @@ impl Client {
     }
 
     /// Rejects the commands that subscribed mode does not allow.
-    pub(super) fn check_subscribed_mode(&self, name: &'static str) -> Result<(), CommandError> {
-        if self.is_monitor() && SubscriptionChange::of(name).is_some() {
+    pub(super) fn check_subscribed_mode(&self, spec: &Spec) -> Result<(), CommandError> {
+        if self.is_monitor() && matches!(spec.handler, Handler::Subscription(_)) {
             return Err(MONITOR_AND_SUBSCRIBER);
         }
-        if !self.is_subscribed_mode()
-            || SubscriptionChange::of(name).is_some()
-            || matches!(name, "ping" | "quit" | "reset")
-        {
+        if !self.is_subscribed_mode() || spec.has(Behavior::AllowedWhileSubscribed) {
             return Ok(());
         }
+        let name = spec.name;
         let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
         Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into())
     }
@@ -83,7 +59,8 @@ impl Client {
     /// Returns the last error that it has sent.
     pub(super) async fn change_subscriptions(
         &mut self,
-        SubscriptionChange { name: command, topic, subscribes }: SubscriptionChange,
+        command: &'static str,
+        SubscriptionChange { topic, subscribes }: SubscriptionChange,
         arguments: &Arguments,
     ) -> io::Result<Option<CommandError>> {
         // `AUTH` may have changed the permissions earlier in this pipeline.
