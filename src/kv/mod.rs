@@ -59,11 +59,12 @@ pub use model::{
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;
-pub use txn::chunks::{self, UploadId};
-pub use txn::hashed::{self, ScanOptions};
+pub use txn::clients::{receipts, sessions};
+pub use txn::collection::hashed::{self, ScanOptions};
+pub use txn::strings::chunks::{self, UploadId};
 pub use txn::{
     Audience, Config, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler, ScriptScope, Txn,
-    collection, head, receipts, sessions, verify,
+    collection, head, verify,
 };
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};

@@ -4,7 +4,7 @@ use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Key, Reply, RequestLimits, check_value_size};
 use crate::kv::script::Script;
-use crate::kv::txn::receipts::ReceiptId;
+use crate::kv::txn::clients::receipts::ReceiptId;
 use crate::kv::types::command::Command;
 use crate::kv::types::string::StringCommand;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -64,7 +64,7 @@ impl Request {
 /// Commands that execute atomically, provided that all preconditions hold.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The client's request ID. A retry within ten minutes receives the original reply; see [`crate::kv::txn::sessions`].
+    /// The client's request ID. A retry within ten minutes receives the original reply; see [`crate::kv::txn::clients::sessions`].
     pub id: Option<String>,
     /// The conditions that are checked before the first command runs.
     pub preconditions: Vec<Precondition>,

@@ -1,6 +1,6 @@
 //! Request IDs, which make it safe to repeat a write whose outcome is unknown.
 //!
-//! A request ID consists of a [session](crate::kv::txn::sessions) and a number. The client library sends `SESSION:NUMBER`;
+//! A request ID consists of a [session](crate::kv::txn::clients::sessions) and a number. The client library sends `SESSION:NUMBER`;
 //! any other ID is treated as a session with a single request.
 
 use super::request::{Transaction, serialize_commands};
@@ -10,8 +10,8 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::chunks::UploadId;
-use crate::kv::txn::sessions::{Remembered, Session, SessionId, now, open};
+use crate::kv::txn::clients::sessions::{Remembered, Session, SessionId, now, open};
+use crate::kv::txn::strings::chunks::UploadId;
 use crate::kv::types::command::Command;
 use crate::kv::types::key::KeyCommand;
 use crate::kv::types::string::{Set, StringCommand};

@@ -5,10 +5,10 @@ use crate::codec::Blob;
 use crate::error::Result;
 use crate::kv::model::Failure;
 use crate::kv::txn::Txn;
-use crate::kv::txn::chunks::{Upload, UploadId};
-use crate::kv::txn::garbage::Garbage;
-use crate::kv::txn::quotas::{Counted, adjust_quota};
-use crate::kv::txn::sessions::{self, Session};
+use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
+use crate::kv::txn::clients::sessions::{self, Session};
+use crate::kv::txn::reclaim::garbage::Garbage;
+use crate::kv::txn::strings::chunks::{Upload, UploadId};
 use crate::store::{keys, record};
 
 /// Returns whether a row from another group can be imported. The row must be well formed and must hold an intact

@@ -1,7 +1,7 @@
 //! The settings of a keyspace replica. They affect evaluation only, so replicas need not agree on them.
 
 use super::Txn;
-use super::scan_cursors::ScanCursors;
+use super::clients::scan_cursors::ScanCursors;
 use crate::access::Caller;
 use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Message, Reply, RequestLimits, TransactionLimits};
 use crate::kv::tree::Sizes;

@@ -1,35 +1,27 @@
-//! The interface between commands and the rows. Operations on whole records are in [`records`].
+//! The interface between commands and the rows.
+//!
+//! A [`Txn`] reads the `published` state, writes to an `overlay`, and charges its work to a `budget` from the `config`.
+//! [`records`] stores whole keys. [`strings`] and [`collection`] store the values that need further rows, and [`reclaim`]
+//! deletes rows in the background. [`clients`] is what a group remembers between requests, and [`verify`] checks the rows.
 
-pub mod blocks;
 mod budget;
-pub mod chunks;
-pub mod cleanup;
+pub mod clients;
 pub mod collection;
 mod config;
-mod deadlines;
-mod deletions;
-pub mod dictionary;
-mod elements;
-pub mod garbage;
-pub mod hashed;
-pub mod members;
 mod overlay;
 mod published;
-pub mod quotas;
-pub mod receipts;
+pub mod reclaim;
 mod records;
-mod scan_cursors;
-pub mod sessions;
-mod trees;
+pub mod strings;
 pub mod verify;
 
 pub use budget::Budget;
+pub use clients::deletions::DeletionHistory;
+pub use clients::scan_cursors::ScanCursors;
 pub use config::{Audience, Config, Limits, ScriptConfig, ScriptHandler, ScriptScope, SharedAudience};
-pub use deletions::DeletionHistory;
 pub use overlay::Overlay;
 pub use published::{Published, head};
 pub use records::{KeyEntry, is_expired, store_plain};
-pub use scan_cursors::ScanCursors;
 
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::{Migrations, Throttle};

@@ -1,7 +1,7 @@
 //! The part of the state that is kept in memory, and that readers see together with the rows.
 
-use super::chunks::ChunkPins;
 use super::config::Config;
+use super::strings::chunks::ChunkPins;
 use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::migrations::{Migrations, migrated_to};

@@ -1,9 +1,10 @@
 //! Reading and writing keys. A write keeps the counts, the expiry index and the chunks consistent with the
 //! record.
 
-use super::garbage::{Dropped, Garbage};
+use super::Txn;
 use super::overlay::{Contents, MAX_COPIED_VALUE_BYTES};
-use super::{Txn, blocks};
+use super::reclaim::garbage::{Dropped, Garbage};
+use super::strings::blocks;
 use crate::api::Condition;
 use crate::api::slots::{slot, split_database};
 use crate::codec::Blob;

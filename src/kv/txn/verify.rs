@@ -4,7 +4,7 @@
 //! The functions call `proceed` regularly, which can end them with an error.
 
 use super::collection::{Layout, space_of};
-use super::garbage::{Dropped, Garbage};
+use super::reclaim::garbage::{Dropped, Garbage};
 use crate::api::VerificationStats;
 use crate::api::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};

@@ -6,7 +6,7 @@ use crate::api::slots::DATABASE_COUNT;
 use crate::codec::Blob;
 use crate::kv::model::number::{parse_double, parse_integer};
 use crate::kv::model::{CommandError, Key};
-use crate::kv::txn::hashed::ScanOptions;
+use crate::kv::txn::collection::hashed::ScanOptions;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::ops::Range;

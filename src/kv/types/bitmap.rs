@@ -6,7 +6,7 @@ use crate::kv::model::entry::Change;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::blocks::{BLOCK_SIZE, Editor, Reader, count_ones};
+use crate::kv::txn::strings::blocks::{BLOCK_SIZE, Editor, Reader, count_ones};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 use std::collections::BTreeMap;

@@ -17,7 +17,7 @@ use super::upload::UploadCommand;
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::script::Script;
 use crate::kv::txn::Txn;
-use crate::kv::txn::receipts::{self, ReceiptId};
+use crate::kv::txn::clients::receipts::{self, ReceiptId};
 use serde::{Deserialize, Serialize};
 
 /// A command with typed, validated arguments.

@@ -7,7 +7,7 @@
 use super::spec::{ALL_KEYS, CommandSpec, ONE_KEY, spec};
 use crate::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
-use crate::kv::txn::blocks::Editor;
+use crate::kv::txn::strings::blocks::Editor;
 use crate::kv::txn::{KeyEntry, Txn, store_plain};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;

@@ -3,7 +3,8 @@
 use crate::kv::migration;
 use crate::kv::model::entry::Instruction;
 use crate::kv::model::{Failure, Reply};
-use crate::kv::txn::{Txn, cleanup};
+use crate::kv::txn::Txn;
+use crate::kv::txn::reclaim::cleanup;
 use serde::{Deserialize, Serialize};
 
 /// A command that performs maintenance on a group.

@@ -2,7 +2,8 @@
 
 use super::{hash, list, set, sorted_set, stream};
 use crate::kv::model::{Failure, Key, Reply, Selection, malformed};
-use crate::kv::txn::{Txn, blocks};
+use crate::kv::txn::Txn;
+use crate::kv::txn::strings::blocks;
 
 /// Reads the next piece of `selection`, and removes it from the selection. `txn` must read the snapshot that the
 /// selection was made on.

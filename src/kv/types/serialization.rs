@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::rdb::{self, DecodeError, Dialect, Encoder, Part};
-use crate::kv::txn::blocks::visible_meta;
+use crate::kv::txn::strings::blocks::visible_meta;
 use crate::kv::txn::{Budget, Txn, store_plain};
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufReader, Cursor, Read};

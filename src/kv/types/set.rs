@@ -5,8 +5,8 @@ use super::spec::{ALL_KEYS, CommandSpec, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
-use crate::kv::txn::dictionary::{Dictionary, Field};
-use crate::kv::txn::hashed::{ScanOptions, scan_reply};
+use crate::kv::txn::collection::dictionary::{Dictionary, Field};
+use crate::kv::txn::collection::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;

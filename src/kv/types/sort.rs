@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::parse_sort_weight;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;
-use crate::kv::txn::dictionary::Dictionary;
+use crate::kv::txn::collection::dictionary::Dictionary;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;

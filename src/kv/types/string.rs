@@ -11,7 +11,7 @@ use crate::codec::Blob;
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
-use crate::kv::txn::blocks::{self, Editor};
+use crate::kv::txn::strings::blocks::{self, Editor};
 use crate::kv::txn::{KeyEntry, Txn, store_plain};
 use crate::store::record::{Meta, checksum};
 use serde::{Deserialize, Serialize};

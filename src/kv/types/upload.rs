@@ -10,10 +10,10 @@ use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::chunks::{
+use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
+use crate::kv::txn::strings::chunks::{
     MAX_CHUNKS_AHEAD, ReceivedChunk, Upload, UploadId, discard_upload, remove_upload,
 };
-use crate::kv::txn::quotas::{Counted, adjust_quota};
 use crate::store::keys;
 use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, checksum};
 use serde::{Deserialize, Serialize};

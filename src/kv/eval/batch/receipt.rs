@@ -1,4 +1,4 @@
-//! Collects the [receipt](crate::kv::txn::receipts) of a request while it is evaluated.
+//! Collects the [receipt](crate::kv::txn::clients::receipts) of a request while it is evaluated.
 //!
 //! The first transaction that has an effect stores the receipt, and so finds out whether the request is still wanted. So
 //! does one with a large result, which may need a larger budget, and which ends the request. Any other results are
@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome};
 use crate::kv::txn::Txn;
-use crate::kv::txn::receipts::{self, ReceiptId, encode_result};
+use crate::kv::txn::clients::receipts::{self, ReceiptId, encode_result};
 
 /// No write is evaluated once the results take this many bytes.
 const MAX_BYTES: usize = 256 << 10;

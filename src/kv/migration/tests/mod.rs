@@ -12,7 +12,7 @@ use crate::error::ErrorCode;
 use crate::kv::eval::Transaction;
 use crate::kv::model::Reply;
 use crate::kv::model::migrations::{Incoming, Migrations, OutPhase, Outgoing, TargetState, TransferPosition};
-use crate::kv::txn::chunks::UploadId;
+use crate::kv::txn::strings::chunks::UploadId;
 use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::ttl::Ttl;
 use crate::kv::types::upload::{FinishUpload, UploadCommand};

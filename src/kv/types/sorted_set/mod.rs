@@ -20,7 +20,7 @@ use super::spec::{CommandSpec, KEYS_AND_TIMEOUT, MOVABLE_KEYS, ONE_KEY, ParseRes
 use crate::codec::Blob;
 use crate::kv::model::number::{format_double, parse_double};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
-use crate::kv::txn::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, scan_reply};
+use crate::kv::txn::collection::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use range::{By, parse_interval, parse_range_query};
 use serde::{Deserialize, Serialize};

@@ -9,14 +9,14 @@
 //!
 //! A field of a hash that is past its [deadline](super::deadlines) stays until the cleanup removes it, but is hidden.
 
-use super::collection::{Collection, HeaderState};
 use super::deadlines::Deadlines;
 use super::hashed::{self, ScanOptions, pick};
 use super::members::Row;
-use super::{KeyEntry, Txn};
+use super::{Collection, HeaderState};
 use crate::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, NotifyFlags, Reply, malformed};
+use crate::kv::txn::{KeyEntry, Txn};
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -166,7 +166,11 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     }
 
     /// Removes up to `limit` expired fields, and saves the hash. Returns their number.
-    pub(super) fn remove_expired(mut self, txn: &mut Txn<'_>, limit: usize) -> Result<usize, Failure> {
+    pub(in crate::kv::txn) fn remove_expired(
+        mut self,
+        txn: &mut Txn<'_>,
+        limit: usize,
+    ) -> Result<usize, Failure> {
         let mut removed = 0;
         while self.expired > 0 && removed < limit && (removed == 0 || !txn.is_half_spent()) {
             let (_, name) = self.deadlines().at(txn, &self.stored.tree, 0)?;

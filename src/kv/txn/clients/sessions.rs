@@ -4,13 +4,13 @@
 //! Each session has two rows: one holds that request's reply, and the other indexes the session by age and is rewritten
 //! at most once per [`RETENTION_MS`]. See Ongaro, "Consensus: Bridging Theory and Practice", section 6.3.
 
-use super::Txn;
 use super::quotas::{Counted, adjust_quota};
 use super::receipts::{self, StoredResults};
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome};
+use crate::kv::txn::Txn;
 use crate::store::keys;
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
 //! Counts the sessions and uploads of each tenant.
 
-use super::Txn;
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Failure;
+use crate::kv::txn::Txn;
 use crate::store::keys;
 
 /// A resource that is counted per tenant. The counts do not migrate: the target counts rows as it imports

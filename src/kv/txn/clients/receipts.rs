@@ -7,14 +7,14 @@
 //! If there is none, the group stores an empty one, after which the lost request can have no effect. The router then
 //! continues with the first transaction that the receipt lacks. Receipts therefore need not migrate with their slots.
 
-use super::Txn;
-use super::overlay::Contents;
 use super::sessions::{self, Remembered, Session, SessionId};
 use crate::access::Tenant;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};
+use crate::kv::txn::Txn;
+use crate::kv::txn::overlay::Contents;
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, Meta, checksum};
 use serde::{Deserialize, Serialize};

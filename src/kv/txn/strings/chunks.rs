@@ -4,13 +4,13 @@
 //! as *garbage*. Background cleanup deletes them later, a few thousand at a time, unless a reader on the leader has
 //! *pinned* them.
 
-use super::Txn;
-use super::garbage::{Dropped, Garbage};
-use super::quotas::{Counted, adjust_quota};
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{ChunkedValue, Failure, PinGuard};
+use crate::kv::txn::Txn;
+use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
+use crate::kv::txn::reclaim::garbage::{Dropped, Garbage};
 use crate::store::keys;
 use crate::store::state::View;
 use bytes::Bytes;

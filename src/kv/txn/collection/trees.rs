@@ -1,10 +1,10 @@
 //! Stores the rows of [trees](crate::kv::tree) in a transaction.
 
-use super::Txn;
-use super::garbage::Dropped;
 use crate::codec::Blob;
 use crate::kv::model::{Failure, malformed};
 use crate::kv::tree::{Page, PageStore, Reference, Root, Total, Tree, TreeId};
+use crate::kv::txn::Txn;
+use crate::kv::txn::reclaim::garbage::Dropped;
 use crate::store::keys;
 use crate::store::record::Meta;
 
@@ -82,7 +82,7 @@ impl Txn<'_> {
 
     /// Deletes a page with its overflow rows, and adds its children to `stack`. Returns the number of those rows
     /// and their chunks, and the size of the elements. A damaged page does not fail this, so that its key can still be deleted.
-    pub(super) fn delete_page(
+    pub(in crate::kv::txn) fn delete_page(
         &mut self,
         tree: TreeId,
         number: u64,

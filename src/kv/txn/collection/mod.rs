@@ -5,10 +5,16 @@
 //! keeps elements in order. A data type may use either or both.
 //!
 //! All rows are addressed by IDs in the header, so removing the header deletes a collection atomically. The rows of a
-//! small collection are deleted in the same log entry, and others as [garbage](super::garbage).
+//! small collection are deleted in the same log entry, and others as [garbage](super::reclaim::garbage).
+
+mod deadlines;
+pub(in crate::kv) mod dictionary;
+mod elements;
+pub mod hashed;
+pub(in crate::kv) mod members;
+mod trees;
 
 use super::Txn;
-use super::members::{Members, Tables};
 use super::records::KeyEntry;
 use crate::codec::{self, Blob};
 use crate::kv::model::entry::{Change, encoding_error};
@@ -16,6 +22,7 @@ use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed
 use crate::kv::tree::{Root, Sizes, Tree};
 use crate::store::keys::Space;
 use crate::store::record::{CollectionMeta, FieldExpiry, Meta, ValueType, checksum};
+use members::{Members, Tables};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -1,12 +1,12 @@
 //! Rows that no key refers to any more. The entry that removes the last reference adds a *garbage row*, and cleanup
 //! deletes the rows later, a few thousand at a time.
 
-use super::Txn;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Failure;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::tree::TreeId;
+use crate::kv::txn::Txn;
 use crate::store::keys::{self, Space};
 use crate::store::record::CHUNK_SIZE;
 use serde::{Deserialize, Serialize};
@@ -121,7 +121,11 @@ impl Garbage {
 
 impl Txn<'_> {
     /// Adds a garbage row for the rows under the given slot and ID.
-    pub(super) fn add_garbage(&mut self, (slot, id): (u16, u64), garbage: &Garbage) -> Result<(), Failure> {
+    pub(in crate::kv::txn) fn add_garbage(
+        &mut self,
+        (slot, id): (u16, u64),
+        garbage: &Garbage,
+    ) -> Result<(), Failure> {
         let counters = self.counters_mut();
         counters.unreferenced += 1;
         counters.unreferenced_bytes += garbage.bytes;
@@ -135,7 +139,7 @@ impl Txn<'_> {
 
     /// Deletes the rows that hold this many `elements` of a collection: now if they are few, and otherwise in the
     /// background.
-    pub(super) fn drop_rows(
+    pub(in crate::kv::txn) fn drop_rows(
         &mut self,
         id: (u16, u64),
         rows: Dropped,

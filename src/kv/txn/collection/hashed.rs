@@ -4,10 +4,10 @@
 //! position, so it needs no state, stays valid on every node, and can be represented exactly as a JavaScript number. A
 //! scan returns each member at most once. Random members are found by seeking to a random position.
 
-use super::Txn;
 use super::members::{Members, Row};
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Reply};
+use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 

@@ -10,10 +10,10 @@
 //!   incremental rehashing of Redis, this is spread over the deletions that follow. Rows move in order, so a *boundary*
 //!   tells which of the two tables a subkey belongs to.
 
-use super::Txn;
-use super::garbage::Dropped;
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Reply, malformed};
+use crate::kv::txn::Txn;
+use crate::kv::txn::reclaim::garbage::Dropped;
 use crate::store::keys::{self, Space};
 use crate::store::record::{self, Meta, checksum};
 use bytes::Bytes;
@@ -390,7 +390,7 @@ impl Members {
 
 impl Txn<'_> {
     /// Deletes a member whose value has `size` bytes. Returns the number of tails and chunks that it had.
-    pub(super) fn delete_member(&mut self, row: &[u8], size: u64) -> Result<u32, Failure> {
+    pub(in crate::kv::txn) fn delete_member(&mut self, row: &[u8], size: u64) -> Result<u32, Failure> {
         let chunks = self.delete_element(row, size)?;
         let Some((tail, size)) = keys::tail_of(row) else { return Ok(chunks) };
         Ok(chunks + 1 + self.delete_element(&tail, size)?)

@@ -6,20 +6,21 @@
 //! the rows of a slot that was migrated away are removed when the migration purges them. Each scan resumes from a
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
-use super::chunks::{Upload, UploadId, discard_upload};
-use super::dictionary::Dictionary;
 use super::garbage::{Dropped, Garbage, ROWS_PER_LOOKUP};
-use super::{Txn, is_expired, sessions};
 use crate::api::slots::{slot, split_database};
 use crate::error::ErrorCode;
 use crate::kv::model::entry::{Change, Instruction};
 use crate::kv::model::{CommandError, Failure, Key, MAX_CLOCK_STEP_MS};
+use crate::kv::txn::clients::sessions;
+use crate::kv::txn::collection::dictionary::Dictionary;
+use crate::kv::txn::strings::chunks::{Upload, UploadId, discard_upload};
+use crate::kv::txn::{Txn, is_expired};
 use crate::store::keys::{self, RowRange};
 
 /// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
 /// implausibly long downtime.
 const MAX_UNLOGGED_MS: u64 = 3600 * 1000;
-/// One step deletes garbage in up to this many slices of [`step_rows`](super::config::Config::step_rows) rows.
+/// One step deletes garbage in up to this many slices of [`step_rows`](crate::kv::txn::config::Config::step_rows) rows.
 const MAX_SLICES: u32 = 4;
 
 /// Executes [`crate::kv::types::internal::InternalCommand::Cleanup`].

@@ -3,19 +3,19 @@
 //! A short string is rewritten as a whole. A longer one is converted to a *block string*, so that a write touches
 //! only the blocks that it changes. The key remains a block string until its value is replaced.
 //!
-//! Each block is a [member](super::members) whose subkey is its number. It has up to `BLOCK_SIZE` bytes, without
+//! Each block is a [member](crate::kv::txn::collection::members) whose subkey is its number. It has up to `BLOCK_SIZE` bytes, without
 //! trailing zeros. Blocks that contain only zeros are not stored. The header holds the length, the checksum and the
 //! number of set bits of the whole string.
 
-use super::Txn;
-use super::collection::{Collection, HeaderState};
-use super::dictionary::Dictionary;
-use super::records::{KeyEntry, store_plain};
 use crate::codec::Blob;
 use crate::kv::model::{
     CommandError, CommandErrorKind, Failure, Pin, Reply, Selection, StreamedReply, ValueData,
     check_value_size, malformed,
 };
+use crate::kv::txn::Txn;
+use crate::kv::txn::collection::dictionary::Dictionary;
+use crate::kv::txn::collection::{Collection, HeaderState};
+use crate::kv::txn::records::{KeyEntry, store_plain};
 use crate::store::record::{CHUNK_SIZE, Meta, ValueType, checksum};
 use crc32fast::Hasher;
 use serde::{Deserialize, Serialize};
