@@ -6,7 +6,7 @@
 //! Once a command has waited, it follows Redis' rules for a blocked client: it is served from one key at a time,
 //! and ignores keys of the wrong type.
 
-use super::request::{Request, Transaction};
+use super::request::{Request, Transaction, Wait};
 use crate::codec::Blob;
 use crate::kv::model::{Failure, Key, Keys, Outcome, Reply};
 use crate::kv::txn::Txn;
@@ -15,19 +15,7 @@ use crate::kv::types::list::ListCommand;
 use crate::kv::types::sorted_set::SortedSetCommand;
 use crate::kv::types::stream::{ReadPosition, StreamCommand, StreamRead};
 use crate::store::record::ValueType;
-use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
-
-/// Tells the leader to park a blocking command if no data is available. The command must be the only one in its
-/// request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wait {
-    /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::response::Stop::Blocked).
-    /// If this is 0, the command is not parked and returns [`Reply::NilArray`].
-    pub timeout_ms: u32,
-    /// The command's position in the wait queue, from the response to its previous attempt. 0 if there was none.
-    pub rank: u64,
-}
 
 /// The event that a blocked command is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,6 +5,7 @@ use super::execute;
 use super::pending::PendingEntries;
 use super::request::{Request, Transaction};
 use super::response::Response;
+use super::rows::{decode_slots, encode_slots, linked_record};
 use super::waiters::Waiters;
 use crate::api::slots::SlotTable;
 use crate::codec::{self, Blob};
@@ -41,17 +42,6 @@ pub fn initial_rows(slots: &SlotTable) -> Result<state::WriteBatch> {
     rows.put(keys::SLOTS_ROW.to_vec(), encode_slots(slots)?);
     rows.put(keys::FENCE_ROW.to_vec(), Vec::new());
     Ok(rows)
-}
-
-pub fn encode_slots(slots: &SlotTable) -> Result<Vec<u8>> {
-    serde_json::to_vec(slots)
-        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the slot table").cause(error))
-}
-
-pub fn decode_slots(row: &[u8]) -> Result<SlotTable> {
-    let slots: SlotTable = serde_json::from_slice(row)
-        .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(error))?;
-    slots.validate().map(|()| slots).map_err(|reason| Error::new(ErrorCode::Corrupt, reason))
 }
 
 /// State that is not replicated. It is safe to lose this state, or a log entry that it was derived from.
@@ -333,17 +323,6 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
         }
         Mutation::LinkValue { header, source } => linked_record(header, source, state.get(source)?)?,
     }))
-}
-
-/// Returns a record with `header` and the value of `record`, which is the contents of the row `source`.
-pub fn linked_record(header: &[u8], source: &[u8], record: Option<Vec<u8>>) -> Result<Vec<u8>> {
-    let missing =
-        || Error::new(ErrorCode::Corrupt, "a log entry refers to a value that this replica does not have");
-    let record = record.ok_or_else(missing)?;
-    Ok(match record::row_pointer(source, &record) {
-        Some((pointer, _, length)) => record::encode_indirect(header, pointer, length),
-        None => [header, record::split_inline(&record).ok_or_else(missing)?.1].concat(),
-    })
 }
 
 fn rows_kept_on_clear(state: &dyn State) -> Result<state::WriteBatch> {

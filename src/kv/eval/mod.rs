@@ -9,12 +9,12 @@ mod read;
 mod request;
 mod request_ids;
 mod response;
+mod rows;
 mod waiters;
 
 pub use batch::{Batch, too_expensive_for_a_reader};
-pub use blocking::Wait;
 pub use machine::{Keyspace, Snapshot, initial_rows};
-pub(super) use machine::{decode_slots, linked_record};
 pub use read::{ReadBudget, ReadProgress, inspect, read, read_piece, read_until_cancelled};
-pub use request::{Atomicity, Expected, Precondition, Request, Transaction};
+pub use request::{Atomicity, Expected, Precondition, Request, Transaction, Wait};
 pub use response::{Publications, Response, Stop};
+pub(super) use rows::{decode_slots, linked_record};

@@ -2,7 +2,7 @@
 //!
 //! They are read from the payload itself. Nothing here holds a value pointer, because garbage collection moves values.
 
-use super::machine::linked_record;
+use super::rows::linked_record;
 use crate::codec;
 use crate::error::Result;
 use crate::kv::model::entry::{self, EntryItem, Mutation};

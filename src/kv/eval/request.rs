@@ -61,6 +61,17 @@ impl Request {
     }
 }
 
+/// Tells the leader to park a blocking command if no data is available. The command must be the only one in its
+/// request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wait {
+    /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::response::Stop::Blocked).
+    /// If this is 0, the command is not parked and returns nil.
+    pub timeout_ms: u32,
+    /// The command's position in the wait queue, from the response to its previous attempt. 0 if there was none.
+    pub rank: u64,
+}
+
 /// Commands that execute atomically, provided that all preconditions hold.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
@@ -74,7 +85,7 @@ pub struct Transaction {
     /// What happens if the keys belong to several groups, or if a command fails.
     pub atomicity: Atomicity,
     /// Set by the router for a blocking command outside of `MULTI`.
-    pub wait: Option<super::blocking::Wait>,
+    pub wait: Option<Wait>,
     /// Marks the changes in the change feed, so that the client can recognize its own.
     pub origin: Option<NonZeroU64>,
 }

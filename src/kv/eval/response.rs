@@ -63,7 +63,7 @@ pub enum Stop {
     Retry(Error),
     /// Like `Retry`, but the group is working off a backlog, so waiting for it is not a failure.
     Throttled,
-    /// A blocking command found nothing during its [`super::blocking::Wait`]. Submit it again to continue waiting.
+    /// A blocking command found nothing during its [`super::request::Wait`]. Submit it again to continue waiting.
     Blocked {
         /// The command's rank among the waiters, to be passed to the next attempt.
         rank: u64,

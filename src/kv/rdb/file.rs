@@ -1,6 +1,7 @@
 //! The two containers of values: files, and the payloads of `DUMP`.
 
-use super::decode::{Sink, module_name, read_value, skip_module_data};
+use super::decode::{module_name, read_value, skip_module_data};
+use super::part::Sink;
 use super::primitives::{Input, write_length, write_string};
 use super::{DecodeError, Dialect, Spool, ensure, types};
 use crc::{CRC_64_REDIS, Crc, Digest, Table};

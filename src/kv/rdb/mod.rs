@@ -12,14 +12,15 @@ mod compact;
 mod decode;
 mod encode;
 mod file;
+mod part;
 mod primitives;
 mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use decode::{Part, Sink};
 pub use encode::{Encoder, type_of};
 pub use file::{FileReader, FileWriter, KeyHeader, Record, read_payload, seal_payload, verify_payload};
+pub use part::{Part, Sink};
 
 use std::fmt;
 use std::io::{self, Read, Seek, Write};

@@ -4,7 +4,7 @@
 //! whose IDs are relative to that of the node. See `t_stream.c` in Redis.
 
 use super::compact::{Layout, Values};
-use super::decode::{Output, Part};
+use super::part::{Output, Part};
 use super::primitives::Input;
 use super::{DecodeError, Spool, ensure, types};
 use crate::api::{Item, JsonBytes};

@@ -2,7 +2,7 @@
 
 use super::library::Context;
 use super::meter::Stopped;
-use super::{ScriptCommand, convert};
+use super::{ScriptCommand, convert, scalars};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::format_double;
 use crate::kv::model::{CommandError, CommandErrorKind, Failure, Reply, RequestLimits};
@@ -114,7 +114,7 @@ fn to_arguments(values: MultiValue, limits: &RequestLimits) -> Result<Vec<Bytes>
             limits.check_arguments(0, total)?;
             Bytes::copy_from_slice(&bytes)
         } else {
-            format_double(convert::number(&value).ok_or(CommandError::new(WRONG_TYPE))?).into()
+            format_double(scalars::number(&value).ok_or(CommandError::new(WRONG_TYPE))?).into()
         });
     }
     Ok(arguments)

@@ -4,7 +4,7 @@ use super::calls::Calls;
 use super::compiler::{self, CompileError};
 use super::library::{self, Context};
 use super::meter::Stopped;
-use super::{Script, ScriptCommand, ScriptDigest, convert};
+use super::{Script, ScriptCommand, ScriptDigest, convert, scalars};
 use crate::access::Tenant;
 use crate::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
@@ -177,7 +177,7 @@ impl Engine {
             }
             return Ok(reply);
         }
-        let message = message.as_string().map(|message| convert::text(&message.as_bytes(), MAX_ERROR_BYTES));
+        let message = message.as_string().map(|message| scalars::text(&message.as_bytes(), MAX_ERROR_BYTES));
         let (message, digest) = (message.unwrap_or_default(), &command.script.digest);
         let error = format!("{message} script: {digest}, on @user_script:{}.", line.unwrap_or(1));
         calls.charge_reply(error.len())?;

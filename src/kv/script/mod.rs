@@ -22,6 +22,7 @@ mod convert;
 mod engine;
 mod library;
 mod meter;
+mod scalars;
 
 pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 

@@ -4,11 +4,12 @@ mod parking;
 mod receipt;
 
 use self::receipt::Receipt;
-use super::machine::{Hints, Keyspace, encode_slots};
+use super::machine::{Hints, Keyspace};
 use super::pending::PendingEntries;
 use super::request::{Request, Transaction};
 use super::request_ids::{self, Lookup};
 use super::response::{Response, Stop};
+use super::rows::encode_slots;
 use super::{blocking, execute};
 use crate::access::{Role, printable};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};

@@ -6,8 +6,8 @@
 
 use super::{Batch, Receipt, too_expensive_for_a_reader};
 use crate::access::Role;
-use crate::kv::eval::blocking::{self, Wait};
-use crate::kv::eval::request::Request;
+use crate::kv::eval::blocking;
+use crate::kv::eval::request::{Request, Wait};
 use crate::kv::eval::response::{Response, Stop};
 use crate::kv::eval::waiters::{Candidate, QueueId};
 use crate::kv::model::{Failure, Outcome};

@@ -1,7 +1,7 @@
 //! The `cjson` library. Unlike a strict JSON implementation, it passes through strings that are not valid UTF-8.
 
 use super::{Context, MAX_DEPTH, Module, fail};
-use crate::kv::script::convert::{format_number, number};
+use crate::kv::script::scalars::{format_number, number};
 use mlua::{Lua, LuaString, Table, Value};
 
 /// The options that a script can change. They are reset before the next script runs.

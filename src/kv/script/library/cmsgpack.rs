@@ -1,7 +1,7 @@
 //! The `cmsgpack` library: MessagePack without the binary and extension types.
 
 use super::{Context, MAX_RESULTS, Module, array_shape, fail};
-use crate::kv::script::convert::number;
+use crate::kv::script::scalars::number;
 use mlua::{Lua, LuaString, MultiValue, Table, Value};
 
 /// Tables at this depth are encoded as nil, which also breaks cycles.

@@ -8,7 +8,7 @@ mod structs;
 
 use super::compiler::{self, CompileError, Compiled, Rejection};
 use super::meter::{Meter, Stopped};
-use super::{MAX_SOURCE_BYTES, convert, sha1_hex};
+use super::{MAX_SOURCE_BYTES, scalars, sha1_hex};
 use crate::access::Tenant;
 use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
@@ -281,7 +281,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
     host.define("sha1hex", |_, _, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
     // Any token can run scripts, so log their messages at debug level to keep them from flooding the log.
     host.define("log", |_, _, message: LuaString| {
-        log::debug!("script: {:?}", convert::text(&message.as_bytes(), 1024));
+        log::debug!("script: {:?}", scalars::text(&message.as_bytes(), 1024));
         Ok(())
     })
 }

@@ -1,7 +1,7 @@
 //! The `struct` library, which packs numbers and strings according to a format string.
 
 use super::{Context, MAX_RESULTS, Module, fail};
-use crate::kv::script::convert::number;
+use crate::kv::script::scalars::number;
 use mlua::{Lua, LuaString, MultiValue, Value};
 
 const MAX_INTEGER_BYTES: usize = 32;

@@ -3,11 +3,10 @@
 //! Commands on keys, `MULTI` blocks and `PUBLISH` all join the pipeline, so they share a commit. The transactions go to
 //! the router as one sequence. A message is sent once the transactions before it have completed.
 
-use super::tracking::VersionCheck;
 use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
 use crate::activity::Execution;
 use crate::error::Result;
-use crate::kv::{Command, Cost, Message, Outcome, Reply, Transaction};
+use crate::kv::{Command, Cost, Key, Message, Outcome, Reply, Transaction};
 use crate::latency::micros;
 use crate::router::{Router, metered};
 use crate::server::resp::errors::{error_of, from_error};
@@ -34,6 +33,12 @@ pub(super) enum PendingReply {
     Publish(Message),
     /// The reply is known already, and only waits for those before it.
     Ready(Reply),
+}
+
+/// The keys whose versions a transaction in the pipeline reads.
+pub(super) struct VersionCheck {
+    pub keys: Vec<Key>,
+    pub follows_write: bool,
 }
 
 #[derive(Default)]

@@ -4,7 +4,7 @@
 //! client with a value that is no longer tracked.
 
 use super::Client;
-use super::pipeline::PendingReply;
+use super::pipeline::{PendingReply, VersionCheck};
 use crate::api::slots::split_database;
 use crate::codec::Blob;
 use crate::error::Result;
@@ -24,12 +24,6 @@ const KEYS_PER_TURN: usize = 128;
 pub(super) struct ActiveTracking {
     tracker: Tracker,
     settings: Arc<Tracking>,
-}
-
-/// The keys whose versions a transaction in the pipeline reads.
-pub(super) struct VersionCheck {
-    keys: Vec<Key>,
-    follows_write: bool,
 }
 
 impl ActiveTracking {
