@@ -51,11 +51,11 @@ pub use eval::{
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
 pub use model::{
-    ArchiveHold, ChunkedValue, CommandError, CommandErrorKind, Cost, Counters, DatabaseCounts, Failure,
-    GroupCounts, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN, MAX_KEY_LEN,
-    MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome, Page, Pin,
-    PinGuard, PinLease, Reply, RequestLimits, Selection, StreamedReply, TransactionLimits, Value, ValueData,
-    check_channel, check_value_size, glob,
+    ArchiveHold, ChunkedValue, CommandError, CommandErrorKind, ControlState, Cost, Counters, DatabaseCounts,
+    Failure, GroupCounts, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
+    MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome,
+    Page, Pin, PinGuard, PinLease, Reply, RequestLimits, Selection, StreamedReply, TransactionLimits, Value,
+    ValueData, check_channel, check_value_size, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;

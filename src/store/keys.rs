@@ -12,7 +12,7 @@
 //! | session count | `01 72` ("r"), tenant u64 | number of sessions, u64 little-endian |
 //! | owned slots | `01 73` ("s") | slot ranges |
 //! | upload count | `01 75` ("u"), tenant u64 | number of unfinished uploads, u64 little-endian |
-//! | migrations | `01 76` ("v") | the group's active and most recent migrations |
+//! | control | `01 76` ("v") | the group's migrations, locks and archive hold |
 //! | cleanup cursor | `01 77` ("w"), row prefix u8 | where the cleanup of uploads or garbage resumes |
 //! | record | `02`, user key | a [record](super::record) |
 //! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
@@ -68,8 +68,8 @@ pub const SLOTS_ROW: [u8; 2] = [META, b's'];
 pub const TOPOLOGY_ROW: [u8; 2] = [META, b'd'];
 /// The row that holds the terms of the applied entries.
 pub const LINEAGE_ROW: [u8; 2] = [META, b'l'];
-/// The row that holds the group's migrations.
-pub const MIGRATIONS_ROW: [u8; 2] = [META, b'v'];
+/// The row that holds the group's migrations, locks and archive hold.
+pub const CONTROL_ROW: [u8; 2] = [META, b'v'];
 /// An empty row that always exists in a keyspace.
 pub const FENCE_ROW: [u8; 1] = [FENCE];
 /// A local row, written with fsync after a flush to verify that LevelDB still accepts writes.
@@ -172,7 +172,7 @@ pub static ROW_KINDS: [RowKind; 25] = [
     RowKind { kept_on_clear: true, ..RowKind::group("session count", prefixed!(META, SESSION_COUNT)) },
     RowKind::group("owned slots", prefixed!(META, SLOTS_ROW[1])),
     RowKind::group("upload count", prefixed!(META, UPLOAD_COUNT)),
-    RowKind::group("migrations", prefixed!(META, MIGRATIONS_ROW[1])),
+    RowKind::group("control", prefixed!(META, CONTROL_ROW[1])),
     RowKind::group("cleanup cursor", prefixed!(META, CLEANUP_CURSOR)),
     RowKind::data("record", RECORDS, SlotSource::UserKey),
     RowKind::data("chunk", prefixed!(CHUNK), SlotSource::RowKey),
@@ -560,7 +560,7 @@ mod tests {
         assert_eq!(SLOTS_ROW, [0x01, 0x73]);
         assert_eq!(TOPOLOGY_ROW, [0x01, 0x64]);
         assert_eq!(FLUSH_ROW, [0x01, 0x6d]);
-        assert_eq!(MIGRATIONS_ROW, [0x01, 0x76]);
+        assert_eq!(CONTROL_ROW, [0x01, 0x76]);
         assert_eq!(key_count(259, 3), [0x01, 0x6b, 1, 3, 3]);
         assert_eq!(record(b"A"), [0x02, 0x41]);
         assert_eq!(record(b""), [0x02]);
@@ -605,7 +605,7 @@ mod tests {
             session_count(1),
             SLOTS_ROW.to_vec(),
             upload_count(1),
-            MIGRATIONS_ROW.to_vec(),
+            CONTROL_ROW.to_vec(),
             cleanup_cursor(UPLOADS),
             record(b"k"),
             chunk(259, 1, 2),

@@ -84,7 +84,7 @@ pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
     if bug == Bug::ReadMigratedSlot {
         let all = SlotSet::from_spans([SlotSpan { first: 0, last: SLOT_COUNT - 1 }]);
         Arc::make_mut(&mut snapshot.published.slots).assign(&all, group);
-        snapshot.published.migrations = Arc::default();
+        snapshot.published.control = Arc::default();
     }
 }
 
@@ -199,8 +199,9 @@ impl World {
         }
         let Some((_, process)) = self.workers.process(id) else { return };
         let published = &process.live.published;
-        let is_reacquired =
-            |slot| published.migrations.new_owner_of(slot).is_some() && published.check_serves(slot).is_ok();
+        let is_reacquired = |slot| {
+            published.control.migrations.new_owner_of(slot).is_some() && published.check_serves(slot).is_ok()
+        };
         let Some(key) = (0..keys::KEY_COUNT).map(keys::key).find(|key| is_reacquired(slot(key))) else {
             return;
         };

@@ -334,7 +334,7 @@ impl World {
                 if progress.phase != phase {
                     return None;
                 }
-                let outgoing = process.live.published.migrations.outgoing.as_ref()?;
+                let outgoing = process.live.published.control.migrations.outgoing.as_ref()?;
                 Some((*id, outgoing.to))
             };
             let Some((source, target)) = world.workers.0.keys().find_map(source_and_target) else {

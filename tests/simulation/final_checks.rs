@@ -108,8 +108,8 @@ fn check_membership<M: SimMachine>(
 /// Checks that a group has no leftover migration state or orphaned rows, that every chunked value is
 /// complete, and that the counters match the rows.
 fn check_storage(process: &Process<Instrumented>, published: &Published) -> Result<(), String> {
-    if published.migrations.active_id().is_some() || published.migrations.needs_purge() {
-        return Err(format!("a migration is not finished: {:?}", published.migrations));
+    if published.control.migrations.active_id().is_some() || published.control.migrations.needs_purge() {
+        return Err(format!("a migration is not finished: {:?}", published.control));
     }
     let mut records = 0;
     let mut bytes = 0;

@@ -13,7 +13,7 @@ use catstore::internals::replica::{
     Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Position, Proposal,
     RequestClass, StateMachine, Ticket, parse_payload,
 };
-use catstore::internals::store::keys::MIGRATIONS_ROW;
+use catstore::internals::store::keys::CONTROL_ROW;
 use catstore::internals::store::state::{self, State, View, Visitor};
 use catstore::internals::store::value_log::ValueLog;
 use catstore_client::error::{Error, Result};
@@ -224,7 +224,7 @@ impl StateMachine for Instrumented {
                 .get_or_insert(format!("a pop is still blocked even though {key:?} has elements"));
         }
         *unfrozen = (config.bug == Bug::WriteToFrozenSlot
-            && keyspace.publish().migrations.has_frozen_slots())
+            && keyspace.publish().control.migrations.has_frozen_slots())
         .then(|| Keyspace::load(&WithoutMigrations(view), &config.keyspace).ok())
         .flatten();
         Batch {
@@ -452,7 +452,7 @@ struct WithoutMigrations<'a>(&'a dyn View);
 impl State for WithoutMigrations<'_> {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
         let value = self.0.get(row)?;
-        Ok(if row == MIGRATIONS_ROW { None } else { value })
+        Ok(if row == CONTROL_ROW { None } else { value })
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {

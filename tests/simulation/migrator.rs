@@ -45,7 +45,7 @@ impl MigrationDriver {
         process: &Process<Instrumented>,
     ) -> Option<MigrationProgress> {
         (self.generation == node.generation && process.status.role == RaftRole::Leader)
-            .then(|| self.migrator.progress(&process.live.published.migrations, 0))?
+            .then(|| self.migrator.progress(&process.live.published.control.migrations, 0))?
     }
 }
 
@@ -61,7 +61,7 @@ fn input<'a>(
         group: node.group,
         incarnation: 1,
         promoted_incarnation: 0,
-        migrations: &process.live.published.migrations,
+        control: &process.live.published.control,
         version: process.live.published.counters.version,
         bytes: process.live.published.counters.bytes,
         outgoing_task: assignments.outgoing.as_ref(),

@@ -367,8 +367,8 @@ impl World {
             incarnation: 1,
             slots: published.slots.assigned_slots(),
             migration: self.drivers.get(&id).and_then(|driver| driver.progress(node, process)),
-            last_outgoing_migration: published.migrations.done(),
-            last_incoming_migration: published.migrations.received(),
+            last_outgoing_migration: published.control.migrations.done(),
+            last_incoming_migration: published.control.migrations.received(),
             ..WorkerReport::default()
         })
     }

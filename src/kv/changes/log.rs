@@ -114,7 +114,7 @@ impl FeedRecord {
 ///
 /// `Corrupt` if an entry cannot be decoded.
 pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query) -> Result<ReadOutcome> {
-    let incarnation = snapshot.published.migrations.incarnation();
+    let incarnation = snapshot.published.control.migrations.incarnation();
     if incarnation > query.incarnation {
         return Ok(ReadOutcome::Promoted);
     }
@@ -124,7 +124,7 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     }
     let Some(entries) = entries else {
         // Clearing a group truncates its log immediately.
-        let index = snapshot.published.migrations.cleared_at;
+        let index = snapshot.published.control.cleared_at;
         if index == 0 || index < query.from.index {
             return Ok(ReadOutcome::Truncated);
         }

@@ -99,9 +99,13 @@ fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
     source.step(Step::Begin { id, slots: SlotSet::all(), to });
     source.step(Step::Freeze(id));
     let (snapshot, at) = (source.snapshot(), TransferPosition::default());
-    let chunk =
-        read_chunk(&*snapshot.view, snapshot.published.migrations.active_outgoing().unwrap(), &at, 1 << 20)
-            .unwrap();
+    let chunk = read_chunk(
+        &*snapshot.view,
+        snapshot.published.control.migrations.active_outgoing().unwrap(),
+        &at,
+        1 << 20,
+    )
+    .unwrap();
     target.step(Step::Import(Import {
         is_archived: false,
         id,

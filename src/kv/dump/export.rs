@@ -88,7 +88,7 @@ pub struct Export {
 pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Result<BackupView> {
     let published = &snapshot.published;
     // The new owner of a frozen slot may already have accepted writes to it.
-    if published.awaits_slots() || published.migrations.has_frozen_slots() {
+    if published.awaits_slots() || published.control.migrations.has_frozen_slots() {
         let detail = "slots of this group are being migrated or reassigned";
         return Err(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment"));
     }
@@ -102,7 +102,7 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
         bytes,
         index: published.counters.index,
         time: published.counters.wall_clock(),
-        incarnation: published.migrations.incarnation(),
+        incarnation: published.control.migrations.incarnation(),
     })
 }
 

@@ -106,7 +106,8 @@ impl Response {
                 self.results.push(Err(Error::new(ErrorCode::BadRequest, error.text())))
             }
             Err(Failure::NotOwner(slot)) => {
-                self.stop = Some(Stop::NotOwner { slot, new_owner: applied.migrations.new_owner_of(slot) });
+                self.stop =
+                    Some(Stop::NotOwner { slot, new_owner: applied.control.migrations.new_owner_of(slot) });
             }
             Err(Failure::Throttled) => self.stop = Some(Stop::Throttled),
             Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),

@@ -11,8 +11,7 @@ use crate::api::slots::SlotTable;
 use crate::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
-use crate::kv::model::migrations::Migrations;
-use crate::kv::model::{Counters, KeyCounts, add_owned};
+use crate::kv::model::{ControlState, Counters, KeyCounts, add_owned};
 use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
@@ -89,13 +88,13 @@ impl StateMachine for Keyspace {
         };
         let counters = Counters::decode(&required(&keys::COUNTERS_ROW, "counters")?)?;
         let slots = decode_slots(&required(&keys::SLOTS_ROW, "slots")?)?;
-        let migrations = state.get(&keys::MIGRATIONS_ROW)?.map(|row| Migrations::decode(&row)).transpose()?;
+        let control = state.get(&keys::CONTROL_ROW)?.map(|row| ControlState::decode(&row)).transpose()?;
         let key_counts = KeyCounts::load(state)?;
         let applied = Published {
             counters,
             databases: key_counts.totals(&slots),
             slots: Arc::new(slots),
-            migrations: Arc::new(migrations.unwrap_or_default()),
+            control: Arc::new(control.unwrap_or_default()),
             config: Arc::new(config.clone()),
             pins: Arc::default(),
             random_draws: Arc::default(),
@@ -170,8 +169,9 @@ impl StateMachine for Keyspace {
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let body =
             if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
-        let (before, was_frozen) = (self.applied.counters, self.applied.migrations.has_frozen_slots());
-        let locks_before = self.applied.migrations.locks.len();
+        let (before, was_frozen) =
+            (self.applied.counters, self.applied.control.migrations.has_frozen_slots());
+        let locks_before = self.applied.control.locks.len();
         let mut rows = state::WriteBatch::default();
         let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
         for item in entry::items(body) {
@@ -213,12 +213,12 @@ impl StateMachine for Keyspace {
             self.hints.deletions.raise_floor(self.applied.counters.version);
         }
         // Waiters are released if their slot is no longer served, or their consumer group is gone.
-        if cleared || slots_changed || !was_frozen && self.applied.migrations.has_frozen_slots() {
+        if cleared || slots_changed || !was_frozen && self.applied.control.migrations.has_frozen_slots() {
             self.hints.waiters.signal_all();
         }
         // Reset the cursor if it may have skipped rows of slots that are now served, or no longer locked.
-        let unfrozen = was_frozen && !self.applied.migrations.has_frozen_slots();
-        if slots_changed || unfrozen || self.applied.migrations.locks.len() < locks_before {
+        let unfrozen = was_frozen && !self.applied.control.migrations.has_frozen_slots();
+        if slots_changed || unfrozen || self.applied.control.locks.len() < locks_before {
             self.expiry_cursor = Blob::default();
         }
         (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);
@@ -251,7 +251,7 @@ impl StateMachine for Keyspace {
     }
 
     fn archived(&self) -> Option<u64> {
-        self.applied.migrations.archive.map(|hold| hold.released)
+        self.applied.control.archive.map(|hold| hold.released)
     }
 
     fn fork(&mut self) -> Keyspace {
@@ -291,8 +291,8 @@ impl Keyspace {
         if let Some(bucket) = keys::key_count_parts(row) {
             let delta = self.key_counts.refresh(bucket, value)?;
             add_owned(&mut self.applied.databases, [(bucket, delta)], &self.applied.slots);
-        } else if row == keys::MIGRATIONS_ROW {
-            self.applied.migrations = Arc::new(Migrations::decode(value.unwrap_or_default())?);
+        } else if row == keys::CONTROL_ROW {
+            self.applied.control = Arc::new(ControlState::decode(value.unwrap_or_default())?);
         } else if row == keys::SLOTS_ROW {
             let slots = Arc::new(decode_slots(value.unwrap_or_default())?);
             return Ok(std::mem::replace(&mut self.applied.slots, slots) != self.applied.slots);

@@ -6,8 +6,7 @@ use super::rows::linked_record;
 use crate::codec;
 use crate::error::Result;
 use crate::kv::model::entry::{self, EntryItem, Mutation};
-use crate::kv::model::migrations::Migrations;
-use crate::kv::model::{Bucket, Counters, KeyCount, KeyCounts, add_owned};
+use crate::kv::model::{Bucket, ControlState, Counters, KeyCount, KeyCounts, add_owned};
 use crate::kv::txn::Published;
 use crate::replica::{Position, parse_payload};
 use crate::store::keys::{self, RowKey};
@@ -82,7 +81,7 @@ impl PendingEntries {
             rows: HashMap::with_capacity_and_hasher((payload.len() / 128).min(1024), Default::default()),
             sorted: OnceLock::new(),
         };
-        let Published { counters, databases, slots, migrations, .. } = &mut entry.published;
+        let Published { counters, databases, slots, control, .. } = &mut entry.published;
         assert_eq!(at.index, counters.index + 1, "a pending entry does not follow the previous one");
         for item in entry::items(parse_payload(payload, entry::FORMAT)?.1) {
             let EntryItem::Write { row, mutation, .. } = item? else { continue };
@@ -93,8 +92,8 @@ impl PendingEntries {
                 entry.key_counts.insert(bucket, count);
             } else if row == keys::COUNTERS_ROW {
                 *counters = Counters::decode(value.unwrap_or_default())?;
-            } else if row == keys::MIGRATIONS_ROW {
-                *migrations = Arc::new(Migrations::decode(value.unwrap_or_default())?);
+            } else if row == keys::CONTROL_ROW {
+                *control = Arc::new(ControlState::decode(value.unwrap_or_default())?);
             }
             entry.rows.insert(RowKey::from_slice(row), Change::of(mutation, payload));
         }

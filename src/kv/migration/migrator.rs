@@ -10,6 +10,7 @@ use super::steps::{Adopt, Import, Step};
 use super::transfer::TransferChunk;
 use crate::api::slots::SlotTable;
 use crate::api::{MigrationPhase, MigrationProgress, MigrationTask};
+use crate::kv::model::ControlState;
 use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 
 /// The slots are frozen only if at most this many changes are left to send.
@@ -48,8 +49,8 @@ pub struct Inputs<'a> {
     pub incarnation: u64,
     /// The incarnation that began when this member was forcibly promoted, or 0 if it was not promoted.
     pub promoted_incarnation: u64,
-    /// The group's applied migration state.
-    pub migrations: &'a Migrations,
+    /// The group's applied control state.
+    pub control: &'a ControlState,
     /// The group's version counter at the same applied index.
     pub version: u64,
     /// The approximate size of the group's data, in bytes.
@@ -93,7 +94,7 @@ pub struct Migrator {
     wait_until: u64,
     failures: u32,
     /// The state that the last proposal was based on.
-    proposed_on: Option<Migrations>,
+    proposed_on: Option<ControlState>,
     /// Whether the last chunk reached the end of the outbox.
     reached_end: bool,
     /// What has been added to [`MAX_LATENCY_TO_FREEZE_MS`].
@@ -143,7 +144,7 @@ impl RateMeter {
 impl Migrator {
     /// Returns the next action.
     pub fn next(&mut self, inputs: &Inputs<'_>) -> MigratorAction {
-        let out = inputs.migrations.active_outgoing();
+        let out = inputs.control.migrations.active_outgoing();
         if let Some(out) = out.filter(|out| out.id != self.id) {
             let rate = RateMeter { since: inputs.now, ..RateMeter::default() };
             *self = Migrator { id: out.id, rate, initial_bytes: inputs.bytes, ..Migrator::default() };
@@ -152,9 +153,9 @@ impl Migrator {
             return MigratorAction::WaitUntil(self.wait_until);
         }
         let action = match out {
-            _ if inputs.migrations.awaits_slots(inputs.promoted_incarnation) => adopt(inputs),
+            _ if inputs.control.migrations.awaits_slots(inputs.promoted_incarnation) => adopt(inputs),
             Some(out) if out.phase == OutPhase::Frozen => self.switch(inputs, out),
-            _ if inputs.migrations.needs_purge() => MigratorAction::Propose(Step::Purge),
+            _ if inputs.control.migrations.needs_purge() => MigratorAction::Propose(Step::Purge),
             Some(out) => self.transfer(inputs, out),
             None => begin(inputs),
         };
@@ -162,11 +163,11 @@ impl Migrator {
             // A throttle is only proposed after a reply from the target, so this cannot cause a busy loop.
             MigratorAction::Propose(Step::Throttle { duration_ms: 1.., .. }) => {}
             // The last proposal changed nothing, so something else has to happen first.
-            MigratorAction::Propose(_) if self.proposed_on.as_ref() == Some(inputs.migrations) => {
+            MigratorAction::Propose(_) if self.proposed_on.as_ref() == Some(inputs.control) => {
                 self.proposed_on = None;
                 return MigratorAction::WaitUntil(inputs.now + IDLE_MS);
             }
-            MigratorAction::Propose(_) => self.proposed_on = Some(inputs.migrations.clone()),
+            MigratorAction::Propose(_) => self.proposed_on = Some(inputs.control.clone()),
             _ => self.sent_at = inputs.now,
         }
         action
@@ -182,14 +183,15 @@ impl Migrator {
     ) -> Step {
         let TransferChunk { rows, next, bytes, clock, index } = chunk;
         self.reached_end =
-            matches!(next, TransferPosition::Changes(next) if next >= inputs.migrations.outbox_end);
+            matches!(next, TransferPosition::Changes(next) if next >= inputs.control.migrations.outbox_end);
         self.copy_bytes = if matches!(at, TransferPosition::Copy(_)) { bytes as u64 } else { 0 };
         self.sent_rows += rows.len() as u64;
         self.sent_bytes += bytes as u64;
         let last = (out.phase == OutPhase::Frozen && self.reached_end).then_some(inputs.version);
         let Outgoing { id, slots, to, .. } = out;
-        let source = Source { group: inputs.group, incarnation: inputs.migrations.incarnation(), index };
-        let is_archived = inputs.migrations.archive.is_some();
+        let source =
+            Source { group: inputs.group, incarnation: inputs.control.migrations.incarnation(), index };
+        let is_archived = inputs.control.archive.is_some();
         Step::Import(Import { id, slots, to, at, next, rows, clock, last, source, is_archived })
     }
 
@@ -276,8 +278,8 @@ impl Migrator {
             _ => MigratorAction::Send(out.clone(), TransferPosition::default()),
         };
         // Lift the throttle after a failure or a leader change.
-        let is_obsolete =
-            inputs.migrations.throttle.is_some() && !matches!(self.catch_up, CatchUp::Throttling { .. });
+        let is_obsolete = inputs.control.migrations.throttle.is_some()
+            && !matches!(self.catch_up, CatchUp::Throttling { .. });
         if is_obsolete && !matches!(action, MigratorAction::Propose(_)) {
             return MigratorAction::Propose(Step::Throttle { id: out.id, limit: 0, duration_ms: 0 });
         }
@@ -290,7 +292,7 @@ impl Migrator {
     /// finishes if clients keep inserting rows ahead of its position, as they do at the tail of a busy queue. This
     /// is assumed to be the case once the copy has sent more than twice the group's initial size.
     fn send_copy(&mut self, inputs: &Inputs<'_>, out: &Outgoing, at: TransferPosition) -> MigratorAction {
-        let backlog = inputs.migrations.outbox_end.saturating_sub(out.first);
+        let backlog = inputs.control.migrations.outbox_end.saturating_sub(out.first);
         if backlog >= MIN_BACKLOG_TO_THROTTLE_COPY
             && self.sent_bytes / 2 > self.initial_bytes
             && let Some(limit) = self.next_throttle(inputs, self.sent_rows, backlog)
@@ -309,7 +311,7 @@ impl Migrator {
 
     /// Sends changes until few enough are left to freeze the slots.
     fn send_changes(&mut self, inputs: &Inputs<'_>, out: &Outgoing, received: u64) -> MigratorAction {
-        let backlog = inputs.migrations.outbox_end.saturating_sub(received);
+        let backlog = inputs.control.migrations.outbox_end.saturating_sub(received);
         if backlog == 0 || self.reached_end && backlog <= MAX_BACKLOG_TO_FREEZE {
             self.catch_up = CatchUp::Unknown;
             if self.latency <= MAX_LATENCY_TO_FREEZE_MS + self.extra_latency {
@@ -337,7 +339,7 @@ impl Migrator {
             }
             CatchUp::Watching { since, .. } if inputs.now < *since + BACKLOG_WINDOW_MS => {}
             CatchUp::Watching { backlog: before, .. } if backlog >= *before - *before / 10 => {
-                let outbox_end = inputs.migrations.outbox_end;
+                let outbox_end = inputs.control.migrations.outbox_end;
                 self.catch_up = CatchUp::Throttling { outbox_end, received, needs_renewal: false };
             }
             _ => self.catch_up = CatchUp::Watching { since: inputs.now, backlog },
@@ -355,9 +357,10 @@ impl Migrator {
                 abort(out)
             }
             // The target may have everything already. If not, it replies with its position.
-            None => {
-                MigratorAction::Send(out.clone(), TransferPosition::Changes(inputs.migrations.outbox_end))
-            }
+            None => MigratorAction::Send(
+                out.clone(),
+                TransferPosition::Changes(inputs.control.migrations.outbox_end),
+            ),
             Some(TargetState::Receiving(at @ TransferPosition::Changes(_))) => {
                 MigratorAction::Send(out.clone(), at.clone())
             }
@@ -370,7 +373,8 @@ impl Migrator {
         // Slowing clients down does not help a target that makes no progress.
         self.catch_up = CatchUp::Unknown;
         self.failures = self.failures.saturating_add(1);
-        let max = if inputs.migrations.has_frozen_slots() { MAX_FROZEN_BACKOFF_MS } else { MAX_BACKOFF_MS };
+        let max =
+            if inputs.control.migrations.has_frozen_slots() { MAX_FROZEN_BACKOFF_MS } else { MAX_BACKOFF_MS };
         self.wait_until = inputs.now + (BASE_BACKOFF_MS << self.failures.min(7)).min(max);
     }
 }
@@ -388,10 +392,10 @@ fn abort(out: &Outgoing) -> MigratorAction {
 /// source may have the only copy of those slots.
 fn adopt(inputs: &Inputs<'_>) -> MigratorAction {
     let is_decided = |task: &MigrationTask| {
-        matches!(inputs.migrations.target_state(task.id), TargetState::Owned | TargetState::Aborted)
+        matches!(inputs.control.migrations.target_state(task.id), TargetState::Owned | TargetState::Aborted)
     };
-    let is_current =
-        inputs.migrations.latest() < inputs.next_migration_id && inputs.incoming_task.is_none_or(is_decided);
+    let is_current = inputs.control.migrations.latest() < inputs.next_migration_id
+        && inputs.incoming_task.is_none_or(is_decided);
     match inputs.slots.filter(|_| is_current) {
         None => MigratorAction::WaitUntil(inputs.now + IDLE_MS),
         Some(slots) => MigratorAction::Propose(Step::Adopt(Adopt {
@@ -405,10 +409,10 @@ fn adopt(inputs: &Inputs<'_>) -> MigratorAction {
 
 /// Returns the next action for a group that has no outgoing migration.
 fn begin(inputs: &Inputs<'_>) -> MigratorAction {
-    let last_id = inputs.migrations.outgoing.as_ref().map_or(0, |out| out.id);
+    let last_id = inputs.control.migrations.outgoing.as_ref().map_or(0, |out| out.id);
     match (inputs.outgoing_task.filter(|task| task.id > last_id), abandoned_import(inputs)) {
         (Some(task), _) if task.cancelled => MigratorAction::Propose(Step::Cancel(task.id)),
-        (Some(task), _) if inputs.migrations.is_any_locked(&task.slots) => {
+        (Some(task), _) if inputs.control.is_any_locked(&task.slots) => {
             MigratorAction::WaitUntil(inputs.now + IDLE_MS)
         }
         (Some(task), _) => {
@@ -421,6 +425,6 @@ fn begin(inputs: &Inputs<'_>) -> MigratorAction {
 
 /// Returns the ID of an unfinished import that the masters no longer list, for example because its source is gone.
 fn abandoned_import(inputs: &Inputs<'_>) -> Option<u64> {
-    let id = inputs.migrations.active_incoming()?.id;
+    let id = inputs.control.migrations.active_incoming()?.id;
     (id < inputs.next_migration_id && inputs.incoming_task.is_none_or(|task| task.id != id)).then_some(id)
 }

@@ -1,6 +1,6 @@
 //! Moves slots from one group, the *source*, to another, the *target*, while the source keeps serving them.
 //!
-//! Each group stores its side of the protocol in one row, `Migrations`, and changes it by evaluating [`Step`]s.
+//! Each group stores its side of the protocol in `Migrations`, and changes it by evaluating [`Step`]s.
 //! The source's leader runs a [`Migrator`], which decides on the next step. A group takes part in at most one
 //! migration at a time. It remembers the last one in each direction, so a late or repeated step has no effect.
 //!

@@ -142,7 +142,7 @@ fn is_in_phase(txn: &Txn<'_>, id: u64, phase: OutPhase) -> bool {
 fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
     let owns_all = !slots.is_empty() && slots.iter().all(|slot| txn.slots().owner(slot).is_some());
     let is_next = txn.migrations().outgoing.as_ref().is_none_or(|out| out.is_finished() && out.id < id);
-    if owns_all && is_next && !txn.migrations().is_any_locked(slots) {
+    if owns_all && is_next && !txn.control().is_any_locked(slots) {
         let migrations = txn.migrations_mut();
         let (slots, phase, first) = (slots.clone(), OutPhase::Transferring, migrations.outbox_end);
         migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, is_source_promoted: false });
@@ -214,10 +214,9 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     }
     if *at == TransferPosition::default() {
         // The archiver may not have found a new group yet.
-        if *is_archived && txn.migrations().archive.is_none() && txn.migrations().active_incoming().is_none()
-        {
+        if *is_archived && txn.control().archive.is_none() && txn.migrations().active_incoming().is_none() {
             let is_from_empty = txn.slots().ranges().is_empty();
-            txn.migrations_mut().archive = Some(ArchiveHold { is_from_empty, ..txn.new_archive_hold() });
+            txn.control_mut().archive = Some(ArchiveHold { is_from_empty, ..txn.new_archive_hold() });
         }
         begin_import(txn, *id, slots);
     }

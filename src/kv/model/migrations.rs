@@ -1,13 +1,7 @@
-//! A group's replicated migration state, the locks that exclude migrations, and the hold of an archiver.
+//! A group's replicated migration state.
 
-use super::{ArchiveHold, Lock};
 use crate::api::SlotSet;
-use crate::codec;
-use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
-
-/// The first byte of the encoded row.
-const FORMAT: u8 = 5;
 
 /// What a group knows about its migrations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,13 +26,6 @@ pub struct Migrations {
     /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
     /// from this point.
     pub ownership_period: OwnershipPeriod,
-    /// The index of the entry that last cleared the group, or 0.
-    pub cleared_at: u64,
-    /// No two of them share a database.
-    pub locks: Vec<Lock>,
-    /// The last lock of each database, if it was completed.
-    pub completed_locks: Vec<Lock>,
-    pub archive: Option<ArchiveHold>,
 }
 
 /// The source's view of a migration.
@@ -152,43 +139,6 @@ impl Outgoing {
 }
 
 impl Migrations {
-    /// Encodes the row: a format byte followed by the fields in `postcard` format.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorCode::Internal`] if encoding fails, which is a bug.
-    pub fn encode(&self) -> Result<Vec<u8>> {
-        codec::encode_into(self, vec![FORMAT]).map_err(|error| {
-            Error::new(ErrorCode::Internal, "cannot encode the migration state").cause(error)
-        })
-    }
-
-    /// Decodes the row.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorCode::IncompatibleDataDir`] for another format, and [`ErrorCode::Corrupt`] otherwise.
-    pub fn decode(row: &[u8]) -> Result<Migrations> {
-        let corrupt = || Error::new(ErrorCode::Corrupt, "cannot decode the migration state");
-        let (format, fields) = row.split_first().ok_or_else(corrupt)?;
-        if *format != FORMAT {
-            let detail = format!("unsupported migration state format {format}");
-            return Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
-                "it was written by a different catstore version; use that version with this data directory",
-            ));
-        }
-        postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
-    }
-
-    pub fn lock_of(&self, database: u8) -> Option<&Lock> {
-        self.locks.iter().find(|lock| lock.databases.contains(database))
-    }
-
-    /// Returns whether a lock keeps any of `slots` from migrating.
-    pub fn is_any_locked(&self, slots: &SlotSet) -> bool {
-        self.locks.iter().any(|lock| lock.covers_any(slots))
-    }
-
     /// Returns the unfinished outgoing migration.
     pub fn active_outgoing(&self) -> Option<&Outgoing> {
         self.outgoing.as_ref().filter(|out| !out.is_finished())
@@ -319,6 +269,8 @@ pub struct OwnershipPeriod {
 mod tests {
     use super::*;
     use crate::api::SlotSpan;
+    use crate::error::ErrorCode;
+    use crate::kv::model::ControlState;
     use proptest::prelude::*;
 
     fn migrations() -> Migrations {
@@ -338,7 +290,8 @@ mod tests {
 
     #[test]
     fn golden_row() {
-        let row = migrations().encode().unwrap();
+        let state = ControlState { migrations: migrations(), ..ControlState::default() };
+        let row = state.encode().unwrap();
         assert_eq!(
             row,
             [
@@ -346,9 +299,9 @@ mod tests {
                 0, 0, 0, 0
             ]
         );
-        assert_eq!(Migrations::decode(&row).unwrap(), migrations());
-        assert_eq!(Migrations::decode(&[2]).unwrap_err().code(), ErrorCode::IncompatibleDataDir);
-        assert_eq!(Migrations::decode(&row[..row.len() - 1]).unwrap_err().code(), ErrorCode::Corrupt);
+        assert_eq!(ControlState::decode(&row).unwrap(), state);
+        assert_eq!(ControlState::decode(&[2]).unwrap_err().code(), ErrorCode::IncompatibleDataDir);
+        assert_eq!(ControlState::decode(&row[..row.len() - 1]).unwrap_err().code(), ErrorCode::Corrupt);
     }
 
     #[test]
@@ -378,7 +331,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_rows_never_panic(row: Vec<u8>) {
-            let _ = Migrations::decode(&row);
+            let _ = ControlState::decode(&row);
         }
     }
 }

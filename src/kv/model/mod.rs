@@ -2,6 +2,7 @@
 
 mod archive;
 mod command_error;
+mod control;
 mod cost;
 mod counters;
 pub mod entry;
@@ -20,6 +21,7 @@ mod summary;
 
 pub use archive::ArchiveHold;
 pub use command_error::{CommandError, CommandErrorKind};
+pub use control::ControlState;
 pub use cost::{Cost, Work};
 pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, add_owned};
 pub use failure::{Failure, malformed, migrating, not_owner};

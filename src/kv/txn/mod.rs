@@ -26,8 +26,8 @@ pub use records::{KeyEntry, is_expired, store_plain};
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::{Migrations, Throttle};
 use super::model::{
-    ArchiveHold, Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags, Pin, Reply,
-    Selection, StreamedReply, add_owned, migrating,
+    ArchiveHold, ControlState, Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags,
+    Pin, Reply, Selection, StreamedReply, add_owned, migrating,
 };
 use crate::access::Caller;
 use crate::api::slots::{SlotTable, split_database};
@@ -72,13 +72,13 @@ pub struct Environment<'a> {
 pub struct GroupState<'a> {
     pub counters: Counters,
     pub slots: Cow<'a, SlotTable>,
-    pub migrations: Cow<'a, Migrations>,
+    pub control: Cow<'a, ControlState>,
 }
 
 impl<'a> GroupState<'a> {
     pub fn of(applied: &'a Published) -> GroupState<'a> {
-        let (slots, migrations) = (Cow::Borrowed(&*applied.slots), Cow::Borrowed(&*applied.migrations));
-        GroupState { counters: applied.counters, slots, migrations }
+        let (slots, control) = (Cow::Borrowed(&*applied.slots), Cow::Borrowed(&*applied.control));
+        GroupState { counters: applied.counters, slots, control }
     }
 }
 
@@ -86,7 +86,7 @@ impl<'a> GroupState<'a> {
 pub struct StateChanges {
     pub counters: Counters,
     pub slots: Option<SlotTable>,
-    pub migrations: Option<Migrations>,
+    pub control: Option<ControlState>,
     /// See [`Txn::require_disk_space`].
     pub grows: bool,
 }
@@ -152,7 +152,7 @@ impl<'a> Txn<'a> {
             state: GroupState {
                 counters: state.counters,
                 slots: Cow::Borrowed(&state.slots),
-                migrations: Cow::Borrowed(&state.migrations),
+                control: Cow::Borrowed(&state.control),
             },
             deletions,
             max_written_bytes: budget.limits().written_bytes,
@@ -172,8 +172,8 @@ impl<'a> Txn<'a> {
         fn modified<T: Clone>(value: Cow<'_, T>) -> Option<T> {
             if let Cow::Owned(value) = value { Some(value) } else { None }
         }
-        let GroupState { counters, slots, migrations } = self.state;
-        StateChanges { counters, slots: modified(slots), migrations: modified(migrations), grows: self.grows }
+        let GroupState { counters, slots, control } = self.state;
+        StateChanges { counters, slots: modified(slots), control: modified(control), grows: self.grows }
     }
 
     /// Runs `action`, and rolls back its writes if it fails with [`Failure::Command`]. Calls must not be nested.
@@ -314,14 +314,21 @@ impl<'a> Txn<'a> {
         self.state.slots.to_mut()
     }
 
-    /// Returns the group's migrations.
-    pub fn migrations(&self) -> &Migrations {
-        &self.state.migrations
+    pub fn control(&self) -> &ControlState {
+        &self.state.control
     }
 
-    /// Returns a mutable reference to [`Txn::migrations`]. Changes are persisted when the batch is closed.
+    /// Returns a mutable reference to [`Txn::control`]. Changes are persisted when the batch is closed.
+    pub fn control_mut(&mut self) -> &mut ControlState {
+        self.state.control.to_mut()
+    }
+
+    pub fn migrations(&self) -> &Migrations {
+        &self.control().migrations
+    }
+
     pub fn migrations_mut(&mut self) -> &mut Migrations {
-        self.state.migrations.to_mut()
+        &mut self.control_mut().migrations
     }
 
     /// Returns a hold on the entries from this one on.
@@ -366,10 +373,10 @@ impl<'a> Txn<'a> {
     /// Checks that `key` is under the lock that the transaction holds, or that there is neither.
     #[inline]
     fn check_lock(&self, key: &[u8]) -> Result<(), Failure> {
-        if self.migrations().locks.is_empty() {
+        if self.control().locks.is_empty() {
             return Ok(());
         }
-        match self.migrations().lock_of(split_database(key).0) {
+        match self.control().lock_of(split_database(key).0) {
             lock if lock.map(|lock| lock.claim.id) == self.held_lock => Ok(()),
             Some(lock) => Err(lock.error().into()),
             None => Err(Error::new(ErrorCode::BadRequest, "the lock does not cover the key").into()),
@@ -636,7 +643,7 @@ impl<'a> Txn<'a> {
             ..Counters::default()
         };
         self.migrations_mut().mark_purged();
-        self.migrations_mut().cleared_at = index + 1;
+        self.control_mut().cleared_at = index + 1;
         self.push_instruction(Instruction::Clear);
     }
 

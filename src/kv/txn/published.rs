@@ -4,8 +4,8 @@ use super::config::Config;
 use super::strings::chunks::ChunkPins;
 use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
-use crate::kv::model::migrations::{Migrations, migrated_to};
-use crate::kv::model::{Counters, DatabaseCounts, Head, migrating, not_owner};
+use crate::kv::model::migrations::migrated_to;
+use crate::kv::model::{ControlState, Counters, DatabaseCounts, Head, migrating, not_owner};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -18,8 +18,8 @@ pub struct Published {
     pub databases: DatabaseCounts,
     /// The slots that the group owns.
     pub slots: Arc<SlotTable>,
-    /// The group's active and most recent migrations.
-    pub migrations: Arc<Migrations>,
+    /// The group's migrations, locks and archive hold.
+    pub control: Arc<ControlState>,
     /// The replica's settings.
     pub config: Arc<Config>,
     pub pins: Arc<ChunkPins>,
@@ -32,7 +32,7 @@ pub struct Published {
 impl Published {
     /// Whether the group was promoted and has not adopted its slots yet. It does not serve clients until it has.
     pub fn awaits_slots(&self) -> bool {
-        self.migrations.awaits_slots(self.config.promoted_incarnation)
+        self.control.migrations.awaits_slots(self.config.promoted_incarnation)
     }
 
     /// Checks that the group knows which slots it owns.
@@ -61,13 +61,13 @@ impl Published {
         if self.slots.owner(slot).is_none() {
             return Err(not_owner(slot));
         }
-        if self.migrations.is_slot_frozen(slot) { Err(migrating(slot)) } else { Ok(()) }
+        if self.control.migrations.is_slot_frozen(slot) { Err(migrating(slot)) } else { Ok(()) }
     }
 }
 
 /// Returns the head that corresponds to a member's applied state.
 pub fn head(applied: &Published) -> Head {
-    let migrations = &*applied.migrations;
+    let migrations = &applied.control.migrations;
     let outgoing = migrations.outgoing.as_ref().map_or(0, |outgoing| outgoing.id);
     Head {
         incarnation: migrations.incarnation(),

@@ -55,7 +55,7 @@ impl HoldCommand {
 
     fn update(&self, txn: &mut Txn<'_>) -> HoldReply {
         let index = txn.counters().index;
-        let old = txn.migrations().archive.unwrap_or_else(|| txn.new_archive_hold());
+        let old = txn.control().archive.unwrap_or_else(|| txn.new_archive_hold());
         if ![0, self.archiver].contains(&old.archiver) && txn.now() < old.renewed + LEASE_MS {
             return HoldReply::Busy;
         }
@@ -71,10 +71,10 @@ impl HoldCommand {
             }),
             HoldAction::Restart => Some(ArchiveHold { released: index, is_from_empty: false, ..renewed }),
             HoldAction::CountGap => Some(ArchiveHold { gaps: old.gaps + 1, ..renewed }),
-            HoldAction::Pause => txn.migrations().archive.map(|old| ArchiveHold { archiver: 0, ..old }),
+            HoldAction::Pause => txn.control().archive.map(|old| ArchiveHold { archiver: 0, ..old }),
             HoldAction::End => None,
         };
-        txn.migrations_mut().archive = new;
+        txn.control_mut().archive = new;
         HoldReply::Done(new.unwrap_or_default())
     }
 }

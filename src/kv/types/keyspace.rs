@@ -95,7 +95,7 @@ impl KeyspaceCommand {
             Self::Flush { database } => flush(txn, *database),
             Self::Clear => clear(txn),
             Self::ArchiveTime => {
-                Ok(txn.migrations().archive.map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64)))
+                Ok(txn.control().archive.map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64)))
             }
             Self::Hold(command) => command.execute(txn),
         }
@@ -217,9 +217,9 @@ pub(super) fn owns_database(txn: &Txn<'_>, database: u8) -> bool {
 
 /// Fails if `database`, or any database if it is `None`, is locked.
 fn check_unlocked(txn: &Txn<'_>, database: Option<u8>) -> Result<(), Error> {
-    let migrations = txn.migrations();
+    let control = txn.control();
     database
-        .map_or(migrations.locks.first(), |database| migrations.lock_of(database))
+        .map_or(control.locks.first(), |database| control.lock_of(database))
         .map_or(Ok(()), |lock| Err(lock.error()))
 }
 

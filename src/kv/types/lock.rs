@@ -83,10 +83,10 @@ impl LockCommand {
         }
         match &self.action {
             LockAction::Describe => {
-                let migrations = txn.migrations();
+                let control = txn.control();
                 let locks = GroupLocks {
-                    held: migrations.locks.clone(),
-                    completed: migrations.completed_locks.clone(),
+                    held: control.locks.clone(),
+                    completed: control.completed_locks.clone(),
                     time: txn.wall_clock(),
                 };
                 return txn.bulk(codec::encode(&locks).map_err(encoding_error)?.into());
@@ -107,26 +107,26 @@ impl LockCommand {
                 let index = hold(txn, claim)?;
                 if let Some(next) = next {
                     check_length(next.len())?;
-                    txn.migrations_mut().locks[index].claim.progress = next.clone();
+                    txn.control_mut().locks[index].claim.progress = next.clone();
                 }
             }
             LockAction::Empty(claim) => return empty(txn, claim, self.databases).map(Reply::from_bool),
             LockAction::Release { id, closer: Some(_) }
-                if txn.migrations().completed_locks.iter().any(|lock| lock.claim.id == *id) => {}
+                if txn.control().completed_locks.iter().any(|lock| lock.claim.id == *id) => {}
             LockAction::Release { id, closer } => {
                 let index = find(txn, |claim| claim.id == *id)?;
                 if closer.is_some() {
-                    check_closer(&txn.migrations().locks[index], &[*closer])?;
+                    check_closer(&txn.control().locks[index], &[*closer])?;
                 }
-                let migrations = txn.migrations_mut();
-                let lock = migrations.locks.remove(index);
-                migrations.completed_locks.extend(closer.map(|_| lock));
+                let control = txn.control_mut();
+                let lock = control.locks.remove(index);
+                control.completed_locks.extend(closer.map(|_| lock));
             }
             LockAction::SetCloser { id, old, new } => {
                 check_length(new.as_ref().map_or(0, |closer| closer.progress.len()))?;
                 let index = find(txn, |claim| claim.id == *id)?;
-                check_closer(&txn.migrations().locks[index], &[*old, new.as_ref().map(|closer| closer.id)])?;
-                txn.migrations_mut().locks[index].closer = new.clone();
+                check_closer(&txn.control().locks[index], &[*old, new.as_ref().map(|closer| closer.id)])?;
+                txn.control_mut().locks[index].closer = new.clone();
             }
         }
         Ok(Reply::Ok)
@@ -147,7 +147,7 @@ fn check_closer(lock: &Lock, expected: &[Option<u64>]) -> Result<(), Error> {
 
 /// Returns the index of the lock with a matching claim.
 fn find(txn: &Txn<'_>, matches: impl Fn(&LockClaim) -> bool) -> Result<usize, Error> {
-    let index = txn.migrations().locks.iter().position(|lock| matches(&lock.claim));
+    let index = txn.control().locks.iter().position(|lock| matches(&lock.claim));
     index.ok_or_else(|| Error::new(ErrorCode::Locked, "another process has taken over or released the lock"))
 }
 
@@ -162,13 +162,13 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
     if let Some(replaces) = replaces {
         let index = find(txn, |claim| claim == replaces)
             .map_err(|error| error.hint("stop that process, and try again"))?;
-        let old = &mut txn.migrations_mut().locks[index];
+        let old = &mut txn.control_mut().locks[index];
         *old = Lock { databases: old.databases, closer: old.closer.take(), ..lock };
         return Ok(());
     }
     let counts = txn.database_counts();
     for database in lock.databases.iter() {
-        if let Some(other) = txn.migrations().lock_of(database) {
+        if let Some(other) = txn.control().lock_of(database) {
             return Err(other.error().into());
         }
         let problem = match counts[usize::from(database)].keys.unsigned_abs() {
@@ -184,15 +184,15 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
         let hint = "retry when the migration has finished; `catstore status` shows its progress";
         return Err(Error::new(ErrorCode::Conflict, "the databases are migrating").hint(hint).into());
     }
-    let migrations = txn.migrations_mut();
-    migrations.completed_locks.retain(|completed| !completed.overlaps(lock.databases));
-    migrations.locks.push(lock);
+    let control = txn.control_mut();
+    control.completed_locks.retain(|completed| !completed.overlaps(lock.databases));
+    control.locks.push(lock);
     Ok(())
 }
 
 fn empty(txn: &mut Txn<'_>, claim: &LockClaim, databases: Databases) -> Result<bool, Failure> {
     let index = hold(txn, claim)?;
-    let lock = &txn.migrations().locks[index];
+    let lock = &txn.control().locks[index];
     let databases = || databases.iter().filter(|database| lock.databases.contains(*database));
     let counts = txn.database_counts();
     let count: i64 = databases().map(|database| counts[usize::from(database)].keys).sum();
@@ -219,6 +219,6 @@ fn empty(txn: &mut Txn<'_>, claim: &LockClaim, databases: Databases) -> Result<b
         }
     }
     let is_done = cursor.is_empty();
-    txn.migrations_mut().locks[index].cursor = cursor;
+    txn.control_mut().locks[index].cursor = cursor;
     Ok(is_done)
 }

@@ -45,7 +45,8 @@ async fn read_log(node: &Node, group: u32, from: u64) -> Result<Blob> {
     offload(move || {
         let entries = entries.and_then(|entries| entries.finish().ok());
         let entries = entries.map(|entries| entries.into_iter().map(|(_, payload)| Blob(payload)).collect());
-        let page = LogPage { entries, incarnation: snapshot.published.migrations.incarnation(), is_leader };
+        let page =
+            LogPage { entries, incarnation: snapshot.published.control.migrations.incarnation(), is_leader };
         codec::encode(&page)
             .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode entries").cause(error))
     })

@@ -143,7 +143,7 @@ impl<'a> MigrationDriver<'a> {
     }
 
     fn inputs(&self) -> Inputs<'_> {
-        let Published { counters, migrations, .. } = &self.snapshot.published;
+        let Published { counters, control, .. } = &self.snapshot.published;
         let group = self.worker.group().unwrap_or_default();
         let incarnation = self.replica.incarnation();
         let view_is_current = self.view.group(group).is_some_and(|group| group.incarnation >= incarnation);
@@ -152,7 +152,7 @@ impl<'a> MigrationDriver<'a> {
             group,
             incarnation,
             promoted_incarnation: self.replica.promoted_incarnation(),
-            migrations,
+            control,
             version: counters.version,
             bytes: counters.bytes,
             outgoing_task: self.view.migrations.iter().find(|task| task.from == group),
@@ -165,10 +165,11 @@ impl<'a> MigrationDriver<'a> {
 
     /// Publishes the progress, and sends a heartbeat early if the masters are waiting for the new phase.
     fn publish_progress(&self, migrator: &Migrator) {
-        let Published { counters, migrations, slots, .. } = &self.snapshot.published;
-        let moving = migrations.outgoing.as_ref().map_or(0, |out| u64::from(out.slots.count()));
+        let Published { counters, control, slots, .. } = &self.snapshot.published;
+        let moving = control.migrations.outgoing.as_ref().map_or(0, |out| u64::from(out.slots.count()));
         let owned = u64::from(slots.assigned_slots().count());
-        let progress = migrator.progress(migrations, counters.bytes * moving / owned.max(moving).max(1));
+        let progress =
+            migrator.progress(&control.migrations, counters.bytes * moving / owned.max(moving).max(1));
         let phase = |progress: &Option<MigrationProgress>| {
             progress.as_ref().map(|progress| (progress.id, progress.phase))
         };

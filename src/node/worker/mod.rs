@@ -258,7 +258,7 @@ impl Worker {
             bytes: counters.bytes,
             unreferenced_bytes: counters.unreferenced_bytes,
             version: counters.version,
-            archive: snapshot.published.migrations.archive.map(|hold| ArchiveStatus {
+            archive: snapshot.published.control.archive.map(|hold| ArchiveStatus {
                 is_restorable: hold.restorable.is_some(),
                 age_ms: hold.age(crate::clock::wall_clock_ms()),
                 gaps: hold.gaps,
@@ -280,7 +280,7 @@ impl Worker {
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
         let locks = match published {
             Some(state) if stats.role == "leader" => {
-                state.migrations.locks.iter().map(|lock| lock.describe()).collect()
+                state.control.locks.iter().map(|lock| lock.describe()).collect()
             }
             Some(_) | None => Vec::new(),
         };
@@ -315,9 +315,9 @@ impl Worker {
                 .migration
                 .progress()
                 .filter(|progress| progress.phase != MigrationPhase::Done || is_pending(progress.id)),
-            last_outgoing_migration: published.map_or(0, |state| state.migrations.done()),
+            last_outgoing_migration: published.map_or(0, |state| state.control.migrations.done()),
             last_incoming_migration: published
-                .and_then(|state| state.migrations.received())
+                .and_then(|state| state.control.migrations.received())
                 .filter(|id| is_pending(*id)),
             awaiting_slots: published.is_some_and(|state| state.awaits_slots()),
             repaired_values: stats.repaired,

@@ -106,7 +106,7 @@ impl<'a> Routes<'a> {
         let own_group = self.local.map(|local| local.identity.group);
         let new_owner = match self.local.and_then(|local| local.published) {
             Some(published) if published.slots.owner(slot).is_some() => return own_group,
-            Some(published) => published.migrations.new_owner_of(slot).filter(exists),
+            Some(published) => published.control.migrations.new_owner_of(slot).filter(exists),
             None => None,
         };
         new_owner.or_else(|| self.view.slots.owner(slot).filter(exists)).or(own_group)

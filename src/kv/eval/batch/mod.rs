@@ -133,7 +133,7 @@ impl<'a> Batch<'a> {
         let has_effects = self.overlay.has_pending()
             || changes.counters != self.state.counters
             || changes.slots.is_some()
-            || changes.migrations.is_some();
+            || changes.control.is_some();
         if !has_effects || !matches!(result, Ok(_) | Err(Failure::AbortAfterCleanup(_))) {
             self.overlay.abort();
             return result;
@@ -155,8 +155,8 @@ impl<'a> Batch<'a> {
         if let Some(slots) = changes.slots {
             self.state.slots = Cow::Owned(slots);
         }
-        if let Some(migrations) = changes.migrations {
-            self.state.migrations = Cow::Owned(migrations);
+        if let Some(control) = changes.control {
+            self.state.control = Cow::Owned(control);
         }
         self.has_effects = true;
         result
@@ -189,7 +189,8 @@ impl<'a> Batch<'a> {
         !self.sealed
             && self.overlay.instructions.iter().all(is_for_watchers)
             && matches!(self.state.slots, Cow::Borrowed(_))
-            && self.state.migrations.has_frozen_slots() == applied.migrations.has_frozen_slots()
+            && self.state.control.migrations.has_frozen_slots()
+                == applied.control.migrations.has_frozen_slots()
     }
 
     /// Appends the rows that summarize the whole batch.
@@ -212,8 +213,8 @@ impl<'a> Batch<'a> {
         if cleared || *self.state.slots != *applied.slots {
             append(&keys::SLOTS_ROW, Some(&encode_slots(&self.state.slots)?))?;
         }
-        if cleared || *self.state.migrations != *applied.migrations {
-            append(&keys::MIGRATIONS_ROW, Some(&self.state.migrations.encode()?))?;
+        if cleared || *self.state.control != *applied.control {
+            append(&keys::CONTROL_ROW, Some(&self.state.control.encode()?))?;
         }
         append(&keys::COUNTERS_ROW, Some(&self.state.counters.encode()))
     }
@@ -336,7 +337,7 @@ impl<'a> Batch<'a> {
     fn begin_request(&mut self, effort: Effort) -> Option<Response> {
         self.is_long = effort == Effort::Long;
         // The requests for frozen slots wait for the last steps of the migration, which must not be held up.
-        (self.is_long && self.state.migrations.has_frozen_slots()).then(|| {
+        (self.is_long && self.state.control.migrations.has_frozen_slots()).then(|| {
             let error = Error::new(
                 ErrorCode::Migrating,
                 "a long transaction cannot start while a migration is ending",

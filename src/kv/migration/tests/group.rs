@@ -170,7 +170,7 @@ impl Group {
         let cached = self.published();
         self.machine = Keyspace::load(&self.rows, &Config::default()).unwrap();
         let loaded = self.published();
-        assert_eq!((cached.databases, cached.migrations), (loaded.databases, loaded.migrations));
+        assert_eq!((cached.databases, cached.control), (loaded.databases, loaded.control));
     }
 
     pub fn step(&mut self, step: Step) -> Reply {

@@ -15,7 +15,7 @@ fn a_delayed_request_is_not_executed_again_by_the_new_owner() {
     pair.source.execute_all(vec![request(7, 5, &half()), request(7, 6, &stays)]);
     pair.start_migration(1, half());
     pair.run(false, |pair| {
-        let migrations = pair.target.published().migrations;
+        let migrations = pair.target.published().control.migrations.clone();
         migrations
             .active_incoming()
             .is_some_and(|incoming| matches!(incoming.at, TransferPosition::Changes(_)))
@@ -40,7 +40,7 @@ fn a_ttl_is_not_shortened_by_downtime_of_the_source() {
     let mut pair = Pair::new(5);
     let key = keys_in(half()).next().unwrap();
     pair.start_migration(1, half());
-    pair.run(false, |pair| pair.target.published().migrations.active_incoming().is_some());
+    pair.run(false, |pair| pair.target.published().control.migrations.active_incoming().is_some());
     pair.target.clock += 5 * MINUTE;
     pair.source.execute(put(&key, b"v", Some(10 * MINUTE))).unwrap();
     pair.finish();
@@ -71,7 +71,7 @@ fn a_purge_of_long_keys_is_split_into_steps_that_fit_an_entry() {
     for step in [Step::Begin { id: 1, slots: SlotSet::all(), to: 1 }, Step::Freeze(1), Step::Finish(1)] {
         pair.source.step(step);
     }
-    while pair.source.published().migrations.needs_purge() {
+    while pair.source.published().control.migrations.needs_purge() {
         pair.source.step(Step::Purge);
     }
     assert!(pair.source.records().is_empty());
@@ -107,7 +107,7 @@ fn late_steps_change_nothing() {
         let before = pair.target.published();
         assert_eq!(pair.target.step(step), Reply::Migration(TargetState::Owned));
         let after = pair.target.published();
-        assert_eq!((before.migrations, before.counters.version), (after.migrations, after.counters.version));
+        assert_eq!((before.control, before.counters.version), (after.control, after.counters.version));
     }
     for step in [
         Step::Begin { id: 1, slots: slots.clone(), to: 1 },
@@ -117,7 +117,7 @@ fn late_steps_change_nothing() {
     ] {
         let before = pair.source.published();
         assert_eq!(pair.source.step(step), Reply::Ok);
-        assert_eq!(before.migrations, pair.source.published().migrations);
+        assert_eq!(before.control, pair.source.published().control);
     }
     pair.check();
 }

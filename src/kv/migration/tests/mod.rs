@@ -10,8 +10,8 @@ use crate::api::slots::{SlotTable, slot};
 use crate::api::{Condition, MigrationTask, SlotSet, SlotSpan};
 use crate::error::ErrorCode;
 use crate::kv::eval::Transaction;
-use crate::kv::model::Reply;
 use crate::kv::model::migrations::{Incoming, Migrations, OutPhase, Outgoing, TargetState, TransferPosition};
+use crate::kv::model::{ControlState, Reply};
 use crate::kv::txn::strings::chunks::UploadId;
 use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::ttl::Ttl;
@@ -100,7 +100,7 @@ impl Pair {
             _ => Some(format!("{:032x}:{}", self.random.next_u64() % 4, self.count)),
         };
         let slot = slot(&key);
-        if self.source.published().migrations.awaits_slots(promoted_incarnation(self.incarnation)) {
+        if self.source.published().control.migrations.awaits_slots(promoted_incarnation(self.incarnation)) {
             return;
         }
         let serves: Vec<bool> = [&self.source, &self.target]
@@ -157,7 +157,7 @@ impl Pair {
             group: 0,
             incarnation: self.incarnation,
             promoted_incarnation: promoted_incarnation(self.incarnation),
-            migrations: &published.migrations,
+            control: &published.control,
             version: published.counters.version,
             bytes: published.counters.bytes,
             outgoing_task: task.as_ref(),
@@ -206,7 +206,7 @@ impl Pair {
 
     /// Returns the changed records that the target has not received yet.
     fn unsent_records(&self) -> Vec<Vec<u8>> {
-        let migrations = self.target.published().migrations;
+        let migrations = self.target.published().control.migrations.clone();
         let Some(Incoming { at: TransferPosition::Changes(received), .. }) = migrations.incoming else {
             return Vec::new();
         };
@@ -229,21 +229,17 @@ impl Pair {
             }
             self.step_migrator();
         }
-        panic!(
-            "did not finish: {:?} {:?}",
-            self.source.published().migrations,
-            self.target.published().migrations
-        );
+        panic!("did not finish: {:?} {:?}", self.source.published().control, self.target.published().control);
     }
 
     fn finish(&mut self) {
         self.run(true, |pair| {
-            let migrations = pair.source.published().migrations;
+            let migrations = pair.source.published().control.migrations.clone();
             pair.task.as_ref().is_none_or(|task| migrations.done() == task.id) && !migrations.needs_purge()
         });
         self.task = None;
         // The target has no migrator in these tests.
-        while self.target.published().migrations.needs_purge() {
+        while self.target.published().control.migrations.needs_purge() {
             self.target.step(Step::Purge);
         }
     }
@@ -373,17 +369,19 @@ fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
         let begun = seed % 2 == 0;
         pair.start_migration(1, half());
         if begun {
-            pair.run(true, |pair| pair.source.published().migrations.outgoing.is_some());
+            pair.run(true, |pair| pair.source.published().control.migrations.outgoing.is_some());
         }
         let (copy, model, versions) =
             (pair.source.rows.0.lock().clone(), pair.model.clone(), pair.versions.clone());
         let complete = |pair: &Pair| {
-            let migrations = pair.target.published().migrations;
+            let migrations = pair.target.published().control.migrations.clone();
             migrations
                 .active_incoming()
                 .is_some_and(|incoming| matches!(incoming.at, TransferPosition::Changes(next) if next > 3))
         };
-        pair.run(true, |pair| complete(pair) || pair.target.published().migrations.received().is_some());
+        pair.run(true, |pair| {
+            complete(pair) || pair.target.published().control.migrations.received().is_some()
+        });
         if !complete(&pair) {
             continue;
         }
@@ -413,12 +411,13 @@ fn a_corrupt_record_does_not_keep_slots_frozen() {
         let frozen = |pair: &Pair| {
             pair.source
                 .published()
+                .control
                 .migrations
                 .outgoing
                 .as_ref()
                 .is_some_and(|out| out.phase == OutPhase::Frozen)
         };
-        let over = |pair: &Pair| pair.source.published().migrations.done() == 1;
+        let over = |pair: &Pair| pair.source.published().control.migrations.done() == 1;
         pair.run(true, |pair| frozen(pair) || over(pair));
         let is_chunked = |row: &Vec<u8>| {
             let rows = pair.source.rows.0.lock();
@@ -455,7 +454,8 @@ fn a_freeze_times_out() {
         pair.lossy = false;
         (0..100).for_each(|_| pair.write());
         pair.start_migration(1, half());
-        let phase = |pair: &Pair| pair.source.published().migrations.outgoing.as_ref().map(|out| out.phase);
+        let phase =
+            |pair: &Pair| pair.source.published().control.migrations.outgoing.as_ref().map(|out| out.phase);
         pair.run(true, |pair| phase(pair).is_some_and(|phase| phase != OutPhase::Transferring));
         if phase(&pair) != Some(OutPhase::Frozen) || pair.unsent_records().is_empty() {
             continue;
@@ -478,7 +478,7 @@ fn a_group_cannot_be_cleared_during_a_migration() {
     let mut pair = Pair::new(7);
     (0..50).for_each(|_| pair.write());
     pair.start_migration(1, half());
-    pair.run(false, |pair| pair.target.published().migrations.active_incoming().is_some());
+    pair.run(false, |pair| pair.target.published().control.migrations.active_incoming().is_some());
     for group in [&mut pair.source, &mut pair.target] {
         assert!(group.execute(Transaction::single(KeyspaceCommand::Clear)).is_err());
     }
@@ -497,14 +497,14 @@ fn overload(pair: &mut Pair, mut is_done: impl FnMut(&Pair, bool) -> bool) {
         let write = |index: usize| put(&moving[(round * 8 + index) % moving.len()], &[b'v'; 100], None);
         let replies = pair.source.execute_all((0..8).map(write).collect());
         let is_throttled = replies.contains(&Err(ErrorCode::Migrating))
-            && !pair.source.published().migrations.has_frozen_slots();
+            && !pair.source.published().control.migrations.has_frozen_slots();
         if is_done(pair, is_throttled) {
             return;
         }
         pair.now += 200;
         pair.step_migrator();
     }
-    panic!("did not finish: {:?}", pair.source.published().migrations);
+    panic!("did not finish: {:?}", pair.source.published().control);
 }
 
 #[test]
@@ -513,7 +513,7 @@ fn writes_that_outrun_a_migration_are_throttled_until_it_finishes() {
     pair.start_migration(1, half());
     overload(&mut pair, |pair, is_throttled| {
         throttled |= is_throttled;
-        pair.target.published().migrations.received().is_some()
+        pair.target.published().control.migrations.received().is_some()
     });
     assert!(throttled);
 }
@@ -530,6 +530,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
     };
     let outbox_end = MIN_BACKLOG_TO_THROTTLE_COPY;
     let migrations = Migrations { outgoing: Some(out), outbox_end, ..Migrations::default() };
+    let control = ControlState { migrations, ..ControlState::default() };
     let (mut migrator, mut sent, mut limits) = (Migrator::default(), 0, Vec::new());
     for second in 0..40 {
         let inputs = Inputs {
@@ -537,7 +538,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
             group: 0,
             incarnation: 1,
             promoted_incarnation: 0,
-            migrations: &migrations,
+            control: &control,
             version: 0,
             bytes: 10_000,
             outgoing_task: None,
@@ -582,7 +583,7 @@ fn a_throttle_does_not_outlast_a_stuck_migration() {
     assert!(pair.source.execute(write()).is_ok());
     // The migrator sees failures.
     pair.unreadable = true;
-    pair.run(false, |pair| pair.source.published().migrations.throttle.is_none());
+    pair.run(false, |pair| pair.source.published().control.migrations.throttle.is_none());
 }
 
 #[test]
@@ -593,7 +594,9 @@ fn golden_migration() {
     let mut text = String::from(
         "# All slots migrate during writes. Each line is a log entry of one group. At most one group serves at a time.\n",
     );
-    while pair.source.published().migrations.done() != 1 || pair.source.published().migrations.needs_purge() {
+    while pair.source.published().control.migrations.done() != 1
+        || pair.source.published().control.migrations.needs_purge()
+    {
         pair.step_migrator();
         let steps = [("source", pair.source.steps.pop()), ("target", pair.target.steps.pop())];
         for (group, step) in steps.into_iter().filter_map(|(group, step)| Some((group, step?))) {

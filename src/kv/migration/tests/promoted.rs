@@ -6,7 +6,6 @@ use crate::api::{NodeEntry, WorkerReport};
 use crate::cluster::planning::{GroupReports, next_commands};
 use crate::cluster::topology::{GroupEntry, Topology, TopologyCommand, TopologyReply};
 use crate::kv::model::migrations::{Migrations, OutPhase, TransferPosition};
-use std::sync::Arc;
 
 const GROUPS: u32 = 3;
 
@@ -75,8 +74,8 @@ impl World {
         (self.random.next_u64() % u64::from(GROUPS)) as usize
     }
 
-    fn migrations(&self, group: usize) -> Arc<Migrations> {
-        self.groups[group].published().migrations
+    fn migrations(&self, group: usize) -> Migrations {
+        self.groups[group].published().control.migrations.clone()
     }
 
     fn awaits_slots(&self, group: usize) -> bool {
@@ -100,7 +99,8 @@ impl World {
         if self.awaits_slots(group) {
             return SlotSet::default();
         }
-        let frozen = published.migrations.outgoing.as_ref().filter(|out| out.phase == OutPhase::Frozen);
+        let frozen =
+            published.control.migrations.outgoing.as_ref().filter(|out| out.phase == OutPhase::Frozen);
         frozen.map_or_else(
             || published.slots.assigned_slots(),
             |out| published.slots.assigned_slots().difference(&out.slots),
@@ -132,7 +132,7 @@ impl World {
             group: number,
             incarnation: self.incarnations[group],
             promoted_incarnation: promoted_incarnation(self.incarnations[group]),
-            migrations: &published.migrations,
+            control: &published.control,
             version: published.counters.version,
             bytes: published.counters.bytes,
             outgoing_task: view.migrations.values().find(|task| task.from == number),
@@ -178,7 +178,7 @@ impl World {
     fn report_to_masters(&mut self) {
         let report = |group: usize| {
             let published = self.groups[group].published();
-            let migrations = &published.migrations;
+            let migrations = &published.control.migrations;
             let leader = WorkerReport {
                 index: group as u32,
                 group: group as u32,

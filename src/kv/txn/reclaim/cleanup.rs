@@ -86,7 +86,7 @@ impl Txn<'_> {
     /// Handles a row of the expiry index. Returns how much of the `allowance` of keys and fields that took, at least 1.
     fn expire_key(&mut self, row: &[u8], allowance: usize) -> Result<usize, Failure> {
         let Some((time, key)) = keys::decode_expiry(row) else { return Ok(1) };
-        if !self.serves(slot(key)) || self.migrations().lock_of(split_database(key).0).is_some() {
+        if !self.serves(slot(key)) || self.control().lock_of(split_database(key).0).is_some() {
             return Ok(1);
         }
         match self.load(&keys::record(key))?.filter(|stored| stored.meta.due_at() == Some(time)) {
