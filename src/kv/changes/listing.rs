@@ -91,8 +91,11 @@ impl InitialListing {
         entries
             .filter(|entry| self.filter.matches(&entry.key) && self.cut.includes(&entry.key, entry.version))
             .map(|entry| {
-                let (key, value_type, version) = (entry.key, entry.value_type, entry.version);
-                let (size, value) = (entry.size, entry.value);
+                let key = entry.key;
+                let value_type = entry.value_type;
+                let version = entry.version;
+                let size = entry.size;
+                let value = entry.value;
                 Arc::new(KeyChange {
                     kind: ChangeKind::Put,
                     key,

@@ -234,7 +234,8 @@ fn decode_change(
         Change::Linked { size } => size,
         _ => logged.map_or(meta.size, |value| value.len() as u64),
     };
-    let (value_type, version) = (visible(meta.value_type), meta.version);
+    let value_type = visible(meta.value_type);
+    let version = meta.version;
     let mut change =
         KeyChange { kind: ChangeKind::Put, key, value_type, version, size, value: None, origin: None };
     if change.has_value_within(max_value) {

@@ -46,7 +46,8 @@ impl Merge {
             position: FeedPosition::after_entry(head.index),
             ..GroupProgress::default()
         });
-        let (cluster, reset_reason) = (hash(cluster), initial.then_some(ResetReason::Unsynced));
+        let cluster = hash(cluster);
+        let reset_reason = initial.then_some(ResetReason::Unsynced);
         Merge::at(WatchCursor { cluster, reset_reason, groups: groups.collect() })
     }
 
@@ -153,8 +154,8 @@ impl Merge {
             return self.reset(ResetReason::TooOld, events);
         }
         let progress = self.progress_mut(group);
-        (progress.incarnation, progress.first_migration) =
-            (head.incarnation, head.ownership_period.migration);
+        progress.incarnation = head.incarnation;
+        progress.first_migration = head.ownership_period.migration;
         progress.position = FeedPosition { index: head.ownership_period.index, offset: 0 };
     }
 
@@ -173,7 +174,8 @@ impl Merge {
     /// Ends the feed.
     pub fn reset(&mut self, reason: ResetReason, events: &mut Vec<Event>) {
         if self.ended().is_none() {
-            (self.cursor.reset_reason, self.sync_at) = (Some(reason), None);
+            self.cursor.reset_reason = Some(reason);
+            self.sync_at = None;
             events.push(self.event(EventKind::Reset(reason)));
         }
     }
@@ -209,7 +211,8 @@ impl Merge {
                     return if from.is_removed { Err(ResetReason::GroupRemoved) } else { Ok(None) };
                 }
                 let progress = self.progress_mut(group);
-                (progress.acquired, progress.is_empty) = (migration, false);
+                progress.acquired = migration;
+                progress.is_empty = false;
             }
             FeedRecord::Released { migration, to, is_empty } => {
                 let target = self.follow(to, migration)?;
@@ -246,7 +249,8 @@ impl Merge {
                 && (self.has_passed(entry) || self.is_group_removed(entry.group))
         };
         if self.sync_at.as_ref().is_some_and(|entries| entries.iter().all(is_reached)) {
-            (self.cursor.reset_reason, self.sync_at) = (None, None);
+            self.cursor.reset_reason = None;
+            self.sync_at = None;
             events.push(self.event(EventKind::Synced));
         }
     }

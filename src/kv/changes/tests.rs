@@ -98,7 +98,8 @@ fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
     let [source, target] = groups.get_disjoint_mut([from as usize, to as usize]).unwrap();
     source.step(Step::Begin { id, slots: SlotSet::all(), to });
     source.step(Step::Freeze(id));
-    let (snapshot, at) = (source.snapshot(), TransferPosition::default());
+    let snapshot = source.snapshot();
+    let at = TransferPosition::default();
     let chunk = read_chunk(
         &*snapshot.view,
         snapshot.published.control.migrations.active_outgoing().unwrap(),
@@ -264,7 +265,8 @@ fn cursor_key(secret: &str) -> CursorKey {
 #[test]
 fn corrupt_forged_and_foreign_cursors_are_rejected() {
     let cursor = Merge::start("c", &cut(&[Group::new(0)]), false).event(EventKind::Progress).cursor;
-    let (key, other_key) = (cursor_key("secret"), cursor_key("other"));
+    let key = cursor_key("secret");
+    let other_key = cursor_key("other");
     let decode = |text: &str| WatchCursor::decode(text, "c", &key).map_err(|error| error.code());
     let text = cursor.encode(&key);
     assert_eq!(decode(&text).as_ref(), Ok(&cursor));
@@ -296,7 +298,8 @@ proptest! {
     ) {
         let mut groups = [0, 1, 2].map(Group::new);
         let mut merge = Merge::start("c", &cut(&groups), false);
-        let (mut expected, mut events) = (Vec::new(), vec![merge.event(EventKind::Progress)]);
+        let mut expected = Vec::new();
+        let mut events = vec![merge.event(EventKind::Progress)];
         for (id, owner, next) in [(1, 0, 1), (2, 1, 0), (3, 0, 2), (4, 2, 0)] {
             groups[owner as usize].run_all(vec![set("a", "x"), delete("a"), set("a", &id.to_string())]);
             expected.extend(["put a=x".to_owned(), "delete a".to_owned(), format!("put a={id}")]);

@@ -92,7 +92,8 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
         let detail = "slots of this group are being migrated or reassigned";
         return Err(Error::new(ErrorCode::Migrating, detail).hint("retry in a moment"));
     }
-    let (slots, bytes) = (published.slots.assigned_slots(), published.counters.bytes);
+    let slots = published.slots.assigned_slots();
+    let bytes = published.counters.bytes;
     replica.hold_backup(id, snapshot, bytes)?;
     Ok(BackupView {
         node: String::new(),
@@ -125,7 +126,9 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, position: &[u8]) -> Result<Vec
 /// Returns the fragments of `snapshot` that follow `position`.
 pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
     let ExportPosition { prefix, key: first, mut within } = position;
-    let (mut export, mut examined, mut bytes) = (Export::default(), 0, 0);
+    let mut export = Export::default();
+    let mut examined = 0;
+    let mut bytes = 0;
     let published = &snapshot.published;
     try_scan(
         |visit| snapshot.view.scan(&keys::record(&first), keys::RECORDS.1, visit),
@@ -139,7 +142,9 @@ pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Expor
             examined += 1;
             loop {
                 if examined > BATCH_KEYS || bytes >= BATCH_BYTES {
-                    let (prefix, key, within) = (prefix.clone(), key.to_vec(), within.clone());
+                    let prefix = prefix.clone();
+                    let key = key.to_vec();
+                    let within = within.clone();
                     export.next = Some(ExportPosition { prefix, key, within });
                     return Ok(ControlFlow::Break(()));
                 }

@@ -89,7 +89,8 @@ fn count_strings(load: &[u8]) -> usize {
 pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transaction)> {
     let transaction = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::default() };
     let mut builder = Builder { transaction, target: None, rejects_repeats: false };
-    let (mut steps, mut field_bytes) = (0, 0usize);
+    let mut steps = 0;
+    let mut field_bytes = 0usize;
     while !load.is_empty() {
         field_bytes = field_bytes.saturating_add(count_strings(load).saturating_mul(Item::size_of([0])));
         if field_bytes > limits.bytes {
@@ -122,14 +123,16 @@ impl Builder {
             (LoadStep::Replace(key, key_type), _) => {
                 let key = Key::from_stored(key)?;
                 self.push(KeyCommand::Delete(vec![key.clone()]));
-                (self.target, self.rejects_repeats) = (Some((key, key_type)), false);
+                self.target = Some((key, key_type));
+                self.rejects_repeats = false;
             }
             (LoadStep::Extend(key, key_type), _) => {
                 let key = Key::from_stored(key)?;
                 self.transaction
                     .preconditions
                     .push(Precondition { key: key.clone(), expected: Expected::Exists });
-                (self.target, self.rejects_repeats) = (Some((key, key_type)), false);
+                self.target = Some((key, key_type));
+                self.rejects_repeats = false;
             }
             (LoadStep::String { value, content_type }, Some((key, KeyType::String)))
                 if value.len() <= CHUNK_SIZE =>

@@ -126,7 +126,8 @@ fn narrow(command: &Command, index: usize, key: &Key, value_type: Option<ValueTy
             Some(ValueType::SortedSet),
         ) => SortedSetCommand::PopFirst { keys: vec![key.clone()], end, count, timeout_ms }.into(),
         (Command::Stream(StreamCommand::Read(read)), _) => {
-            let (streams, consumer) = (vec![read.streams.get(index)?.clone()], read.consumer.clone());
+            let streams = vec![read.streams.get(index)?.clone()];
+            let consumer = read.consumer.clone();
             StreamCommand::Read(Box::new(StreamRead { streams, consumer, waiting: true, ..**read })).into()
         }
         _ => return None,

@@ -58,7 +58,8 @@ pub struct Hints {
 
 impl Hints {
     pub fn cleanup_started(&mut self, clock: u64) {
-        (self.last_cleanup, self.cleanup_incomplete) = (clock, false);
+        self.last_cleanup = clock;
+        self.cleanup_incomplete = false;
     }
 }
 
@@ -169,11 +170,14 @@ impl StateMachine for Keyspace {
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let body =
             if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
-        let (before, was_frozen) =
-            (self.applied.counters, self.applied.control.migrations.has_frozen_slots());
+        let before = self.applied.counters;
+        let was_frozen = self.applied.control.migrations.has_frozen_slots();
         let locks_before = self.applied.control.locks.len();
         let mut rows = state::WriteBatch::default();
-        let (mut cleared, mut slots_changed, mut needs_compaction, mut digest) = (false, false, false, None);
+        let mut cleared = false;
+        let mut slots_changed = false;
+        let mut needs_compaction = false;
+        let mut digest = None;
         for item in entry::items(body) {
             match item? {
                 EntryItem::Transaction
@@ -193,7 +197,8 @@ impl StateMachine for Keyspace {
                     rows.changes.push((row.to_vec(), value));
                 }
                 EntryItem::Instruction(Instruction::Clear) => {
-                    (rows, cleared) = (rows_kept_on_clear(state)?, true);
+                    rows = rows_kept_on_clear(state)?;
+                    cleared = true;
                     (self.key_counts, self.applied.databases) = Default::default();
                     self.hints.deletions.raise_floor(before.version);
                 }
@@ -221,7 +226,8 @@ impl StateMachine for Keyspace {
         if slots_changed || unfrozen || self.applied.control.locks.len() < locks_before {
             self.expiry_cursor = Blob::default();
         }
-        (self.applied.counters.index, self.applied.counters.term) = (at.index, at.term);
+        self.applied.counters.index = at.index;
+        self.applied.counters.term = at.term;
         self.pending.advance(at);
         rows.put(keys::COUNTERS_ROW.to_vec(), self.applied.counters.encode());
         Ok(Applied {
@@ -256,8 +262,9 @@ impl StateMachine for Keyspace {
 
     fn fork(&mut self) -> Keyspace {
         let Keyspace { applied, key_counts, expiry_cursor, hints, pending: _ } = self;
-        let (applied, key_counts, expiry_cursor) =
-            (applied.clone(), key_counts.clone(), expiry_cursor.clone());
+        let applied = applied.clone();
+        let key_counts = key_counts.clone();
+        let expiry_cursor = expiry_cursor.clone();
         Keyspace {
             applied,
             key_counts,

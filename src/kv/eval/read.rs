@@ -97,11 +97,14 @@ fn run_reads(
     let applied = &snapshot.published;
     let environment = Environment { cancelled, ..environment(snapshot, clock, request.stale) };
     let state = GroupState::of(applied);
-    let (config, mut overlay) = (&applied.config, Overlay::default());
+    let config = &applied.config;
+    let mut overlay = Overlay::default();
     let small = Budget::reduced(config.small_read, elapsed_us);
     let reply_target = request.reply_target_bytes.min(config.strict_read.reply_bytes as usize);
     let mut reply_bytes: usize = response.results.iter().flatten().map(Outcome::size).sum();
-    let (mut work_bytes, mut has_run_script, mut is_late) = (0, false, false);
+    let mut work_bytes = 0;
+    let mut has_run_script = false;
+    let mut is_late = false;
     // Only large reads are timed, because reading the clock would be a large part of a small one.
     let mut finished_us = small.started_us();
     for transaction in request.transactions.iter().skip(response.results.len()) {
@@ -134,7 +137,8 @@ fn run_reads(
         reply_bytes += result.as_ref().map_or(0, Outcome::size);
         if let Some(large) = &large {
             work_bytes += large.work_bytes();
-            let (started_us, now_us) = (finished_us, elapsed_us());
+            let started_us = finished_us;
+            let now_us = elapsed_us();
             response.cost.add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
             finished_us = now_us;
             is_late = now_us > config.strict_read.time_us;
@@ -181,8 +185,10 @@ fn inspect_within<T>(
     reply_bytes: u64,
     read: impl FnOnce(&mut Txn<'_>) -> Result<T, Failure>,
 ) -> Result<T> {
-    let (environment, caller) = (environment(snapshot, 0, true), Caller::admin());
-    let (state, mut overlay) = (GroupState::of(&snapshot.published), Overlay::default());
+    let environment = environment(snapshot, 0, true);
+    let caller = Caller::admin();
+    let state = GroupState::of(&snapshot.published);
+    let mut overlay = Overlay::default();
     let budget = Budget::full(Limits { reply_bytes, ..snapshot.published.config.long }, &|| 0);
     let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
     execute::catch_panic(|| txn.without_writes(read)).map_err(Failure::into_error)

@@ -107,8 +107,8 @@ pub(super) fn serialize_commands<S: Serializer>(
 fn deserialize_commands<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<SmallVec<[Command; 1]>, D::Error> {
-    let (mut commands, mut received) =
-        (SmallVec::<[Command; 1]>::deserialize(deserializer)?, BTreeMap::new());
+    let mut commands = SmallVec::<[Command; 1]>::deserialize(deserializer)?;
+    let mut received = BTreeMap::new();
     if let [_, _, ..] = commands[..] {
         for command in &mut commands {
             let Command::Script(call) = command else { continue };

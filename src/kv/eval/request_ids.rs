@@ -67,7 +67,8 @@ pub fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Loo
     let slot = transaction.keys().next().map_or(SLOT_COUNT, |key| key.slot());
     let (session, number) = parse_id(txn.caller().tenant(), id, slot);
     let last = Session::load(txn, &session)?;
-    let (version_before, opens_session) = (txn.counters().version, last.is_none());
+    let version_before = txn.counters().version;
+    let opens_session = last.is_none();
     let new = Lookup::New(NewRequest { session, number, version_before, opens_session });
     let Some(last) = last else { return Ok(new) };
     let (code, detail, hint) = match (number.cmp(&last.number), last.reply) {

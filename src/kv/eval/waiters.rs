@@ -127,7 +127,8 @@ impl Waiters {
                 .inspect_err(|_| _ = self.remove(ticket))?;
             // The key must not share memory with the request.
             let queues = self.queues.entry(Key::from_stored(key.to_vec().into())?).or_default();
-            let (interest, positions) = (interest.clone(), BTreeSet::from([position]));
+            let interest = interest.clone();
+            let positions = BTreeSet::from([position]);
             let index = queues.partition_point(|queue| queue.interest < interest);
             queues.reserve_exact(1);
             queues.insert(index, WaitQueue { _memory: memory, interest, positions, pass: None });

@@ -208,7 +208,8 @@ impl Migrator {
         if is_copying(&previous) != is_copying(&self.target) {
             self.catch_up = CatchUp::Unknown;
         }
-        (self.failures, self.pause) = (0, 0);
+        self.failures = 0;
+        self.pause = 0;
         if let CatchUp::Throttling { needs_renewal, .. } = &mut self.catch_up {
             *needs_renewal = true;
         }
@@ -226,7 +227,8 @@ impl Migrator {
 
     /// Records that the last action failed or got no reply.
     pub fn on_failure(&mut self, inputs: &Inputs<'_>) {
-        (self.proposed_on, self.latency) = (None, u64::MAX);
+        self.proposed_on = None;
+        self.latency = u64::MAX;
         self.back_off(inputs);
     }
 

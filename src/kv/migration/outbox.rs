@@ -28,7 +28,8 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     if rows.is_empty() {
         return Ok(());
     }
-    let (first, count) = (txn.migrations().outbox_end, rows.len() as u64);
+    let first = txn.migrations().outbox_end;
+    let count = rows.len() as u64;
     txn.migrations_mut().outbox_end += count;
     if let Some(throttle) =
         txn.migrations_mut().throttle.as_mut().filter(|_| count > Throttle::MAX_SMALL_CHANGES)

@@ -144,7 +144,9 @@ fn begin(txn: &mut Txn<'_>, id: u64, slots: &SlotSet, to: u32) {
     let is_next = txn.migrations().outgoing.as_ref().is_none_or(|out| out.is_finished() && out.id < id);
     if owns_all && is_next && !txn.control().is_any_locked(slots) {
         let migrations = txn.migrations_mut();
-        let (slots, phase, first) = (slots.clone(), OutPhase::Transferring, migrations.outbox_end);
+        let slots = slots.clone();
+        let phase = OutPhase::Transferring;
+        let first = migrations.outbox_end;
         migrations.outgoing = Some(Outgoing { id, slots, to, phase, first, is_source_promoted: false });
         migrations.throttle = None;
     }
@@ -183,7 +185,8 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     let migrations = txn.migrations_mut();
     let Some(out) = &mut migrations.outgoing else { return Ok(()) };
     out.phase = OutPhase::Transferred;
-    let (slots, to) = (out.slots.clone(), out.to);
+    let slots = out.slots.clone();
+    let to = out.to;
     schedule_purge(migrations, &slots);
     update_slots(txn, |table| table.unassign(&slots))?;
     txn.push_instruction(Instruction::Released {
@@ -200,7 +203,8 @@ fn cancel(migrations: &mut Migrations, id: u64) {
         Some(out) if out.id == id && !out.is_finished() => out.phase = OutPhase::Cancelled,
         Some(out) if out.id >= id || !out.is_finished() => {}
         outgoing => {
-            let (slots, phase) = (SlotSet::default(), OutPhase::Cancelled);
+            let slots = SlotSet::default();
+            let phase = OutPhase::Cancelled;
             *outgoing = Some(Outgoing { id, slots, to: 0, phase, first: 0, is_source_promoted: false });
         }
     }
@@ -238,7 +242,8 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
         }
     }
     if let Some(incoming) = &mut txn.migrations_mut().incoming {
-        (incoming.at, incoming.clock_offset) = (next.clone(), clock_offset);
+        incoming.at = next.clone();
+        incoming.clock_offset = clock_offset;
         if last.is_some() {
             incoming.phase = InPhase::Owned;
         }
@@ -272,7 +277,9 @@ fn begin_import(txn: &mut Txn<'_>, id: u64, slots: &SlotSet) {
     let migrations = txn.migrations_mut();
     abandon_import(migrations);
     if !owns_any && !migrations.purge.overlaps(slots) {
-        let (slots, phase, at) = (slots.clone(), InPhase::Receiving, TransferPosition::default());
+        let slots = slots.clone();
+        let phase = InPhase::Receiving;
+        let at = TransferPosition::default();
         migrations.incoming = Some(Incoming { id, slots, phase, at, clock_offset: 0 });
     }
 }
@@ -294,7 +301,9 @@ fn abort(migrations: &mut Migrations, id: u64) {
         abandon_import(migrations);
     }
     if id > last_id {
-        let (slots, phase, at) = (SlotSet::default(), InPhase::Aborted, TransferPosition::default());
+        let slots = SlotSet::default();
+        let phase = InPhase::Aborted;
+        let at = TransferPosition::default();
         migrations.incoming = Some(Incoming { id, slots, phase, at, clock_offset: 0 });
     }
 }
@@ -318,14 +327,17 @@ fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
             migrations.received() == Some(task.id)
         } else {
             let known = migrations.outgoing.take().filter(|out| out.id == task.id && out.is_finished());
-            let (id, slots, phase) = (task.id, task.slots.clone(), OutPhase::Frozen);
+            let id = task.id;
+            let slots = task.slots.clone();
+            let phase = OutPhase::Frozen;
             let frozen = Outgoing { id, slots, to: task.to, phase, first: 0, is_source_promoted: true };
             migrations.outgoing.insert(known.unwrap_or(frozen)).phase != OutPhase::Transferred
         };
         owned = if owns { owned.union(&task.slots) } else { owned.difference(&task.slots) };
     }
     abandon_import(migrations);
-    (migrations.purge, migrations.purge_cursor) = (SlotSet::all().difference(&owned), Vec::new());
+    migrations.purge = SlotSet::all().difference(&owned);
+    migrations.purge_cursor = Vec::new();
     migrations.adopted = *incarnation;
     txn.push_instruction(Instruction::Adopted);
     let counters = txn.counters_mut();
@@ -342,7 +354,8 @@ fn update_slots(txn: &mut Txn<'_>, update: impl FnOnce(&mut SlotTable)) -> Resul
 }
 
 fn schedule_purge(migrations: &mut Migrations, slots: &SlotSet) {
-    (migrations.purge, migrations.purge_cursor) = (migrations.purge.union(slots), Vec::new());
+    migrations.purge = migrations.purge.union(slots);
+    migrations.purge_cursor = Vec::new();
 }
 
 fn purge_outbox(txn: &mut Txn<'_>) -> Result<(), Failure> {
@@ -364,9 +377,12 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
     if migrations.purge.is_empty() || txn.is_half_spent() {
         return Ok(());
     }
-    let (mut examined, mut stopped_at, mut obsolete) = (0, None, Vec::new());
+    let mut examined = 0;
+    let mut stopped_at = None;
+    let mut obsolete = Vec::new();
     let mut examined_bytes = 0;
-    let (from, max_rows) = (resume_after(&migrations.purge_cursor), txn.config().step_rows);
+    let from = resume_after(&migrations.purge_cursor);
+    let max_rows = txn.config().step_rows;
     scan_kinds(txn.view(), |kind| kind.purged, &from, &mut |row, _| {
         if keys::slot_of(row).is_some_and(|slot| migrations.purge.contains(slot)) {
             obsolete.push(row.to_vec());
@@ -390,7 +406,8 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
     match stopped_at {
         Some(row) => migrations.purge_cursor = row,
         None => {
-            (migrations.purge, migrations.purge_cursor) = (SlotSet::default(), Vec::new());
+            migrations.purge = SlotSet::default();
+            migrations.purge_cursor = Vec::new();
             txn.request_compaction();
         }
     }

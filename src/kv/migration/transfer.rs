@@ -64,7 +64,8 @@ impl TransferChunk {
 
     fn read_copy(&mut self, view: &dyn View, out: &Outgoing, after: &[u8], limit: usize) -> Result<()> {
         self.next = TransferPosition::Changes(out.first);
-        let (from, mut examined) = (resume_after(after), 0);
+        let from = resume_after(after);
+        let mut examined = 0;
         let visit = |row: &[u8], value: &[u8]| {
             // Every session is copied, whatever its last request touched: an earlier request for these slots may
             // still be in flight, and the target must not mistake it for a new one.
@@ -82,7 +83,8 @@ impl TransferChunk {
     }
 
     fn read_changes(&mut self, view: &dyn View, first: u64, limit: usize) -> Result<()> {
-        let (mut next, mut seen) = (first, BTreeSet::new());
+        let mut next = first;
+        let mut seen = BTreeSet::new();
         let visit = |entry: &[u8], row: &[u8]| {
             if keys::decode_outbox(entry) != Some(next) {
                 let detail = format!("change {next} is missing from the migration outbox");

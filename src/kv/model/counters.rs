@@ -75,7 +75,8 @@ impl Counters {
         if elapsed <= MAX_CLOCK_STEP_MS {
             self.session_clock += elapsed;
         }
-        (self.clock, self.wall_offset) = (time.clock, time.wall_offset);
+        self.clock = time.clock;
+        self.wall_offset = time.wall_offset;
     }
 
     pub fn remove_unreferenced(&mut self, sequences: u64, bytes: u64) {
@@ -163,7 +164,8 @@ pub struct KeyCounts {
 
 impl KeyCounts {
     pub fn load(state: &dyn State) -> Result<KeyCounts> {
-        let (mut counts, (from, to)) = (KeyCounts::default(), keys::KEY_COUNTS);
+        let mut counts = KeyCounts::default();
+        let (from, to) = keys::KEY_COUNTS;
         let visit = |row: &[u8], value: &[u8]| {
             counts.refresh(keys::key_count_parts(row).ok_or_else(corrupt_key_count)?, Some(value))?;
             Ok(ControlFlow::Continue(()))

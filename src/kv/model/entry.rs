@@ -110,7 +110,8 @@ impl EntryItem<'_> {
 
 /// Returns the offsets at which `body` can be cut into parts of about `part_bytes`.
 pub fn cuts(body: &[u8], part_bytes: usize) -> Result<Vec<usize>> {
-    let (mut cuts, mut rest) = (Vec::new(), body);
+    let mut cuts = Vec::new();
+    let mut rest = body;
     while rest.len() > part_bytes {
         let start = rest.len();
         while start - rest.len() < part_bytes {

@@ -49,11 +49,19 @@ impl<E, C: FnMut(u64) -> Result<(), E>> Matcher<C> {
             };
             match pattern {
                 [b'*'] => return Ok(true),
-                [b'*', after @ ..] => (pattern, star) = (after, Some((after, text))),
-                _ if matched => (pattern, text) = (&pattern[length..], &text[1..]),
+                [b'*', after @ ..] => {
+                    pattern = after;
+                    star = Some((after, text));
+                }
+                _ if matched => {
+                    pattern = &pattern[length..];
+                    text = &text[1..];
+                }
                 _ => {
                     let Some((after, [_, rest @ ..])) = star else { return Ok(false) };
-                    (pattern, text, star) = (after, rest, Some((after, rest)));
+                    pattern = after;
+                    text = rest;
+                    star = Some((after, rest));
                 }
             }
         }
@@ -77,11 +85,13 @@ impl<E, C: FnMut(u64) -> Result<(), E>> Matcher<C> {
             [b'\\', escaped, ..] => (*escaped == byte, 2),
             [b'[', rest @ ..] => {
                 let negated = rest.first() == Some(&b'^');
-                let (mut matched, mut at) = (false, usize::from(negated));
+                let mut matched = false;
+                let mut at = usize::from(negated);
                 while at < rest.len() && rest[at] != b']' {
                     self.step()?;
                     at += usize::from(rest[at] == b'\\' && at + 1 < rest.len());
-                    let (mut first, mut last) = (rest[at], rest[at]);
+                    let mut first = rest[at];
+                    let mut last = rest[at];
                     if rest.get(at + 1) == Some(&b'-') && at + 2 < rest.len() {
                         last = rest[at + 2];
                         at += 2;

@@ -51,8 +51,8 @@ impl RequestLimits {
         match caller.is_restricted() {
             true => RequestLimits::strict(value_bytes),
             false => {
-                let (bytes, keys) =
-                    (transaction_bytes as usize, (transaction_bytes / BYTES_PER_KEY) as usize);
+                let bytes = transaction_bytes as usize;
+                let keys = (transaction_bytes / BYTES_PER_KEY) as usize;
                 RequestLimits { value_bytes, bytes, keys }
             }
         }
@@ -82,7 +82,8 @@ impl RequestLimits {
     }
 
     pub fn too_many_keys(&self) -> Error {
-        let (keys, arguments) = (self.keys, 2 * self.keys);
+        let keys = self.keys;
+        let arguments = 2 * self.keys;
         let detail = format!(
             "a command or transaction is limited to {keys} keys, and a command to {arguments} arguments"
         );

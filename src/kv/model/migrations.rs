@@ -192,8 +192,9 @@ impl Migrations {
 
     /// Records that no rows remain to be purged, because the group has been cleared.
     pub fn mark_purged(&mut self) {
-        (self.purge, self.purge_cursor, self.outbox_start) =
-            (SlotSet::default(), Vec::new(), self.outbox_end);
+        self.purge = SlotSet::default();
+        self.purge_cursor = Vec::new();
+        self.outbox_start = self.outbox_end;
     }
 
     /// Returns the number of the first outbox entry that is still needed. Earlier ones belong to finished
@@ -275,7 +276,8 @@ mod tests {
 
     fn migrations() -> Migrations {
         let slots = SlotSet::from_spans([SlotSpan { first: 3, last: 9 }]);
-        let (phase, at) = (InPhase::Receiving, TransferPosition::Changes(300));
+        let phase = InPhase::Receiving;
+        let at = TransferPosition::Changes(300);
         let incoming = Incoming { id: 8, slots: slots.clone(), phase, at, clock_offset: -2 };
         let phase = OutPhase::Frozen;
         Migrations {

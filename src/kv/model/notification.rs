@@ -28,7 +28,8 @@ impl Notification {
 
     /// Returns the messages that `flags` ask for.
     pub fn messages(&self, flags: NotifyFlags) -> impl Iterator<Item = Message> {
-        let (event, name) = (self.event.as_bytes(), self.key.name());
+        let event = self.event.as_bytes();
+        let name = self.key.name();
         let kinds = [
             (NotifyFlags::KEYSPACE, "keyspace", name, event),
             (NotifyFlags::KEYEVENT, "keyevent", event, name),

@@ -101,7 +101,8 @@ pub fn format_double(double: f64) -> String {
 pub fn add_decimals(left: &[u8], right: &[u8], invalid: CommandError) -> Result<String, CommandError> {
     let (left, right) = parse_decimal(left).zip(parse_decimal(right)).ok_or(invalid)?;
     if let Some((left, right)) = left.fixed.zip(right.fixed) {
-        let (sign, sum) = (if left + right < 0 { "-" } else { "" }, (left + right).unsigned_abs());
+        let sign = if left + right < 0 { "-" } else { "" };
+        let sum = (left + right).unsigned_abs();
         let unit = 10u128.pow(DECIMAL_PLACES as u32);
         let text = format!("{sign}{}.{:0DECIMAL_PLACES$}", sum / unit, sum % unit);
         return Ok(text.trim_end_matches('0').trim_end_matches('.').to_owned());

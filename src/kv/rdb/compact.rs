@@ -67,7 +67,8 @@ impl<'a> Values<'a> {
     }
 
     fn listpack_value(&mut self, first: u8) -> Result<Value, DecodeError> {
-        let (before, text) = (self.text.len + 1, &mut self.text);
+        let before = self.text.len + 1;
+        let text = &mut self.text;
         let value = match first {
             0x00..0x80 => Value::Integer(first.into()),
             0xc0..0xe0 => Value::Integer((i16::from_be_bytes([first, text.byte()?]) << 3 >> 3).into()),

@@ -110,7 +110,8 @@ fn read_string<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'_,
 fn read_integers<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'_, '_, E>) -> Result<(), E> {
     let mut text = input.text()?;
     let mut next = |width| text.signed(width).map_err(DecodeError::from);
-    let (width, count) = (next(4)?, next(4)?);
+    let width = next(4)?;
+    let count = next(4)?;
     ensure([2, 4, 8].contains(&width) && count > 0, "a set of integers has an invalid header")?;
     (0..count).try_for_each(|_| out.item(Some(value(next(width as usize)?.to_string().into()))))?;
     Ok(ensure(text.len == 0, "a set of integers has the wrong size")?)
@@ -189,7 +190,8 @@ pub(super) fn skip_module_data(input: &mut impl Read) -> Result<(), DecodeError>
 }
 
 fn skip_array(input: &mut impl Read) -> Result<(), DecodeError> {
-    let (count, has_cursor) = (input.length()?, input.length()? != 0);
+    let count = input.length()?;
+    let has_cursor = input.length()? != 0;
     input.skip_lengths(has_cursor.into())?;
     for _ in 0..count {
         match (input.length()?, input.length()?) {

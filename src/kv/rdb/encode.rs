@@ -149,7 +149,8 @@ impl<S: Spool> Encoder<S> {
 
     fn end_group(&mut self, now: u64) -> io::Result<()> {
         let Some(Group { count_at, consumers }) = self.stream.group.take() else { return Ok(()) };
-        let (spool, pending) = (&mut self.spool, consumers.values().map(|ids| ids.len() as u64).sum::<u64>());
+        let spool = &mut self.spool;
+        let pending = consumers.values().map(|ids| ids.len() as u64).sum::<u64>();
         let end = spool.stream_position()?;
         spool.seek(SeekFrom::Start(count_at + 1))?;
         spool.write_all(&pending.to_be_bytes())?;
@@ -167,7 +168,8 @@ impl<S: Spool> Encoder<S> {
     }
 
     fn add_entry(&mut self, id: u128, fields: Vec<(JsonBytes, JsonBytes)>) -> io::Result<()> {
-        let (names, pairs) = (|| fields.iter().map(|(name, _)| name), fields.len() as i64);
+        let names = || fields.iter().map(|(name, _)| name);
+        let pairs = fields.len() as i64;
         if self.stream.first_id == 0 {
             self.stream.first_id = id;
         }

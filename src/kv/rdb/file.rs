@@ -123,11 +123,13 @@ impl<R: Read> FileReader<R> {
 
     /// Returns `None` after the checksum, if it matches. In an append-only file, commands may follow it.
     pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
-        let (input, mut expires_at_ms) = (&mut self.input, None);
+        let input = &mut self.input;
+        let mut expires_at_ms = None;
         loop {
             match input.byte()? {
                 value_type @ ..FIRST_OPCODE => {
-                    let (database, name) = (self.database, input.string(super::MAX_NAME_BYTES)?);
+                    let database = self.database;
+                    let name = input.string(super::MAX_NAME_BYTES)?;
                     return Ok(Some(Record::Key(KeyHeader { database, name, expires_at_ms, value_type })));
                 }
                 DATABASE => self.database = input.length()?,

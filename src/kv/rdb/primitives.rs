@@ -113,7 +113,8 @@ pub trait Input: Read + Sized {
                 Text { len: digits.len() as u64, source: Source::Integer(io::Cursor::new(digits)) }
             }
             0xc3 => {
-                let (compressed_len, len) = (self.length()?, self.length()?);
+                let compressed_len = self.length()?;
+                let len = self.length()?;
                 ensure(len > 0, "a compressed string is empty")?;
                 let input = (self as &mut dyn Read).take(compressed_len);
                 Text { len, source: Source::Compressed(Lzf { input, output: Vec::new(), position: 0 }) }
@@ -128,7 +129,8 @@ pub trait Input: Read + Sized {
         if len > max_bytes as u64 {
             return self.skip(len).map(|()| None);
         }
-        let (mut bytes, len) = (Vec::new(), len as usize);
+        let mut bytes = Vec::new();
+        let len = len as usize;
         while bytes.len() < len {
             let start = bytes.len();
             bytes.resize(len.min(start + STEP_BYTES), 0);

@@ -40,7 +40,8 @@ pub(super) fn read<E: From<DecodeError>>(
     spool: &mut dyn Spool,
     out: &mut Output<'_, '_, E>,
 ) -> Result<(), E> {
-    let (mut found, mut newest) = (0, 0);
+    let mut found = 0;
+    let mut newest = 0;
     for _ in 0..input.length()? {
         let base = input.string(size_of::<Id>())?.and_then(|id| id.try_into().ok()).map(Id::from_be_bytes);
         let base = base.ok_or(DecodeError::Malformed("a node of a stream has an invalid ID"))?;
@@ -55,13 +56,15 @@ pub(super) fn read<E: From<DecodeError>>(
             values.skip_rest()?;
         }
     }
-    let (length, last_id) = (input.length()?, read_id(input)?);
+    let length = input.length()?;
+    let last_id = read_id(input)?;
     ensure(out.is_rejected || length == found && newest <= last_id, "a stream does not match its entries")?;
     let (_first_id, max_deleted, entries_added) = match version {
         types::STREAM_1 => (0, 0, length),
         _ => (read_id(input)?, read_id(input)?, input.length()?.max(length)),
     };
-    let (last_id, max_deleted_id) = (format_id(last_id), format_id(max_deleted));
+    let last_id = format_id(last_id);
+    let max_deleted_id = format_id(max_deleted);
     out.item(Some(Item::StreamState { last_id, entries_added, max_deleted_id }))?;
     for _ in 0..input.length()? {
         read_group(input, version, spool, out)?;
@@ -133,12 +136,14 @@ fn read_group<E: From<DecodeError>>(
     spool: &mut dyn Spool,
     out: &mut Output<'_, '_, E>,
 ) -> Result<(), E> {
-    let (group, last_delivered_id) = (input.string(MAX_KEY_LEN)?.map(JsonBytes), format_id(read_id(input)?));
+    let group = input.string(MAX_KEY_LEN)?.map(JsonBytes);
+    let last_delivered_id = format_id(read_id(input)?);
     let entries_read = if version == types::STREAM_1 { u64::MAX } else { input.length()? };
     let entries_read = Some(entries_read).filter(|count| *count != u64::MAX);
     out.item(group.clone().map(|group| Item::Group { group, last_delivered_id, entries_read }))?;
     let deliveries = spool_deliveries(input, spool)?;
-    let (consumers, mut owned) = (input.length()?, 0u64);
+    let consumers = input.length()?;
+    let mut owned = 0u64;
     // The entries that `XNACK` has released have no owner. As in `XPENDING`, theirs is the empty name.
     for number in 0..consumers.saturating_add((version >= types::STREAM_5).into()) {
         let mut consumer = Some(JsonBytes::default());
@@ -147,15 +152,16 @@ fn read_group<E: From<DecodeError>>(
             // The times when it was last seen and last active.
             input.skip(if version >= types::STREAM_3 { 16 } else { 8 }).map_err(DecodeError::from)?;
         }
-        let (names, count) = (group.clone().zip(consumer), input.length()?);
+        let names = group.clone().zip(consumer);
+        let count = input.length()?;
         if number < consumers || count > 0 {
             out.item(names.clone().map(|(group, consumer)| Item::Consumer { group, consumer }))?;
         }
         owned = owned.saturating_add(count);
         for _ in 0..count {
             let raw_id = read_raw_id(input)?;
-            let (id, (delivered_at, deliveries)) =
-                (format_id(raw_id), claim_delivery(spool, deliveries, raw_id)?);
+            let id = format_id(raw_id);
+            let (delivered_at, deliveries) = claim_delivery(spool, deliveries, raw_id)?;
             let pending = |(group, consumer)| Item::Pending { group, consumer, id, delivered_at, deliveries };
             out.item(names.clone().map(pending))?;
         }
@@ -165,10 +171,13 @@ fn read_group<E: From<DecodeError>>(
 
 /// Returns the number of deliveries.
 fn spool_deliveries(input: &mut impl Read, spool: &mut dyn Spool) -> Result<u64, DecodeError> {
-    let (count, mut previous) = (input.length()?, None);
+    let count = input.length()?;
+    let mut previous = None;
     spool.rewind()?;
     for _ in 0..count {
-        let (id, time, deliveries) = (read_raw_id(input)?, input.signed(8)?.max(0), input.length()?);
+        let id = read_raw_id(input)?;
+        let time = input.signed(8)?.max(0);
+        let deliveries = input.length()?;
         ensure(previous.replace(id) < Some(id), "the pending entries of a stream are out of order")?;
         spool.write_all(&[&id.to_be_bytes()[..], &time.to_le_bytes(), &deliveries.to_le_bytes()].concat())?;
     }
@@ -178,7 +187,8 @@ fn spool_deliveries(input: &mut impl Read, spool: &mut dyn Spool) -> Result<u64,
 /// Returns the time and the count of the delivery of `id`, which is one of `count` in the spool.
 /// Fails the second time.
 fn claim_delivery(mut spool: &mut dyn Spool, count: u64, id: Id) -> Result<(u64, u64), DecodeError> {
-    let (mut low, mut high) = (0, count);
+    let mut low = 0;
+    let mut high = count;
     while low < high {
         let middle = u64::midpoint(low, high);
         spool.seek(SeekFrom::Start(middle * DELIVERY_LEN))?;
@@ -187,7 +197,8 @@ fn claim_delivery(mut spool: &mut dyn Spool, count: u64, id: Id) -> Result<(u64,
             Ordering::Greater => high = middle,
             Ordering::Equal => {
                 let mut next = || Input::array(&mut spool).map(u64::from_le_bytes);
-                let (time, deliveries) = (next()?, next()?);
+                let time = next()?;
+                let deliveries = next()?;
                 ensure(time != CLAIMED, "a pending entry has several consumers")?;
                 spool.seek(SeekFrom::Current(-16))?;
                 spool.write_all(&CLAIMED.to_le_bytes())?;

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 use std::io::Cursor;
 
 fn encode(key_type: KeyType, items: &[Item]) -> Vec<u8> {
-    let (mut encoder, mut body) = (Encoder::new(Cursor::new(Vec::new())), vec![type_of(key_type, None)]);
+    let mut encoder = Encoder::new(Cursor::new(Vec::new()));
+    let mut body = vec![type_of(key_type, None)];
     encoder
         .begin(
             &mut body,

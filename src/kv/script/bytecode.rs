@@ -70,7 +70,8 @@ impl Opcode {
 
 /// Returns `bytecode` with checkpoints, or `None` if it is too large, is optimized or has an unknown format.
 pub(super) fn add_checkpoints(bytecode: &[u8]) -> Option<Vec<u8>> {
-    let (mut input, mut output) = (Reader(bytecode), Vec::with_capacity(2 * bytecode.len()));
+    let mut input = Reader(bytecode);
+    let mut output = Vec::with_capacity(2 * bytecode.len());
     let function_count = input.copy_to(&mut output, |input| {
         (input.take(2)? == VERSIONS).then_some(())?;
         for _ in 0..input.varint().filter(|count| *count <= MAX_STRINGS)? {
@@ -127,7 +128,9 @@ fn rewrite_function(input: &mut Reader<'_>, output: &mut Vec<u8>) -> Option<()> 
 fn read_lines(input: &mut Reader<'_>, words: usize) -> Option<Vec<u32>> {
     input.expect(1)?;
     let interval = 1_usize.checked_shl(input.byte()?.into())?;
-    let (mut lines, mut base, mut offset) = (Vec::with_capacity(words), 0_u32, 0_u8);
+    let mut lines = Vec::with_capacity(words);
+    let mut base = 0_u32;
+    let mut offset = 0_u8;
     for deltas in input.take(words)?.chunks(interval) {
         base = base.wrapping_add(input.word()?);
         for delta in deltas {
@@ -142,7 +145,8 @@ fn read_lines(input: &mut Reader<'_>, words: usize) -> Option<Vec<u32>> {
 fn rewrite_code(code: &[u32]) -> Option<Vec<(u32, usize)>> {
     let mut output = Vec::with_capacity(2 * code.len());
     // The new position of each instruction, including its checkpoint, and the new positions of the jumps.
-    let (mut starts, mut jumps) = (vec![None; code.len()], Vec::new());
+    let mut starts = vec![None; code.len()];
+    let mut jumps = Vec::new();
     let mut position = 0;
     while let Some(&word) = code.get(position) {
         let [opcode, target, first, mut last] = word.to_le_bytes();

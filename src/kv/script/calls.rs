@@ -106,7 +106,8 @@ fn to_arguments(values: MultiValue, limits: &RequestLimits) -> Result<Vec<Bytes>
         return Err(CommandError::new(NO_ARGUMENTS).into());
     }
     limits.check_arguments(values.len(), 0)?;
-    let (mut arguments, mut total) = (Vec::with_capacity(values.len()), 0);
+    let mut arguments = Vec::with_capacity(values.len());
+    let mut total = 0;
     for value in values {
         arguments.push(if let Value::String(string) = &value {
             let bytes = string.as_bytes();

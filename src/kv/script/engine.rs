@@ -157,7 +157,8 @@ impl Engine {
         command: &ScriptCommand,
         calls: &mut Calls<'_, '_>,
     ) -> mlua::Result<Reply> {
-        let (keys, arguments) = (&command.key_names, &command.arguments);
+        let keys = &command.key_names;
+        let arguments = &command.arguments;
         let bytes = keys.iter().chain(arguments).map(|string| string.len() + 1).sum();
         self.context.convert(&self.lua, bytes, || self.set_arguments(keys, arguments))?;
         let (succeeded, value, message, line): (bool, Value, Value, Option<u32>) =
@@ -178,7 +179,8 @@ impl Engine {
             return Ok(reply);
         }
         let message = message.as_string().map(|message| scalars::text(&message.as_bytes(), MAX_ERROR_BYTES));
-        let (message, digest) = (message.unwrap_or_default(), &command.script.digest);
+        let message = message.unwrap_or_default();
+        let digest = &command.script.digest;
         let error = format!("{message} script: {digest}, on @user_script:{}.", line.unwrap_or(1));
         calls.charge_reply(error.len())?;
         Ok(Reply::Error(CommandError::from(error).with_kind(kind)))
@@ -203,7 +205,8 @@ impl Engine {
 
 /// Returns the failure to report for a script that has exceeded a limit.
 fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
-    let (limits, advice) = (txn.budget.limits(), "do less work in each call");
+    let limits = txn.budget.limits();
+    let advice = "do less work in each call";
     let (limit, hint) = match reason {
         Stopped::Size(limit) => (limit.to_owned(), advice.to_owned()),
         Stopped::Compiler(reason) => return Failure::Abort(reason.into()),

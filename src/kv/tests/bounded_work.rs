@@ -20,7 +20,8 @@ fn numbers(count: u64) -> String {
 
 fn group_with_work_limit(work_bytes: u64) -> Group {
     let defaults = Config::default();
-    let (heavy, long) = (Limits { work_bytes, ..defaults.heavy }, Limits { work_bytes, ..defaults.long });
+    let heavy = Limits { work_bytes, ..defaults.heavy };
+    let long = Limits { work_bytes, ..defaults.long };
     Group::with_config(Config { heavy, long, ..defaults })
 }
 
@@ -34,7 +35,8 @@ fn reads_check_the_time_before_each_seek() {
     let mut group = Group::with_config(Config { max_packed_bytes: 0, ..Config::default() });
     group.run(command("SADD t a"));
     let read_slowly = |command: Command, budget| {
-        let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
+        let request = pipeline([Transaction::single(command)]);
+        let mut response = Response::default();
         let time = Cell::new(0);
         let elapsed_us = &|| time.replace(time.get() + 20_000_000);
         (read(&group.snapshot(), &request, &mut response, 0, budget, elapsed_us).unwrap(), response)
@@ -84,7 +86,8 @@ fn positions_in_a_large_collection_take_few_rows() {
 
 #[test]
 fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
-    let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
+    let mut group = group_with_work_limit(100_000);
+    let long = "x".repeat(4000);
     group.run(command(&format!("ZADD long 1 {long}")));
     group.run(command(&format!("ZADD short 1 {}", &long[..1100])));
     assert_too_large(&mut group, [command(&format!("ZDIFF 51 long {}", "short ".repeat(50)))]);
@@ -95,7 +98,8 @@ fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
 
 #[test]
 fn pattern_matching_is_charged_as_it_proceeds() {
-    let (mut group, member) = (group_with_work_limit(3 << 20), "a".repeat(900));
+    let mut group = group_with_work_limit(3 << 20);
+    let member = "a".repeat(900);
     for (write, scan) in [("HSET h $ v", "HSCAN h"), ("SADD s $", "SSCAN s"), ("ZADD z 1 $", "ZSCAN z")] {
         group.run(command(&write.replace('$', &member)));
         let scan = |set_len| command(&format!("{scan} 0 MATCH *[{}]", "b".repeat(set_len)));
@@ -111,7 +115,8 @@ fn pattern_matching_is_charged_as_it_proceeds() {
 
 #[test]
 fn pagination_resumes_correctly_with_long_names() {
-    let (mut group, long) = (group_with_work_limit(100_000), "x".repeat(4000));
+    let mut group = group_with_work_limit(100_000);
+    let long = "x".repeat(4000);
     group.run(command("XGROUP CREATE stream small 0 MKSTREAM"));
     group.run(command("XGROUP CREATECONSUMER stream small reader"));
     group.run(command("XADD stream 1-0 a b"));
@@ -125,7 +130,8 @@ fn pagination_resumes_correctly_with_long_names() {
     // stream's state.
     for (name, expected) in [("sorted", 40), ("stream", 85)] {
         for limit in [1, 3] {
-            let (mut items, mut cursor) = (Vec::<Item>::new(), None);
+            let mut items = Vec::<Item>::new();
+            let mut cursor = None;
             loop {
                 let query = PageQuery { key: key(name), cursor, limit, with_state: true };
                 let Reply::Bytes(json) = group.run(KeyCommand::Page(Box::new(query))) else { panic!() };

@@ -33,7 +33,9 @@ fn fill_sorted_set(name: &str, count: usize) -> Command {
 /// Verifies every collection. Returns the number of garbage rows, which account for all rows without a collection.
 fn garbage(group: &Group) -> usize {
     group.check_counts();
-    let (rows, view, mut bytes) = (group.rows(), group.snapshot().view, 0);
+    let rows = group.rows();
+    let view = group.snapshot().view;
+    let mut bytes = 0;
     for (name, value) in rows.iter().filter_map(|(row, value)| Some((keys::record_key(row)?, value))) {
         bytes += name.len() as u64 + crate::store::record::decode_meta(value).unwrap().0.stored_size();
         verify::check_parts(&*view, name, &|| Ok(())).unwrap();
@@ -78,7 +80,9 @@ fn background_deletion_takes_smaller_steps_on_a_slow_leader() {
             let mut group = Group::with_config(Config { step_rows: 64, ..Config::default() });
             group.run(fill.clone());
             group.run(delete("a"));
-            let (before, snapshot, elapsed) = (group.rows().len(), group.snapshot(), std::cell::Cell::new(0));
+            let before = group.rows().len();
+            let snapshot = group.snapshot();
+            let elapsed = std::cell::Cell::new(0);
             let elapsed_us = &|| elapsed.replace(elapsed.get() + us_per_reading);
             let time = GroupTime { clock: group.clock, wall_offset: 0 };
             let context = BatchContext { elapsed_us, ..BatchContext::at(1, time) };
@@ -89,7 +93,8 @@ fn background_deletion_takes_smaller_steps_on_a_slow_leader() {
             assert!(group.machine.due(group.clock).is_some());
             before - group.rows().len()
         };
-        let (slow, fast) = (rows_deleted_with(20_000), rows_deleted_with(0));
+        let slow = rows_deleted_with(20_000);
+        let fast = rows_deleted_with(0);
         assert!(0 < slow && 2 * slow < fast, "{slow} rows on a slow leader, {fast} on a fast one");
     }
 }
@@ -102,7 +107,8 @@ fn members_move_away_from_their_tombstones() {
         layout.tables.iter().map(|table| table.id).collect::<Vec<_>>()
     };
     group.run(add("a", 200));
-    let (first, mut has_had_two) = (tables(&group), false);
+    let first = tables(&group);
+    let mut has_had_two = false;
     for number in 0..1500 {
         group
             .multi([
@@ -133,7 +139,8 @@ proptest! {
         let names = [1, 1017, 1018, 2000, 2 * MIB].map(|length| text(length, 0));
         let mut model = BTreeMap::new();
         for (number, (step, name, size)) in steps.into_iter().enumerate() {
-            let (name, value) = (&names[name], text([0, MIB - 1, MIB, 3 * MIB][size], number % 10));
+            let name = &names[name];
+            let value = text([0, MIB - 1, MIB, 3 * MIB][size], number % 10);
             let lines = match step {
                 0..=4 => {
                     let pushed = format!("RPUSH list {value}");
@@ -210,7 +217,8 @@ fn flush_removes_members_and_garbage_but_not_the_uploads_of_other_databases() {
     assert_eq!(group.run(flush(Some(0))), Reply::Flushed(SlotSet::all()));
     assert_eq!((garbage(&group), group.machine.publish().counters.unreferenced_bytes), (0, 0));
 
-    let (key, upload) = (Key::new(1, "large".into()).unwrap(), UploadId::default());
+    let key = Key::new(1, "large".into()).unwrap();
+    let upload = UploadId::default();
     group.run(add("a", 1));
     group.run(UploadCommand::put_chunk(key, upload, 0, "x".into()));
     assert_eq!(group.run(flush(Some(0))), Reply::Flushed(SlotSet::default()));
@@ -246,7 +254,8 @@ fn rename_rewrites_members_only_across_slots() {
 fn scan_returns_each_member_once() {
     let mut group = Group::new();
     group.run(add("a", 500));
-    let (mut cursor, mut seen) = (0, BTreeSet::new());
+    let mut cursor = 0;
+    let mut seen = BTreeSet::new();
     loop {
         let options = ScanOptions { cursor, pattern: None, count: 7 };
         let Reply::Array(page) = group.run(SetCommand::Scan { key: key("a"), options }) else { panic!() };
@@ -282,7 +291,8 @@ fn srandmember_rejects_a_huge_count() {
 
 #[test]
 fn collections_migrate_with_their_garbage() {
-    let (mut source, mut target) = (Group::new(), Group::new());
+    let mut source = Group::new();
+    let mut target = Group::new();
     source
         .multi([
             fill_hash("a", 200),
@@ -296,12 +306,13 @@ fn collections_migrate_with_their_garbage() {
     let rows = source.rows().into_iter().filter(|(row, _)| keys::kind_of(row).unwrap().migrates);
     let rows = rows.map(|(row, value)| migration::MigratedRow { row, value: Some(value.into()) }).collect();
     let slots = SlotSet::all();
-    let (begin, freeze) =
-        (migration::Step::Begin { id: 1, slots: slots.clone(), to: 1 }, migration::Step::Freeze(1));
+    let begin = migration::Step::Begin { id: 1, slots: slots.clone(), to: 1 };
+    let freeze = migration::Step::Freeze(1);
     for step in [begin, freeze, migration::Step::Finish(1), migration::Step::Purge] {
         target.run(migrate(step));
     }
-    let ((at, next), last) = (Default::default(), Some(source.machine.publish().counters.version));
+    let (at, next) = Default::default();
+    let last = Some(source.machine.publish().counters.version);
     let clock = source.clock;
     let import = migration::Import {
         id: 2,

@@ -71,7 +71,9 @@ impl Transcript {
     }
 
     fn record(&mut self, title: &str, request: &Request) {
-        let (term, clock, space) = (self.group.term, self.group.clock, self.group.space);
+        let term = self.group.term;
+        let clock = self.group.clock;
+        let space = self.group.space;
         let context = BatchContext { space, ..BatchContext::at(term, GroupTime { clock, wall_offset: 0 }) };
         let snapshot = self.group.snapshot();
         let mut batch = self.group.machine.begin_batch(&*snapshot.view, context);

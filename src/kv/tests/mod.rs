@@ -63,7 +63,9 @@ impl Group {
     }
 
     fn evaluate_on(&mut self, view: &dyn View, request: &Request, effort: Effort) -> Option<Response> {
-        let (term, clock, space) = (self.term, self.clock, self.space);
+        let term = self.term;
+        let clock = self.clock;
+        let space = self.space;
         let context = BatchContext { space, ..BatchContext::at(term, GroupTime { clock, wall_offset: 0 }) };
         let mut batch = self.machine.begin_batch(view, context);
         let response = batch.evaluate(request, effort);
@@ -120,7 +122,8 @@ impl Group {
     }
 
     fn read(&self, command: impl Into<Command>, budget: ReadBudget) -> (ReadProgress, Response) {
-        let (request, mut response) = (pipeline([Transaction::single(command)]), Response::default());
+        let request = pipeline([Transaction::single(command)]);
+        let mut response = Response::default();
         (read(&self.snapshot(), &request, &mut response, self.clock, budget, &|| 0).unwrap(), response)
     }
 
@@ -162,7 +165,8 @@ impl Group {
 
     /// Returns all rows except the counters and the fence, with their values resolved.
     fn rows(&self) -> Rows {
-        let (state, mut rows) = (self.generations.live(), Rows::new());
+        let state = self.generations.live();
+        let mut rows = Rows::new();
         let mut visit = |row: &[u8], value: &[u8]| {
             rows.insert(row.to_vec(), state.value_log().resolve(row, value).unwrap().into_owned());
             ControlFlow::Continue(())
@@ -174,7 +178,8 @@ impl Group {
 
     /// Checks the counters and the cached state against the rows.
     fn check_counts(&self) {
-        let (rows, published) = (self.rows(), self.machine.publish());
+        let rows = self.rows();
+        let published = self.machine.publish();
         let count = |filter: fn(&[u8]) -> bool| rows.keys().filter(|row| filter(row)).count() as u64;
         let Counters { keys: records, expiring, sessions, unreferenced, .. } = published.counters;
         assert_eq!(records, count(|row| keys::record_key(row).is_some()));
@@ -448,7 +453,8 @@ fn watch_detects_a_key_that_was_created_and_deleted() {
     group.term += 1;
     assert!(!group.holds(&untouched), "another leader may have deleted it");
 
-    let (existing, absent) = (group.watch("other"), group.watch("a"));
+    let existing = group.watch("other");
+    let absent = group.watch("a");
     group.run(KeyspaceCommand::Flush { database: None });
     assert!(!group.holds(&existing) && group.holds(&absent));
     group.run(set("a", "1"));
@@ -525,7 +531,8 @@ fn pinned_chunks_outlive_their_key() {
     group.clean_up_after(1000);
     assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0), "only the slots row is left");
 
-    let (request, mut response) = (pipeline([Transaction::single(get("{a}2"))]), Response::default());
+    let request = pipeline([Transaction::single(get("{a}2"))]);
+    let mut response = Response::default();
     read(&old_snapshot, &request, &mut response, group.clock, ReadBudget::Small, &|| 0).unwrap();
     assert!(matches!(response.stop, Some(Stop::Retry(_))), "it is too late to pin the chunks");
 }
@@ -632,9 +639,10 @@ fn listing_pages_through_database_zero() {
 
 #[test]
 fn overloaded_error_stops_the_rest_of_the_request() {
-    let (mut group, elapsed) = (Group::new(), std::cell::Cell::new(0));
-    let (snapshot, config) =
-        (group.snapshot(), Config { long: Config::default().strict, ..Config::default() });
+    let mut group = Group::new();
+    let elapsed = std::cell::Cell::new(0);
+    let snapshot = group.snapshot();
+    let config = Config { long: Config::default().strict, ..Config::default() };
     group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
     let elapsed_us = &|| elapsed.replace(elapsed.get() + 20_000_000);
     let context = BatchContext { elapsed_us, ..BatchContext::at(1, GroupTime { clock: 1, wall_offset: 0 }) };
@@ -690,13 +698,17 @@ proptest! {
         written in prop::collection::vec((0..12u8, any::<bool>()), 0..8),
         (from, to, limit) in (0..12u8, 0..13u8, 1..10usize),
     ) {
-        let (group, row) = (Group::new(), |number: u8| keys::outbox(number.into()));
+        let group = Group::new();
+        let row = |number: u8| keys::outbox(number.into());
         let mut model: Rows = stored.into_iter().map(|number| (row(number), vec![0])).collect();
         let changes = model.iter().map(|(row, value)| (row.clone(), Some(value.clone()))).collect();
         group.generations.live().write(&crate::store::state::WriteBatch { changes }).unwrap();
         let snapshot = group.snapshot();
-        let (environment, applied) = (environment(&snapshot), &snapshot.published);
-        let (caller, budget, state) = (Caller::admin(), Budget::internal(&|| 0), GroupState::of(applied));
+        let environment = environment(&snapshot);
+        let applied = &snapshot.published;
+        let caller = Caller::admin();
+        let budget = Budget::internal(&|| 0);
+        let state = GroupState::of(applied);
         let mut overlay = Overlay::default();
         let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
         for (number, put) in written {
@@ -713,7 +725,8 @@ proptest! {
             Err::<(), _>(CommandError::NOT_A_FLOAT.into())
         });
         prop_assert!(rolled_back.is_err());
-        let (from, to) = (row(from), row(to));
+        let from = row(from);
+        let to = row(to);
         let expected = model.into_iter().filter(|(row, _)| (&from..&to).contains(&row));
         let mut found = Vec::new();
         let visit = |row: &[u8], value: &[u8]| {

@@ -7,10 +7,8 @@ use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
 fn group_with(real_time: bool, time_us: u64) -> Group {
-    let (defaults, scripts) = (
-        Config::default(),
-        ScriptConfig { handler: Some(execute_script_call), real_time, isolates_compiler: false },
-    );
+    let defaults = Config::default();
+    let scripts = ScriptConfig { handler: Some(execute_script_call), real_time, isolates_compiler: false };
     let heavy = Limits { time_us: time_us.min(defaults.heavy.time_us), ..defaults.heavy };
     Group::with_config(Config { scripts, heavy, long: Limits { time_us, ..defaults.strict }, ..defaults })
 }
@@ -461,10 +459,8 @@ fn a_write_is_rolled_back_if_there_is_no_memory_for_its_reply() {
         assert_eq!(group.run(delete("k")), Reply::Integer(response.results.len() as i64));
         response.stop.is_none()
     };
-    let (large, errors) = (
-        "('x'):rep(1e5)",
-        "cjson.decode('[' .. ('{\"err\":\"' .. ('x'):rep(999) .. '\"},'):rep(99) .. '1]')",
-    );
+    let large = "('x'):rep(1e5)";
+    let errors = "cjson.decode('[' .. ('{\"err\":\"' .. ('x'):rep(999) .. '\"},'):rep(99) .. '1]')";
     assert!(is_executed(false, large) && is_executed(true, "1"));
     assert!(!is_executed(true, large) && !is_executed(true, errors));
 }
@@ -483,7 +479,8 @@ fn nothing_is_shared_between_calls() {
 
 #[test]
 fn a_forbidden_key_aborts_the_script() {
-    let (mut group, caller) = (group(), Caller::new(Role::Write, "app/".into()));
+    let mut group = group();
+    let caller = Caller::new(Role::Write, "app/".into());
     group.run(set("secret", "x"));
     for call in ["'get', 'secret'", "'keys', 's*'", "'rename', 'app/k', 'other'"] {
         let source = format!("redis.call('set', 'app/k', 1) pcall(redis.pcall, {call}) return 1");

@@ -105,7 +105,8 @@ impl Tree {
             encode(&LeafCell { key, value: &value, overflow: None })
         } else {
             let (prefix, rest) = key.split_at(key.len().min(self.sizes.key_prefix));
-            let (key_bytes, value_bytes) = (rest.len() as u32, value.len() as u32);
+            let key_bytes = rest.len() as u32;
+            let value_bytes = value.len() as u32;
             let row = if rest.is_empty() { value } else { [rest, &value].concat().into() };
             let overflow =
                 Overflow { number: self.allocate(), key_bytes, value_bytes, checksum: checksum(&row) };
@@ -151,7 +152,8 @@ impl Tree {
             Target::Key(key) => (self.locate_key(store, page, key)?, target),
         };
         let child = page.branch_cell(index)?;
-        let (loaded, edges) = (self.load(store, page, child.page)?, edges.of_cell(page, index));
+        let loaded = self.load(store, page, child.page)?;
+        let edges = edges.of_cell(page, index);
         let written = self.write_below(store, (&loaded, child.total.count), target, element, edges)?;
         let total = child.total + added - written.replaced;
         let cells = self.store_child(BranchCell { total, ..child }, written.page, written.edges)?;
@@ -209,7 +211,9 @@ impl Tree {
             return Ok((page.splice(range, &[]), removed));
         }
         let (start, mut first) = locate_rank(page, count, ranks.start)?;
-        let (mut end, mut kept, mut removed) = (start, Cells::new(), Total::default());
+        let mut end = start;
+        let mut kept = Cells::new();
+        let mut removed = Total::default();
         while first < ranks.end {
             let child = page.branch_cell(end)?;
             let within = ranks.start.saturating_sub(first)..child.total.count.min(ranks.end - first);
@@ -228,7 +232,8 @@ impl Tree {
                 kept.push(encode(&BranchCell { total: child.total - cut, ..child }));
                 removed = removed + cut;
             }
-            (first, end) = (first + child.total.count, end + 1);
+            first += child.total.count;
+            end += 1;
         }
         let mut page = page.splice(start..end, &slices(&kept));
         for index in (start..start + kept.len()).rev() {
@@ -252,11 +257,13 @@ impl Tree {
             return Ok(branch);
         }
         for index in index.saturating_sub(1)..(index + 1).min(branch.len() - 1) {
-            let (left, right) = (load(self, index)?, load(self, index + 1)?);
+            let left = load(self, index)?;
+            let right = load(self, index + 1)?;
             if left.size() + right.size() > self.sizes.page / 4 * 3 {
                 continue;
             }
-            let (kept, merged) = (branch.branch_cell(index)?, branch.branch_cell(index + 1)?);
+            let kept = branch.branch_cell(index)?;
+            let merged = branch.branch_cell(index + 1)?;
             let first = match right.level() {
                 0 => right.cell(0).to_vec(),
                 _ => encode(&BranchCell { separator: merged.separator, ..right.branch_cell(0)? }),
@@ -296,7 +303,8 @@ impl Tree {
                 "the root miscounts the tree"
             );
         }
-        (self.root, self.is_changed) = (root, true);
+        self.root = root;
+        self.is_changed = true;
         store.charge(self.unsaved_bytes)
     }
 

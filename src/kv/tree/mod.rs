@@ -318,7 +318,9 @@ impl Tree {
         key: &[u8],
     ) -> Result<(Page, u64, Result<usize, usize>), Failure> {
         store.charge(self.unsaved_bytes)?;
-        let (mut page, mut count, mut first) = (self.root.clone(), self.len, 0);
+        let mut page = self.root.clone();
+        let mut count = self.len;
+        let mut first = 0;
         while page.level() > 0 {
             let index = self.locate_key(store, &page, key)?;
             let sum = |children: Range<usize>| {
@@ -341,7 +343,8 @@ impl Tree {
         leaf: &Page,
         key: &[u8],
     ) -> Result<Result<usize, usize>, Failure> {
-        let (mut low, mut high) = (0, leaf.len());
+        let mut low = 0;
+        let mut high = leaf.len();
         while low < high {
             let middle = low.midpoint(high);
             match self.element(store, leaf, middle)?.compare(key)? {
@@ -355,7 +358,8 @@ impl Tree {
 
     /// Returns the index of the child in which `key` belongs.
     fn locate_key(&self, store: &dyn PageStore, branch: &Page, key: &[u8]) -> Result<usize, Failure> {
-        let (mut low, mut high) = (0, branch.len());
+        let mut low = 0;
+        let mut high = branch.len();
         while low + 1 < high {
             let middle = low.midpoint(high);
             let child = branch.branch_cell(middle)?;

@@ -146,7 +146,8 @@ impl<'a> Fields<'a> {
 
     #[inline(always)]
     fn leaf_cell(mut self) -> Option<LeafCell<'a>> {
-        let (key, value) = (self.bytes()?, self.bytes()?);
+        let key = self.bytes()?;
+        let value = self.bytes()?;
         let overflow = match self.number()? {
             0 => None,
             _ => Some(Overflow {
@@ -161,7 +162,8 @@ impl<'a> Fields<'a> {
 
     #[inline(always)]
     fn branch_cell(mut self) -> Option<BranchCell<'a>> {
-        let (total, page) = (Total { count: self.number()?, bytes: self.number()? }, self.number()?);
+        let total = Total { count: self.number()?, bytes: self.number()? };
+        let page = self.number()?;
         Some(BranchCell {
             total,
             page,
@@ -272,9 +274,11 @@ impl Page {
 
     /// Returns a copy in which `cells` replace the cells in `range`.
     pub(super) fn splice(&self, range: Range<usize>, cells: &[&[u8]]) -> Page {
-        let (start, end, data) =
-            (self.offset(range.start), self.offset(range.end), &self.0[self.cells_start()..]);
-        let (count, added) = (self.len() - range.len() + cells.len(), cells.iter().map(|cell| cell.len()));
+        let start = self.offset(range.start);
+        let end = self.offset(range.end);
+        let data = &self.0[self.cells_start()..];
+        let count = self.len() - range.len() + cells.len();
+        let added = cells.iter().map(|cell| cell.len());
         let size = HEADER_BYTES + 2 * count + data.len() - (end - start) + added.sum::<usize>();
         assert!(size <= usize::from(u16::MAX), "a page of {size} bytes overflows its offsets");
         let mut page = Vec::with_capacity(size);
@@ -286,7 +290,8 @@ impl Page {
             offset += cell.len();
             page.extend_from_slice(&(offset as u16).to_le_bytes());
         }
-        let (moved_from, shift) = (page.len(), (offset as u16).wrapping_sub(end as u16));
+        let moved_from = page.len();
+        let shift = (offset as u16).wrapping_sub(end as u16);
         page.extend_from_slice(self.ends()[range.end..].as_flattened());
         for end in page[moved_from..].as_chunks_mut().0 {
             *end = u16::from_le_bytes(*end).wrapping_add(shift).to_le_bytes();

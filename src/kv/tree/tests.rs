@@ -106,10 +106,12 @@ proptest! {
 
     #[test]
     fn tree_without_keys_behaves_like_a_vector(steps in steps()) {
-        let (mut rows, mut model) = (Rows::default(), Vec::new());
+        let mut rows = Rows::default();
+        let mut model = Vec::new();
         let mut tree = rows.open(TINY);
         for (kind, start, count, bytes, saves) in steps {
-            let (value, range) = (Blob::from(bytes), range_within(model.len(), start, count));
+            let value = Blob::from(bytes);
+            let range = range_within(model.len(), start, count);
             let rank = match kind {
                 0..8 => 0,
                 8..16 => model.len(),
@@ -143,10 +145,12 @@ proptest! {
 
     #[test]
     fn tree_with_keys_behaves_like_a_map(steps in steps()) {
-        let (mut rows, mut model) = (Rows::default(), BTreeMap::<Blob, Blob>::new());
+        let mut rows = Rows::default();
+        let mut model = BTreeMap::<Blob, Blob>::new();
         let mut tree = rows.open(TINY);
         for (kind, start, count, bytes, saves) in steps {
-            let (key, value) = (Blob::from(bytes), Blob::from(vec![kind; count % 8]));
+            let key = Blob::from(bytes);
+            let value = Blob::from(vec![kind; count % 8]);
             let keys: Vec<Blob> = model.keys().cloned().collect();
             let found = keys.binary_search(&key).map(|rank| rank as u64).map_err(|rank| rank as u64);
             prop_assert_eq!(tree.search(&rows, &key).unwrap(), found);
@@ -205,7 +209,8 @@ fn lookups_and_range_removals_read_few_pages() {
 #[test]
 fn sparse_pages_are_merged() {
     let mut rows = numbered(20_000, Sizes::default());
-    let (mut tree, full) = (rows.open(Sizes::default()), rows.pages.len());
+    let mut tree = rows.open(Sizes::default());
+    let full = rows.pages.len();
     (0..20_000u64).filter(|number| number % 50 != 0).for_each(|number| {
         assert!(tree.remove(&rows, &number.to_be_bytes()).unwrap());
     });
@@ -217,7 +222,8 @@ fn sparse_pages_are_merged() {
 #[test]
 fn check_finds_a_stale_page_and_a_missing_one() {
     let mut rows = numbered(100, TINY);
-    let (before, mut tree) = (rows.pages.clone(), rows.open(TINY));
+    let before = rows.pages.clone();
+    let mut tree = rows.open(TINY);
     tree.remove_range(&rows, 50..51).unwrap();
     rows.save(tree);
     let is_changed = |(number, page): &(u64, Page)| rows.pages[number].bytes() != page.bytes();

@@ -50,7 +50,8 @@ pub struct Budget<'a> {
 impl<'a> Budget<'a> {
     pub fn full(limits: Limits, elapsed_us: &'a dyn Fn() -> u64) -> Budget<'a> {
         let (rows, work_bytes, reply_bytes, channel_bytes, message_bytes, match_steps) = Default::default();
-        let (started_us, max_remaining_us) = (elapsed_us(), Cell::new(limits.time_us));
+        let started_us = elapsed_us();
+        let max_remaining_us = Cell::new(limits.time_us);
         Budget {
             limits,
             reduced: false,
@@ -269,7 +270,8 @@ impl<'a> Budget<'a> {
     /// Returns the failure for a transaction that reads or writes too many bytes.
     pub fn too_much_data(&self) -> Failure {
         let Limits { work_bytes, written_bytes, min_row_bytes, .. } = self.limits;
-        let (work, written) = (work_bytes >> 20, written_bytes >> 20);
+        let work = work_bytes >> 20;
+        let written = written_bytes >> 20;
         let detail = match written_bytes.checked_div(min_row_bytes) {
             Some(rows) => format!("a transaction may write at most {written} MiB and {rows} rows"),
             None => format!(

@@ -77,7 +77,8 @@ pub struct GroupState<'a> {
 
 impl<'a> GroupState<'a> {
     pub fn of(applied: &'a Published) -> GroupState<'a> {
-        let (slots, control) = (Cow::Borrowed(&*applied.slots), Cow::Borrowed(&*applied.control));
+        let slots = Cow::Borrowed(&*applied.slots);
+        let control = Cow::Borrowed(&*applied.control);
         GroupState { counters: applied.counters, slots, control }
     }
 }
@@ -181,7 +182,8 @@ impl<'a> Txn<'a> {
         &mut self,
         action: impl FnOnce(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (savepoint, counters) = (self.overlay.savepoint(), self.state.counters);
+        let savepoint = self.overlay.savepoint();
+        let counters = self.state.counters;
         let result = action(self);
         if let Err(Failure::Command(_)) = result {
             self.overlay.roll_back(savepoint);
@@ -210,13 +212,15 @@ impl<'a> Txn<'a> {
         mut selection: Selection,
         read: impl FnOnce(&mut Selection, &dyn Fn() -> bool) -> Result<Reply, Failure>,
     ) -> Result<Reply, Failure> {
-        let (count, before) = (selection.count(), self.budget.reply_bytes());
+        let count = selection.count();
+        let before = self.budget.reply_bytes();
         let max_bytes = if self.may_stream { self.config().max_unstreamed_bytes } else { u64::MAX };
         let head = read(&mut selection, &|| self.budget.reply_bytes() - before >= max_bytes)?;
         if selection.count() == 0 {
             return Ok(head);
         }
-        let (key, pin) = (key.clone(), Pin::default());
+        let key = key.clone();
+        let pin = Pin::default();
         Ok(Reply::Streamed(Box::new(StreamedReply { head, count, key, rest: selection, pin })))
     }
 
@@ -226,7 +230,8 @@ impl<'a> Txn<'a> {
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (savepoint, version) = (self.overlay.savepoint(), self.state.counters.version);
+        let savepoint = self.overlay.savepoint();
+        let version = self.state.counters.version;
         let result = read(self);
         if (self.overlay.savepoint(), self.state.counters.version) == (savepoint, version) {
             return result;

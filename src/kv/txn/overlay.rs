@@ -213,7 +213,8 @@ impl Overlay {
         }
         let start = self.payload.len();
         EntryItem::Write { row, mutation, change }.append_to(&mut self.payload)?;
-        let (item, size) = (start..self.payload.len(), (self.payload.len() - start + omitted) as u64);
+        let item = start..self.payload.len();
+        let size = (self.payload.len() - start + omitted) as u64;
         let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
         let superseded = previous.filter(|position| *position >= self.committed.writes);
         if let Some(position) = superseded {
@@ -339,7 +340,8 @@ impl Overlay {
     /// Keeps the memory of a transaction that writes the same rows again and again proportional to its effects.
     fn free_superseded_writes(&mut self) {
         let Savepoint { payload: start, writes: first, .. } = self.committed;
-        let (draft, writes) = (self.payload.split_off(start), self.writes.split_off(first));
+        let draft = self.payload.split_off(start);
+        let writes = self.writes.split_off(first);
         self.payload.extend_from_slice(&draft[..writes.first().map_or(0, |write| write.item.start - start)]);
         for write in writes.iter().filter(|write| !write.superseded) {
             let mut previous = write.previous;
@@ -391,8 +393,8 @@ impl Overlay {
             EntryItem::Instruction(instruction.clone()).append_to(&mut self.payload)?;
         }
         for write in self.writes[self.committed.writes..].iter_mut().filter(|write| !write.superseded) {
-            let (encoded, moved_to) =
-                (&draft[write.item.start - start..write.item.end - start], self.payload.len());
+            let encoded = &draft[write.item.start - start..write.item.end - start];
+            let moved_to = self.payload.len();
             match &write.attachment {
                 None => self.payload.extend_from_slice(encoded),
                 Some(attachment) => {

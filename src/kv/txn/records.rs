@@ -361,7 +361,8 @@ impl Txn<'_> {
     pub fn store(&mut self, entry: &KeyEntry<'_>, mut meta: Meta, value: Blob) -> Result<u64, Failure> {
         check_value_size(value.len() as u64, self.config().max_value)?;
         self.require_disk_space();
-        (meta.size, meta.chunks) = (value.len() as u64, None);
+        meta.size = value.len() as u64;
+        meta.chunks = None;
         if value.len() <= CHUNK_SIZE {
             return self.replace(entry, meta, Body::Inline(value), Change::Set);
         }
@@ -508,7 +509,8 @@ impl Txn<'_> {
         }
         self.update_indexes(key, Some(meta), None)?;
         // A rename within a slot allocates its version afterwards.
-        let (value_type, version) = (meta.value_type, self.counters().version.max(meta.version + 1));
+        let value_type = meta.value_type;
+        let version = self.counters().version.max(meta.version + 1);
         let change =
             change.map(|change| Change::Removed { expired: change == Change::Expired, value_type, version });
         self.write(&keys::record(key), Contents::Deleted, change)

@@ -27,7 +27,9 @@ type SizeFn<'a> = dyn Fn(&[u8], &[u8]) -> Result<u64> + 'a;
 ///
 /// [`ErrorCode::Corrupt`] if the index itself is corrupt.
 pub fn verify_state(state: &dyn State, on_progress: &mut dyn FnMut(u64)) -> Result<VerificationStats> {
-    let (view, stats, mut bytes_read) = (state.view()?, Mutex::<VerificationStats>::default(), 0);
+    let view = state.view()?;
+    let stats = Mutex::<VerificationStats>::default();
+    let mut bytes_read = 0;
     let slots = state.get(&keys::SLOTS_ROW)?.map(|row| serde_json::from_slice::<SlotTable>(&row)).transpose();
     let slots =
         slots.map_err(|cause| Error::new(ErrorCode::Corrupt, "cannot decode the slots row").cause(cause))?;
@@ -75,12 +77,14 @@ pub fn record_result(
 /// [`ErrorCode::ValueUnrecoverable`] if they differ, and any error of `view`.
 pub fn check_parts(view: &dyn View, key: &[u8], proceed: Proceed<'_>) -> Result<()> {
     let Some(stored) = view.get(&keys::record(key))? else { return Ok(()) };
-    let ((meta, offset), slot) = (record::decode_meta(&stored)?, slot(key));
+    let (meta, offset) = record::decode_meta(&stored)?;
+    let slot = slot(key);
     check_chunks(view, slot, &meta, proceed)?;
     let Some(collection) = meta.collection else { return Ok(()) };
     let (layout, state) =
         Layout::decode(&stored[offset..]).ok_or_else(|| unrecoverable("the header is malformed".into()))?;
-    let (space, mut bytes) = (space_of(meta.value_type), state.len() as u64);
+    let space = space_of(meta.value_type);
+    let mut bytes = state.len() as u64;
     for table in layout.tables.iter() {
         if view.get(&keys::guard(space, slot, table.id))?.is_none() {
             return Err(unrecoverable("the row that marks the end of the value is missing".into()));
@@ -162,7 +166,8 @@ fn measure(
     size_of: &SizeFn<'_>,
     proceed: Proceed<'_>,
 ) -> Result<(u64, u64)> {
-    let (mut rows, mut bytes) = (0, 0);
+    let mut rows = 0;
+    let mut bytes = 0;
     let visit = |row: &[u8], contents: &[u8]| {
         rows += 1;
         bytes += size_of(row, contents)?;
@@ -181,7 +186,8 @@ pub fn count_leaked_rows(
     is_owned: &dyn Fn(u16) -> bool,
     proceed: Proceed<'_>,
 ) -> Result<u64> {
-    let (mut stored, mut referenced) = (0u64, 0);
+    let mut stored = 0u64;
+    let mut referenced = 0;
     let count_tree = |slot, id, mut stack: Vec<Reference>| {
         let mut rows = 0;
         while let Some(reference) = stack.pop() {
@@ -247,7 +253,9 @@ pub fn read_value(
 ) -> Result<()> {
     const PAGE_ROWS: usize = 64;
     let Some(record) = read(&keys::record(key))? else { return Ok(()) };
-    let (meta, slot, mut ranges) = (&record.meta, slot(key), Vec::new());
+    let meta = &record.meta;
+    let slot = slot(key);
+    let mut ranges = Vec::new();
     match meta.chunks {
         Some(layout) => ranges.push(chunk_range(slot, layout)),
         None => stats.lock().bytes += meta.size,

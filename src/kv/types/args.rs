@@ -226,7 +226,8 @@ impl<'a> Args<'a> {
         if self.len() < 3 {
             return Ok(None);
         }
-        let (count, has_option) = (self.integer(2)?, self.len() > 3);
+        let count = self.integer(2)?;
+        let has_option = self.len() > 3;
         if count == i64::MIN {
             // This is Redis' message, including the missing "be".
             return Err(
@@ -282,7 +283,8 @@ impl<E> MultiPop<E> {
         let key_count = args.at_least(first_key - 1, 1, "ERR numkeys should be greater than 0")?;
         let end_index = first_key + key_count.min(args.len() as u64) as usize;
         let end = parse_end(args, end_index)?;
-        let (mut count, mut next) = (1, end_index + 1);
+        let mut count = 1;
+        let mut next = end_index + 1;
         if args.option(next) == "COUNT" && next + 1 < args.len() {
             count = args.at_least(next + 1, 1, "ERR count should be greater than 0")?;
             next += 2;

@@ -211,7 +211,9 @@ fn parse_combine(args: &Args<'_>) -> ParseResult {
 
 /// `BITFIELD key [GET type offset | SET type offset value | INCRBY type offset amount | OVERFLOW mode] ...`
 fn parse_fields(args: &Args<'_>, may_write: bool) -> ParseResult {
-    let (mut operations, mut overflow, mut index) = (Vec::new(), Overflow::Wrap, 2);
+    let mut operations = Vec::new();
+    let mut overflow = Overflow::Wrap;
+    let mut index = 2;
     while index < args.len() {
         let subcommand = args.option(index);
         let length = match &subcommand[..] {
@@ -286,7 +288,8 @@ impl FieldOperation {
 
     /// Applies the operation to `window`, which starts at [`FieldOperation::first_byte`], and returns the reply.
     fn apply(&self, window: &mut Window) -> Reply {
-        let (shift, modulus) = (128 - self.offset % 8 - u32::from(self.width), 1_i128 << self.width);
+        let shift = 128 - self.offset % 8 - u32::from(self.width);
+        let modulus = 1_i128 << self.width;
         let min = if self.signed { -modulus / 2 } else { 0 };
         let wrap = |value: i128| ((value - min) & (modulus - 1)) + min;
         let bits = u128::from_be_bytes(*window);
@@ -322,7 +325,8 @@ fn access_fields(txn: &mut Txn<'_>, key: &Key, operations: &[FieldOperation]) ->
         };
         return operations.iter().map(get).collect();
     };
-    let (mut editor, mut replies) = (Editor::open(txn, entry, min_len)?, Vec::new());
+    let mut editor = Editor::open(txn, entry, min_len)?;
+    let mut replies = Vec::new();
     for operation in operations {
         let mut window = Window::default();
         editor.read(txn, operation.first_byte(), &mut window[..operation.byte_count()])?;
@@ -344,7 +348,8 @@ impl BitRange {
     fn resolve(&self, length: u64) -> Range<u64> {
         let (count, scale) = if self.in_bits { (length * 8, 1) } else { (length, 8) };
         let absolute = |at: i64| u64::try_from(at).unwrap_or_else(|_| count.saturating_add_signed(at));
-        let (start, end) = (absolute(self.start), count.min(absolute(self.end.unwrap_or(-1)) + 1));
+        let start = absolute(self.start);
+        let end = count.min(absolute(self.end.unwrap_or(-1)) + 1);
         if start < end { start * scale..end * scale } else { 0..0 }
     }
 }
@@ -374,7 +379,8 @@ fn count(txn: &mut Txn<'_>, key: &Key, range: &BitRange) -> Result<u64, Failure>
     if !entry.exists() || range.start < 0 && range.end.is_some_and(|end| end < range.start) {
         return Ok(0);
     }
-    let (reader, bits) = (Reader::open(txn, &entry)?, range.resolve(entry.size()));
+    let reader = Reader::open(txn, &entry)?;
+    let bits = range.resolve(entry.size());
     if let Some(ones) = reader.ones().filter(|_| bits == (0..entry.size() * 8)) {
         return Ok(ones);
     }
@@ -396,10 +402,12 @@ fn position(txn: &mut Txn<'_>, key: &Key, bit: bool, range: &BitRange) -> Result
     if !entry.exists() {
         return Ok((!bit).then_some(0));
     }
-    let (reader, bits) = (Reader::open(txn, &entry)?, range.resolve(entry.size()));
+    let reader = Reader::open(txn, &entry)?;
+    let bits = range.resolve(entry.size());
     let other = if bit { 0 } else { 0xff };
     // `next` is the first bit that has not been examined. Bits that the scan skips are zeros.
-    let (mut found, mut next) = (None, bits.start);
+    let mut found = None;
+    let mut next = bits.start;
     scan_bits(txn, &reader, &bits, |offset, slice| {
         if !bit && offset * 8 > next {
             return ControlFlow::Break(());
@@ -424,7 +432,8 @@ fn combine(
     destination: &Key,
     sources: &[Key],
 ) -> Result<Reply, Failure> {
-    let (mut result, mut length) = (BTreeMap::<u64, Vec<u8>>::new(), 0);
+    let mut result = BTreeMap::<u64, Vec<u8>>::new();
+    let mut length = 0;
     for (index, key) in sources.iter().enumerate() {
         let entry = txn.lookup_string(key)?;
         let reader = Reader::open(txn, &entry)?;

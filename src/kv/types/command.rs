@@ -199,7 +199,8 @@ impl Command {
 
     /// Returns a checksum that tells this command from most others in its pipeline, on any node.
     pub fn fingerprint(&self) -> u32 {
-        let (mut start, mut hasher) = ([0; 256], crc32fast::Hasher::new());
+        let mut start = [0; 256];
+        let mut hasher = crc32fast::Hasher::new();
         // The encoding of a long command ends where the buffer is full.
         let _ = postcard::to_slice(self, &mut start);
         hasher.update(&start);
@@ -277,7 +278,8 @@ pub enum Gather {
 impl Gather {
     /// Combines `replies`, which must be in the same order as the keys. The first error becomes the result.
     pub fn merge(self, replies: impl IntoIterator<Item = Reply>) -> Reply {
-        let (mut elements, mut sum) = (Vec::new(), 0);
+        let mut elements = Vec::new();
+        let mut sum = 0;
         for reply in replies {
             match reply {
                 Reply::Error(_) => return reply,

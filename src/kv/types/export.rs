@@ -101,7 +101,8 @@ impl PageQuery {
         let key = &self.key;
         let entry = txn.lookup(key)?;
         let Some(meta) = visible_meta(txn, &entry)? else { return Ok(None) };
-        let (key_type, length) = (key_type(meta.value_type), meta.collection.map_or(0, |rows| rows.length));
+        let key_type = key_type(meta.value_type);
+        let length = meta.collection.map_or(0, |rows| rows.length);
         let decode = |text| postcard::from_bytes::<PageCursor>(&BASE64.decode(text).ok()?).ok();
         let cursor = self.cursor.as_ref().map(|text| decode(text).ok_or_else(invalid_cursor)).transpose()?;
         let mut page = PageBuilder { items: Vec::new(), bytes: 0, limit: self.limit.max(1) };

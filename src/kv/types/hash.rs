@@ -250,7 +250,8 @@ impl HashCommand {
             }
             Self::Length(_) => Ok(Reply::Integer(hash.len() as i64)),
             Self::GetAll(key) | Self::Fields(key) | Self::Values(key) => {
-                let (names, values) = (!matches!(self, Self::Values(_)), !matches!(self, Self::Fields(_)));
+                let names = !matches!(self, Self::Values(_));
+                let values = !matches!(self, Self::Fields(_));
                 let selection = Selection::Hash { cursor: 0, count: hash.len(), names, values };
                 txn.reply_with(key, selection, |selection, is_full| {
                     read_fields(txn, &hash, selection, is_full)

@@ -74,7 +74,8 @@ impl HyperLogLogCommand {
                 false => return Ok(Reply::Integer(0)),
             },
             Self::Merge { destination, .. } => {
-                let (sketch, entry) = (union(txn, self.keys())?, txn.lookup(destination)?);
+                let sketch = union(txn, self.keys())?;
+                let entry = txn.lookup(destination)?;
                 store_plain(txn, &entry, sketch.encode().into(), entry.expires())?;
                 (destination, Reply::Ok)
             }
@@ -117,7 +118,8 @@ impl Sketch {
     }
 
     fn merge_sparse(&mut self, opcodes: &[u8]) -> Option<()> {
-        let (mut opcodes, mut rest) = (opcodes.iter().copied(), &mut self.registers[..]);
+        let mut opcodes = opcodes.iter().copied();
+        let mut rest = &mut self.registers[..];
         while let Some(opcode) = opcodes.next() {
             let (value, length) = match opcode {
                 0x00..0x40 => (0, usize::from(opcode)),
@@ -159,7 +161,8 @@ impl Sketch {
 
     fn estimate(&self) -> i64 {
         const MAX_VALUE: usize = 64 - INDEX_BITS as usize + 1;
-        let (mut histogram, count) = ([0u32; 64], REGISTERS as f64);
+        let mut histogram = [0u32; 64];
+        let count = REGISTERS as f64;
         self.registers.iter().for_each(|register| histogram[usize::from(register & 63)] += 1);
         let histogram = histogram.map(f64::from);
         let high = count * tau((count - histogram[MAX_VALUE]) / count);
@@ -187,10 +190,14 @@ fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
     }
-    let (mut weight, mut sum, mut previous) = (1.0, x, f64::NAN);
+    let mut weight = 1.0;
+    let mut sum = x;
+    let mut previous = f64::NAN;
     while sum != previous {
         x *= x;
-        (previous, sum, weight) = (sum, sum + x * weight, 2.0 * weight);
+        previous = sum;
+        sum += x * weight;
+        weight = 2.0 * weight;
     }
     sum
 }
@@ -199,7 +206,9 @@ fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;
     }
-    let (mut weight, mut sum, mut previous) = (0.5, 1.0 - x, f64::NAN);
+    let mut weight = 0.5;
+    let mut sum = 1.0 - x;
+    let mut previous = f64::NAN;
     while sum != previous {
         x = x.sqrt();
         (previous, sum, weight) = (sum, sum - (1.0 - x).powi(2) * weight, weight / 2.0);
@@ -231,7 +240,8 @@ fn add(txn: &mut Txn<'_>, key: &Key, elements: &[Blob]) -> Result<bool, Failure>
             return add_in_place(txn, entry, &header, elements);
         }
     }
-    let (mut sketch, mut is_changed) = (Sketch::empty(), !entry.exists());
+    let mut sketch = Sketch::empty();
+    let mut is_changed = !entry.exists();
     sketch.merge(txn, &entry)?;
     for (index, value) in elements.iter().map(|element| locate(element)) {
         is_changed |= value > sketch.registers[index];
@@ -253,7 +263,8 @@ fn add_in_place(
     // Four registers share three bytes.
     let offset_of = |index: usize| (HEADER_LEN + index / 4 * 3) as u64;
     let raise = |bytes: &[u8], index: usize, value: u8| {
-        let (bits, shift) = (u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]), 6 * (index % 4));
+        let bits = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
+        let shift = 6 * (index % 4);
         (u32::from(value) > bits >> shift & 63).then(|| bits & !(63 << shift) | u32::from(value) << shift)
     };
     let mut updates = Vec::new();

@@ -41,7 +41,8 @@ pub(super) fn add(
         converted.ok_or(CommandError::new("ERR an item does not fit the type of its key"))
     }
     let value = |item| if let Item::Value(value) = item { Some(Blob::from(value.0)) } else { None };
-    let (key, count) = (key.clone(), items.len() as i64);
+    let key = key.clone();
+    let count = items.len() as i64;
     let reply = match key_type {
         KeyType::Stream => return stream::load(txn, &key, items).map(|()| true),
         KeyType::String => return Err(CommandError::WRONG_TYPE.into()),

@@ -307,7 +307,9 @@ REFCOUNT <key>
 
 /// `COPY source destination [DB database] [REPLACE]`
 fn parse_copy(args: &Args<'_>) -> ParseResult {
-    let (mut database, mut replace, mut index) = (args.database, false, 3);
+    let mut database = args.database;
+    let mut replace = false;
+    let mut index = 3;
     while index < args.len() {
         match &args.option(index)[..] {
             "REPLACE" => replace = true,
@@ -319,7 +321,8 @@ fn parse_copy(args: &Args<'_>) -> ParseResult {
         }
         index += 1;
     }
-    let (from, to) = (args.key(1)?, args.key_in(database, 2)?);
+    let from = args.key(1)?;
+    let to = args.key_in(database, 2)?;
     if from == to {
         return Err(CommandError::new("ERR source and destination objects are the same"));
     }
@@ -395,7 +398,10 @@ fn parse_rename(args: &Args<'_>, replace: bool) -> ParseResult {
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ frequency]`. Nothing is evicted, so the last two
 /// have no effect.
 fn parse_restore(args: &Args<'_>) -> ParseResult {
-    let (mut replace, mut unit, mut eviction, mut index) = (false, TimeUnit::Milliseconds, None, 4);
+    let mut replace = false;
+    let mut unit = TimeUnit::Milliseconds;
+    let mut eviction = None;
+    let mut index = 4;
     while index < args.len() {
         let option = args.option(index);
         match &option[..] {
@@ -440,7 +446,8 @@ fn parse_sort(args: &Args<'_>, may_store: bool) -> ParseResult {
     };
     let mut index = 2;
     while index < args.len() {
-        let (option, remaining) = (args.option(index), args.len() - index - 1);
+        let option = args.option(index);
+        let remaining = args.len() - index - 1;
         index += 1;
         match &option[..] {
             "ASC" => sort.order = Order::Ascending,
@@ -452,7 +459,8 @@ fn parse_sort(args: &Args<'_>, may_store: bool) -> ParseResult {
                 index += 2;
             }
             "STORE" if may_store && remaining >= 1 => {
-                (sort.destination, index) = (Some(args.key(index)?), index + 1)
+                sort.destination = Some(args.key(index)?);
+                index += 1;
             }
             // Once a pattern has turned sorting off, it stays off.
             "BY" if remaining >= 1 => {
@@ -563,7 +571,8 @@ fn ttl(txn: &mut Txn<'_>, key: &Key, absolute: bool, milliseconds: bool) -> Resu
 }
 
 fn expire(txn: &mut Txn<'_>, key: &Key, expiry: Expiry, flags: ExpireFlags) -> Result<bool, Failure> {
-    let (entry, time) = (txn.lookup(key)?, expiry.resolve(txn));
+    let entry = txn.lookup(key)?;
+    let time = expiry.resolve(txn);
     if !entry.exists() || !flags.allow(entry.expires(), time) {
         return Ok(false);
     }
@@ -579,7 +588,8 @@ fn persist(txn: &mut Txn<'_>, key: &Key) -> Result<bool, Failure> {
 }
 
 fn rename(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<Reply, Failure> {
-    let (source, destination) = (txn.lookup(from)?, txn.lookup(to)?);
+    let source = txn.lookup(from)?;
+    let destination = txn.lookup(to)?;
     if !source.exists() {
         return Err(CommandError::new("ERR no such key").into());
     }
@@ -595,7 +605,8 @@ fn rename(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<Repl
 }
 
 fn move_key(txn: &mut Txn<'_>, from: &Key, to: &Key) -> Result<bool, Failure> {
-    let (source, destination) = (txn.lookup(from)?, txn.lookup(to)?);
+    let source = txn.lookup(from)?;
+    let destination = txn.lookup(to)?;
     if !source.exists() || destination.exists() {
         return Ok(false);
     }
@@ -608,7 +619,8 @@ fn copy(txn: &mut Txn<'_>, from: &Key, to: &Key, replace: bool) -> Result<bool, 
     if from == to {
         return Err(CommandError::new("ERR source and destination objects are the same").into());
     }
-    let (source, destination) = (txn.lookup(from)?, txn.lookup(to)?);
+    let source = txn.lookup(from)?;
+    let destination = txn.lookup(to)?;
     if !source.exists() || (!replace && destination.exists()) {
         return Ok(false);
     }

@@ -136,7 +136,9 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
         migrated_to: migrated_to(txn.migrations()),
         ..Page::default()
     };
-    let (mut weight, mut scanned_rows, mut scanned_bytes) = (0, 0, 0);
+    let mut weight = 0;
+    let mut scanned_rows = 0;
+    let mut scanned_bytes = 0;
     for (from, to) in ranges {
         if page.after.is_some() {
             break;

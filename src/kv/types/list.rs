@@ -348,7 +348,8 @@ fn parse_insert(args: &Args<'_>) -> ParseResult {
 /// `LREM key count element`
 fn parse_remove(args: &Args<'_>) -> ParseResult {
     let count = args.integer(2)?;
-    let (from, max_matches) = (end_from_sign(count), unlimited_if_zero(count.unsigned_abs()));
+    let from = end_from_sign(count);
+    let max_matches = unlimited_if_zero(count.unsigned_abs());
     let search = Search { from, max_matches, ..Search::first(args.blob(3)) };
     Ok(ListCommand::Remove { key: args.key(1)?, search }.into())
 }
@@ -359,7 +360,8 @@ fn parse_position(args: &Args<'_>) -> ParseResult {
         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to \
          start from the end of the list",
     );
-    let (mut search, mut as_array) = (Search::first(args.blob(2)), false);
+    let mut search = Search::first(args.blob(2));
+    let mut as_array = false;
     for index in (3..args.len()).step_by(2) {
         let limit = |error| args.at_least(index + 1, 0, error).map(unlimited_if_zero);
         match &args.option(index)[..] {
@@ -377,7 +379,10 @@ fn parse_position(args: &Args<'_>) -> ParseResult {
                 search.skip = rank.unsigned_abs().checked_sub(1).ok_or(ZERO_RANK)?;
                 search.from = end_from_sign(rank);
             }
-            "COUNT" => (search.max_matches, as_array) = (limit("ERR COUNT can't be negative")?, true),
+            "COUNT" => {
+                search.max_matches = limit("ERR COUNT can't be negative")?;
+                as_array = true;
+            }
             "MAXLEN" => search.max_compared = limit("ERR MAXLEN can't be negative")?,
             _ => return Err(SYNTAX),
         }
@@ -445,7 +450,9 @@ impl List<'_> {
     /// Returns the indexes of the matches, in the order in which they were found.
     fn search(&self, txn: &Txn<'_>, search: &Search) -> Result<Vec<u64>, Failure> {
         txn.budget.charge_work(search.element.len() as u64)?;
-        let (mut found, mut skip, checksum) = (Vec::new(), search.skip, checksum(&search.element));
+        let mut found = Vec::new();
+        let mut skip = search.skip;
+        let checksum = checksum(&search.element);
         let (mut indexes, order) = self.outermost(search.from, search.max_compared);
         self.tree.scan(txn, indexes.clone(), order, |element| {
             let index = order.next(&mut indexes).ok_or_else(malformed)?;
@@ -484,7 +491,8 @@ pub(super) fn read_piece(
 /// Converts inclusive indexes, which count from the end if they are negative, to a range within `0..length`.
 pub(super) fn index_range(start: i64, stop: i64, length: u64) -> Range<u64> {
     let absolute = |index: i64| if index < 0 { index + length as i64 } else { index };
-    let (start, stop) = (absolute(start).max(0), absolute(stop).min(length as i64 - 1));
+    let start = absolute(start).max(0);
+    let stop = absolute(stop).min(length as i64 - 1);
     if start > stop { 0..0 } else { start as u64..stop as u64 + 1 }
 }
 

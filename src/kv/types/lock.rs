@@ -93,7 +93,8 @@ impl LockCommand {
             }
             LockAction::Acquire { claim, purpose, replaces } => {
                 check_length(purpose.len().max(claim.progress.len()))?;
-                let (purpose, claim) = (crate::text::sanitize(purpose), claim.clone());
+                let purpose = crate::text::sanitize(purpose);
+                let claim = claim.clone();
                 acquire(
                     txn,
                     Lock { databases: self.databases, purpose, claim, cursor: Blob::default(), closer: None },

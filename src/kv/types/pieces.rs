@@ -8,7 +8,9 @@ use crate::kv::txn::strings::blocks;
 /// Reads the next piece of `selection`, and removes it from the selection. `txn` must read the snapshot that the
 /// selection was made on.
 pub fn read_piece(txn: &mut Txn<'_>, key: &Key, selection: &mut Selection) -> Result<Reply, Failure> {
-    let (entry, before, txn) = (txn.lookup(key)?, selection.count(), &*txn);
+    let entry = txn.lookup(key)?;
+    let before = selection.count();
+    let txn = &*txn;
     let is_full = &|| txn.budget.reply_bytes() >= txn.config().piece_bytes;
     let piece = match selection {
         Selection::List(_) => list::read_piece(txn, entry, selection, is_full),

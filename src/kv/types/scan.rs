@@ -22,7 +22,9 @@ pub struct KeyScan {
 pub(crate) fn parse_scan(args: &Args<'_>) -> Result<KeyScan, CommandError> {
     let cursor = std::str::from_utf8(args.get(1)).ok().and_then(|text| text.parse::<u64>().ok());
     let cursor = cursor.ok_or(CommandError::new("ERR invalid cursor"))?;
-    let (mut pattern, mut count, mut type_name) = ("*".into(), 10, None);
+    let mut pattern = "*".into();
+    let mut count = 10;
+    let mut type_name = None;
     for index in (2..args.len()).step_by(2) {
         match &args.option(index)[..] {
             _ if index + 1 == args.len() => return Err(SYNTAX),

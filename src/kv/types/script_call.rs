@@ -175,9 +175,11 @@ fn list(
     }
     let query = ListQuery { prefix: prefix.into(), after, limit: scan.count, values: false };
     let Reply::Page(page) = KeyspaceCommand::List(query).execute(txn)? else { return Err(malformed()) };
-    let (mut matcher, mut found) = (txn.budget.matcher(), Vec::new());
+    let mut matcher = txn.budget.matcher();
+    let mut found = Vec::new();
     for entry in page.entries {
-        let (name, actual) = (split_database(&entry.key).1, key_type(entry.value_type).as_str().as_bytes());
+        let name = split_database(&entry.key).1;
+        let actual = key_type(entry.value_type).as_str().as_bytes();
         if scan.type_name.as_ref().is_none_or(|wanted| wanted.eq_ignore_ascii_case(actual))
             && matcher.matches(&scan.pattern, name)?
         {
@@ -204,7 +206,8 @@ fn keys(txn: &mut Txn<'_>, database: u8, pattern: Blob) -> Result<Reply, Failure
 /// keys from one run to the next, so an error would stop them for good after a failover.
 fn scan(txn: &mut Txn<'_>, database: u8, scan: &KeyScan) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "SCAN")?;
-    let (tenant, cursors) = (txn.caller().tenant(), Arc::clone(&txn.config().scan_cursors));
+    let tenant = txn.caller().tenant();
+    let cursors = Arc::clone(&txn.config().scan_cursors);
     let after = cursors.get(tenant, scan.cursor).map(|name| stored_key(database, &name).into());
     let (found, after) = list(txn, database, scan, after)?;
     let cursor = after.map_or(0, |after| cursors.issue_to_script(tenant, split_database(&after).1));

@@ -41,12 +41,13 @@ impl From<DecodeError> for Failure {
 pub(super) fn dump(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let entry = txn.lookup(key)?;
     let Some(meta) = visible_meta(txn, &entry)? else { return Ok(Reply::Nil) };
-    let (key_type, length) =
-        (key_type(meta.value_type), meta.collection.map_or(meta.size, |rows| rows.length));
+    let key_type = key_type(meta.value_type);
+    let length = meta.collection.map_or(meta.size, |rows| rows.length);
     // A stream is in the spool and in the payload at the same time.
     txn.charge_reply(meta.size * if key_type == KeyType::Stream { 2 } else { 1 })?;
     let value_type = rdb::type_of(key_type, meta.field_expiry.map(|_| Dialect::Redis));
-    let (mut encoder, mut payload) = (Encoder::new(Cursor::new(Vec::new())), vec![value_type]);
+    let mut encoder = Encoder::new(Cursor::new(Vec::new()));
+    let mut payload = vec![value_type];
     encoder.begin(&mut payload, value_type, length).map_err(|_| malformed())?;
     if key_type == KeyType::String {
         payload.extend_from_slice(&txn.read_value(&entry)?);
@@ -94,7 +95,9 @@ impl Restore {
     }
 
     fn load(&self, txn: &mut Txn<'_>, body: impl Read, version: u16) -> Result<(), Failure> {
-        let (mut key_type, mut string, mut step) = (KeyType::String, Vec::new(), Vec::new());
+        let mut key_type = KeyType::String;
+        let mut string = Vec::new();
+        let mut step = Vec::new();
         let mut step_bytes = 0;
         let add = |txn: &mut Txn<'_>, key_type, step| match items::add(txn, &self.key, key_type, step)? {
             true => Ok(()),

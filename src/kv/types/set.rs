@@ -227,7 +227,8 @@ impl SetCommand {
                 }
             }
             Self::IntersectionLength { keys, limit } => txn.with_scratch_memory(|txn| {
-                let (sets, mut count) = (open_all(txn, keys)?, 0);
+                let sets = open_all(txn, keys)?;
+                let mut count = 0;
                 intersect(txn, sets, |_| {
                     count += 1;
                     Ok(if count == *limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -253,7 +254,8 @@ fn parse_intersection_length(args: &Args<'_>) -> ParseResult {
     if count > args.len() as u64 - 2 {
         return Err(CommandError::new("ERR Number of keys can't be greater than number of args"));
     }
-    let (end, mut limit) = (2 + count as usize, 0);
+    let end = 2 + count as usize;
+    let mut limit = 0;
     for index in (end..args.len()).step_by(2) {
         if args.option(index) != "LIMIT" || index + 1 == args.len() {
             return Err(SYNTAX);
@@ -408,7 +410,9 @@ fn open_all<'k>(txn: &mut Txn<'_>, keys: &'k [Key]) -> Result<Vec<SetReader<'k>>
 
 /// Charges the budget for the memory of the result.
 fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<BTreeSet<Blob>, Failure> {
-    let (sets, txn, mut members) = (open_all(txn, keys)?, &*txn, BTreeSet::new());
+    let sets = open_all(txn, keys)?;
+    let txn = &*txn;
+    let mut members = BTreeSet::new();
     let mut add = |member: Blob| {
         // A slice would keep its row or header in memory.
         if !members.contains(&member) {

@@ -127,7 +127,8 @@ impl Sort {
                 by_number.then_with(|| (&left.bytes, &left.element).cmp(&(&right.bytes, &right.element)));
             if self.order == Order::Ascending { ordering } else { ordering.reverse() }
         };
-        let (mut candidates, mut memory) = (Vec::new(), 0);
+        let mut candidates = Vec::new();
+        let mut memory = 0;
         let mut query = PageQuery { key: self.key.clone(), cursor: None, limit: PAGE_LEN, with_state: false };
         while let Some(page) = txn.with_scratch_memory(|txn| query.read(txn))? {
             for item in page.items {

@@ -341,7 +341,8 @@ fn parse_set_options(args: &Args<'_>, mut index: usize, mut set: Set) -> Result<
     // As in Redis, an option may be repeated, and the time is parsed only after the syntax has been checked.
     let mut expiry = None;
     while index < args.len() {
-        let (option, has_operand) = (args.option(index), index + 1 < args.len());
+        let option = args.option(index);
+        let has_operand = index + 1 < args.len();
         let allows =
             |condition| [Condition::Any, condition].contains(&set.condition) && set.if_value.is_none();
         match (&option[..], TimeUnit::of_option(&option)) {
@@ -414,7 +415,11 @@ fn parse_ttl(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<Ttl, Comma
 
 /// `LCS key key [LEN] [IDX] [MINMATCHLEN length] [WITHMATCHLEN]`
 fn parse_common_subsequence(args: &Args<'_>) -> ParseResult {
-    let (mut length, mut indexes, mut with_lengths, mut min_len, mut index) = (false, false, false, 0, 3);
+    let mut length = false;
+    let mut indexes = false;
+    let mut with_lengths = false;
+    let mut min_len = 0;
+    let mut index = 3;
     while index < args.len() {
         match &args.option(index)[..] {
             "LEN" => length = true,
@@ -498,7 +503,8 @@ fn byte_range(start: i64, end: i64, length: u64) -> Range<u64> {
     if start < 0 && end < 0 && start > end {
         return 0..0;
     }
-    let (start, end) = (absolute(start), absolute(end).min(length - 1));
+    let start = absolute(start);
+    let end = absolute(end).min(length - 1);
     if start > end { 0..0 } else { start as u64..end as u64 + 1 }
 }
 
@@ -607,7 +613,8 @@ fn write_at(
     bytes: &[u8],
     event: &'static str,
 ) -> Result<Reply, Failure> {
-    let (key, length) = (entry.key(), offset.saturating_add(bytes.len() as u64).max(entry.size()));
+    let key = entry.key();
+    let length = offset.saturating_add(bytes.len() as u64).max(entry.size());
     let mut editor = Editor::open(txn, entry, length)?;
     editor.write(txn, offset, bytes)?;
     editor.save(txn)?;

@@ -27,7 +27,8 @@ pub(super) fn execute(
     if entries.iter().any(|entry| entry.is_other_than_string()) {
         return Err(CommandError::new("ERR The specified keys must contain string values").into());
     }
-    let (left, right) = (txn.read_value(&entries[0])?, txn.read_value(&entries[1])?);
+    let left = txn.read_value(&entries[0])?;
+    let right = txn.read_value(&entries[1])?;
     let pairs = txn.with_scratch_memory(|txn| matching_pairs(txn, &left, &right))?;
     let integer = |number: usize| Reply::Integer(number as i64);
     let (min_len, with_lengths) = match output {
@@ -57,21 +58,26 @@ fn matching_pairs(txn: &Txn<'_>, left: &[u8], right: &[u8]) -> Result<Vec<(usize
     let pair_bytes = left.len().min(right.len()) * size_of::<(usize, usize)>();
     let memory = (left.len() as u64).saturating_mul(8 * words_per_row as u64);
     txn.charge_reply(memory.saturating_add((4 * right.len() + pair_bytes) as u64))?;
-    let (mut lengths, mut goes_up) = (vec![0u32; right.len()], vec![0u64; left.len() * words_per_row]);
+    let mut lengths = vec![0u32; right.len()];
+    let mut goes_up = vec![0u64; left.len() * words_per_row];
     for (byte, row) in left.iter().zip(goes_up.chunks_mut(words_per_row.max(1))) {
         txn.budget.charge_work(right.len() as u64)?;
-        let (mut diagonal, mut previous) = (0, 0);
+        let mut diagonal = 0;
+        let mut previous = 0;
         for (column, (other, length)) in right.iter().zip(&mut lengths).enumerate() {
             row[column / 64] |= u64::from(*length > previous) << (column % 64);
             previous = if byte == other { diagonal + 1 } else { previous.max(*length) };
             diagonal = std::mem::replace(length, previous);
         }
     }
-    let (mut rows, mut columns, mut pairs) = (left.len(), right.len(), Vec::new());
+    let mut rows = left.len();
+    let mut columns = right.len();
+    let mut pairs = Vec::new();
     while let (Some(row), Some(column)) = (rows.checked_sub(1), columns.checked_sub(1)) {
         if left[row] == right[column] {
             pairs.push((row, column));
-            (rows, columns) = (row, column);
+            rows = row;
+            columns = column;
         } else if goes_up[row * words_per_row + column / 64] >> (column % 64) & 1 == 1 {
             rows = row;
         } else {

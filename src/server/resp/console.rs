@@ -35,7 +35,8 @@ pub(in crate::server) fn run_command(
         if session.node.router.has_monitors() {
             journal::feed_monitors(&session, call, &arguments);
         }
-        let (started, mut cost) = (Instant::now(), Cost::default());
+        let started = Instant::now();
+        let mut cost = Cost::default();
         let result = metered(&mut cost, pin!(execute(&mut session, call.spec, &arguments))).await;
         session.await_interrupted().await;
         Journal::default().record_single(
@@ -49,8 +50,9 @@ pub(in crate::server) fn run_command(
 }
 
 async fn execute(session: &mut Session, spec: &'static Spec, arguments: &[Bytes]) -> CommandResult {
-    let (caller, args, name) =
-        (session.caller()?, session.args(arguments), commands::full_name(spec, arguments));
+    let caller = session.caller()?;
+    let args = session.args(arguments);
+    let name = commands::full_name(spec, arguments);
     caller.check_role(spec.role).map_err(|error| from_error(&error))?;
     let has_state = spec.allows_anonymous
         || matches!(spec.handler, Handler::Control(_))

@@ -213,7 +213,8 @@ mod tests {
             (false, "*4\r\n*2\r\n$1\r\na\r\n*1\r\n$-1\r\n*0\r\n:-1\r\n-ERR two  lines\r\n"),
             (true, "*4\r\n%1\r\n$1\r\na\r\n*1\r\n_\r\n*0\r\n:-1\r\n-ERR two  lines\r\n"),
         ] {
-            let (mut encoder, mut out) = (Encoder::new(reply.clone(), resp3), Vec::new());
+            let mut encoder = Encoder::new(reply.clone(), resp3);
+            let mut out = Vec::new();
             while !matches!(encoder.encode(&mut out, 1), Step::Done) {}
             assert_eq!(String::from_utf8(out).unwrap(), expected);
         }

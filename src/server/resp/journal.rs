@@ -69,7 +69,8 @@ impl Journal {
 
     /// Records the next `execution.count` commands.
     pub fn record(&mut self, session: &Session, execution: Execution<'_>, failures: &Failures) {
-        let (activity, lines) = (&session.node.activity, &self.lines[self.recorded..][..execution.count]);
+        let activity = &session.node.activity;
+        let lines = &self.lines[self.recorded..][..execution.count];
         let name = |line: &Line| {
             commands::full_name(
                 line.call.spec,
@@ -142,15 +143,17 @@ impl Journal {
 /// Records a request that was refused before it was parsed. `arguments` is empty if it could not even be read.
 pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &CommandError) {
     let spec = arguments.first().and_then(|name| commands::find(name));
-    let (activity, name) = (&session.node.activity, spec.map(|spec| commands::full_name(spec, arguments)));
+    let activity = &session.node.activity;
+    let name = spec.map(|spec| commands::full_name(spec, arguments));
     activity.statistics.lock().add_rejection(name, status_of(error), &error.text());
     // The error for an unknown command quotes its arguments, which may be a password.
     let cause = cause_of(error).filter(|_| spec.is_some() || arguments.is_empty());
     if let Some((caller, cause)) = session.caller.as_ref().zip(cause) {
-        let (command, database) = (name.unwrap_or("(unknown)").to_owned(), session.database);
+        let command = name.unwrap_or("(unknown)").to_owned();
+        let database = session.database;
         let key = spec.and_then(|spec| first_key(spec, database, arguments));
-        let (audience, arguments) =
-            (Audience::new(caller, key.as_deref(), false), vec![command.clone().into()]);
+        let audience = Audience::new(caller, key.as_deref(), false);
+        let arguments = vec![command.clone().into()];
         let summary = Summary { audience, client: sender(session), command, database, arguments };
         activity.slow_log.add_failure(
             Execution { count: 1, duration_us: 0, cost: &Cost::default() },
@@ -197,7 +200,8 @@ impl Commands for Pending<'_> {
     }
 
     fn find_slowest(&self, fingerprint: u32) -> usize {
-        let (indexes, call) = (0..self.lines.len(), |index: usize| self.lines[index].call);
+        let indexes = 0..self.lines.len();
+        let call = |index: usize| self.lines[index].call;
         let matches = |index: &usize| {
             self.request(*index).parse().is_some_and(|command| command.fingerprint() == fingerprint)
         };
@@ -265,8 +269,8 @@ fn sender(session: &Session) -> Sender {
 pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) {
     let Some(caller) = session.caller.as_ref().filter(|_| !call.spec.is_administrative()) else { return };
     let request = Received { session, call, arguments, count: arguments.len() };
-    let (now, address) =
-        (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), session.connection.address);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let address = session.connection.address;
     let mut line = format!("{}.{:06} [{} {address}]", now.as_secs(), now.subsec_micros(), call.database);
     let mut room = MAX_MONITORED_BYTES;
     for argument in request.without_secrets() {

@@ -152,7 +152,8 @@ impl Parser {
             self.arguments.clear();
             self.arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
             if request.len() > MAX_RETAINED_BYTES && self.buffer.len() < request.len() {
-                (self.buffer, self.arguments) = (BytesMut::from(&self.buffer[..]), Vec::new());
+                self.buffer = BytesMut::from(&self.buffer[..]);
+                self.arguments = Vec::new();
             }
             return Ok(true);
         }
@@ -276,7 +277,8 @@ mod tests {
 
     /// Parses `bytes` in slices of the given size. Returns the requests and the error that follows them.
     fn parse(bytes: &[u8], slice: usize) -> (Vec<Vec<Vec<u8>>>, Option<String>) {
-        let (mut parser, mut requests) = (Parser::default(), Vec::new());
+        let mut parser = Parser::default();
+        let mut requests = Vec::new();
         for slice in bytes.chunks(slice) {
             parser.buffer.extend_from_slice(slice);
             loop {
@@ -339,7 +341,8 @@ mod tests {
     #[test]
     fn a_large_request_is_parsed_only_off_the_network_thread_and_not_for_a_token_with_a_prefix() {
         let request = format!("*200000\r\n{}", "$1\r\nk\r\n".repeat(200_000));
-        let (mut parser, mut arguments) = (Parser::default(), Arguments::new());
+        let mut parser = Parser::default();
+        let mut arguments = Arguments::new();
         parser.buffer.extend_from_slice(request.as_bytes());
         assert_eq!((parser.next(false, &mut arguments), parser.is_large), (Ok(false), true));
         parser.is_offloaded = true;

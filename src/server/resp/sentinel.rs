@@ -121,8 +121,8 @@ impl Sentinel {
     }
 
     fn publish_switch(&self, view: &ClusterView, group: u32, old: &str) {
-        let ((old_host, old_port), (host, port)) =
-            (split(old), split(leader(view, group).unwrap_or_default()));
+        let (old_host, old_port) = split(old);
+        let (host, port) = split(leader(view, group).unwrap_or_default());
         let names = self.names.lock();
         let services = names.iter().filter(|name| group_of(view, name) == Some(group));
         let messages = services.map(|name| format!("{name} {old_host} {old_port} {host} {port}"));
@@ -136,7 +136,8 @@ impl Sentinel {
 
     /// Returns the address of the last known leader for the service `name`, and lists the service from now on.
     fn look_up(&self, name: &str) -> Option<String> {
-        let (mut names, mut learned) = (self.names.lock(), self.learned_names.lock());
+        let mut names = self.names.lock();
+        let mut learned = self.learned_names.lock();
         let is_valid = name.len() <= MAX_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic());
         if is_valid && (names.insert(name.to_owned()) || learned.iter().any(|other| other == name)) {
             learned.retain(|other| other != name);
@@ -269,7 +270,8 @@ impl Sentinel {
             names.len()
         );
         for (number, name) in names.iter().enumerate() {
-            let (leader, sentinels) = (self.look_up(name), self.others().len() + 1);
+            let leader = self.look_up(name);
+            let sentinels = self.others().len() + 1;
             let status = if self.has_leader(name) { "ok" } else { "odown" };
             let address = leader.as_deref().unwrap_or(self.node.address());
             text += &format!(
@@ -308,8 +310,9 @@ fn record(fields: &[(&str, &str)]) -> Reply {
 
 /// Serves a client until it disconnects. The client has the limits of one that has not authenticated.
 pub(in crate::server) async fn serve(sentinel: &Sentinel, socket: Socket) -> io::Result<()> {
-    let (mut parser, mut arguments, mut switches) =
-        (Parser::default(), Arguments::new(), sentinel.switches.subscribe());
+    let mut parser = Parser::default();
+    let mut arguments = Arguments::new();
+    let mut switches = sentinel.switches.subscribe();
     let mut client =
         Client { sentinel, socket, output: Vec::new(), resp3: false, subscriptions: BTreeSet::new() };
     loop {
@@ -430,7 +433,8 @@ impl Client<'_> {
     }
 
     fn change_subscriptions(&mut self, command: &str, names: &[Bytes]) -> Result<(), CommandError> {
-        let (is_pattern, is_removal) = (command.starts_with('p'), command.ends_with("unsubscribe"));
+        let is_pattern = command.starts_with('p');
+        let is_removal = command.ends_with("unsubscribe");
         let mut names: Vec<Vec<u8>> = names.iter().map(|name| name.to_vec()).collect();
         let is_too_long = |name: &Vec<u8>| name.len() > MAX_NAME_BYTES;
         if !is_removal

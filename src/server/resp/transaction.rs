@@ -234,7 +234,8 @@ impl TransactionState {
     /// If `control` ends a valid block that has only commands on keys, returns that block for the pipeline. Any other
     /// block changes the session or takes long to parse, and is left to [`TransactionState::control`].
     pub(super) fn take_plain(&mut self, session: &Session, control: Control) -> Option<PlainBlock> {
-        let (queue, bytes) = (self.queue.as_ref()?, self.bytes());
+        let queue = self.queue.as_ref()?;
+        let bytes = self.bytes();
         let atomicity = self.atomicity(session);
         if control != Control::Exec
             || queue.commands.is_empty()
@@ -269,7 +270,8 @@ impl TransactionState {
 
     /// Returns the queued commands on keys, in the databases that they will run in.
     pub(super) fn queued_commands(&self, session: &Session) -> Vec<(&'static Spec, Command)> {
-        let (mut session, mut commands) = (session.clone(), Vec::new());
+        let mut session = session.clone();
+        let mut commands = Vec::new();
         for (spec, arguments) in self.queue.iter().flat_map(|queue| &queue.commands) {
             let args = session.args(arguments);
             match spec.handler {
@@ -297,7 +299,8 @@ impl TransactionState {
             return Err(CommandError::new("EXECABORT Transaction discarded because a WATCH failed."));
         }
         // The token may have changed since the commands were queued.
-        let (caller, mut commands) = (session.caller()?, self.queue.iter().flat_map(|queue| &queue.commands));
+        let caller = session.caller()?;
+        let mut commands = self.queue.iter().flat_map(|queue| &queue.commands);
         commands.try_for_each(|(spec, _)| caller.check_role(spec.role)).map_err(|error| from_error(&error))
     }
 
@@ -363,7 +366,8 @@ impl TransactionState {
     async fn exec(self, session: &mut Session) -> CommandResult {
         self.check(session)?;
         let atomicity = self.atomicity(session);
-        let (commands, mut updated) = (self.queue.unwrap_or_default().commands, session.clone());
+        let commands = self.queue.unwrap_or_default().commands;
+        let mut updated = session.clone();
         let transaction = Transaction {
             preconditions: preconditions_of(self.watched),
             atomicity,
@@ -404,10 +408,12 @@ async fn execute_queued(
     }
 
     // `None` is a placeholder that is filled in with the corresponding reply once the transaction has run.
-    let (mut replies, mut reply_bytes) = (Vec::with_capacity(queued.len()), 0);
+    let mut replies = Vec::with_capacity(queued.len());
+    let mut reply_bytes = 0;
     // A command such as `FLUSHALL` cannot be undone, so it runs only when the transaction can no longer abort.
     let mut deferred = None;
-    let (mut turn_started, mut scripts) = (Instant::now(), BTreeSet::new());
+    let mut turn_started = Instant::now();
+    let mut scripts = BTreeSet::new();
     let limits = session.node.router.request_limits(caller_of(session)?);
     let mut memory = pools::REPLIES.empty(session.tenant());
     transaction.commands.reserve_exact(queued.len());

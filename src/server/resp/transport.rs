@@ -97,7 +97,9 @@ impl Transport {
         self.may_overdraw =
             !self.parser.is_restricted && caller.is_some_and(|caller| caller.role != Role::Read);
         if std::mem::replace(&mut self.tenant, tenant) != tenant {
-            (self.input_memory, self.overdraft, self.output_memory) = (None, None, None);
+            self.input_memory = None;
+            self.overdraft = None;
+            self.output_memory = None;
         }
     }
 
@@ -117,7 +119,8 @@ impl Transport {
         if bytes <= UNCHARGED_BYTES {
             // An idle connection must not keep the allocation of its last large request.
             if self.input_memory.take().is_some() {
-                (self.parser.buffer, self.overdraft) = (BytesMut::from(&self.parser.buffer[..]), None);
+                self.parser.buffer = BytesMut::from(&self.parser.buffer[..]);
+                self.overdraft = None;
             }
             return true;
         }
@@ -255,9 +258,13 @@ impl Transport {
     /// Writes a reply piece by piece. The next piece is read while the current one is being written, unless it is large.
     /// As for a chunked value, a failure closes the connection.
     async fn write_streamed(&mut self, mut reply: StreamedReply, resp3: bool) -> io::Result<()> {
-        let (node, tenant, pending_bytes) = (Arc::clone(&self.node), self.tenant, self.pending_reply_bytes);
-        let (mut piece, mut total) = (std::mem::replace(&mut reply.head, Reply::Nil), Some(reply.count));
-        let (is_string, head_bytes) = (matches!(piece, Reply::Bytes(_)), piece.size());
+        let node = Arc::clone(&self.node);
+        let tenant = self.tenant;
+        let pending_bytes = self.pending_reply_bytes;
+        let mut piece = std::mem::replace(&mut reply.head, Reply::Nil);
+        let mut total = Some(reply.count);
+        let is_string = matches!(piece, Reply::Bytes(_));
+        let head_bytes = piece.size();
         let other_bytes = pending_bytes.saturating_sub(head_bytes);
         let failed = |error| {
             log::warn!("cannot complete a reply: {error}");
@@ -375,7 +382,8 @@ impl Transport {
     /// the end of input was reached. Cancel safe.
     pub(super) fn transfer(&mut self, max_read: u64) -> impl Future<Output = io::Result<bool>> {
         poll_fn(move |context| {
-            let (may_write, may_read) = (self.has_output(), max_read > 0 && !self.end_of_input);
+            let may_write = self.has_output();
+            let may_read = max_read > 0 && !self.end_of_input;
             if may_write && self.poll_write(context)?.is_ready() {
                 return Poll::Ready(Ok(false));
             }

@@ -208,8 +208,8 @@ impl<'a> Batch<'a> {
             let value = postcard::to_slice(&count, &mut buffer).map_err(encoding_error)?;
             append(&keys::key_count(slot, database), (count.keys != 0).then_some(value))?;
         }
-        let (applied, cleared) =
-            (self.environment.applied, self.overlay.instructions.contains(&Instruction::Clear));
+        let applied = self.environment.applied;
+        let cleared = self.overlay.instructions.contains(&Instruction::Clear);
         if cleared || *self.state.slots != *applied.slots {
             append(&keys::SLOTS_ROW, Some(&encode_slots(&self.state.slots)?))?;
         }
@@ -360,7 +360,9 @@ impl<'a> Batch<'a> {
         let reply_target = request.reply_target_bytes.min(config.strict.reply_bytes as usize);
         let mut response =
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
-        let (mut reply_bytes, mut channel_bytes, mut memory) = (0, 0, None);
+        let mut reply_bytes = 0;
+        let mut channel_bytes = 0;
+        let mut memory = None;
         let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
         let mut receipt = request.receipt.map(Receipt::new);
         for transaction in &request.transactions {

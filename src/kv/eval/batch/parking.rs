@@ -41,7 +41,8 @@ impl Batch<'_> {
             callers.responses.push((ticket, Response { stop: Some(Stop::Yield), ..Response::default() }));
             return true;
         }
-        let (budget, mut resolved) = (self.budget_for(request, effort), None);
+        let budget = self.budget_for(request, effort);
+        let mut resolved = None;
         let receipt = request.receipt.map(Receipt::new);
         let mut result = self.evaluate_transaction(
             (request, receipt.as_ref()),
@@ -85,10 +86,12 @@ impl Batch<'_> {
 
     /// Serves deferred waiters, and replies to those that have timed out. Returns whether there were any.
     pub(super) fn wake_deferred(&mut self, callers: &mut Callers<'_, Response>) -> bool {
-        let (answered, mut is_first) = (callers.responses.len(), true);
+        let answered = callers.responses.len();
+        let mut is_first = true;
         self.misses = 0;
         loop {
-            let (may_wake, waiters) = (self.may_wake(is_first), &mut self.hints.waiters);
+            let may_wake = self.may_wake(is_first);
+            let waiters = &mut self.hints.waiters;
             waiters.deferred.extend(waiters.signaled.drain(..));
             let Some(queue) = may_wake.then(|| waiters.deferred.pop_front()).flatten() else { break };
             self.serve_queue(queue, Effort::Heavy, &mut is_first, callers);
@@ -128,7 +131,8 @@ impl Batch<'_> {
 
     fn wake(&mut self, candidate: &Candidate, effort: Effort, callers: &mut Callers<'_, Response>) -> Wake {
         let Candidate { position: (rank, ticket), request, key } = candidate;
-        let (transaction, budget) = (&request.transactions[0], self.budget_for(request, effort));
+        let transaction = &request.transactions[0];
+        let budget = self.budget_for(request, effort);
         let receipt = request.receipt.map(Receipt::new);
         let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, &budget, |txn| {
             blocking::resume(txn, &transaction.commands[0], Some(key))

@@ -137,7 +137,8 @@ impl Group {
         let mut replies = Vec::new();
         while !request.transactions.is_empty() {
             self.clock += 1;
-            let (clock, space) = (self.clock, DiskAdmission::default());
+            let clock = self.clock;
+            let space = DiskAdmission::default();
             let context = BatchContext { space, ..BatchContext::at(1, GroupTime { clock, wall_offset: 0 }) };
             let mut batch = self.machine.begin_batch(&self.rows, context);
             let response = batch.evaluate(&request, Effort::Heavy).unwrap();
@@ -208,7 +209,9 @@ impl Group {
 
     /// Checks that the counters and derived rows match the data, and that the outbox is empty.
     pub fn check(&self) {
-        let (mut count, mut bytes, mut expiring) = (0, 0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut expiring = 0;
         for (row, value) in self.records() {
             let (meta, _) = record::decode_meta(&value).unwrap();
             count += 1;

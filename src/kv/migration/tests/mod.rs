@@ -65,7 +65,8 @@ impl Pair {
     }
 
     fn start_migration(&mut self, id: u64, slots: SlotSet) {
-        let (from, to) = (0, 1);
+        let from = 0;
+        let to = 1;
         self.task = Some(MigrationTask { id, slots, from, to, cancelled: false, switched: false });
     }
 
@@ -304,7 +305,8 @@ fn slots_migrate_under_writes_despite_lost_and_repeated_messages() {
 
 #[test]
 fn a_migration_can_be_cancelled_until_the_target_owns_the_slots() {
-    let (mut cancelled, mut done) = (0, 0);
+    let mut cancelled = 0;
+    let mut done = 0;
     for seed in 0..30 {
         let mut pair = Pair::new(seed);
         (0..100).for_each(|_| pair.write());
@@ -350,7 +352,8 @@ fn a_source_that_lost_its_migration_state_releases_the_migrated_slots() {
         pair.migrator = Migrator::default();
         pair.incarnation = 2;
         if let Some(task) = &mut pair.task {
-            (task.cancelled, task.switched) = (cancelled, switched);
+            task.cancelled = cancelled;
+            task.switched = switched;
         }
         pair.run(false, |pair| pair.source.published().slots.count(0) == 8192);
         pair.finish();
@@ -387,8 +390,10 @@ fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
         }
         tried += 1;
         pair.source.restore(copy);
-        (pair.model, pair.versions) = (model, versions);
-        (pair.migrator, pair.incarnation) = (Migrator::default(), 2);
+        pair.model = model;
+        pair.versions = versions;
+        pair.migrator = Migrator::default();
+        pair.incarnation = 2;
         pair.finish();
         pair.check();
         assert_eq!(pair.source.published().slots.count(0), 16384);
@@ -509,7 +514,8 @@ fn overload(pair: &mut Pair, mut is_done: impl FnMut(&Pair, bool) -> bool) {
 
 #[test]
 fn writes_that_outrun_a_migration_are_throttled_until_it_finishes() {
-    let (mut pair, mut throttled) = (Pair { lossy: false, ..Pair::new(1) }, false);
+    let mut pair = Pair { lossy: false, ..Pair::new(1) };
+    let mut throttled = false;
     pair.start_migration(1, half());
     overload(&mut pair, |pair, is_throttled| {
         throttled |= is_throttled;
@@ -531,7 +537,9 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
     let outbox_end = MIN_BACKLOG_TO_THROTTLE_COPY;
     let migrations = Migrations { outgoing: Some(out), outbox_end, ..Migrations::default() };
     let control = ControlState { migrations, ..ControlState::default() };
-    let (mut migrator, mut sent, mut limits) = (Migrator::default(), 0, Vec::new());
+    let mut migrator = Migrator::default();
+    let mut sent = 0;
+    let mut limits = Vec::new();
     for second in 0..40 {
         let inputs = Inputs {
             now: second * 1000,

@@ -216,7 +216,8 @@ impl World {
     fn promote(&mut self, group: usize, copy: Option<BTreeMap<Vec<u8>, Vec<u8>>>) {
         self.promotions += 1;
         self.incarnations[group] += 1;
-        let (number, incarnation) = (group as u32, self.incarnations[group]);
+        let number = group as u32;
+        let incarnation = self.incarnations[group];
         self.topology.groups.insert(number, GroupEntry { incarnation, ..GroupEntry::default() });
         for task in self.topology.migrations.values_mut().filter(|task| task.to == number && !task.switched) {
             task.cancelled = true;
@@ -285,7 +286,8 @@ impl World {
     fn check_served(&self) {
         for one in 0..GROUPS as usize {
             for two in 0..one {
-                let (a, b) = (self.served(one), self.served(two));
+                let a = self.served(one);
+                let b = self.served(two);
                 assert!(
                     !a.overlaps(&b),
                     "groups {one} and {two} serve the same slots: {:?} {:?}",

@@ -247,7 +247,8 @@ impl<'a> Decoder<'a> {
             let at = self.position;
             return fail(format_args!("Found too many nested data structures ({depth}) at character {at}"));
         }
-        let (table, mut length) = (self.lua.create_table()?, 0);
+        let table = self.lua.create_table()?;
+        let mut length = 0;
         while !self.accept(close) {
             if length > 0 && !self.accept(b',') {
                 return self.expected(if close == b']' {

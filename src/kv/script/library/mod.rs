@@ -230,7 +230,9 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         Ok((0..16).map_while(line_at).flatten().next())
     })?;
     host.define("find_plain", |_, _, (text, needle, start): (LuaString, LuaString, Option<f64>)| {
-        let (text, needle, start) = (text.as_bytes(), needle.as_bytes(), start.unwrap_or(1.0) as i64);
+        let text = text.as_bytes();
+        let needle = needle.as_bytes();
+        let start = start.unwrap_or(1.0) as i64;
         let skipped =
             if start < 0 { (text.len() as i64).saturating_add(start) } else { start - 1 }.max(0) as usize;
         let found = text.get(skipped..).and_then(|rest| memchr::memmem::find(rest, &needle));
@@ -288,7 +290,8 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
 
 /// Returns the number of entries of `table` and, if all keys are positive integers, the largest key.
 fn array_shape(table: &Table, context: &Context) -> mlua::Result<(usize, Option<usize>)> {
-    let (mut count, mut largest) = (0, Some(0));
+    let mut count = 0;
+    let mut largest = Some(0);
     table.for_each(|key: Value, _: Value| {
         count += 1;
         largest =

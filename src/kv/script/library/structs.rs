@@ -21,7 +21,8 @@ pub(super) fn define(structs: &Module<'_>) -> mlua::Result<()> {
     )?;
     structs.define("size", |_, context, format: LuaString| {
         let format = format.as_bytes();
-        let (mut format, mut total) = (Format::new(&format, context), 0);
+        let mut format = Format::new(&format, context);
+        let mut total = 0;
         while let Some(field) = format.next_field(total)? {
             if matches!(field.kind, Kind::Terminated | Kind::Bytes) && field.size == 0 {
                 return fail("bad argument #1 to 'size' (option has no fixed size)");

@@ -43,7 +43,8 @@ impl ScanOptions {
         member: impl Fn(&T) -> Result<Blob, Failure>,
     ) -> Result<Vec<T>, Failure> {
         let Some(pattern) = &self.pattern else { return Ok(items) };
-        let (mut matcher, mut matching) = (txn.budget.matcher(), Vec::new());
+        let mut matcher = txn.budget.matcher();
+        let mut matching = Vec::new();
         for item in items {
             if matcher.matches(pattern, &member(&item)?)? {
                 matching.push(item);
@@ -100,7 +101,8 @@ pub(crate) fn read_from(
     if position > MAX_POSITION {
         return Ok(None);
     }
-    let (mut full_at, mut next) = (None, None);
+    let mut full_at = None;
+    let mut next = None;
     members.scan(txn, &position.to_be_bytes()[8 - POSITION_LEN..], |row| {
         let position = position_of(&row);
         // A position cannot point between rows that share it.
@@ -121,7 +123,8 @@ pub(crate) fn scan(
     options: &ScanOptions,
 ) -> Result<(u64, Vec<Row>), Failure> {
     let count = options.count.clamp(1, MAX_PAGE_LEN);
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     let next = read_from(txn, members, options.cursor, |row| {
         bytes += row.subkey_len() + row.size();
         rows.push(row);
@@ -148,7 +151,8 @@ pub(super) fn sample_among(
     }
     let wanted = count.unsigned_abs();
     let extra = wanted.saturating_mul(3).clamp(MIN_EXTRA_CANDIDATES, MAX_EXTRA_CANDIDATES);
-    let (run, mut rows) = ((wanted + extra).min(len) as usize, Vec::new());
+    let run = (wanted + extra).min(len) as usize;
+    let mut rows = Vec::new();
     let start = if run as u64 == len { 0 } else { txn.random() & MAX_POSITION };
     for position in [start, 0] {
         if rows.len() < run {
@@ -169,7 +173,8 @@ pub(super) fn sample_among(
 
 /// Picks up to `count` distinct candidates at random. A negative count picks exactly that many, with repeats.
 pub(crate) fn pick<T: Clone>(txn: &Txn<'_>, mut candidates: Vec<T>, count: i64) -> Result<Vec<T>, Failure> {
-    let (len, wanted) = (candidates.len(), count.unsigned_abs());
+    let len = candidates.len();
+    let wanted = count.unsigned_abs();
     let below = |bound: usize| (txn.random() % bound as u64) as usize;
     if count < 0 && len > 0 {
         txn.charge_reply(wanted.saturating_mul(size_of::<T>() as u64))?;

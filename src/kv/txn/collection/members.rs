@@ -276,8 +276,8 @@ impl Members {
 
     /// Copies all rows to a new table in `slot`.
     pub(super) fn copy_to(&self, txn: &mut Txn<'_>, slot: u16) -> Result<Tables, Failure> {
-        let (mut copy, mut next) =
-            (Members::open(slot, self.space, Tables::default()), Some(Blob::default()));
+        let mut copy = Members::open(slot, self.space, Tables::default());
+        let mut next = Some(Blob::default());
         while let Some(from) = next {
             let rows;
             (rows, next) = self.next_rows(txn, &from, MOVES_PER_STEP)?;
@@ -331,7 +331,9 @@ impl Members {
 
     /// Returns about `count` rows from the boundary `from` on, and the next boundary if there are more.
     fn next_rows(&self, txn: &Txn<'_>, from: &[u8], count: u64) -> Result<(Vec<Row>, Option<Blob>), Failure> {
-        let (mut rows, mut weight, mut next) = (Vec::<Row>::new(), 0, None);
+        let mut rows = Vec::<Row>::new();
+        let mut weight = 0;
+        let mut next = None;
         self.scan(txn, from, |row| {
             if weight >= count && rows.last().is_some_and(|last| last.boundary() != row.boundary()) {
                 next = Some(row.boundary().to_vec().into());
@@ -364,7 +366,9 @@ impl Members {
 
     /// Counts a row whose subkey and value take `bytes`, and returns the ID of its table, which is created if necessary.
     fn count_new_row(&mut self, txn: &mut Txn<'_>, subkey: &[u8], bytes: u64) -> Result<u64, Failure> {
-        let (space, slot, table) = (self.space, self.slot, self.table_mut(subkey));
+        let space = self.space;
+        let slot = self.slot;
+        let table = self.table_mut(subkey);
         if table.id == 0 {
             table.id = txn.next_version();
             txn.put_guard(space, slot, table.id)?;

@@ -68,7 +68,8 @@ impl Txn<'_> {
     /// Deletes all rows of a tree in `slot`, in the background if there are many.
     pub(super) fn drop_tree(&mut self, slot: u16, root: &Root) -> Result<(), Failure> {
         let Some(page) = root.page().ok().filter(|_| root.id != 0) else { return Ok(()) };
-        let (tree, mut children) = (TreeId { slot, number: root.id }, Vec::new());
+        let tree = TreeId { slot, number: root.id };
+        let mut children = Vec::new();
         self.release_references(tree, &page, &mut children)?;
         self.drop_subtrees(tree, children, page.total().unwrap_or_default())
     }
@@ -119,8 +120,8 @@ impl Txn<'_> {
         if root.id == 0 {
             return Ok(());
         }
-        let (source, copy) =
-            (TreeId { slot: from, number: root.id }, TreeId { slot: to, number: self.next_version() });
+        let source = TreeId { slot: from, number: root.id };
+        let copy = TreeId { slot: to, number: self.next_version() };
         root.id = copy.number;
         let mut stack = root.page()?.references()?;
         while let Some(reference) = stack.pop() {

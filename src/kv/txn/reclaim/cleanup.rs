@@ -59,7 +59,8 @@ impl Txn<'_> {
         for row in rows {
             allowance -= self.expire_key(&row, allowance)?;
             if allowance == 0 || self.is_half_spent() {
-                (cursor, more) = (cursor.min([&row[..], &[0]].concat()), true);
+                cursor = cursor.min([&row[..], &[0]].concat());
+                more = true;
                 break;
             }
         }
@@ -122,7 +123,8 @@ impl Txn<'_> {
 
 /// Returns the next rows of `range`. Successive calls cycle through all of them.
 fn next_rows(txn: &mut Txn<'_>, range: RowRange) -> Result<Vec<Vec<u8>>, Failure> {
-    let (cursor_row, limit) = (keys::cleanup_cursor(range), txn.config().step_rows);
+    let cursor_row = keys::cleanup_cursor(range);
+    let limit = txn.config().step_rows;
     let cursor = txn.get(&cursor_row)?;
     let rows = txn.scan_keys(cursor.as_deref().unwrap_or(range.0), range.1, limit)?;
     match rows.last().filter(|_| rows.len() >= limit) {
@@ -151,7 +153,8 @@ fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
 fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     let applied = txn.environment.applied;
     let slice = u32::try_from(txn.config().step_rows).unwrap_or(u32::MAX);
-    let (mut allowance, mut slices) = (slice, 1);
+    let mut allowance = slice;
+    let mut slices = 1;
     for row in next_rows(txn, keys::GARBAGE_ROWS)? {
         // The deletions would keep a migration from catching up.
         let is_throttled =
@@ -171,13 +174,15 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
         {
             continue;
         }
-        let (bytes_before, mut is_done) = (garbage.bytes, false);
+        let bytes_before = garbage.bytes;
+        let mut is_done = false;
         while !is_done && allowance > 0 {
             is_done = garbage.delete_some(txn, (slot, id), &mut allowance)?;
             allowance = allowance.saturating_sub(ROWS_PER_LOOKUP);
             if allowance == 0 && slices < MAX_SLICES && txn.budget.spent_us() < txn.config().batch_time_us / 2
             {
-                (allowance, slices) = (slice, slices + 1);
+                allowance = slice;
+                slices += 1;
             }
         }
         txn.counters_mut().remove_unreferenced(is_done.into(), bytes_before - garbage.bytes);

@@ -75,11 +75,14 @@ impl Garbage {
                 (*next..*next + count)
                     .try_for_each(|number| txn.delete_row(&keys::chunk(slot, id, number)))?;
                 freed = self.bytes / u64::from(remaining.max(1)) * u64::from(count);
-                (*next, *allowance) = (*next + count, allowance.saturating_sub(count * ROWS_PER_LOOKUP));
+                *next += count;
+                *allowance = allowance.saturating_sub(count * ROWS_PER_LOOKUP);
                 count == remaining
             }
             Dropped::Members { space, cursor } => {
-                let (mut rows, mut bytes, mut next) = (Vec::new(), txn.overlay.pending_bytes(), None);
+                let mut rows = Vec::new();
+                let mut bytes = txn.overlay.pending_bytes();
+                let mut next = None;
                 txn.scan_table(*space, (slot, id), cursor, &mut |row, value| {
                     let subkey = &row[keys::MEMBER_PREFIX_LEN..];
                     if *allowance == 0 {

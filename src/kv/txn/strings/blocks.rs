@@ -56,7 +56,8 @@ pub(crate) fn visible_meta(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Option
     let mut meta = entry.meta().cloned();
     if let Some(meta) = meta.as_mut().filter(|_| is_block_string(entry)) {
         meta.checksum = Blocks::from_entry(txn, entry.clone())?.state.checksum;
-        (meta.value_type, meta.collection) = (ValueType::String, None);
+        meta.value_type = ValueType::String;
+        meta.collection = None;
     }
     if let Some(Meta { collection: Some(collection), field_expiry: Some(_), .. }) = &mut meta {
         collection.length = Dictionary::<false>::from_entry(txn, entry.clone())?.len();
@@ -77,7 +78,8 @@ pub(crate) fn value_reply(txn: &Txn<'_>, entry: &KeyEntry<'_>, range: Range<u64>
     let meta = visible_meta(txn, entry)?.ok_or_else(malformed)?;
     let count = range.end - range.start;
     if txn.may_stream && count > txn.config().max_unstreamed_bytes {
-        let (key, mut rest) = (entry.key().clone(), Selection::Bytes(range));
+        let key = entry.key().clone();
+        let mut rest = Selection::Bytes(range);
         let head = read_piece(txn, entry, &mut rest)?;
         let streamed = StreamedReply { head, count, key, rest, pin: Pin::default() };
         return Ok(txn.describe(meta, ValueData::Streamed(Box::new(streamed))));
@@ -252,7 +254,8 @@ enum EditedString<'k> {
 impl<'k> Editor<'k> {
     /// Opens a string, creates it if it is absent, and pads it with zeros to at least `min_len` bytes.
     pub fn open(txn: &mut Txn<'_>, entry: KeyEntry<'k>, min_len: u64) -> Result<Editor<'k>, Failure> {
-        let (length, expires) = (min_len.max(entry.size()), entry.expires());
+        let length = min_len.max(entry.size());
+        let expires = entry.expires();
         if is_block_string(&entry) {
             check_length(txn, length)?;
             let mut blocks = Box::new(Blocks::from_entry(txn, entry.clone())?);
@@ -352,16 +355,20 @@ fn write_blocks(
     bytes: &[u8],
 ) -> Result<bool, Failure> {
     let end = offset + bytes.len() as u64;
-    let (mut replaced, mut changed) = (Hasher::new(), false);
+    let mut replaced = Hasher::new();
+    let mut changed = false;
     // Skip the lookups if no blocks are stored yet. This speeds up converting a plain string to blocks.
     let was_empty = blocks.members.len() == 0;
     for number in block_numbers(offset..end) {
-        let (start, subkey, mut block) = (number * BLOCK_SIZE, subkey(number), [0; BLOCK_SIZE as usize]);
+        let start = number * BLOCK_SIZE;
+        let subkey = subkey(number);
+        let mut block = [0; BLOCK_SIZE as usize];
         let row = if was_empty { None } else { blocks.members.get(txn, &subkey)? };
         if let Some(row) = &row {
             copy_overlap((0, &row.value(txn)?), (0, &mut block));
         }
-        let (from, to) = (offset.max(start), end.min(start + BLOCK_SIZE));
+        let from = offset.max(start);
+        let to = end.min(start + BLOCK_SIZE);
         let old = &mut block[(from - start) as usize..(to - start) as usize];
         let new = &bytes[(from - offset) as usize..(to - offset) as usize];
         replaced.update(old);

@@ -176,7 +176,8 @@ pub struct UploadId(pub [u8; 16]);
 impl UploadId {
     /// Derives the ID of an upload from its tenant, its key and its client-chosen `name`.
     pub fn new(tenant: Tenant, key: &[u8], name: &str) -> UploadId {
-        let (mut hasher, mut id) = (blake3::Hasher::new(), [0; 16]);
+        let mut hasher = blake3::Hasher::new();
+        let mut id = [0; 16];
         hasher.update(&(key.len() as u64).to_be_bytes()).update(key).update(name.as_bytes());
         hasher.finalize_xof().fill(&mut id);
         id[..8].copy_from_slice(&tenant.0.to_be_bytes());

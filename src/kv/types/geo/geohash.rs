@@ -51,7 +51,8 @@ impl Point {
 
     /// Returns the great-circle distance in meters, by the haversine formula.
     pub(super) fn distance(self, other: Point) -> f64 {
-        let (from, to) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let from = self.latitude.to_radians();
+        let to = other.latitude.to_radians();
         let across = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
         if across == 0.0 {
             return EARTH_RADIUS_METERS * (to - from).abs();
@@ -98,7 +99,8 @@ impl Shape {
         let [south, north] = [center.latitude - up, center.latitude + up];
 
         let mut cell = Cell::containing(center, estimate_step(radius, center.latitude), MAX_LATITUDE);
-        let (low, high) = (cell.moved(-1, -1).corners().0, cell.moved(1, 1).corners().1);
+        let low = cell.moved(-1, -1).corners().0;
+        let high = cell.moved(1, 1).corners().1;
         let is_too_small =
             high.latitude < north || low.latitude > south || high.longitude < east || low.longitude > west;
         if is_too_small && cell.step > 1 {
@@ -113,7 +115,8 @@ impl Shape {
             cell.step == 1 || !is_outside
         };
         let moves = [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
-        let (shift, mut ranges) = (2 * (MAX_STEP - cell.step), Vec::new());
+        let shift = 2 * (MAX_STEP - cell.step);
+        let mut ranges = Vec::new();
         for (x, y) in moves.into_iter().filter(|offset| is_needed(*offset)) {
             let bits = if (x, y) == (0, 0) { cell.bits() } else { cell.moved(x, y).bits() };
             let range = (bits << shift) as f64..((bits + 1) << shift) as f64;

@@ -155,7 +155,8 @@ enum Form {
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member ...`
 fn parse_add(args: &Args<'_>) -> ParseResult {
-    let (mut options, mut first) = (AddOptions::default(), 2);
+    let mut options = AddOptions::default();
+    let mut first = 2;
     loop {
         match &args.option(first)[..] {
             "NX" => options.only_new = true,
@@ -197,10 +198,16 @@ fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
         Form::Search => (None, None, None, 2),
     };
     let key = args.key(if destination.is_some() { 2 } else { 1 })?;
-    let (mut distances, mut scores, mut positions, mut stores_distances) = (false, false, false, false);
-    let (mut order, mut count, mut any) = (None, None, false);
+    let mut distances = false;
+    let mut scores = false;
+    let mut positions = false;
+    let mut stores_distances = false;
+    let mut order = None;
+    let mut count = None;
+    let mut any = false;
     while index < args.len() {
-        let (option, remaining) = (args.option(index), args.len() - index - 1);
+        let option = args.option(index);
+        let remaining = args.len() - index - 1;
         index += 1;
         match &option[..] {
             "WITHDIST" => distances = true,
@@ -211,24 +218,31 @@ fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
             "DESC" => order = Some(Order::Descending),
             "COUNT" if remaining >= 1 => {
                 args.integer(index)?;
-                (count, index) = (Some(args.at_least(index, 1, "ERR COUNT must be > 0")?), index + 1);
+                count = Some(args.at_least(index, 1, "ERR COUNT must be > 0")?);
+                index += 1;
             }
             "STORE" | "STOREDIST" if is_legacy && may_store && remaining >= 1 => {
-                (destination, stores_distances, index) = (Some(index), option == "STOREDIST", index + 1);
+                destination = Some(index);
+                stores_distances = option == "STOREDIST";
+                index += 1;
             }
             _ if is_legacy => return Err(SYNTAX),
             "STOREDIST" if may_store => stores_distances = true,
             "FROMMEMBER" if remaining >= 1 && !matches!(center, Some(Center::Point(_))) => {
-                (center, index) = (Some(Center::Member(args.blob(index))), index + 1);
+                center = Some(Center::Member(args.blob(index)));
+                index += 1;
             }
             "FROMLONLAT" if remaining >= 2 && !matches!(center, Some(Center::Member(_))) => {
-                (center, index) = (Some(Center::Point(parse_point(args, index)?)), index + 2);
+                center = Some(Center::Point(parse_point(args, index)?));
+                index += 2;
             }
             "BYRADIUS" if remaining >= 2 && !matches!(area, Some((Shape::Rectangle { .. }, _))) => {
-                (area, index) = (Some(parse_circle(args, index)?), index + 2);
+                area = Some(parse_circle(args, index)?);
+                index += 2;
             }
             "BYBOX" if remaining >= 3 && !matches!(area, Some((Shape::Circle { .. }, _))) => {
-                (area, index) = (Some(parse_rectangle(args, index)?), index + 3);
+                area = Some(parse_rectangle(args, index)?);
+                index += 3;
             }
             _ => return Err(SYNTAX),
         }
@@ -263,8 +277,8 @@ fn parse_number(args: &Args<'_>, index: usize, error: &'static str) -> Result<f6
 /// Parses `longitude latitude`.
 fn parse_point(args: &Args<'_>, index: usize) -> Result<Point, CommandError> {
     const INVALID: &str = "ERR value is not a valid float";
-    let (longitude, latitude) =
-        (parse_number(args, index, INVALID)?, parse_number(args, index + 1, INVALID)?);
+    let longitude = parse_number(args, index, INVALID)?;
+    let latitude = parse_number(args, index + 1, INVALID)?;
     let point = Some(Point { longitude, latitude }).filter(|point| point.is_valid());
     point.ok_or_else(|| format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
 }
@@ -324,7 +338,8 @@ impl GeoSearch {
             Center::Point(point) => *point,
             Center::Member(name) => locate(txn, set, name)?.ok_or(NO_CENTER)?,
         };
-        let (count, mut found) = (usize::try_from(self.count).unwrap_or(usize::MAX), Vec::new());
+        let count = usize::try_from(self.count).unwrap_or(usize::MAX);
+        let mut found = Vec::new();
         let mut charged = 0;
         for scores in self.shape.score_ranges(center) {
             let interval = Interval::Score(

@@ -350,7 +350,8 @@ const MEMBERS: Output = Output::Members { with_scores: false };
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]`
 fn parse_add(args: &Args<'_>, increment: bool) -> ParseResult {
-    let (mut options, mut first) = (AddOptions { increment, ..AddOptions::default() }, 2);
+    let mut options = AddOptions { increment, ..AddOptions::default() };
+    let mut first = 2;
     loop {
         match &args.option(first)[..] {
             "NX" => options.only_new = true,
@@ -538,7 +539,8 @@ fn read_members(
     is_full: &dyn Fn() -> bool,
 ) -> Result<Reply, Failure> {
     let Selection::SortedSet { ranks, order, with_scores } = selection else { return Err(malformed()) };
-    let (mut names, mut pairs) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut pairs = Vec::new();
     set.walk(txn, ranks.clone(), *order, |member| {
         order.next(ranks);
         match with_scores {
@@ -566,7 +568,9 @@ fn new_score(options: AddOptions, old: Option<f64>, argument: f64) -> Result<Opt
 
 fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)]) -> Result<Reply, Failure> {
     let mut set = SortedSet::open_or_new(txn, key)?;
-    let (old_len, mut changed, mut result) = (set.len(), 0, None);
+    let old_len = set.len();
+    let mut changed = 0;
+    let mut result = None;
     for (argument, name) in members {
         if argument.is_nan() {
             return Err(CommandError::NOT_A_FLOAT.into());

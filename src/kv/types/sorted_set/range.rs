@@ -110,7 +110,8 @@ impl SortedSet<'_> {
 
     /// Returns the number of members whose names are less than `name`.
     fn rank_of_name(&self, txn: &Txn<'_>, name: &[u8]) -> Result<u64, Failure> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         if high == 0 || name.is_empty() {
             return Ok(0);
         }
@@ -177,7 +178,10 @@ pub(super) fn parse_range_query(
     mut reverse: Option<bool>,
 ) -> Result<(RangeQuery, bool), CommandError> {
     let start = 2 + usize::from(stores);
-    let (mut index, mut with_scores, mut offset, mut limit) = (start + 2, false, 0, -1);
+    let mut index = start + 2;
+    let mut with_scores = false;
+    let mut offset = 0;
+    let mut limit = -1;
     while index < args.len() {
         match &args.option(index)[..] {
             "WITHSCORES" if !stores => with_scores = true,
@@ -192,7 +196,8 @@ pub(super) fn parse_range_query(
         }
         index += 1;
     }
-    let (by, reverse) = (by.unwrap_or(By::Rank), reverse.unwrap_or(false));
+    let by = by.unwrap_or(By::Rank);
+    let reverse = reverse.unwrap_or(false);
     if limit != -1 && by == By::Rank {
         return Err(CommandError::new(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX",

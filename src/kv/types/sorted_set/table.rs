@@ -93,7 +93,8 @@ impl SortedSet<'_> {
         if self.is_packed() {
             return self.add_rows_if_large(txn);
         }
-        let (subkey, value) = (hashed::subkey(txn, name)?, Blob::from(encode_score(score).to_vec()));
+        let subkey = hashed::subkey(txn, name)?;
+        let value = Blob::from(encode_score(score).to_vec());
         match old {
             Some(_) => self.members.update(txn, &subkey, (SCORE_LEN as u64, 0), value),
             None => self.members.insert(txn, &subkey, value),

@@ -200,7 +200,8 @@ pub(super) fn append(
     if header.len == 0 {
         header.first_id = id;
     }
-    (header.len, header.last_id) = (header.len + 1, id);
+    header.len += 1;
+    header.last_id = id;
     header.entries_added = header.entries_added.saturating_add(1);
     Ok(id)
 }
@@ -243,7 +244,8 @@ pub(super) fn trim(txn: &mut Txn<'_>, key: &Key, trim: Trim) -> Result<Reply, Fa
 }
 
 fn remove_oldest(txn: &Txn<'_>, stream: &mut Stream<'_>, trim: Trim) -> Result<u64, Failure> {
-    let (first, limit) = (first_rank(stream), trim.limit.unwrap_or(u64::MAX).max(1));
+    let first = first_rank(stream);
+    let limit = trim.limit.unwrap_or(u64::MAX).max(1);
     let excess = match trim.threshold {
         Threshold::MinId(id) => ranks(txn, stream, id..=StreamId::MAX)?.start - first,
         Threshold::MaxLength(length) => stream.len().saturating_sub(length),
@@ -328,7 +330,8 @@ impl Header {
     /// Returns the total number of entries ever added with an ID up to and including `id`, or `None` if this cannot
     /// be derived from the header.
     pub(super) fn added_up_to(&self, id: StreamId) -> Option<u64> {
-        let (len, first) = (self.len, self.first_id);
+        let len = self.len;
+        let first = self.first_id;
         if self.entries_added == 0 || (len == 0 && id <= self.last_id) {
             return Some(self.entries_added);
         }
@@ -358,7 +361,8 @@ struct TrimOptions {
 impl TrimOptions {
     /// Parses the options, and returns them with the index of the first non-option argument.
     fn parse(args: &Args<'_>, is_add: bool) -> Result<(TrimOptions, usize), CommandError> {
-        let (mut options, mut index) = (TrimOptions::default(), 2);
+        let mut options = TrimOptions::default();
+        let mut index = 2;
         while index < args.len() {
             let remaining = args.len() - index - 1;
             match &args.option(index)[..] {
@@ -449,8 +453,8 @@ pub(super) fn parse_trim(args: &Args<'_>) -> ParseResult {
 /// `XRANGE key start end [COUNT count]` and `XREVRANGE key end start [COUNT count]`
 pub(super) fn parse_range(args: &Args<'_>, reverse: bool) -> ParseResult {
     let (start, end) = if reverse { (3, 2) } else { (2, 3) };
-    let (ids, mut count) =
-        (parse_interval_start(args.get(start))?..=parse_interval_end(args.get(end))?, u64::MAX);
+    let ids = parse_interval_start(args.get(start))?..=parse_interval_end(args.get(end))?;
+    let mut count = u64::MAX;
     for index in (4..args.len()).step_by(2) {
         if args.option(index) != "COUNT" || index + 1 == args.len() {
             return Err(SYNTAX);
@@ -462,7 +466,9 @@ pub(super) fn parse_range(args: &Args<'_>, reverse: bool) -> ParseResult {
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`
 pub(super) fn parse_set_id(args: &Args<'_>) -> ParseResult {
-    let (last_id, mut entries_added, mut max_deleted) = (parse_id(args.get(2))?, None, StreamId::MIN);
+    let last_id = parse_id(args.get(2))?;
+    let mut entries_added = None;
+    let mut max_deleted = StreamId::MIN;
     for index in (4..=args.len()).step_by(2) {
         match &args.option(index - 1)[..] {
             _ if index == args.len() => return Err(SYNTAX),

@@ -18,7 +18,8 @@ pub(in crate::kv) fn export(
     page: &mut PageBuilder,
 ) -> Result<Option<PageCursor>, Failure> {
     let stream = Stream::open_or_new(txn, key)?;
-    let (txn, mut start) = (&*txn, StreamId::MIN);
+    let txn = &*txn;
+    let mut start = StreamId::MIN;
     let mut next = match cursor {
         None if with_state => groups(txn, &stream, 0, 0, page)?,
         Some(PageCursor::Group(rank, skip)) if with_state => groups(txn, &stream, rank, skip, page)?,
@@ -85,8 +86,8 @@ fn group_items(
     skip: u64,
     page: &mut PageBuilder,
 ) -> Result<Option<u64>, Failure> {
-    let (consumers, pending) =
-        (group.consumer_ranks(txn, stream)?, group.pending_ranks(txn, stream, None, StreamId::ALL)?);
+    let consumers = group.consumer_ranks(txn, stream)?;
+    let pending = group.pending_ranks(txn, stream, None, StreamId::ALL)?;
     let consumer_count = consumers.end - consumers.start;
     for number in skip..1 + consumer_count + (pending.end - pending.start) {
         if page.is_full() {
@@ -94,8 +95,8 @@ fn group_items(
         }
         let name = json(&group.name);
         page.push(if number == 0 {
-            let (last_delivered_id, entries_read) =
-                (group.state.last_delivered.to_string(), group.state.entries_read);
+            let last_delivered_id = group.state.last_delivered.to_string();
+            let entries_read = group.state.entries_read;
             Item::Group { group: name, last_delivered_id, entries_read }
         } else if number <= consumer_count {
             let consumer = stream

@@ -325,8 +325,8 @@ impl Group {
         delivery: &Delivery,
     ) -> Result<(), Failure> {
         stream.tree.put(txn, &id.key(&self.prefix(PENDING)), encode(delivery)?)?;
-        let (previous_owner, owner) =
-            (previous.map(|previous| previous.delivery.consumer_number), delivery.consumer_number);
+        let previous_owner = previous.map(|previous| previous.delivery.consumer_number);
+        let owner = delivery.consumer_number;
         if previous_owner == Some(owner) {
             return Ok(());
         }
@@ -359,12 +359,14 @@ impl Group {
         consumer: &Consumer,
     ) -> Result<u64, Failure> {
         let owned = self.pending_ranks(txn, stream, Some(consumer), StreamId::ALL)?;
-        let (all, count) = (self.ranks(txn, stream, PENDING..=PENDING)?, owned.end - owned.start);
+        let all = self.ranks(txn, stream, PENDING..=PENDING)?;
+        let count = owned.end - owned.start;
         // The pending entries of the group follow those of the consumers, whose ranks therefore stay the same.
         if all.end - all.start == count {
             stream.tree.remove_range(txn, all)?;
         } else {
-            let (prefix, owned_prefix) = (self.prefix(PENDING), self.pending_prefix(Some(consumer.number)));
+            let prefix = self.prefix(PENDING);
+            let owned_prefix = self.pending_prefix(Some(consumer.number));
             for rank in owned.clone() {
                 let id = stream
                     .tree
@@ -437,12 +439,14 @@ fn excerpt(name: &[u8]) -> impl std::fmt::Display {
 }
 
 pub(super) fn no_group(key: &Key, name: &[u8]) -> Failure {
-    let (key, name) = (excerpt(key.name()), excerpt(name));
+    let key = excerpt(key.name());
+    let name = excerpt(name);
     Failure::Command(format!("NOGROUP No such consumer group '{name}' for key name '{key}'").into())
 }
 
 pub(super) fn no_key_or_group(key: &Key, name: &[u8], context: &str) -> Failure {
-    let (key, name) = (excerpt(key.name()), excerpt(name));
+    let key = excerpt(key.name());
+    let name = excerpt(name);
     Failure::Command(format!("NOGROUP No such key '{key}' or consumer group '{name}'{context}").into())
 }
 
@@ -476,7 +480,9 @@ pub(super) fn parse_group(args: &Args<'_>) -> ParseResult {
 
 /// `XGROUP CREATE | SETID key group id | $ [MKSTREAM] [ENTRIESREAD count]`
 fn parse_group_position(args: &Args<'_>, create: bool) -> Result<GroupAction, CommandError> {
-    let (mut create_stream, mut entries_read, mut index) = (false, None, 5);
+    let mut create_stream = false;
+    let mut entries_read = None;
+    let mut index = 5;
     while index < args.len() {
         match &args.option(index)[..] {
             "MKSTREAM" if create => create_stream = true,

@@ -33,7 +33,8 @@ type Fields = Vec<(&'static str, Reply)>;
 
 pub(super) fn execute(txn: &mut Txn<'_>, key: &Key, info: &Deferred<StreamInfo>) -> Result<Reply, Failure> {
     let stream = Stream::open(txn, key)?.ok_or(NO_SUCH_KEY)?;
-    let (txn, stream) = (&*txn, &stream);
+    let txn = &*txn;
+    let stream = &stream;
     match info.clone()? {
         StreamInfo::Summary => {
             let edge = |order| {
@@ -116,7 +117,8 @@ fn stream_fields(txn: &Txn<'_>, stream: &Stream<'_>) -> Result<Fields, Failure> 
 }
 
 fn progress(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group) -> Result<Fields, Failure> {
-    let (header, position) = (&stream.state, group.state.last_delivered);
+    let header = &stream.state;
+    let position = group.state.last_delivered;
     let read = match group.state.entries_read {
         _ if header.entries_added == 0 || header.len == 0 => Some(header.entries_added),
         // Everything that the stream holds is still to be read.

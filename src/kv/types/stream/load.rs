@@ -36,15 +36,17 @@ fn load_item(txn: &Txn<'_>, stream: &mut Stream<'_>, item: Item) -> Result<(), F
             open(stream, group)?.touch(txn, stream, &consumer.0.into(), false).map(drop)
         }
         Item::Pending { group, consumer, id, delivered_at, deliveries } => {
-            let (group, id) = (open(stream, group)?, parse_id(&id)?);
-            let (owner, previous) =
-                (group.touch(txn, stream, &consumer.0.into(), true)?, group.pending(txn, stream, id)?);
+            let group = open(stream, group)?;
+            let id = parse_id(&id)?;
+            let owner = group.touch(txn, stream, &consumer.0.into(), true)?;
+            let previous = group.pending(txn, stream, id)?;
             let delivery = owner.delivery(delivered_at.min(txn.wall_clock()), deliveries.min(MAX_COUNTER));
             group.assign(txn, stream, id, previous.as_ref(), &delivery)
         }
         Item::StreamState { last_id, entries_added, max_deleted_id } => {
             // The greatest deleted ID can exceed the last ID, because `XSETID` could lower the latter in Redis 7.0.
-            let (last_id, max_deleted) = (parse_id(&last_id)?, parse_id(&max_deleted_id)?);
+            let last_id = parse_id(&last_id)?;
+            let max_deleted = parse_id(&max_deleted_id)?;
             entries::set_counters(txn, stream, last_id, Some(entries_added.min(MAX_COUNTER)), max_deleted)
         }
         Item::Entry { .. } | Item::Value(_) | Item::Field { .. } | Item::Scored { .. } => {

@@ -302,7 +302,10 @@ fn zero_is_unlimited(count: u64) -> u64 {
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]`. `XREADGROUP` also takes
 /// `GROUP group consumer` and `NOACK`.
 fn parse_read(args: &Args<'_>, in_group: bool) -> ParseResult {
-    let (mut count, mut consumer, mut auto_acknowledge, mut block_ms) = (u64::MAX, None, false, None);
+    let mut count = u64::MAX;
+    let mut consumer = None;
+    let mut auto_acknowledge = false;
+    let mut block_ms = None;
     let mut index = 1;
     let stream_count = loop {
         let remaining = args.len().saturating_sub(index + 1);
@@ -385,14 +388,16 @@ fn subcommand_arity(args: &Args<'_>) -> CommandError {
 }
 
 fn subcommand_syntax(args: &Args<'_>) -> CommandError {
-    let (command, subcommand) = (args.option(0), excerpt(args.get(1)));
+    let command = args.option(0);
+    let subcommand = excerpt(args.get(1));
     format!("ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try {command} HELP.")
         .into()
 }
 
 impl StreamRead {
     fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        let (mut found, reply_start) = (Vec::new(), txn.budget.reply_bytes());
+        let mut found = Vec::new();
+        let reply_start = txn.budget.reply_bytes();
         for (key, position) in &self.streams {
             let Some(mut stream) = self.open(txn, key)? else { continue };
             let group = self.open_group(txn, &stream, key)?;

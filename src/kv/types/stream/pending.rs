@@ -105,7 +105,8 @@ pub(super) fn deliver(
     read: &StreamRead,
     is_full: &dyn Fn() -> bool,
 ) -> Result<Vec<Reply>, Failure> {
-    let (mut ids, mut replies) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut replies = Vec::new();
     let start = group.state.last_delivered.next();
     stream.tree.scan(
         txn,
@@ -153,8 +154,9 @@ pub(super) fn redeliver(
     read: &StreamRead,
     is_full: &dyn Fn() -> bool,
 ) -> Result<Vec<Reply>, Failure> {
-    let (owner, mut redelivered, mut replies) =
-        (group.touch(txn, stream, consumer, false)?, Vec::new(), Vec::new());
+    let owner = group.touch(txn, stream, consumer, false)?;
+    let mut redelivered = Vec::new();
+    let mut replies = Vec::new();
     group.scan_pending(txn, stream, Some(&owner), start..=StreamId::MAX, |pending| {
         txn.charge_reply(consumer.len() as u64)?;
         match entries::get(txn, stream, pending.id)? {
@@ -226,7 +228,8 @@ pub(super) fn list(
         let idle = pending.delivery.idle(txn.wall_clock());
         if idle >= query.min_idle_ms {
             txn.charge_reply(3 * size_of::<Reply>() as u64)?;
-            let (id, owner) = (pending.id.reply(txn)?, txn.bulk(pending.delivery.consumer)?);
+            let id = pending.id.reply(txn)?;
+            let owner = txn.bulk(pending.delivery.consumer)?;
             replies.push(Reply::Array(vec![id, owner, integer(idle), integer(pending.delivery.count)]));
         }
         stop_if(replies.len() as u64 >= query.count)
@@ -242,7 +245,9 @@ pub(super) fn claim(
 ) -> Result<Reply, Failure> {
     let (mut stream, mut group) = open(txn, key, name)?;
     let claim = claim.as_ref().map_err(CommandError::clone)?;
-    let (now, mut owner, mut replies) = (txn.wall_clock(), None, Vec::new());
+    let now = txn.wall_clock();
+    let mut owner = None;
+    let mut replies = Vec::new();
     let time = claim.time.and_then(|time| match time {
         DeliveryTime::Ago(idle) => now.checked_sub(u64::try_from(idle).ok()?),
         DeliveryTime::At(time) => u64::try_from(time).ok(),
@@ -288,10 +293,13 @@ pub(super) fn auto_claim(
     claim: &AutoClaim,
 ) -> Result<Reply, Failure> {
     let (mut stream, group) = open(txn, key, name)?;
-    let (now, attempts) =
-        (txn.wall_clock(), claim.count.saturating_mul(ATTEMPTS_PER_CLAIM).min(MAX_ATTEMPTS));
-    let (mut selected, mut examined, mut cursor) = (Vec::new(), 0, StreamId::MIN);
-    let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
+    let now = txn.wall_clock();
+    let attempts = claim.count.saturating_mul(ATTEMPTS_PER_CLAIM).min(MAX_ATTEMPTS);
+    let mut selected = Vec::new();
+    let mut examined = 0;
+    let mut cursor = StreamId::MIN;
+    let mut claimed = Vec::new();
+    let mut deleted = Vec::new();
     let max_reply_bytes = txn.budget.reply_bytes() + txn.config().limits_of(txn.caller()).written_bytes / 4;
     group.scan_pending(txn, &stream, None, claim.start..=StreamId::MAX, |pending| {
         if examined == attempts

@@ -33,7 +33,8 @@ fn parse_type(args: &Args<'_>, index: usize) -> Result<Option<bool>, CommandErro
 
 /// `CLIENT LIST [TYPE type | ID id ...]`
 async fn list(session: &Session, args: &Args<'_>) -> CommandResult {
-    let (mut kind, mut ids) = (None, BTreeSet::new());
+    let mut kind = None;
+    let mut ids = BTreeSet::new();
     match (&args.option(2)[..], args.len()) {
         (_, 2) => {}
         ("TYPE", 4) => kind = Some(parse_type(args, 3)?),
@@ -43,10 +44,12 @@ async fn list(session: &Session, args: &Args<'_>) -> CommandResult {
         }
         _ => return Err(SYNTAX),
     }
-    let (node, caller) = (session.node.clone(), session.caller()?.clone());
+    let node = session.node.clone();
+    let caller = session.caller()?.clone();
     let permit = pools::REPORTS.acquire(caller.tenant(), 1).await;
     let listing = blocking(move || {
-        let (_permit, mut clients) = (permit, node.activity.clients.visible_to(&caller));
+        let _permit = permit;
+        let mut clients = node.activity.clients.visible_to(&caller);
         clients.retain(|client| ids.is_empty() || ids.contains(&client.id));
         clients.retain(|client| kind.is_none_or(|kind| kind == Some(client.is_subscriber())));
         Ok(bulk(clients.iter().map(|client| describe(client)).collect::<String>()))
@@ -97,7 +100,10 @@ fn describe(client: &Connected) -> String {
 pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let address_at = |index| Some(excerpt(args.get(index)).parse().ok());
     let is_legacy = args.len() == 3;
-    let (mut id, mut kind, mut local_address, mut skips_self) = (None, None, None, !is_legacy);
+    let mut id = None;
+    let mut kind = None;
+    let mut local_address = None;
+    let mut skips_self = !is_legacy;
     let mut max_age = 0;
     let mut address = address_at(2).filter(|_| is_legacy);
     for index in (3..=args.len()).step_by(2).filter(|_| !is_legacy) {

@@ -40,7 +40,9 @@ fn cluster_info(view: &ClusterView) -> String {
         let groups = view.groups.iter().filter(|group| is_available(group) == available);
         groups.map(|group| view.slots.count(group.group)).sum()
     };
-    let (ok, unknown, failed) = (slots(Some(true)), slots(None), slots(Some(false)));
+    let ok = slots(Some(true));
+    let unknown = slots(None);
+    let failed = slots(Some(false));
     let assigned = ok + unknown + failed;
     // Clients refuse to connect in the state `fail`, and the loss of the masters must not keep them out.
     let state = match ok {
@@ -72,8 +74,10 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let last_slot = i64::from(SLOT_COUNT - 1);
     let describe = |index: usize| {
         let member: &MemberView = members[index];
-        let (address, id) = (&member.address, node_id(view, member.index));
-        let (port, epoch) = (host_and_port(address).1, view.epoch);
+        let address = &member.address;
+        let id = node_id(view, member.index);
+        let port = host_and_port(address).1;
+        let epoch = view.epoch;
         let myself = if Some(member.index) == node.index() { "myself," } else { "" };
         let (fail, link) = match member.alive {
             Some(true) => ("", "connected"),

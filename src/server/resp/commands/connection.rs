@@ -69,7 +69,8 @@ async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
     if args.len() > 2 {
         return Err(wrong_arity("ping"));
     }
-    let (node, mut deadline) = (&session.node, None);
+    let node = &session.node;
+    let mut deadline = None;
     while let Err(error) = node.check_health() {
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + node.options().command_timeout);
         if error.code() != ErrorCode::NoQuorum || node.is_cut_off() || Instant::now() >= deadline {
@@ -106,7 +107,8 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
         b"2" | b"3" => args.get(1) == b"3",
         _ => return Err(CommandError::new("NOPROTO unsupported protocol version")),
     };
-    let (mut rest, mut name) = (args.rest(2), session.name.clone());
+    let mut rest = args.rest(2);
+    let mut name = session.name.clone();
     while let [option, more @ ..] = rest {
         let option = excerpt(option);
         rest = match (&option.to_ascii_uppercase()[..], more) {
@@ -126,7 +128,8 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
         )
         .with_kind(CommandErrorKind::Unauthorized));
     }
-    (session.name, session.resp3) = (name, resp3);
+    session.name = name;
+    session.resp3 = resp3;
     Ok(fields([
         ("server", bulk("redis")),
         ("version", bulk(REDIS_VERSION)),

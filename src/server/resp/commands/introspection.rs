@@ -87,8 +87,10 @@ fn list(args: &Args<'_>) -> CommandResult {
     if args.len() != 2 && (args.len() != 5 || args.option(2) != "FILTERBY") {
         return Err(SYNTAX);
     }
-    let (filter, wanted) = (args.option(3), args.option(4).to_ascii_lowercase());
-    let (mut matcher, mut names) = (glob::limited_to(MAX_FILTER_STEPS), Vec::new());
+    let filter = args.option(3);
+    let wanted = args.option(4).to_ascii_lowercase();
+    let mut matcher = glob::limited_to(MAX_FILTER_STEPS);
+    let mut names = Vec::new();
     for spec in all() {
         let is_selected = match (&filter[..], &wanted[..]) {
             _ if args.len() == 2 => true,

@@ -81,7 +81,8 @@ async fn random_key(session: &Session) -> CommandResult {
 async fn scan(session: &Session, args: &Args<'_>) -> CommandResult {
     let KeyScan { cursor, pattern, count, type_name } = parse_scan(args)?;
     let listing = KeyLister { value_type: type_name.as_deref(), ..KeyLister::new(session)? };
-    let (router, resumed) = (&session.node.router, cursor != 0);
+    let router = &session.node.router;
+    let resumed = cursor != 0;
     let timeout = session.options().timeout;
     let step = async {
         let after =
@@ -115,7 +116,8 @@ struct KeyLister<'a> {
 
 impl<'a> KeyLister<'a> {
     fn new(session: &'a Session) -> Result<KeyLister<'a>, CommandError> {
-        let (caller, database_prefix) = (session.caller()?, database_prefix(session.database));
+        let caller = session.caller()?;
+        let database_prefix = database_prefix(session.database);
         Ok(KeyLister {
             node: &session.node,
             caller,
@@ -129,7 +131,9 @@ impl<'a> KeyLister<'a> {
     async fn all_matching(&self, pattern: &[u8]) -> Result<Reply> {
         let mut memory = pools::REPLIES.empty(self.caller.tenant());
         let max_bytes = self.node.router.max_reply_bytes(self.caller);
-        let (mut after, mut found, mut bytes) = (None, Vec::new(), 0);
+        let mut after = None;
+        let mut found = Vec::new();
+        let mut bytes = 0;
         loop {
             let page = self.matching_page(pattern, after, MAX_PAGE_KEYS).await?;
             bytes += page.keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
@@ -190,11 +194,12 @@ impl<'a> KeyLister<'a> {
             return Ok(page);
         }
         // Matching runs off the network thread, and counts toward the limit on concurrent listings.
-        let (permit, pattern) =
-            (self.node.router.list_permit(self.caller, DEFAULT_TIMEOUT).await?, pattern.to_vec());
+        let permit = self.node.router.list_permit(self.caller, DEFAULT_TIMEOUT).await?;
+        let pattern = pattern.to_vec();
         blocking(move || {
             let _permit = permit;
-            let (mut matcher, mut keys) = (glob::limited_to(MAX_MATCH_STEPS), Vec::new());
+            let mut matcher = glob::limited_to(MAX_MATCH_STEPS);
+            let mut keys = Vec::new();
             for key in page.keys {
                 if matcher.matches(&pattern, &key)? {
                     keys.push(key);
@@ -209,8 +214,8 @@ impl<'a> KeyLister<'a> {
     async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<NamePage> {
         // The empty name has a stored form of its own, which is not the first.
         let position = |name: &[u8]| stored_key(self.database, name).into();
-        let (prefix, after) =
-            (self.caller.narrow_in(self.database, prefix)?.into(), after.as_deref().map(position));
+        let prefix = self.caller.narrow_in(self.database, prefix)?.into();
+        let after = after.as_deref().map(position);
         let query = ListQuery { prefix, after, limit, values: false };
         let (page, _) = self.node.router.list(self.caller, query, Options::new(DEFAULT_TIMEOUT)).await?;
         let name = |key: &[u8]| split_database(key).1.to_vec();

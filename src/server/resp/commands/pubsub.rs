@@ -39,7 +39,8 @@ const fn subscription(name: &'static str, topic: Topic, subscribes: bool) -> Spe
 /// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT` and their sharded forms, for the whole cluster.
 async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
-    let (router, caller) = (&session.node.router, session.caller()?);
+    let router = &session.node.router;
+    let caller = session.caller()?;
     let timeout = session.options().timeout;
     let subcommand = args.option(1);
     let topic = if subcommand.starts_with("SHARD") { Topic::ShardChannel } else { Topic::Channel };

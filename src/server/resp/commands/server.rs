@@ -120,9 +120,11 @@ fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
 /// Changes `notify-keyspace-events` in the whole cluster, or the slow log of this node. Another setting is accepted only
 /// if that would change nothing that a client can observe.
 async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
-    let (mut notifications, mut slow_log) = (None, Vec::new());
+    let mut notifications = None;
+    let mut slow_log = Vec::new();
     for pair in args.rest(2).chunks_exact(2) {
-        let (name, value) = (excerpt(&pair[0]).to_ascii_lowercase(), &pair[1]);
+        let name = excerpt(&pair[0]).to_ascii_lowercase();
+        let value = &pair[1];
         if name == NOTIFICATIONS_SETTING {
             notifications = Some(NotifyFlags::parse(value).ok_or_else(|| {
                 format!(
@@ -179,7 +181,8 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
         )));
     }
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
-    let (mut matcher, mut found) = (glob::limited_to(MAX_CONFIG_MATCH_STEPS), Vec::new());
+    let mut matcher = glob::limited_to(MAX_CONFIG_MATCH_STEPS);
+    let mut found = Vec::new();
     let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
     let mut variable = vec![
         (NOTIFICATIONS_SETTING, notifications),
@@ -224,7 +227,8 @@ fn memory_info(name: &str, bytes: u64) -> String {
 
 /// The fields of an `INFO` section, separated by spaces; `None` if the section is unavailable.
 async fn info_section(session: &Session, title: &str) -> Option<String> {
-    let (node, load) = (&session.node, |counter: &AtomicU64| counter.load(Ordering::Relaxed));
+    let node = &session.node;
+    let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     Some(match title {
         "Server" => format!(
             "redis_version:{REDIS_VERSION} server_name:catstore redis_mode:{} os:Linux arch_bits:{} \
@@ -248,7 +252,8 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
             let used = resident_bytes()
                 .map(|bytes| memory_info("used_memory", bytes) + &memory_info("used_memory_rss", bytes));
             let peak = peak_resident_bytes().map(|bytes| memory_info("used_memory_peak", bytes));
-            let (used, peak) = (used.unwrap_or_default(), peak.unwrap_or_default());
+            let used = used.unwrap_or_default();
+            let peak = peak.unwrap_or_default();
             let total = memory_info("total_system_memory", memory_limit() as u64);
             let scripts = script_cache::count(session.tenant());
             format!(

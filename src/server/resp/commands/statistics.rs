@@ -14,7 +14,8 @@ const MAX_LEN_SETTING: &str = "slowlog-max-len";
 
 pub(super) fn slow_log(session: &mut Session, args: &Args<'_>) -> CommandResult {
     const BAD_COUNT: CommandError = CommandError::new("ERR count should be greater than or equal to -1");
-    let (log, caller) = (&session.node.activity.slow_log, session.caller()?);
+    let log = &session.node.activity.slow_log;
+    let caller = session.caller()?;
     let entries = || log.entries(caller).into_iter().take(log.max_len.load(Relaxed));
     let count = match (&args.option(1)[..], args.len()) {
         ("GET", 2) => 10,
@@ -31,7 +32,8 @@ pub(super) fn slow_log(session: &mut Session, args: &Args<'_>) -> CommandResult 
     };
     let describe = |entry: Arc<Logged>| {
         let [id, time, duration] = [entry.id, entry.time / 1000, entry.duration_us].map(integer);
-        let (client, arguments) = (&entry.summary.client, entry.summary.arguments.iter().cloned().map(bulk));
+        let client = &entry.summary.client;
+        let arguments = entry.summary.arguments.iter().cloned().map(bulk);
         Reply::Array(vec![
             id,
             time,
@@ -76,7 +78,8 @@ impl SlowLogSetting {
 
     /// Returns the names and the current values.
     pub(super) fn all(log: &Log) -> [(&'static str, String); 2] {
-        let (threshold, max_len) = (log.threshold_us.load(Relaxed) as i64, log.max_len.load(Relaxed));
+        let threshold = log.threshold_us.load(Relaxed) as i64;
+        let max_len = log.max_len.load(Relaxed);
         [(THRESHOLD_SETTING, threshold.to_string()), (MAX_LEN_SETTING, max_len.to_string())]
     }
 }
@@ -121,7 +124,8 @@ pub(super) fn latency_histogram(session: &Session, args: &Args<'_>) -> CommandRe
 
 /// The fields of `INFO stats` that count requests. Like the following functions, it separates them by spaces.
 pub(super) fn totals(session: &Session) -> Option<String> {
-    let (metrics, rate) = (&session.node.metrics, session.node.activity.history.lock().rate);
+    let metrics = &session.node.metrics;
+    let rate = session.node.activity.history.lock().rate;
     with_statistics(session, |statistics @ Statistics { hits, misses, errors, .. }| {
         format!(
             "total_commands_processed:{} instantaneous_ops_per_sec:{rate:.0} total_net_input_bytes:{} \
@@ -135,7 +139,8 @@ pub(super) fn totals(session: &Session) -> Option<String> {
 
 pub(super) fn command_stats(session: &Session) -> Option<String> {
     let describe = |(name, stats): (&str, &RequestStats)| {
-        let (calls, usec) = (stats.latencies.count(), stats.latencies.total_us);
+        let calls = stats.latencies.count();
+        let usec = stats.latencies.total_us;
         format!(
             "cmdstat_{name}:calls={calls},usec={usec},usec_per_call={:.2},rejected_calls={},failed_calls={} ",
             usec as f64 / calls.max(1) as f64,

@@ -98,7 +98,8 @@ pub(super) fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
         view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
     let mut workers: Vec<_> = workers.collect();
     workers.sort_by_cached_key(|(group, member)| {
-        let (is_idle, is_follower) = (view.slots.count(group.group) == 0, group.leader != Some(member.index));
+        let is_idle = view.slots.count(group.group) == 0;
+        let is_follower = group.leader != Some(member.index);
         (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
     });
     workers.into_iter().map(|(_, member)| member).collect()

@@ -15,10 +15,16 @@ const MAX_PREFIX_BYTES: usize = 256;
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
-    let (mut broadcast, mut opt_in, mut opt_out, mut no_loop) = (false, false, false, false);
-    let (mut redirect, mut prefixes, mut index) = (None, Vec::new(), 3);
+    let mut broadcast = false;
+    let mut opt_in = false;
+    let mut opt_out = false;
+    let mut no_loop = false;
+    let mut redirect = None;
+    let mut prefixes = Vec::new();
+    let mut index = 3;
     while index < args.len() {
-        let (option, has_value) = (args.option(index), index + 1 < args.len());
+        let option = args.option(index);
+        let has_value = index + 1 < args.len();
         index += 1;
         match &option[..] {
             "BCAST" => broadcast = true,
@@ -36,7 +42,8 @@ pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult
                 let id = args.integer(index)?;
                 clients::inbox(session, id)
                     .ok_or(CommandError::new("ERR The client ID you want redirect to does not exist"))?;
-                (redirect, index) = (Some(id), index + 1);
+                redirect = Some(id);
+                index += 1;
             }
             _ => return Err(SYNTAX),
         }
@@ -44,7 +51,8 @@ pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult
     match &args.option(2)[..] {
         "ON" => {}
         "OFF" => {
-            (session.tracking, session.overrides_caching) = (None, false);
+            session.tracking = None;
+            session.overrides_caching = false;
             return Ok(Reply::Ok);
         }
         _ => return Err(SYNTAX),
@@ -101,7 +109,8 @@ fn add_prefixes(session: &Session, existing: &[Blob], new: &[&[u8]]) -> Result<V
         if let Some((kind, other)) =
             others.find(|(_, other)| other.starts_with(prefix) || prefix.starts_with(other))
         {
-            let (prefix, other) = (excerpt(prefix), excerpt(other));
+            let prefix = excerpt(prefix);
+            let other = excerpt(other);
             let rule = "Prefixes for a single client must not overlap.";
             return Err(format!("ERR Prefix '{prefix}' overlaps with {kind} prefix '{other}'. {rule}").into());
         }
@@ -133,7 +142,8 @@ pub(super) fn redirection(session: &Session) -> Reply {
 
 /// `CLIENT TRACKINGINFO`
 pub(super) fn describe(session: &Session) -> Reply {
-    let (mut flags, mut prefixes) = (vec!["off"], Vec::new());
+    let mut flags = vec!["off"];
+    let mut prefixes = Vec::new();
     if let Some(tracking) = &session.tracking {
         flags = match (tracking.mode, session.overrides_caching) {
             (TrackingMode::Default, _) => vec!["on"],

@@ -48,7 +48,8 @@ impl Client {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
         self.transport.write_now().transpose()?;
-        let (_waiting, mut stopping) = (GaugeGuard::new(&pause::WAITING), self.session.node.stopping());
+        let _waiting = GaugeGuard::new(&pause::WAITING);
+        let mut stopping = self.session.node.stopping();
         tokio::select! {
             () = pause::wait(scope) => {}
             () = self.transport.disconnected() => return Err(io::ErrorKind::ConnectionAborted.into()),
@@ -64,7 +65,8 @@ impl Client {
         let node = Arc::clone(&self.session.node);
         let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
         let mut registration = Registration::new(self.session.id, &caller);
-        let (mut stopping, interruption) = (node.stopping(), Cell::new(None));
+        let mut stopping = node.stopping();
+        let interruption = Cell::new(None);
         let interrupt = async {
             interruption.set(Some(tokio::select! {
                 Ok(how) = &mut registration.unblocked => Interruption::Unblocked(how),
@@ -81,8 +83,8 @@ impl Client {
             }
             let may_read =
                 self.transport.parser.buffer.len() < MAX_READ_AHEAD_BYTES && self.transport.charge_input();
-            let (max_read, may_transfer) =
-                (if may_read { u64::MAX } else { 0 }, may_read || self.transport.has_output());
+            let max_read = if may_read { u64::MAX } else { 0 };
+            let may_transfer = may_read || self.transport.has_output();
             tokio::select! {
                 biased;
                 result = &mut execution => break result,

@@ -238,7 +238,8 @@ impl Client {
     }
 
     fn publish_settings(&self) {
-        let (session, subscriber) = (&self.session, self.subscriber.as_deref());
+        let session = &self.session;
+        let subscriber = self.subscriber.as_deref();
         *self.listing.settings.lock() = Settings {
             tenant: session.tenant(),
             name: Arc::clone(&session.name),
@@ -315,7 +316,8 @@ impl Client {
         if self.listing.inbox.is_pending() {
             Box::pin(self.deliver_invalidations()).await?;
         }
-        let (before, mut arguments) = (self.requests, std::mem::take(&mut self.spare_arguments));
+        let before = self.requests;
+        let mut arguments = std::mem::take(&mut self.spare_arguments);
         while !self.session.closing {
             if self.transaction.is_large() && !self.transport.parser.is_offloaded {
                 self.execute_pipeline(true).await?;
@@ -514,7 +516,8 @@ impl Client {
             self.fail(&NO_MEMORY);
             return Ok(());
         }
-        let (mut started, mut cost) = (Instant::now(), Cost::default());
+        let mut started = Instant::now();
+        let mut cost = Cost::default();
         self.active_at = Some(started);
         self.publish_progress(commands::full_name(call.spec, &arguments));
         let reply = match request {
@@ -604,7 +607,8 @@ impl Client {
             let name = &arguments[0];
             self.session.closing |= name.eq_ignore_ascii_case(b"host:") || name.eq_ignore_ascii_case(b"post");
             let rest = arguments[1..].iter().take(20).map(|argument| format!("'{}' ", excerpt(argument)));
-            let (name, rest) = (excerpt(name), rest.collect::<String>());
+            let name = excerpt(name);
+            let rest = rest.collect::<String>();
             return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
         };
         let spec = commands::for_subcommand(spec, arguments);
@@ -637,7 +641,8 @@ impl Client {
             Box::pin(self.choose_role(arguments)).await;
         }
         if spec.has(Behavior::ResetsConnection) {
-            (self.transaction, self.subscriber) = (TransactionState::default(), None);
+            self.transaction = TransactionState::default();
+            self.subscriber = None;
         }
         if spec.has(Behavior::PongsWhileSubscribed) && arguments.len() <= 2 && self.is_subscribed_mode() {
             let text = arguments.get(1).cloned().unwrap_or_default();
@@ -665,7 +670,8 @@ impl Client {
         };
         let put =
             Put { key: set.key, content_type: String::new(), ttl_ms, condition: set.condition, id: None };
-        let (length, body) = (set.value.len() as u64, futures_util::stream::iter([Ok(set.value.0)]));
+        let length = set.value.len() as u64;
+        let body = futures_util::stream::iter([Ok(set.value.0)]);
         let router = &self.session.node.router;
         let uploaded =
             router.upload(self.session.caller()?, put, Some(length), body, self.session.options()).await;

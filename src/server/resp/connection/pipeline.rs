@@ -112,7 +112,8 @@ impl Client {
         let Client { session, transport, pipeline, tracking, journal, active_at, .. } = self;
         // Requests join the pipeline only for an authenticated client.
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
-        let (router, transactions) = (&session.node.router, std::mem::take(&mut pipeline.transactions));
+        let router = &session.node.router;
+        let transactions = std::mem::take(&mut pipeline.transactions);
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
@@ -136,7 +137,8 @@ impl Client {
         }
         let mut execution = router.pipeline(caller, transactions, session.options());
         loop {
-            let (started, mut cost) = (Instant::now(), Cost::default());
+            let started = Instant::now();
+            let mut cost = Cost::default();
             *active_at = Some(started);
             let results =
                 unless_abandoned(metered(&mut cost, pin!(execution.next())), transport, started).await;
@@ -158,9 +160,11 @@ impl Client {
                 let messages = pipeline.pending_replies.iter().take(count).filter_map(message).collect();
                 receivers = Box::pin(router.publish(caller, messages)).await;
             }
-            let (mut results, mut receivers, elapsed) =
-                (results.into_iter(), receivers.into_iter(), started.elapsed());
-            let (mut answered, mut failures) = (0, Vec::new());
+            let mut results = results.into_iter();
+            let mut receivers = receivers.into_iter();
+            let elapsed = started.elapsed();
+            let mut answered = 0;
+            let mut failures = Vec::new();
             for pending in pipeline.pending_replies.drain(..count) {
                 let is_exec = matches!(pending, PendingReply::Exec(_));
                 let reply = match pending {

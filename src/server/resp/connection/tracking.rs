@@ -152,7 +152,8 @@ impl Client {
         if self.tracking.as_ref().is_some_and(|active| !is_current(active.tracker.caller())) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"));
         }
-        let ((messages, _memory), resp3) = (self.listing.inbox.take(), self.session.resp3);
+        let (messages, _memory) = self.listing.inbox.take();
+        let resp3 = self.session.resp3;
         let Some(caller) = self.session.caller.as_ref().filter(|_| self.accepts_pushes()) else {
             return Ok(());
         };
