@@ -117,8 +117,10 @@ pub(super) fn hash(cluster: &str) -> u32 {
 fn parse(text: &str, key: &CursorKey) -> Option<(WatchCursor, bool)> {
     let bytes = URL_SAFE_NO_PAD.decode(Some(text).filter(|text| text.len() <= MAX_TEXT_LEN)?).ok()?;
     let (body, checksum) = bytes.split_last_chunk()?;
-    let (message, mac) =
-        body.split_last_chunk().filter(|_| crc32fast::hash(body).to_le_bytes() == *checksum)?;
+    if crc32fast::hash(body).to_le_bytes() != *checksum {
+        return None;
+    }
+    let (message, mac) = body.split_last_chunk()?;
     let (cursor, rest): (WatchCursor, _) =
         postcard::take_from_bytes(message.strip_prefix(&[FORMAT])?).ok()?;
     let is_sorted = cursor.groups.is_sorted_by(|left, right| left.group < right.group);

@@ -140,8 +140,10 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
             let Some(found) = find_record(item?, &mut origin) else { continue };
             let position = next;
             next = next.successor();
+            if position < query.from {
+                continue;
+            }
             let record = match found {
-                _ if position < query.from => continue,
                 Found::Other(FeedRecord::Notification(_))
                     if query.filter.as_ref().is_some_and(|filter| !filter.is_complete) =>
                 {

@@ -57,8 +57,10 @@ impl Merge {
     ///
     /// `CursorExpired` if the cursor is from another cluster, from an initial listing, or from a reset.
     pub fn resume(cluster: &str, cursor: WatchCursor) -> Result<Merge> {
+        if cursor.cluster != hash(cluster) {
+            return Err(ResetReason::OtherCluster.into_error());
+        }
         match cursor.reset_reason {
-            _ if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
             Some(reason) => Err(reason.into_error()),
             None => Ok(Merge::at(cursor)),
         }
@@ -81,11 +83,15 @@ impl Merge {
 
     /// Returns the groups that can advance, and what is needed from each.
     pub fn needs(&self) -> Vec<(u32, Need)> {
+        if self.ended().is_some() {
+            return Vec::new();
+        }
         // A group that is waiting for a removed group must still be read, so that the end of the feed is detected.
         let is_pending = |entry: &Source| !self.has_passed(entry) && !self.is_group_removed(entry.group);
         let is_waiting = |progress: &GroupProgress| self.waiting.get(&progress.group).is_some_and(is_pending);
-        let groups = self.cursor.groups.iter().filter(|_| self.ended().is_none());
-        groups
+        self.cursor
+            .groups
+            .iter()
             .filter(|progress| !progress.is_removed && !is_waiting(progress))
             .map(|progress| match progress.incarnation {
                 0 => (progress.group, Need::Head),

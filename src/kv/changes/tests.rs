@@ -55,8 +55,9 @@ impl Group {
     fn run_all(&mut self, commands: Vec<Command>) -> Reply {
         let transactions = commands.into_iter().map(Transaction::single).collect();
         let request = Request { transactions, ..Request::single(Caller::admin(), Transaction::default()) };
-        let (Snapshot { view, state, .. }, clock, space) =
-            (self.snapshot(), self.clock, DiskAdmission::default());
+        let Snapshot { view, state, .. } = self.snapshot();
+        let clock = self.clock;
+        let space = DiskAdmission::default();
         let context = BatchContext { space, ..BatchContext::at(1, GroupTime { clock, wall_offset: 0 }) };
         let mut batch = self.machine.begin_batch(&*view, context);
         let effort = if request.is_read_only() { Effort::Long } else { Effort::Heavy };

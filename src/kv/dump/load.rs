@@ -96,8 +96,8 @@ pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transact
         if field_bytes > limits.bytes {
             return Err(limits.too_many_bytes());
         }
-        let step;
-        (step, load) = postcard::take_from_bytes(load).map_err(|_| invalid("the load is malformed"))?;
+        let (step, rest) = postcard::take_from_bytes(load).map_err(|_| invalid("the load is malformed"))?;
+        load = rest;
         builder.add(step)?;
         steps += 1;
         if steps > MAX_STEPS || builder.transaction.commands.len() > STRICT_REQUEST_KEYS {

@@ -80,7 +80,8 @@ pub fn summarize(payload: &[u8]) -> Result<EntrySummary> {
 
 /// Checks a chunk of rows. Returns the row after which the next chunk starts, if there is one.
 pub fn next_chunk(chunk: &[u8]) -> Result<Option<Vec<u8>>> {
-    snapshot::decode(chunk).map(|chunk| chunk.end.filter(|_| !chunk.last))
+    let chunk = snapshot::decode(chunk)?;
+    Ok(if chunk.last { None } else { chunk.end })
 }
 
 /// The rows of a group, rebuilt in a temporary directory.

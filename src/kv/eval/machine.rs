@@ -199,7 +199,8 @@ impl StateMachine for Keyspace {
                 EntryItem::Instruction(Instruction::Clear) => {
                     rows = rows_kept_on_clear(state)?;
                     cleared = true;
-                    (self.key_counts, self.applied.databases) = Default::default();
+                    self.key_counts = KeyCounts::default();
+                    self.applied.databases = Default::default();
                     self.hints.deletions.raise_floor(before.version);
                 }
                 EntryItem::Instruction(Instruction::Digest { id, members }) => {
@@ -318,14 +319,15 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
             return Err(corrupt("a log entry has a record without a header"));
         }
         Mutation::PutValue { header, value } => {
-            let in_log = payload.pointer.filter(|_| state.value_log().should_separate(value.len()));
-            match in_log.zip(codec::position(&payload.bytes, value)) {
-                Some((ValuePointer { file, offset }, position)) => {
-                    state.value_log().mark_referenced(file);
-                    let pointer = ValuePointer { file, offset: offset + position as u32 };
-                    record::encode_indirect(header, pointer, value.len())
-                }
-                None => [header, value].concat(),
+            if let Some(ValuePointer { file, offset }) = payload.pointer
+                && state.value_log().should_separate(value.len())
+                && let Some(position) = codec::position(&payload.bytes, value)
+            {
+                state.value_log().mark_referenced(file);
+                let pointer = ValuePointer { file, offset: offset + position as u32 };
+                record::encode_indirect(header, pointer, value.len())
+            } else {
+                [header, value].concat()
             }
         }
         Mutation::LinkValue { header, source } => linked_record(header, source, state.get(source)?)?,

@@ -178,9 +178,10 @@ impl PendingView {
                     return Ok(ControlFlow::Break(()));
                 }
             }
-            Ok(next
-                .filter(|_| !is_shadowed)
-                .map_or(ControlFlow::Continue(()), |(row, value)| visit(row, value)))
+            match next {
+                Some((row, value)) if !is_shadowed => Ok(visit(row, value)),
+                _ => Ok(ControlFlow::Continue(())),
+            }
         };
         let mut flow: Result<ControlFlow<()>> = Ok(ControlFlow::Continue(()));
         scan_below(&mut |row, value| {

@@ -78,7 +78,7 @@ pub fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Loo
             "a later request of the same session has completed, so the outcome of this one is no longer known",
             "send one request at a time per session; read the key to check whether the write was applied",
         ),
-        _ if last.fingerprint != fingerprint(transaction)? => (
+        (Ordering::Equal, _) if last.fingerprint != fingerprint(transaction)? => (
             ErrorCode::Conflict,
             "the request ID was used for a different request in the last ten minutes",
             "use a unique ID for each request, and reuse it only for retries",
@@ -145,7 +145,10 @@ fn parse_numbered(id: &str) -> Option<(SessionId, u64)> {
     let is_canonical = session.len() == 32
         && session.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
         && number.starts_with(|digit| matches!(digit, '1'..='9'));
-    let session = u128::from_str_radix(session, 16).ok().filter(|_| is_canonical)?;
+    if !is_canonical {
+        return None;
+    }
+    let session = u128::from_str_radix(session, 16).ok()?;
     Some((session.to_be_bytes(), number.parse().ok()?))
 }
 

@@ -152,12 +152,18 @@ impl Migrator {
         if inputs.now < self.wait_until {
             return MigratorAction::WaitUntil(self.wait_until);
         }
-        let action = match out {
-            _ if inputs.control.migrations.awaits_slots(inputs.promoted_incarnation) => adopt(inputs),
-            Some(out) if out.phase == OutPhase::Frozen => self.switch(inputs, out),
-            _ if inputs.control.migrations.needs_purge() => MigratorAction::Propose(Step::Purge),
-            Some(out) => self.transfer(inputs, out),
-            None => begin(inputs),
+        let action = if inputs.control.migrations.awaits_slots(inputs.promoted_incarnation) {
+            adopt(inputs)
+        } else if let Some(out) = out
+            && out.phase == OutPhase::Frozen
+        {
+            self.switch(inputs, out)
+        } else if inputs.control.migrations.needs_purge() {
+            MigratorAction::Propose(Step::Purge)
+        } else if let Some(out) = out {
+            self.transfer(inputs, out)
+        } else {
+            begin(inputs)
         };
         match &action {
             // A throttle is only proposed after a reply from the target, so this cannot cause a busy loop.
@@ -244,9 +250,9 @@ impl Migrator {
             OutPhase::Transferring if received.is_some() => MigrationPhase::CatchUp,
             OutPhase::Transferring => MigrationPhase::Copy,
             OutPhase::Frozen => MigrationPhase::Frozen,
-            _ if !migrations.needs_purge() => MigrationPhase::Done,
-            OutPhase::Transferred => MigrationPhase::Release,
-            OutPhase::Cancelled => MigrationPhase::Abort,
+            OutPhase::Transferred if migrations.needs_purge() => MigrationPhase::Release,
+            OutPhase::Cancelled if migrations.needs_purge() => MigrationPhase::Abort,
+            OutPhase::Transferred | OutPhase::Cancelled => MigrationPhase::Done,
         };
         let (keys, bytes, bytes_per_second) = if is_current {
             (self.sent_rows, self.sent_bytes, self.rate.bytes_per_second)
@@ -267,17 +273,20 @@ impl Migrator {
 
     /// Sends the copy and then the changes, while this group still serves the slots.
     fn transfer(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> MigratorAction {
-        let action = match self.target.clone() {
-            Some(TargetState::Aborted) => return MigratorAction::Propose(Step::Cancel(out.id)),
-            _ if is_cancelled(inputs, out) => {
-                self.catch_up = CatchUp::Unknown;
-                abort(out)
+        if self.target == Some(TargetState::Aborted) {
+            return MigratorAction::Propose(Step::Cancel(out.id));
+        }
+        let action = if is_cancelled(inputs, out) {
+            self.catch_up = CatchUp::Unknown;
+            abort(out)
+        } else {
+            match self.target.clone() {
+                Some(TargetState::Receiving(TransferPosition::Changes(received))) => {
+                    self.send_changes(inputs, out, received)
+                }
+                Some(TargetState::Receiving(at)) => self.send_copy(inputs, out, at),
+                _ => MigratorAction::Send(out.clone(), TransferPosition::default()),
             }
-            Some(TargetState::Receiving(TransferPosition::Changes(received))) => {
-                self.send_changes(inputs, out, received)
-            }
-            Some(TargetState::Receiving(at)) => self.send_copy(inputs, out, at),
-            _ => MigratorAction::Send(out.clone(), TransferPosition::default()),
         };
         // Lift the throttle after a failure or a leader change.
         let is_obsolete = inputs.control.migrations.throttle.is_some()
@@ -352,12 +361,16 @@ impl Migrator {
     /// While the slots are frozen, sends the last changes to the target or requests an abort.
     fn switch(&mut self, inputs: &Inputs<'_>, out: &Outgoing) -> MigratorAction {
         let frozen_for = inputs.now - *self.frozen_since.get_or_insert(inputs.now);
+        if self.target == Some(TargetState::Owned) {
+            return MigratorAction::Propose(Step::Finish(out.id));
+        }
+        if self.target == Some(TargetState::Aborted) {
+            return MigratorAction::Propose(Step::Cancel(out.id));
+        }
+        if out.is_source_promoted || frozen_for > FREEZE_TIMEOUT_MS || is_cancelled(inputs, out) {
+            return abort(out);
+        }
         match &self.target {
-            Some(TargetState::Owned) => MigratorAction::Propose(Step::Finish(out.id)),
-            Some(TargetState::Aborted) => MigratorAction::Propose(Step::Cancel(out.id)),
-            _ if out.is_source_promoted || frozen_for > FREEZE_TIMEOUT_MS || is_cancelled(inputs, out) => {
-                abort(out)
-            }
             // The target may have everything already. If not, it replies with its position.
             None => MigratorAction::Send(
                 out.clone(),
@@ -398,7 +411,10 @@ fn adopt(inputs: &Inputs<'_>) -> MigratorAction {
     };
     let is_current = inputs.control.migrations.latest() < inputs.next_migration_id
         && inputs.incoming_task.is_none_or(is_decided);
-    match inputs.slots.filter(|_| is_current) {
+    if !is_current {
+        return MigratorAction::WaitUntil(inputs.now + IDLE_MS);
+    }
+    match inputs.slots {
         None => MigratorAction::WaitUntil(inputs.now + IDLE_MS),
         Some(slots) => MigratorAction::Propose(Step::Adopt(Adopt {
             group: inputs.group,

@@ -31,8 +31,8 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let first = txn.migrations().outbox_end;
     let count = rows.len() as u64;
     txn.migrations_mut().outbox_end += count;
-    if let Some(throttle) =
-        txn.migrations_mut().throttle.as_mut().filter(|_| count > Throttle::MAX_SMALL_CHANGES)
+    if count > Throttle::MAX_SMALL_CHANGES
+        && let Some(throttle) = &mut txn.migrations_mut().throttle
     {
         throttle.bulk_changes += count;
     }

@@ -88,9 +88,10 @@ impl Txn<'_> {
             let stored = self.load(row)?;
             return stored.map_or(Ok(()), |stored| self.remove_record(key, &stored.meta, None));
         }
-        let Some(value) = self.get(row)?.filter(|_| keys::decode_session(row).is_none()) else {
+        let Some(value) = self.get(row)? else { return Ok(()) };
+        if keys::decode_session(row).is_some() {
             return Ok(());
-        };
+        }
         if let Some(bytes) = unreferenced_bytes(row, &value)? {
             self.counters_mut().remove_unreferenced(1, bytes);
         }

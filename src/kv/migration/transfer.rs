@@ -52,7 +52,9 @@ pub struct TransferChunk {
 impl TransferChunk {
     fn push(&mut self, view: &dyn View, row: &[u8], stored: Option<&[u8]>) -> Result<()> {
         let value = stored.map(|stored| view.value_log().resolve(row, stored)).transpose()?;
-        if let Some(value) = value.as_ref().filter(|_| keys::holds_value(row)) {
+        if let Some(value) = &value
+            && keys::holds_value(row)
+        {
             let (meta, offset) = record::decode_meta(value)?;
             record::verify_checksum(value, &meta, offset)?;
         }

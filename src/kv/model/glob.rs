@@ -53,15 +53,16 @@ impl<E, C: FnMut(u64) -> Result<(), E>> Matcher<C> {
                     pattern = after;
                     star = Some((after, text));
                 }
-                _ if matched => {
-                    pattern = &pattern[length..];
-                    text = &text[1..];
-                }
                 _ => {
-                    let Some((after, [_, rest @ ..])) = star else { return Ok(false) };
-                    pattern = after;
-                    text = rest;
-                    star = Some((after, rest));
+                    if matched {
+                        pattern = &pattern[length..];
+                        text = &text[1..];
+                    } else {
+                        let Some((after, [_, rest @ ..])) = star else { return Ok(false) };
+                        pattern = after;
+                        text = rest;
+                        star = Some((after, rest));
+                    }
                 }
             }
         }
@@ -97,7 +98,7 @@ impl<E, C: FnMut(u64) -> Result<(), E>> Matcher<C> {
                         at += 2;
                     }
                     if first > last {
-                        (first, last) = (last, first);
+                        std::mem::swap(&mut first, &mut last);
                     }
                     matched |= (first..=last).contains(&byte);
                     at += 1;

@@ -20,7 +20,10 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
 
 /// Parses a score or a weight. Rejects whitespace, NaN, and numbers that overflow or round to zero.
 pub fn parse_double(text: &[u8]) -> Option<f64> {
-    parse_double_in_range(text).filter(|_| text.first().is_some_and(u8::is_ascii_graphic))
+    if !text.first()?.is_ascii_graphic() {
+        return None;
+    }
+    parse_double_in_range(text)
 }
 
 /// Parses the bound of a score range, without its `(`.

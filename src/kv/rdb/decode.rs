@@ -22,32 +22,32 @@ pub(super) fn read_value<E: From<DecodeError>>(
     let out = &mut Output { sink, is_rejected: false, max_bytes };
     let is_shared = value_type <= types::STREAM_3;
     let is_known = is_shared || (dialect == Dialect::Valkey) == (value_type == types::VALKEY_HASH_WITH_TTLS);
+    let unknown = || DecodeError::Unknown(format!("the type {value_type}"));
+    if !is_known {
+        return Err(unknown().into());
+    }
     let key_type = match value_type {
-        _ if !is_known => None,
-        types::STRING => Some(KeyType::String),
-        types::LIST | types::LIST_ZIPLIST | types::LIST_ZIPLISTS | types::LIST_LISTPACKS => {
-            Some(KeyType::List)
-        }
-        types::SET | types::SET_INTSET | types::SET_LISTPACK => Some(KeyType::Set),
+        types::STRING => KeyType::String,
+        types::LIST | types::LIST_ZIPLIST | types::LIST_ZIPLISTS | types::LIST_LISTPACKS => KeyType::List,
+        types::SET | types::SET_INTSET | types::SET_LISTPACK => KeyType::Set,
         types::SORTED_SET
         | types::SORTED_SET_TEXT
         | types::SORTED_SET_ZIPLIST
-        | types::SORTED_SET_LISTPACK => Some(KeyType::SortedSet),
-        types::HASH | types::HASH_ZIPLIST | types::HASH_LISTPACK => Some(KeyType::Hash),
+        | types::SORTED_SET_LISTPACK => KeyType::SortedSet,
+        types::HASH | types::HASH_ZIPLIST | types::HASH_LISTPACK => KeyType::Hash,
         types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS | types::VALKEY_HASH_WITH_TTLS => {
-            Some(KeyType::Hash)
+            KeyType::Hash
         }
         types::STREAM_1 | types::STREAM_2 | types::STREAM_3 | types::STREAM_4 | types::STREAM_5 => {
-            Some(KeyType::Stream)
+            KeyType::Stream
         }
         types::MODULE => {
             out.reject(format!("it has the module type {}", module_name(input.length()?)))?;
             return Ok(skip_module_data(input)?);
         }
         types::ARRAY => return out.reject("it is an array").and_then(|()| Ok(skip_array(input)?)),
-        _ => None,
+        _ => return Err(unknown().into()),
     };
-    let key_type = key_type.ok_or_else(|| DecodeError::Unknown(format!("the type {value_type}")))?;
     out.send(Part::Begin(key_type))?;
     let first_expiry = match value_type {
         types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS => {
@@ -55,8 +55,10 @@ pub(super) fn read_value<E: From<DecodeError>>(
         }
         _ => 0,
     };
+    if key_type == KeyType::Stream {
+        return stream::read(input, value_type, spool, out);
+    }
     match value_type {
-        _ if key_type == KeyType::Stream => stream::read(input, value_type, spool, out),
         types::STRING => read_string(input, out),
         types::SET_INTSET => read_integers(input, out),
         types::LIST_ZIPLIST | types::SORTED_SET_ZIPLIST | types::HASH_ZIPLIST => {

@@ -127,7 +127,8 @@ impl<S: Spool> Encoder<S> {
             }
             Item::StreamState { last_id, entries_added, max_deleted_id } => {
                 self.end_group(now).and_then(|()| self.end_node())?;
-                let (Stream { groups_len, .. }, end) = (&self.stream, self.spool.stream_position()?);
+                let Stream { groups_len, .. } = &self.stream;
+                let end = self.spool.stream_position()?;
                 write_length(out, self.stream.node_count)?;
                 self.spool.seek(SeekFrom::Start(*groups_len))?;
                 io::copy(&mut (&mut self.spool).take(end - groups_len), out)?;
@@ -162,8 +163,8 @@ impl<S: Spool> Encoder<S> {
             write_length(spool, ids.len() as u64)?;
             ids.iter().try_for_each(|id| spool.write_all(&id.to_be_bytes()))?;
         }
-        (self.stream.group_count, self.stream.groups_len) =
-            (self.stream.group_count + 1, spool.stream_position()?);
+        self.stream.groups_len = spool.stream_position()?;
+        self.stream.group_count += 1;
         Ok(())
     }
 

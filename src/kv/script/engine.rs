@@ -210,7 +210,9 @@ fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
     let (limit, hint) = match reason {
         Stopped::Size(limit) => (limit.to_owned(), advice.to_owned()),
         Stopped::Compiler(reason) => return Failure::Abort(reason.into()),
-        _ if txn.budget.is_reduced() => return Failure::NeedsFullBudget,
+        Stopped::Memory | Stopped::Time | Stopped::Aborted if txn.budget.is_reduced() => {
+            return Failure::NeedsFullBudget;
+        }
         Stopped::Memory => (
             format!("a script may use at most {} MiB of memory", limits.script_bytes >> 20),
             txn.budget.hint(advice, "size"),

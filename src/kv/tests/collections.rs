@@ -278,7 +278,13 @@ fn throttle_holds_up_the_heavy_writer_but_not_the_others() {
         matches!(group.submit(&pipeline([Transaction::single(command)])).stop, Some(Stop::Throttled))
     };
     assert_eq!([add("a", 1000), add("b", 1000)].map(&mut is_throttled), [false, true]);
-    assert_eq!((0..20).filter(|_| !is_throttled(increment("n"))).count(), 10);
+    let mut accepted = 0;
+    for _ in 0..20 {
+        if !is_throttled(increment("n")) {
+            accepted += 1;
+        }
+    }
+    assert_eq!(accepted, 10);
 }
 
 #[test]

@@ -46,7 +46,8 @@ impl Checker<'_> {
         for index in 0..page.len() {
             if page.level() == 0 {
                 let cell = page.leaf_cell(index).map_err(malformed)?;
-                if !self.is_in_order(&cell, separator.filter(|_| index == 0)) {
+                let separator = if index == 0 { separator } else { None };
+                if !self.is_in_order(&cell, separator) {
                     return Err(violation(number, "has a key that is out of order"));
                 }
                 self.previous = Some((cell.key.to_vec(), cell.has_whole_key()));
@@ -54,7 +55,7 @@ impl Checker<'_> {
                 continue;
             }
             let cell = page.branch_cell(index).map_err(malformed)?;
-            let stored = (self.read_page)(cell.page)?.filter(|_| cell.page <= self.last_number);
+            let stored = if cell.page <= self.last_number { (self.read_page)(cell.page)? } else { None };
             let child = Page::parse(stored.ok_or_else(|| violation(cell.page, "is missing"))?).ok();
             let child = child.filter(|child| child.level() == page.level() - 1 && child.len() > 0);
             let child = child.ok_or_else(|| violation(cell.page, "is malformed"))?;
@@ -81,11 +82,10 @@ impl Checker<'_> {
 
     fn check_overflow(&mut self, page: u64, overflow: Overflow) -> Result<()> {
         self.rows += 1;
-        let found =
-            (self.describe_overflow)(overflow.number)?.filter(|_| overflow.number <= self.last_number);
-        match found == Some((overflow.size(), overflow.checksum)) {
-            true => Ok(()),
-            false => Err(violation(page, "refers to an element that is missing or different")),
+        let found = (self.describe_overflow)(overflow.number)?;
+        if overflow.number > self.last_number || found != Some((overflow.size(), overflow.checksum)) {
+            return Err(violation(page, "refers to an element that is missing or different"));
         }
+        Ok(())
     }
 }

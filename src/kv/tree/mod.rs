@@ -300,14 +300,17 @@ impl Tree {
             let within = ranks.start.saturating_sub(first)..ranks.end.min(end) - first;
             let loaded = self.load(store, page, child.page)?;
             let flow = self.scan_page(store, (&loaded, child.total.count), within, order, visit)?;
-            (index, first) = match order {
-                Order::Ascending if flow.is_continue() && end < ranks.end => (index + 1, end),
+            match order {
+                Order::Ascending if flow.is_continue() && end < ranks.end => {
+                    index += 1;
+                    first = end;
+                }
                 Order::Descending if flow.is_continue() && first > ranks.start => {
-                    let previous = index.checked_sub(1).ok_or_else(malformed)?;
-                    (previous, first.saturating_sub(page.count_of_child(previous)?))
+                    index = index.checked_sub(1).ok_or_else(malformed)?;
+                    first = first.saturating_sub(page.count_of_child(index)?);
                 }
                 Order::Ascending | Order::Descending => return Ok(flow),
-            };
+            }
         }
     }
 
@@ -331,7 +334,8 @@ impl Tree {
                 false => sum(index..page.len()).map(|rest: u64| count.saturating_sub(rest))?,
             };
             let child = page.branch_cell(index)?;
-            (count, page) = (child.total.count, self.load(store, &page, child.page)?);
+            count = child.total.count;
+            page = self.load(store, &page, child.page)?;
         }
         let found = self.search_leaf(store, &page, key)?;
         Ok((page, first, found))

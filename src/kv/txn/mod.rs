@@ -502,9 +502,10 @@ impl<'a> Txn<'a> {
                     return Ok(ControlFlow::Break(()));
                 }
             }
-            stored
-                .filter(|_| !shadowed)
-                .map_or(Ok(ControlFlow::Continue(())), |(row, value)| emit(row, value))
+            match stored {
+                Some((row, value)) if !shadowed => emit(row, value),
+                _ => Ok(ControlFlow::Continue(())),
+            }
         };
         let mut flow = Ok(ControlFlow::Continue(()));
         let mut visit_stored = |row: &[u8], value: &[u8]| {

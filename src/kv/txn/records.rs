@@ -122,7 +122,7 @@ impl<'k> KeyEntry<'k> {
     }
 
     fn live(&self) -> Option<&Stored> {
-        self.stored.as_ref().filter(|_| !self.expired)
+        if self.expired { None } else { self.stored.as_ref() }
     }
 }
 
@@ -255,7 +255,10 @@ impl Txn<'_> {
 
     /// Reads `range` of a value. The range must lie within the value.
     pub fn read_range(&self, entry: &KeyEntry<'_>, range: Range<u64>) -> Result<Blob, Failure> {
-        let Some(Stored { meta, body, .. }) = entry.live().filter(|_| !range.is_empty()) else {
+        if range.is_empty() {
+            return Ok(Blob::default());
+        }
+        let Some(Stored { meta, body, .. }) = entry.live() else {
             return Ok(Blob::default());
         };
         if blocks::is_block_string(entry) {
@@ -332,7 +335,10 @@ impl Txn<'_> {
         if blocks::is_block_string(&entry) {
             return blocks::value_reply(self, &entry, 0..entry.size());
         }
-        let Some(Stored { meta, body, .. }) = entry.stored.filter(|_| !entry.expired) else {
+        if entry.expired {
+            return Ok(Reply::Nil);
+        }
+        let Some(Stored { meta, body, .. }) = entry.stored else {
             return Ok(Reply::Nil);
         };
         let Some(layout) = meta.chunks else {
@@ -352,8 +358,11 @@ impl Txn<'_> {
     }
 
     pub fn describe(&self, meta: Meta, data: ValueData) -> Reply {
-        let ttl_ms =
-            meta.expires.filter(|_| !self.environment.stale).map(|time| time.saturating_sub(self.now()));
+        let ttl_ms = if self.environment.stale {
+            None
+        } else {
+            meta.expires.map(|time| time.saturating_sub(self.now()))
+        };
         Reply::Value(Box::new(Value { meta, ttl_ms, data }))
     }
 
@@ -465,7 +474,8 @@ impl Txn<'_> {
         let slots @ (from, to) = (source.slot(), destination.slot());
         if meta.collection.is_some() {
             let header = self.copy_collection(&meta, &source.collection_state()?, slots)?;
-            (meta.checksum, body) = (checksum(&header), Body::Inline(header));
+            meta.checksum = checksum(&header);
+            body = Body::Inline(header);
         } else if let Some(layout) = &mut meta.chunks {
             // The chunks use the record's upcoming version as their upload number.
             *layout = self.copy_chunks((from, *layout), (to, self.counters().version + 1), meta.size)?;
@@ -504,7 +514,9 @@ impl Txn<'_> {
 
     /// Deletes a record, but not its chunks or members.
     pub fn remove_record(&mut self, key: &[u8], meta: &Meta, change: Option<Change>) -> Result<(), Failure> {
-        if let Some(deletions) = self.deletions.as_mut().filter(|_| change.is_some()) {
+        if change.is_some()
+            && let Some(deletions) = &mut self.deletions
+        {
             deletions.record(key, meta.version);
         }
         self.update_indexes(key, Some(meta), None)?;
@@ -525,7 +537,8 @@ impl Txn<'_> {
         change: Change,
     ) -> Result<u64, Failure> {
         self.check_lock(entry.key)?;
-        (meta.version, meta.modified) = (self.next_version(), self.wall_clock());
+        meta.version = self.next_version();
+        meta.modified = self.wall_clock();
         if let Some(fields) = &mut meta.field_expiry {
             // An earlier time could lie before the cursor of the expiry scan.
             fields.first = fields.first.max(self.now());
@@ -533,7 +546,9 @@ impl Txn<'_> {
         if let Some(old) = &entry.stored {
             self.release_parts(entry.key, old)?;
         }
-        if let Some(old) = entry.stored_meta().filter(|_| entry.expired) {
+        if entry.expired
+            && let Some(old) = entry.stored_meta()
+        {
             self.notify_expiry(entry.key, old)?;
         }
         if !entry.exists() {
@@ -575,8 +590,10 @@ impl Txn<'_> {
         key: &[u8],
         Stored { meta, body, keeps_rows }: &Stored,
     ) -> Result<(), Failure> {
+        if *keeps_rows {
+            return Ok(());
+        }
         match (meta.chunks, meta.collection, body) {
-            _ if *keeps_rows => Ok(()),
             (Some(layout), ..) => {
                 let end = layout.count(meta.size);
                 let rows = Dropped::Chunks { next: 0, end, unreferenced_since: self.counters().version };

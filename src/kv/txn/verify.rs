@@ -263,8 +263,9 @@ pub fn read_value(
     // Pages and rows in the index space have no checksum other than that of the LevelDB block that holds them.
     if let Some(Layout { tables, root }) = layout_of(record.row()) {
         ranges.extend(tables.iter().map(|table| keys::tails(slot, table.id)));
-        let tables = tables.iter().filter(|_| space_of(meta.value_type) == Space::Values);
-        ranges.extend(tables.map(|table| keys::table_range(Space::Values, slot, table.id, &[])));
+        if space_of(meta.value_type) == Space::Values {
+            ranges.extend(tables.iter().map(|table| keys::table_range(Space::Values, slot, table.id, &[])));
+        }
         let overflow_rows = [root.id, root.id + 1].map(|id| keys::overflow(slot, id, 0).to_vec());
         ranges.extend((root.id != 0).then(|| overflow_rows.into()));
     }

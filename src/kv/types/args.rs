@@ -200,6 +200,7 @@ impl<'a> Args<'a> {
         let mut has_flag = false;
         let mut index = 3;
         while index < self.len() {
+            let has_operand = index + 1 < self.len();
             match &self.option(index)[..] {
                 option if Some(option) == flag => {
                     has_flag = true;
@@ -207,9 +208,8 @@ impl<'a> Args<'a> {
                     continue;
                 }
                 "NOVALUES" => return Err(CommandError::new("ERR NOVALUES option can only be used in HSCAN")),
-                _ if index + 1 == self.len() => return Err(SYNTAX),
-                "MATCH" => options.pattern = Some(self.blob(index + 1)),
-                "COUNT" => match self.integer(index + 1)? {
+                "MATCH" if has_operand => options.pattern = Some(self.blob(index + 1)),
+                "COUNT" if has_operand => match self.integer(index + 1)? {
                     count @ 1.. => options.count = count.unsigned_abs(),
                     _ => return Err(SYNTAX),
                 },

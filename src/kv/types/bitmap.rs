@@ -150,10 +150,12 @@ fn parse_offset(text: &[u8], unit: u8) -> Result<u32, CommandError> {
 /// `GETBIT key offset` and `SETBIT key offset value`
 fn parse_bit(args: &Args<'_>) -> ParseResult {
     let offset = parse_offset(args.get(2), 1)?;
-    let action = match args.integer(3) {
-        _ if args.len() == 3 => FieldAction::Get,
-        Ok(value @ 0..=1) => FieldAction::Set(value, Overflow::Wrap),
-        _ => return Err(CommandError::new("ERR bit is not an integer or out of range")),
+    let action = if args.len() == 3 {
+        FieldAction::Get
+    } else if let Ok(value @ 0..=1) = args.integer(3) {
+        FieldAction::Set(value, Overflow::Wrap)
+    } else {
+        return Err(CommandError::new("ERR bit is not an integer or out of range"));
     };
     Ok(BitmapCommand::Bit(args.key(1)?, FieldOperation { offset, width: 1, signed: false, action }).into())
 }
@@ -381,7 +383,9 @@ fn count(txn: &mut Txn<'_>, key: &Key, range: &BitRange) -> Result<u64, Failure>
     }
     let reader = Reader::open(txn, &entry)?;
     let bits = range.resolve(entry.size());
-    if let Some(ones) = reader.ones().filter(|_| bits == (0..entry.size() * 8)) {
+    if let Some(ones) = reader.ones()
+        && bits == (0..entry.size() * 8)
+    {
         return Ok(ones);
     }
     let mut ones = 0;

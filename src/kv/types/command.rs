@@ -183,14 +183,14 @@ impl Command {
 
     /// Executes the command. If it fails with [`Failure::Command`], it has written nothing.
     pub fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        if self.is_read() {
+            // Versions are read for `WATCH` and for tracking, not for the client.
+            txn.count_hits(!matches!(self, Command::Key(KeyCommand::Versions(_))));
+            let result = txn.without_writes(|txn| self.dispatch(txn));
+            txn.count_hits(false);
+            return result;
+        }
         match self {
-            _ if self.is_read() => {
-                // Versions are read for `WATCH` and for tracking, not for the client.
-                txn.count_hits(!matches!(self, Command::Key(KeyCommand::Versions(_))));
-                let result = txn.without_writes(|txn| self.dispatch(txn));
-                txn.count_hits(false);
-                result
-            }
             // A script can fail in that way only before it starts. Its calls have their own savepoints.
             Command::Script(command) => command.execute(txn),
             _ => txn.with_savepoint(|txn| self.dispatch(txn)),

@@ -398,9 +398,11 @@ fn parse_set_expire(args: &Args<'_>) -> ParseResult {
     let mut condition = Condition::Any;
     let mut index = 2;
     loop {
+        if index >= args.len() {
+            return Err(wrong_arity("hsetex"));
+        }
         let option = args.option(index);
         match (&option[..], TimeUnit::of_option(&option)) {
-            _ if index >= args.len() => return Err(wrong_arity("hsetex")),
             ("FIELDS", _) => break,
             ("FNX" | "FXX", _) if condition != Condition::Any => {
                 return Err(CommandError::new("ERR Only one of FXX or FNX arguments can be specified"));
@@ -507,9 +509,11 @@ fn set_expire(
     ttl: Ttl,
     condition: Condition,
 ) -> Result<bool, Failure> {
-    for (field, _) in pairs.iter().filter(|_| condition != Condition::Any) {
-        if hash.contains(txn, field)? != (condition == Condition::Exists) {
-            return Ok(false);
+    if condition != Condition::Any {
+        for (field, _) in pairs {
+            if hash.contains(txn, field)? != (condition == Condition::Exists) {
+                return Ok(false);
+            }
         }
     }
     let time = ttl.resolve(txn, None);

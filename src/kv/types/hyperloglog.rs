@@ -211,7 +211,9 @@ fn tau(mut x: f64) -> f64 {
     let mut previous = f64::NAN;
     while sum != previous {
         x = x.sqrt();
-        (previous, sum, weight) = (sum, sum - (1.0 - x).powi(2) * weight, weight / 2.0);
+        previous = sum;
+        sum -= (1.0 - x).powi(2) * weight;
+        weight /= 2.0;
     }
     sum / 3.0
 }

@@ -63,7 +63,8 @@ pub(super) fn add(
         KeyType::SortedSet => {
             let members = convert(items, |item| match item {
                 Item::Scored { member, score } => {
-                    let number = parse_double_leniently(score.as_bytes()).filter(|_| !score.is_empty());
+                    let number =
+                        if score.is_empty() { None } else { parse_double_leniently(score.as_bytes()) };
                     Some(number.map(|number| (number, member.0.into())))
                 }
                 _ => None,

@@ -147,7 +147,7 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
             let key = keys::record_key(row).unwrap_or_default();
             if let Some(entry) = list_entry(txn, row, value, query.values)? {
                 let is_full = page.entries.len() >= query.limit || weight + entry.weight() > MAX_PAGE_BYTES;
-                if let Some(last) = page.entries.last().filter(|_| is_full) {
+                if is_full && let Some(last) = page.entries.last() {
                     page.after = Some(last.key.clone());
                     return Ok(ControlFlow::Break(()));
                 }
@@ -180,10 +180,12 @@ fn list_entry(
     if txn.slots().owner(slot(key)).is_none() || txn.has_expired(&meta) {
         return Ok(None);
     }
+    let includes_value = with_value && meta.chunks.is_none() && meta.size <= CHUNK_SIZE as u64;
     let value = match meta.value_type {
-        _ if !with_value || meta.chunks.is_some() || meta.size > CHUNK_SIZE as u64 => None,
-        ValueType::String => Some(txn.load_row_value(row)?),
-        ValueType::BlockString => Some(txn.read_listed(&Key::from_stored(key.to_vec().into())?)?),
+        ValueType::String if includes_value => Some(txn.load_row_value(row)?),
+        ValueType::BlockString if includes_value => {
+            Some(txn.read_listed(&Key::from_stored(key.to_vec().into())?)?)
+        }
         _ => None,
     };
     Ok(Some(ListEntry {

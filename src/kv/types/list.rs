@@ -363,9 +363,11 @@ fn parse_position(args: &Args<'_>) -> ParseResult {
     let mut search = Search::first(args.blob(2));
     let mut as_array = false;
     for index in (3..args.len()).step_by(2) {
+        if index + 1 == args.len() {
+            return Err(SYNTAX);
+        }
         let limit = |error| args.at_least(index + 1, 0, error).map(unlimited_if_zero);
         match &args.option(index)[..] {
-            _ if index + 1 == args.len() => return Err(SYNTAX),
             "RANK" => {
                 let rank = args.integer(index + 1)?;
                 if rank == i64::MIN {

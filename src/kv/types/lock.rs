@@ -172,10 +172,13 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
         if let Some(other) = txn.control().lock_of(database) {
             return Err(other.error().into());
         }
-        let problem = match counts[usize::from(database)].keys.unsigned_abs() {
-            _ if !owns_database(txn, database) => "the databases are spread over several groups".to_owned(),
-            0 => continue,
-            keys => format!("database {database} is not empty: it has {}", pluralize(keys, "key")),
+        let keys = counts[usize::from(database)].keys.unsigned_abs();
+        let problem = if !owns_database(txn, database) {
+            "the databases are spread over several groups".to_owned()
+        } else if keys > 0 {
+            format!("database {database} is not empty: it has {}", pluralize(keys, "key"))
+        } else {
+            continue;
         };
         let hint =
             "empty it, or import one database into an empty one from 1 to 15, with `--db N --into-db M`";

@@ -26,8 +26,10 @@ pub(crate) fn parse_scan(args: &Args<'_>) -> Result<KeyScan, CommandError> {
     let mut count = 10;
     let mut type_name = None;
     for index in (2..args.len()).step_by(2) {
+        if index + 1 == args.len() {
+            return Err(SYNTAX);
+        }
         match &args.option(index)[..] {
-            _ if index + 1 == args.len() => return Err(SYNTAX),
             "MATCH" => pattern = args.blob(index + 1),
             "COUNT" => count = args.integer(index + 1)?,
             "TYPE" => type_name = Some(args.blob(index + 1)),

@@ -224,7 +224,9 @@ fn random_key(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
     // A page is empty if all of its keys have expired.
     while found.is_empty() {
         txn.budget.check_time()?;
-        (found, after) = list(txn, database, &scan, after)?;
+        let (names, next) = list(txn, database, &scan, after)?;
+        found = names;
+        after = next;
         if after.is_none() {
             break;
         }

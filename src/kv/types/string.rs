@@ -540,9 +540,11 @@ fn set_many(
     ttl: Ttl,
     condition: Condition,
 ) -> Result<bool, Failure> {
-    for (key, _) in pairs.iter().filter(|_| condition != Condition::Any) {
-        if !txn.lookup(key)?.satisfies(condition) {
-            return Ok(false);
+    if condition != Condition::Any {
+        for (key, _) in pairs {
+            if !txn.lookup(key)?.satisfies(condition) {
+                return Ok(false);
+            }
         }
     }
     for (key, value) in pairs {

@@ -147,8 +147,12 @@ pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &C
     let name = spec.map(|spec| commands::full_name(spec, arguments));
     activity.statistics.lock().add_rejection(name, status_of(error), &error.text());
     // The error for an unknown command quotes its arguments, which may be a password.
-    let cause = cause_of(error).filter(|_| spec.is_some() || arguments.is_empty());
-    if let Some((caller, cause)) = session.caller.as_ref().zip(cause) {
+    if spec.is_none() && !arguments.is_empty() {
+        return;
+    }
+    if let Some(caller) = &session.caller
+        && let Some(cause) = cause_of(error)
+    {
         let command = name.unwrap_or("(unknown)").to_owned();
         let database = session.database;
         let key = spec.and_then(|spec| first_key(spec, database, arguments));
@@ -267,7 +271,10 @@ fn sender(session: &Session) -> Sender {
 
 /// Shows a command to the monitors that may see it. As in Redis, they see no administrative commands.
 pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) {
-    let Some(caller) = session.caller.as_ref().filter(|_| !call.spec.is_administrative()) else { return };
+    if call.spec.is_administrative() {
+        return;
+    }
+    let Some(caller) = &session.caller else { return };
     let request = Received { session, call, arguments, count: arguments.len() };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let address = session.connection.address;

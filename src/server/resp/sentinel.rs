@@ -292,7 +292,10 @@ fn group_of(view: &ClusterView, name: &str) -> Option<u32> {
 }
 
 fn leader(view: &ClusterView, group: u32) -> Option<&str> {
-    let group = view.group(group).filter(|_| !view.forming)?;
+    if view.forming {
+        return None;
+    }
+    let group = view.group(group)?;
     Some(&group.member(group.leader?)?.address)
 }
 

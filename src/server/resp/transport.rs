@@ -348,7 +348,9 @@ impl Transport {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + OVER_BUDGET_WRITE_TIMEOUT);
                 timeout_at(deadline, transfer).await??
             };
-            deadline = deadline.filter(|_| is_input && !within_budget);
+            if !is_input || within_budget {
+                deadline = None;
+            }
         }
         Ok(())
     }

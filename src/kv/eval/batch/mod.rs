@@ -105,10 +105,11 @@ impl<'a> Batch<'a> {
         if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
             self.hints.cleanup_started(self.environment.now);
         }
-        let entry_capacity = match self.is_long {
+        let entry_capacity = if self.is_long {
             // During a migration, each row is also named in the outbox.
-            true => (entry::MAX_BYTES as u64).max(3 * budget.limits().written_bytes),
-            false => entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes()) as u64,
+            (entry::MAX_BYTES as u64).max(3 * budget.limits().written_bytes)
+        } else {
+            entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes()) as u64
         };
         let work_before = budget.work_bytes();
         let deletions = Some(&mut self.hints.deletions);
@@ -118,7 +119,10 @@ impl<'a> Batch<'a> {
         let result = execute::catch_panic(|| {
             let mut outcome = run(&mut txn, transaction, entry_capacity, body)?;
             let is_waiting = transaction.wait.is_some() && blocking::is_unserved(&outcome);
-            if let Some(receipt) = receipt.filter(|_| !is_waiting && txn.has_effect()) {
+            if let Some(receipt) = receipt
+                && !is_waiting
+                && txn.has_effect()
+            {
                 receipt.store_with(&mut txn, &mut outcome, has_disk_space)?;
                 self.had_effect = true;
             }
@@ -381,10 +385,12 @@ impl<'a> Batch<'a> {
                 break;
             }
             self.memory = memory;
-            let budget = match &light {
-                _ if execute::is_internal(transaction) => &Budget::internal(self.elapsed_us),
-                Some(light) => light,
-                None => &self.budget_for(request, effort),
+            let budget = if execute::is_internal(transaction) {
+                &Budget::internal(self.elapsed_us)
+            } else if let Some(light) = &light {
+                light
+            } else {
+                &self.budget_for(request, effort)
             };
             let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, budget, |txn| {
                 execute::run(txn, transaction)

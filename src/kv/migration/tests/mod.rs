@@ -79,8 +79,9 @@ impl Pair {
             0 | 1 => delete(&key),
             2 if !value.is_empty() => return self.upload(key, value),
             3 if !self.uploads.is_empty() => {
-                let upload;
-                (key, value, upload) = self.uploads.remove(0);
+                let (uploaded_key, uploaded_value, upload) = self.uploads.remove(0);
+                key = uploaded_key;
+                value = uploaded_value;
                 is_upload = true;
                 Transaction::single(UploadCommand::Finish(FinishUpload {
                     key: stored_key(&key),
@@ -185,8 +186,9 @@ impl Pair {
             MigratorAction::Send(out, at) => {
                 let limit = 1 + (self.random.next_u64() % 500) as usize;
                 let chunk = read_chunk(&self.source.rows, &out, &at, limit);
-                let Some(chunk) = chunk.ok().filter(|_| !self.unreadable) else {
-                    return self.migrator.on_failure(&inputs);
+                let chunk = match chunk {
+                    Ok(chunk) if !self.unreadable => chunk,
+                    _ => return self.migrator.on_failure(&inputs),
                 };
                 self.migrator.import(&inputs, out, at, chunk)
             }
@@ -374,8 +376,9 @@ fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
         if begun {
             pair.run(true, |pair| pair.source.published().control.migrations.outgoing.is_some());
         }
-        let (copy, model, versions) =
-            (pair.source.rows.0.lock().clone(), pair.model.clone(), pair.versions.clone());
+        let copy = pair.source.rows.0.lock().clone();
+        let model = pair.model.clone();
+        let versions = pair.versions.clone();
         let complete = |pair: &Pair| {
             let migrations = pair.target.published().control.migrations.clone();
             migrations

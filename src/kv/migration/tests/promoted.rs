@@ -270,14 +270,12 @@ impl World {
         }
         if self.one_in(80) {
             let copies = self.copies[group].len() as u64;
-            let copy = match copies {
-                0 => None,
-                _ if self.one_in(8) => None,
+            let copy = if copies == 0 || self.one_in(8) {
+                None
+            } else {
                 // Prefer recent states.
-                _ => {
-                    let back = (self.random.next_u64() % copies).min(self.random.next_u64() % copies);
-                    Some(self.copies[group][(copies - 1 - back) as usize].clone())
-                }
+                let back = (self.random.next_u64() % copies).min(self.random.next_u64() % copies);
+                Some(self.copies[group][(copies - 1 - back) as usize].clone())
             };
             self.promote(group, copy);
         }

@@ -90,7 +90,8 @@ impl Encoder<'_> {
             Value::Boolean(false) => self.write(b"false"),
             Value::String(string) => self.string(&string.as_bytes()),
             Value::Table(table) => self.table(table, depth + 1),
-            _ if value.is_nil() || value.is_null() => self.write(b"null"),
+            Value::Nil => self.write(b"null"),
+            Value::LightUserData(_) if value.is_null() => self.write(b"null"),
             _ => match number(value) {
                 Some(number) => self.number(number),
                 None => fail(format_args!("Cannot serialise {}: type not supported", value.type_name())),

@@ -224,7 +224,8 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
     host.define("current_line", |lua, _, ()| {
         let line_at = |level| {
             lua.inspect_stack(level, |frame| {
-                frame.current_line().filter(|_| frame.source().source.as_deref() == Some(SCRIPT_NAME))
+                let line = frame.current_line()?;
+                if frame.source().source.as_deref() == Some(SCRIPT_NAME) { Some(line) } else { None }
             })
         };
         Ok((0..16).map_while(line_at).flatten().next())

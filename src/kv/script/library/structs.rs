@@ -113,8 +113,10 @@ impl<'a> Format<'a> {
         let (digits, rest) =
             self.rest.split_at(self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count());
         self.rest = rest;
+        if digits.is_empty() {
+            return Ok(default);
+        }
         match String::from_utf8_lossy(digits).parse::<i32>() {
-            _ if digits.is_empty() => Ok(default),
             Ok(count) => Ok(count as usize),
             Err(_) => fail("integral size overflow"),
         }
@@ -154,8 +156,13 @@ fn pack(lua: &Lua, mut format: Format<'_>, mut values: MultiValue) -> mlua::Resu
                 let bits = match (kind, size) {
                     (Kind::Float, 4) => (number as f32).to_bits().into(),
                     (Kind::Float, _) => number.to_bits(),
-                    _ if number < 0.0 => number as i64 as u64,
-                    _ => number as u64,
+                    _ => {
+                        if number < 0.0 {
+                            number as i64 as u64
+                        } else {
+                            number as u64
+                        }
+                    }
                 };
                 output.extend(bits.to_le_bytes());
                 output.resize(offset + size, 0);

@@ -81,9 +81,12 @@ pub fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Fa
 /// number wins.
 pub fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failure> {
     let imported = Session::decode(row)?;
-    match Session::load(txn, id)? {
-        // A receipt says what its own group has executed.
-        _ if matches!(imported.reply, Remembered::Receipt(_)) => return Ok(()),
+    let local = Session::load(txn, id)?;
+    // A receipt says what its own group has executed.
+    if matches!(imported.reply, Remembered::Receipt(_)) {
+        return Ok(());
+    }
+    match local {
         Some(local) if local.number >= imported.number => return Ok(()),
         Some(_) => {}
         None => drop(open(txn, id, imported.tenant)?),
@@ -95,7 +98,10 @@ pub fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failu
 
 /// Removes a bounded number of expired sessions. Returns whether more may remain.
 pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
-    let Some(cutoff) = now(txn).checked_sub(RETENTION_MS).filter(|_| txn.counters().sessions > 0) else {
+    if txn.counters().sessions == 0 {
+        return Ok(false);
+    }
+    let Some(cutoff) = now(txn).checked_sub(RETENTION_MS) else {
         return Ok(false);
     };
     let (from, to) = keys::session_ages_until(cutoff);

@@ -279,8 +279,8 @@ impl Members {
         let mut copy = Members::open(slot, self.space, Tables::default());
         let mut next = Some(Blob::default());
         while let Some(from) = next {
-            let rows;
-            (rows, next) = self.next_rows(txn, &from, MOVES_PER_STEP)?;
+            let (rows, after) = self.next_rows(txn, &from, MOVES_PER_STEP)?;
+            next = after;
             for row in &rows {
                 copy.adopt(txn, row, Txn::copy_element)?;
             }

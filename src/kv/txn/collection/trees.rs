@@ -67,7 +67,10 @@ impl Txn<'_> {
 
     /// Deletes all rows of a tree in `slot`, in the background if there are many.
     pub(super) fn drop_tree(&mut self, slot: u16, root: &Root) -> Result<(), Failure> {
-        let Some(page) = root.page().ok().filter(|_| root.id != 0) else { return Ok(()) };
+        if root.id == 0 {
+            return Ok(());
+        }
+        let Ok(page) = root.page() else { return Ok(()) };
         let tree = TreeId { slot, number: root.id };
         let mut children = Vec::new();
         self.release_references(tree, &page, &mut children)?;

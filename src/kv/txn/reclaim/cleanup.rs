@@ -127,10 +127,12 @@ fn next_rows(txn: &mut Txn<'_>, range: RowRange) -> Result<Vec<Vec<u8>>, Failure
     let limit = txn.config().step_rows;
     let cursor = txn.get(&cursor_row)?;
     let rows = txn.scan_keys(cursor.as_deref().unwrap_or(range.0), range.1, limit)?;
-    match rows.last().filter(|_| rows.len() >= limit) {
-        Some(last) => txn.put(&cursor_row, &[&last[..], &[0]].concat())?,
-        None if cursor.is_some() => txn.delete_row(&cursor_row)?,
-        None => {}
+    if rows.len() >= limit
+        && let Some(last) = rows.last()
+    {
+        txn.put(&cursor_row, &[&last[..], &[0]].concat())?;
+    } else if cursor.is_some() {
+        txn.delete_row(&cursor_row)?;
     }
     Ok(rows)
 }
@@ -186,7 +188,11 @@ fn collect_garbage(txn: &mut Txn<'_>) -> Result<bool, Failure> {
             }
         }
         txn.counters_mut().remove_unreferenced(is_done.into(), bytes_before - garbage.bytes);
-        if is_done { txn.delete_row(&row) } else { txn.put(&row, &garbage.encode()?) }?;
+        if is_done {
+            txn.delete_row(&row)?;
+        } else {
+            txn.put(&row, &garbage.encode()?)?;
+        }
         if allowance == 0 {
             return Ok(true);
         }

@@ -98,9 +98,17 @@ impl Garbage {
                     *allowance = if bytes < MAX_CLEANUP_BYTES { allowance.saturating_sub(cost) } else { 0 };
                     Ok(ControlFlow::Continue(()))
                 })?;
-                rows.extend(next.is_none().then(|| (keys::guard(*space, slot, id), 0)));
-                rows.iter().try_for_each(|(row, size)| txn.delete_member(row, *size).map(drop))?;
-                next.map(|next| *cursor = next).is_none()
+                let is_done = next.is_none();
+                if is_done {
+                    rows.push((keys::guard(*space, slot, id), 0));
+                }
+                for (row, size) in &rows {
+                    txn.delete_member(row, *size)?;
+                }
+                if let Some(next) = next {
+                    *cursor = next;
+                }
+                is_done
             }
             Dropped::Subtrees(stack) => {
                 while *allowance > 0

@@ -54,7 +54,9 @@ pub(crate) fn is_block_string(entry: &KeyEntry<'_>) -> bool {
 /// Returns the metadata that clients see, in which a block string is an ordinary string, and a hash has no expired fields.
 pub(crate) fn visible_meta(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Option<Meta>, Failure> {
     let mut meta = entry.meta().cloned();
-    if let Some(meta) = meta.as_mut().filter(|_| is_block_string(entry)) {
+    if is_block_string(entry)
+        && let Some(meta) = &mut meta
+    {
         meta.checksum = Blocks::from_entry(txn, entry.clone())?.state.checksum;
         meta.value_type = ValueType::String;
         meta.collection = None;
@@ -100,7 +102,10 @@ pub(crate) fn read_piece(
 ) -> Result<Reply, Failure> {
     let Selection::Bytes(rest) = selection else { return Err(malformed()) };
     let piece = rest.start..rest.end.min(entry.size()).min(rest.start + txn.config().piece_bytes);
-    rest.start = Some(piece.end).filter(|_| !piece.is_empty()).ok_or_else(malformed)?;
+    if piece.is_empty() {
+        return Err(malformed());
+    }
+    rest.start = piece.end;
     txn.bulk(read(txn, entry, piece)?)
 }
 

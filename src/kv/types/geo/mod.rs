@@ -226,7 +226,9 @@ fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
                 stores_distances = option == "STOREDIST";
                 index += 1;
             }
-            _ if is_legacy => return Err(SYNTAX),
+            "STOREDIST" | "FROMMEMBER" | "FROMLONLAT" | "BYRADIUS" | "BYBOX" if is_legacy => {
+                return Err(SYNTAX);
+            }
             "STOREDIST" if may_store => stores_distances = true,
             "FROMMEMBER" if remaining >= 1 && !matches!(center, Some(Center::Point(_))) => {
                 center = Some(Center::Member(args.blob(index)));
@@ -333,8 +335,10 @@ type Found = (Member, f64);
 impl GeoSearch {
     fn find(&self, txn: &Txn<'_>, set: &SortedSet<'_>) -> Result<Vec<Found>, Failure> {
         const NO_CENTER: CommandError = CommandError::new("ERR could not decode requested zset member");
+        if set.is_empty() {
+            return Ok(Vec::new());
+        }
         let center = match &self.center {
-            _ if set.is_empty() => return Ok(Vec::new()),
             Center::Point(point) => *point,
             Center::Member(name) => locate(txn, set, name)?.ok_or(NO_CENTER)?,
         };

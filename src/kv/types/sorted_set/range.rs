@@ -121,8 +121,11 @@ impl SortedSet<'_> {
         }
         while low < high {
             let middle = low.midpoint(high);
-            (low, high) =
-                if *self.at_rank(txn, middle)?.name < *name { (middle + 1, high) } else { (low, middle) };
+            if *self.at_rank(txn, middle)?.name < *name {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
         }
         Ok(low)
     }
@@ -186,7 +189,8 @@ pub(super) fn parse_range_query(
         match &args.option(index)[..] {
             "WITHSCORES" if !stores => with_scores = true,
             "LIMIT" if index + 2 < args.len() => {
-                (offset, limit) = (args.integer(index + 1)?, args.integer(index + 2)?);
+                offset = args.integer(index + 1)?;
+                limit = args.integer(index + 2)?;
                 index += 2;
             }
             "REV" if reverse.is_none() => reverse = Some(true),

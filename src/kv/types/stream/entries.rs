@@ -226,11 +226,11 @@ fn remove(txn: &Txn<'_>, stream: &mut Stream<'_>, ranks: Range<u64>) -> Result<(
     let includes_first = ranks.contains(&first_rank(stream));
     stream.state.len = stream.len().checked_sub(ranks.end - ranks.start).ok_or_else(malformed)?;
     stream.tree.remove_range(txn, ranks)?;
-    stream.state.first_id = match stream.len() {
-        0 => StreamId::MIN,
-        _ if includes_first => stream.tree.at(txn, first_rank(stream), id_of)?,
-        _ => stream.state.first_id,
-    };
+    if stream.is_empty() {
+        stream.state.first_id = StreamId::MIN;
+    } else if includes_first {
+        stream.state.first_id = stream.tree.at(txn, first_rank(stream), id_of)?;
+    }
     Ok(())
 }
 
@@ -392,10 +392,13 @@ impl TrimOptions {
                         Some(parse_non_negative(args, index, "ERR The LIMIT argument must be >= 0.")?);
                 }
                 "NOMKSTREAM" if is_add => options.no_create = true,
-                _ if is_add => break,
-                _ => return Err(SYNTAX),
+                _ => break,
             }
             index += 1;
+        }
+        // Only `XADD` has arguments after its options.
+        if !is_add && index < args.len() {
+            return Err(SYNTAX);
         }
         // Redis replaces `~` with the exact result, but leaves the limit in place.
         if args.is_replicated {
@@ -470,8 +473,10 @@ pub(super) fn parse_set_id(args: &Args<'_>) -> ParseResult {
     let mut entries_added = None;
     let mut max_deleted = StreamId::MIN;
     for index in (4..=args.len()).step_by(2) {
+        if index == args.len() {
+            return Err(SYNTAX);
+        }
         match &args.option(index - 1)[..] {
-            _ if index == args.len() => return Err(SYNTAX),
             "ENTRIESADDED" => {
                 entries_added = Some(parse_non_negative(args, index, "ERR entries_added must be positive")?)
             }

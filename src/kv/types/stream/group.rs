@@ -497,11 +497,15 @@ fn parse_group_position(args: &Args<'_>, create: bool) -> Result<GroupAction, Co
         }
         index += 1;
     }
-    let position = match args.get(4) {
-        _ if args.len() > 8 => Err(subcommand_syntax(args)),
-        b"$" => Ok(None),
-        text if create => parse_id(text).map(Some),
-        text => parse_bound(text, 0).map(Some),
+    let text = args.get(4);
+    let position = if args.len() > 8 {
+        Err(subcommand_syntax(args))
+    } else if text == b"$" {
+        Ok(None)
+    } else if create {
+        parse_id(text).map(Some)
+    } else {
+        parse_bound(text, 0).map(Some)
     };
     Ok(if create {
         GroupAction::Create { position, entries_read, create_stream }

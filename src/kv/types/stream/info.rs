@@ -119,14 +119,17 @@ fn stream_fields(txn: &Txn<'_>, stream: &Stream<'_>) -> Result<Fields, Failure> 
 fn progress(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group) -> Result<Fields, Failure> {
     let header = &stream.state;
     let position = group.state.last_delivered;
-    let read = match group.state.entries_read {
-        _ if header.entries_added == 0 || header.len == 0 => Some(header.entries_added),
+    let read = if header.entries_added == 0 || header.len == 0 {
+        Some(header.entries_added)
+    } else if position.max(header.max_deleted) < header.first_id {
         // Everything that the stream holds is still to be read.
-        _ if position.max(header.max_deleted) < header.first_id => {
-            Some(header.entries_added.wrapping_sub(header.len))
-        }
-        Some(count) if !header.has_gap_from(position) => Some(count),
-        _ => header.added_up_to(position),
+        Some(header.entries_added.wrapping_sub(header.len))
+    } else if let Some(count) = group.state.entries_read
+        && !header.has_gap_from(position)
+    {
+        Some(count)
+    } else {
+        header.added_up_to(position)
     };
     Ok(vec![
         ("last-delivered-id", position.reply(txn)?),

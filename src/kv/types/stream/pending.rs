@@ -195,7 +195,8 @@ pub(super) fn acknowledge(
 
 pub(super) fn summarize(txn: &mut Txn<'_>, key: &Key, name: &Blob) -> Result<Reply, Failure> {
     let (stream, group) = open(txn, key, name)?;
-    let (txn, ranks) = (&*txn, group.pending_ranks(txn, &stream, None, StreamId::ALL)?);
+    let txn = &*txn;
+    let ranks = group.pending_ranks(txn, &stream, None, StreamId::ALL)?;
     if ranks.is_empty() {
         return Ok(Reply::Array(vec![integer(0), Reply::Nil, Reply::Nil, Reply::NilArray]));
     }
@@ -330,11 +331,10 @@ pub(super) fn auto_claim(
     }
     for (pending, exists) in selected {
         let count = pending.delivery.count.saturating_add((!claim.ids_only).into());
-        match owner.as_ref().filter(|_| exists) {
-            Some(owner) => {
-                group.assign(txn, &mut stream, pending.id, Some(&pending), &owner.delivery(now, count))?
-            }
-            None => group.release(txn, &mut stream, &pending)?,
+        if exists && let Some(owner) = &owner {
+            group.assign(txn, &mut stream, pending.id, Some(&pending), &owner.delivery(now, count))?;
+        } else {
+            group.release(txn, &mut stream, &pending)?;
         }
     }
     save_if_changed(txn, stream)?;

@@ -105,23 +105,31 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let mut local_address = None;
     let mut skips_self = !is_legacy;
     let mut max_age = 0;
-    let mut address = address_at(2).filter(|_| is_legacy);
-    for index in (3..=args.len()).step_by(2).filter(|_| !is_legacy) {
-        match (&args.option(index - 1)[..], &args.option(index)[..]) {
-            _ if index == args.len() => return Err(SYNTAX),
-            ("ID", _) => id = Some(args.at_least(index, 1, "ERR client-id should be greater than 0")? as i64),
-            ("TYPE", _) => kind = Some(parse_type(args, index)?),
-            ("MAXAGE", _) => {
-                args.integer(index)
-                    .map_err(|_| CommandError::new("ERR maxage is not an integer or out of range"))?;
-                max_age = args.at_least(index, 1, "ERR maxage should be greater than 0")?;
+    let mut address = None;
+    if is_legacy {
+        address = address_at(2);
+    } else {
+        for index in (3..=args.len()).step_by(2) {
+            if index == args.len() {
+                return Err(SYNTAX);
             }
-            ("ADDR", _) => address = address_at(index),
-            ("LADDR", _) => local_address = address_at(index),
-            ("USER", _) if args.get(index) == b"default" => {}
-            ("USER", _) => return Err(format!("ERR No such user '{}'", excerpt(args.get(index))).into()),
-            ("SKIPME", answer @ ("YES" | "NO")) => skips_self = answer == "YES",
-            _ => return Err(SYNTAX),
+            match (&args.option(index - 1)[..], &args.option(index)[..]) {
+                ("ID", _) => {
+                    id = Some(args.at_least(index, 1, "ERR client-id should be greater than 0")? as i64)
+                }
+                ("TYPE", _) => kind = Some(parse_type(args, index)?),
+                ("MAXAGE", _) => {
+                    args.integer(index)
+                        .map_err(|_| CommandError::new("ERR maxage is not an integer or out of range"))?;
+                    max_age = args.at_least(index, 1, "ERR maxage should be greater than 0")?;
+                }
+                ("ADDR", _) => address = address_at(index),
+                ("LADDR", _) => local_address = address_at(index),
+                ("USER", _) if args.get(index) == b"default" => {}
+                ("USER", _) => return Err(format!("ERR No such user '{}'", excerpt(args.get(index))).into()),
+                ("SKIPME", answer @ ("YES" | "NO")) => skips_self = answer == "YES",
+                _ => return Err(SYNTAX),
+            }
         }
     }
     let mut selected = session.node.activity.clients.visible_to(session.caller()?);

@@ -28,8 +28,10 @@ fn is_available(group: &GroupView) -> Option<bool> {
     let voters = group.members.iter().filter(|member| member.voter || !knows_voters);
     let count = |alive| voters.clone().filter(|member| member.alive == alive).count();
     let has_lost_quorum = 2 * count(Some(false)) >= voters.clone().count();
+    if has_lost_quorum {
+        return Some(false);
+    }
     match group.leader {
-        _ if has_lost_quorum => Some(false),
         Some(_) => Some(true),
         None => (count(None) == 0).then_some(false),
     }
@@ -45,10 +47,12 @@ fn cluster_info(view: &ClusterView) -> String {
     let failed = slots(Some(false));
     let assigned = ok + unknown + failed;
     // Clients refuse to connect in the state `fail`, and the loss of the masters must not keep them out.
-    let state = match ok {
-        SLOT_COUNT => "ok",
-        _ if ok + unknown == SLOT_COUNT => "unknown",
-        _ => "fail",
+    let state = if ok == SLOT_COUNT {
+        "ok"
+    } else if ok + unknown == SLOT_COUNT {
+        "unknown"
+    } else {
+        "fail"
     };
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\n\

@@ -181,12 +181,13 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
 }
 
 fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
-    let caller = auth::login(&session.node, &session.connection, "Redis", token)
-        .filter(|_| session.node.options().tokens.is_some() || user == DEFAULT_USER)
-        .ok_or(
-            CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
-                .with_kind(CommandErrorKind::Unauthorized),
-        )?;
+    const WRONG_PASSWORD: CommandError =
+        CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
+            .with_kind(CommandErrorKind::Unauthorized);
+    let caller = auth::login(&session.node, &session.connection, "Redis", token).ok_or(WRONG_PASSWORD)?;
+    if session.node.options().tokens.is_none() && user != DEFAULT_USER {
+        return Err(WRONG_PASSWORD);
+    }
     if let Err(error) = session.connection.admit_client(caller.tenant()) {
         session.closing = true;
         return Err(CommandError::from(format!("ERR {error}")).with_kind(CommandErrorKind::Limit));
@@ -222,10 +223,9 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
             Reply::Ok
         }
         ("unblock", 3 | 4) => {
-            let how = match &args.option(3)[..] {
-                _ if args.len() == 3 => Unblock::Timeout,
-                "TIMEOUT" => Unblock::Timeout,
-                "ERROR" => Unblock::Error,
+            let how = match (args.len(), &args.option(3)[..]) {
+                (3, _) | (_, "TIMEOUT") => Unblock::Timeout,
+                (_, "ERROR") => Unblock::Error,
                 _ => return Err(CommandError::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
             };
             Reply::from_bool(session.unblock(args.integer(2)?, how))

@@ -84,7 +84,10 @@ fn key_flags(spec: &Spec) -> (&'static str, &'static str) {
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`
 fn list(args: &Args<'_>) -> CommandResult {
-    if args.len() != 2 && (args.len() != 5 || args.option(2) != "FILTERBY") {
+    if args.len() == 2 {
+        return Ok(Reply::Array(all().map(|spec| bulk(spec.name)).collect()));
+    }
+    if args.len() != 5 || args.option(2) != "FILTERBY" {
         return Err(SYNTAX);
     }
     let filter = args.option(3);
@@ -92,16 +95,17 @@ fn list(args: &Args<'_>) -> CommandResult {
     let mut matcher = glob::limited_to(MAX_FILTER_STEPS);
     let mut names = Vec::new();
     for spec in all() {
-        let is_selected = match (&filter[..], &wanted[..]) {
-            _ if args.len() == 2 => true,
-            ("MODULE", _) => false,
-            ("ACLCAT", _) => categories(spec).any(|category| category == wanted),
-            ("PATTERN", _) => matcher
+        let is_selected = match &filter[..] {
+            "MODULE" => false,
+            "ACLCAT" => categories(spec).any(|category| category == wanted),
+            "PATTERN" => matcher
                 .matches(wanted.as_bytes(), spec.name.as_bytes())
                 .map_err(|error| from_error(&error))?,
             _ => return Err(SYNTAX),
         };
-        names.extend(is_selected.then(|| bulk(spec.name)));
+        if is_selected {
+            names.push(bulk(spec.name));
+        }
     }
     Ok(Reply::Array(names))
 }

@@ -247,7 +247,10 @@ pub(super) fn full_name(spec: &Spec, arguments: &[Bytes]) -> &'static str {
             |spec: &'static Spec| help::subcommands(spec.name).map(|name| format!("{}|{name}", spec.name));
         all().flat_map(join).map(|name| name.to_ascii_lowercase()).collect()
     });
-    let Some(subcommand) = arguments.get(1).filter(|_| spec.has_subcommands) else { return spec.name };
+    if !spec.has_subcommands {
+        return spec.name;
+    }
+    let Some(subcommand) = arguments.get(1) else { return spec.name };
     NAMES
         .get(&format!("{}|{}", spec.name, excerpt(subcommand)).to_ascii_lowercase())
         .map_or(spec.name, |name| name)

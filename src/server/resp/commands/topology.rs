@@ -41,10 +41,12 @@ pub(super) enum Standing {
 
 impl Standing {
     pub(super) fn of(session: &Session) -> Standing {
+        if session.mode.get() == Mode::Cluster {
+            return Standing::by_leader(session);
+        }
         match &session.replication {
             Replication::ByLeader => Standing::by_leader(session),
-            _ if session.mode.get() == Mode::Cluster => Standing::by_leader(session),
-            _ if session.node.is_cut_off() => {
+            Replication::Master | Replication::ReplicaOf(_) if session.node.is_cut_off() => {
                 // The client would remember this role for a minute, even if the node recovered at once.
                 session.connection.close_input();
                 Standing::Replica { master: None, is_connected: false }

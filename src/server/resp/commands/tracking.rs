@@ -63,10 +63,10 @@ pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult
             "before disabling tracking for this client, and then re-enabling it with a different mode.";
         Err(format!("ERR You can't switch {what} {advice}").into())
     };
+    if !broadcast && !prefixes.is_empty() {
+        return Err(CommandError::new("ERR PREFIX option requires BCAST mode to be enabled"));
+    }
     let mode = match (current.map(|current| current.mode), broadcast, opt_in, opt_out) {
-        _ if !broadcast && !prefixes.is_empty() => {
-            return Err(CommandError::new("ERR PREFIX option requires BCAST mode to be enabled"));
-        }
         (Some(mode), ..) if (mode == TrackingMode::Broadcast) != broadcast => {
             return cannot_switch("BCAST mode on/off");
         }

@@ -31,7 +31,10 @@ enum Interruption {
 impl Client {
     /// Holds a request back for as long as `CLIENT PAUSE` applies to it. Fails if it must not be executed any more.
     pub(super) async fn wait_while_paused(&mut self, arguments: &[Bytes]) -> io::Result<()> {
-        let scope = match commands::find(&arguments[0]).filter(|_| self.session.caller.is_some()) {
+        if self.session.caller.is_none() {
+            return Ok(());
+        }
+        let scope = match commands::find(&arguments[0]) {
             None => return Ok(()),
             // An operator must be able to end the pause.
             Some(spec) if spec.allows_anonymous || spec.has(Behavior::IgnoresPause) => return Ok(()),

@@ -85,7 +85,10 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
         let mut exit = client.run().await;
         if let Ok(Exit::ChangeThread) = exit {
             match Box::pin(offload(async move || (client.run_offloaded().await, client))).await {
-                Ok(returned) => (exit, client) = returned,
+                Ok((offloaded_exit, returned)) => {
+                    exit = offloaded_exit;
+                    client = returned;
+                }
                 Err(error) => break io::Error::other(error),
             }
         }
@@ -403,15 +406,15 @@ impl Client {
     ) -> Option<Request> {
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &session.args(arguments));
-        let (transaction, pending) = match spec.handler {
-            _ if self.transaction.queues(spec) => {
-                if lacks_script(&self.session) {
-                    return Some(Request::UnknownScript);
-                }
-                let queued = self.transaction.enqueue(&self.session, spec, arguments);
-                self.pipeline.push(PendingReply::Ready(queued.unwrap_or_else(Reply::Error)));
-                return None;
+        if self.transaction.queues(spec) {
+            if lacks_script(&self.session) {
+                return Some(Request::UnknownScript);
             }
+            let queued = self.transaction.enqueue(&self.session, spec, arguments);
+            self.pipeline.push(PendingReply::Ready(queued.unwrap_or_else(Reply::Error)));
+            return None;
+        }
+        let (transaction, pending) = match spec.handler {
             Handler::Data(parse) => match parse(&self.session.args(arguments)) {
                 Err(_) if lacks_script(&self.session) => return Some(Request::UnknownScript),
                 Err(error) => return Some(Request::Invalid(error)),
@@ -449,8 +452,12 @@ impl Client {
                 self.transport.pending_request_bytes += block.bytes;
                 (block.transaction, PendingReply::Exec(Box::new(block.replies)))
             }
-            _ if self.answer_in_pipeline(spec, arguments, size) => return None,
-            _ => return Some(Request::Local(spec)),
+            _ => {
+                if self.answer_in_pipeline(spec, arguments, size) {
+                    return None;
+                }
+                return Some(Request::Local(spec));
+            }
         };
         let size = size + transaction.script_bytes();
         if !self.pipeline.accepts(&transaction, &self.session.node.router) {

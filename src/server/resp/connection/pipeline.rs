@@ -93,13 +93,18 @@ impl Pipeline {
 
     /// Returns the number of leading requests that can be answered with this many `results`.
     fn answerable(&self, mut results: usize) -> usize {
-        let is_answered = |pending: &&PendingReply| match pending {
-            PendingReply::Command | PendingReply::Exec(_) | PendingReply::Versions(_) => {
-                results.checked_sub(1).inspect(|left| results = *left).is_some()
+        for (index, pending) in self.pending_replies.iter().enumerate() {
+            match pending {
+                PendingReply::Command | PendingReply::Exec(_) | PendingReply::Versions(_) => {
+                    if results == 0 {
+                        return index;
+                    }
+                    results -= 1;
+                }
+                PendingReply::Publish(_) | PendingReply::Ready(_) => {}
             }
-            PendingReply::Publish(_) | PendingReply::Ready(_) => true,
-        };
-        self.pending_replies.iter().take_while(is_answered).count()
+        }
+        self.pending_replies.len()
     }
 }
 
@@ -121,14 +126,19 @@ impl Client {
             for pending in pipeline.pending_replies.drain(..) {
                 match pending {
                     PendingReply::Versions(check) => {
-                        tracking.iter().for_each(|tracking| tracking.confirm(&check, None))
+                        if let Some(tracking) = tracking {
+                            tracking.confirm(&check, None);
+                        }
                     }
-                    _ if !send_replies => {}
                     PendingReply::Ready(reply) => {
-                        Box::pin(transport.write_reply(reply, session.resp3, None)).await?
+                        if send_replies {
+                            Box::pin(transport.write_reply(reply, session.resp3, None)).await?;
+                        }
                     }
                     PendingReply::Command | PendingReply::Exec(_) | PendingReply::Publish(_) => {
-                        transport.write_error(&NO_MEMORY.text())
+                        if send_replies {
+                            transport.write_error(&NO_MEMORY.text());
+                        }
                     }
                 }
             }
@@ -176,7 +186,9 @@ impl Client {
                     }
                     PendingReply::Versions(check) => {
                         let outcome = results.next().and_then(Result::ok);
-                        tracking.as_deref().inspect(|tracking| tracking.confirm(&check, outcome));
+                        if let Some(tracking) = tracking {
+                            tracking.confirm(&check, outcome);
+                        }
                         continue;
                     }
                     PendingReply::Publish(_) => receivers

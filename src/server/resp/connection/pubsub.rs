@@ -75,9 +75,11 @@ impl Client {
         if names.is_empty() {
             names.push(None);
         }
-        let mut checked = names.iter().flatten().filter(|_| subscribes);
-        let mut failure =
-            checked.find_map(|name| subscriber.check(topic, name).err()).as_ref().map(from_error);
+        let mut failure = None;
+        if subscribes {
+            let refusal = names.iter().flatten().find_map(|name| subscriber.check(topic, name).err());
+            failure = refusal.as_ref().map(from_error);
+        }
         if let Some(error) = failure.clone() {
             self.transport.write_reply(Reply::Error(error), self.session.resp3, None).await?;
             names.clear();

@@ -154,7 +154,10 @@ impl Client {
         }
         let (messages, _memory) = self.listing.inbox.take();
         let resp3 = self.session.resp3;
-        let Some(caller) = self.session.caller.as_ref().filter(|_| self.accepts_pushes()) else {
+        if !self.accepts_pushes() {
+            return Ok(());
+        }
+        let Some(caller) = &self.session.caller else {
             return Ok(());
         };
         // Every connection of a thread may have been sent the same keys.
