@@ -39,6 +39,7 @@ pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
 }
 
 pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Failure> {
+    // Nothing runs unless every precondition holds.
     for (index, Precondition { key, expected }) in transaction.preconditions.iter().enumerate() {
         let entry = txn.lookup(key)?;
         let holds = match *expected {
@@ -57,6 +58,8 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
             return Ok(Outcome::PreconditionFailed { index, current: entry.version() });
         }
     }
+
+    // An error becomes the reply of its command, unless the transaction is all or nothing.
     let mut replies = SmallVec::with_capacity(transaction.commands.len());
     for command in &transaction.commands {
         let mut reply = match command.execute(txn) {

@@ -173,6 +173,8 @@ impl StateMachine for Keyspace {
         let before = self.applied.counters;
         let was_frozen = self.applied.control.migrations.has_frozen_slots();
         let locks_before = self.applied.control.locks.len();
+
+        // Collect the rows of the entry, and keep the state in memory in step with them.
         let mut rows = state::WriteBatch::default();
         let mut cleared = false;
         let mut slots_changed = false;
@@ -213,6 +215,8 @@ impl StateMachine for Keyspace {
                 EntryItem::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
             }
         }
+
+        // Update what is derived from the slots, the migrations and the locks.
         if slots_changed {
             self.applied.databases = self.key_counts.totals(&self.applied.slots);
             // The previous owner of the new slots may have deleted keys in them.
@@ -227,6 +231,8 @@ impl StateMachine for Keyspace {
         if slots_changed || unfrozen || self.applied.control.locks.len() < locks_before {
             self.expiry_cursor = Blob::default();
         }
+
+        // The applied position is written together with the rows.
         self.applied.counters.index = at.index;
         self.applied.counters.term = at.term;
         self.pending.advance(at);

@@ -74,6 +74,8 @@ impl PendingEntries {
         if let Some(entry) = self.0.iter().find(|entry| entry.position() == at) {
             return Ok(Arc::new(PendingView { entry: entry.clone(), below }));
         }
+
+        // Index the rows of the entry, and derive the state that applying it will publish.
         let mut entry = PendingEntry {
             published: self.published(applied).clone(),
             key_counts: HashMap::default(),

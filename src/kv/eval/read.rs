@@ -108,6 +108,7 @@ fn run_reads(
     // Only large reads are timed, because reading the clock would be a large part of a small one.
     let mut finished_us = small.started_us();
     for transaction in request.transactions.iter().skip(response.results.len()) {
+        // Stop if the response is full, or if the transaction needs the log or another budget.
         if reply_bytes > reply_target || work_bytes > config.strict_read.work_bytes || is_late {
             response.stop = Some(Stop::Yield);
         }
@@ -121,6 +122,8 @@ fn run_reads(
             return Ok(ReadProgress::OutOfBudget);
         }
         has_run_script = transaction.has_script();
+
+        // Run it on the snapshot.
         let large = (budget != ReadBudget::Small)
             .then(|| large_budget(config, &request.caller, transaction, elapsed_us));
         let budget = large.as_ref().unwrap_or(&small);
@@ -130,10 +133,14 @@ fn run_reads(
             execute::admit(&txn, transaction)?;
             execute::run(&mut txn, transaction)
         });
+
+        // A client may see that a key has expired only once that time is in the log.
         let is_repeated = matches!(result, Err(Failure::Storage(_) | Failure::NeedsFullBudget));
         if environment.saw_unlogged_expiry.get() && !is_repeated {
             return Ok(ReadProgress::NeedsLog);
         }
+
+        // Record its cost and its result.
         reply_bytes += result.as_ref().map_or(0, Outcome::size);
         if let Some(large) = &large {
             work_bytes += large.work_bytes();

@@ -543,6 +543,8 @@ impl Txn<'_> {
             // An earlier time could lie before the cursor of the expiry scan.
             fields.first = fields.first.max(self.now());
         }
+
+        // Release what the old record refers to, and update the counts and the expiry index.
         if let Some(old) = &entry.stored {
             self.release_parts(entry.key, old)?;
         }
@@ -555,6 +557,8 @@ impl Txn<'_> {
             self.notify(NotifyFlags::NEW, "new", entry.key)?;
         }
         self.update_indexes(entry.key, entry.stored_meta(), Some(&meta))?;
+
+        // Write the record, with its value or a link to it.
         let header = record::encode(&meta, &[]);
         let assembled;
         let contents = match &body {

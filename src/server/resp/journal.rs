@@ -80,6 +80,8 @@ impl Journal {
         let is_repeated = |left: &Line, right: &Line| {
             std::ptr::eq(left.call.spec, right.call.spec) && !left.call.spec.has_subcommands
         };
+
+        // Count the calls, one run of the same command at a time.
         let mut statistics = activity.statistics.lock();
         statistics.add_cost(execution.cost);
         for run in lines.chunk_by(is_repeated) {
@@ -90,6 +92,8 @@ impl Journal {
             statistics.add_failure(name(&lines[*index]), status_of(error), &error.text());
         }
         drop(statistics);
+
+        // Offer them to the slow log and the samples.
         if let Some(caller) = &session.caller {
             let pending = Pending { session, caller, lines, arguments: &self.arguments };
             let mut logged =
@@ -104,6 +108,8 @@ impl Journal {
                 activity.slow_log.add_failure(execution, pending.summarize(index), cause, &error);
             }
         }
+
+        // Forget the commands once the whole pipeline is recorded.
         self.recorded += execution.count;
         if self.recorded == self.lines.len() {
             self.recorded = 0;

@@ -184,6 +184,8 @@ impl TransactionState {
             caller.check_database(Some(database)).map_err(|error| from_error(&error))?;
             queue.database = Some(database);
         }
+
+        // Store the command, within the limits of a transaction.
         let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) else { return Ok(()) };
         queue.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
         queue.arguments += arguments.len();
@@ -418,6 +420,7 @@ async fn execute_queued(
     let mut memory = pools::REPLIES.empty(session.tenant());
     transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {
+        // Add a data command to the transaction, and answer the others here.
         let reply = match spec.handler {
             Handler::Data(parse) => match parse(&session.args(&arguments)) {
                 Ok(command) => {
@@ -438,6 +441,8 @@ async fn execute_queued(
                 Some(commands::execute_locally(session, spec, &arguments).await.unwrap_or_else(Reply::Error))
             }
         };
+
+        // A limit of ours aborts the whole transaction, before any key is written.
         if let Some(Reply::Error(error)) = &reply
             && let Some(error) = error.as_abort()
         {
@@ -456,6 +461,8 @@ async fn execute_queued(
             turn_started = Instant::now();
         }
     }
+
+    // Run the transaction, or the one command on the whole keyspace.
     let replies = ExecReplies::new(&transaction, replies);
     let result = match deferred {
         Some((mut session, spec, arguments)) => {

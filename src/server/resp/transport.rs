@@ -274,6 +274,7 @@ impl Transport {
             write_number(&mut self.output, b'$', reply.count as i64);
         }
         loop {
+            // Write one piece while reading the next. If it could not be read ahead, read it afterwards.
             self.pending_reply_bytes = other_bytes + 2 * piece.size();
             let read = async {
                 match reply.rest.count() {

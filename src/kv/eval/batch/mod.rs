@@ -111,6 +111,8 @@ impl<'a> Batch<'a> {
         } else {
             entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes()) as u64
         };
+
+        // Run the commands. Their rows, and the receipt if they had an effect, stay pending in the overlay.
         let work_before = budget.work_bytes();
         let deletions = Some(&mut self.hints.deletions);
         let mut txn =
@@ -134,6 +136,7 @@ impl<'a> Batch<'a> {
         self.work_bytes += budget.work_bytes() - work_before;
         self.messages = std::mem::take(&mut self.overlay.messages);
 
+        // Discard the rows if the transaction failed, or if the disk has no room for them.
         let has_effects = self.overlay.has_pending()
             || changes.counters != self.state.counters
             || changes.slots.is_some()
@@ -151,6 +154,8 @@ impl<'a> Batch<'a> {
             self.overlay.abort();
             return Err(if may_get_space { Failure::Throttled } else { Failure::Abort(error) });
         }
+
+        // Make the changes part of the entry, where later transactions and waiters see them.
         if !self.hints.waiters.is_empty() {
             self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
         }
@@ -370,6 +375,7 @@ impl<'a> Batch<'a> {
         let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
         let mut receipt = request.receipt.map(Receipt::new);
         for transaction in &request.transactions {
+            // Stop once the batch or the response is full. The router submits the rest again.
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
             let is_first = response.results.is_empty();
             let has_capacity = if is_first {
@@ -384,6 +390,8 @@ impl<'a> Batch<'a> {
                 response.stop = Some(Stop::Yield);
                 break;
             }
+
+            // Evaluate the transaction, and collect the messages that it has published.
             self.memory = memory;
             let budget = if execute::is_internal(transaction) {
                 &Budget::internal(self.elapsed_us)
@@ -408,11 +416,15 @@ impl<'a> Batch<'a> {
                     &self.environment.applied.config.audience,
                 );
             }
+
+            // Serve the blocked commands that it has woken.
             // The waiters have reservations of their own.
             memory = self.memory.take();
             if let Some(callers) = &mut callers {
                 self.wake_signaled(callers);
             }
+
+            // Record its cost and its result. If it needs a larger budget, decide where it runs next.
             let started_us = std::mem::replace(&mut now_us, (self.elapsed_us)());
             if (LOGGED_EVALUATION_US..u64::MAX).contains(&now_us) && self.is_long {
                 log_long_transaction(transaction, now_us, result.is_ok());

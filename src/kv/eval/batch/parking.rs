@@ -41,6 +41,8 @@ impl Batch<'_> {
             callers.responses.push((ticket, Response { stop: Some(Stop::Yield), ..Response::default() }));
             return true;
         }
+
+        // Try the command once, as if it did not block.
         let budget = self.budget_for(request, effort);
         let mut resolved = None;
         let receipt = request.receipt.map(Receipt::new);
@@ -58,6 +60,8 @@ impl Batch<'_> {
             }
         }
         self.sealed |= self.is_long;
+
+        // Park it if it found nothing, and answer it otherwise.
         if result.as_ref().is_ok_and(blocking::is_unserved) {
             let waiters = &mut self.hints.waiters;
             let rank = if wait.rank == 0 { waiters.next_rank(self.environment.now) } else { wait.rank };

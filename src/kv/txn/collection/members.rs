@@ -296,12 +296,16 @@ impl Members {
         if self.len() == 0 {
             return self.clear(txn).map(|()| self.tables);
         }
+
+        // Start a new table once the current one has too many tombstones.
         let Tables { current, previous } = &mut self.tables;
         let tolerated =
             txn.config().max_tombstones_per_row * current.rows + txn.config().max_ignored_tombstones;
         if previous.is_none() && current.deletions > tolerated {
             *previous = Some((std::mem::take(current), Blob::default()));
         }
+
+        // Move some members out of the previous table, in proportion to this command's deletions.
         let mut moves = MIN_MOVES.max(MOVES_PER_DELETION * self.deletions);
         // This must not be the reason why a command fails.
         while moves > 0

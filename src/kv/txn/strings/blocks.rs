@@ -365,6 +365,7 @@ fn write_blocks(
     // Skip the lookups if no blocks are stored yet. This speeds up converting a plain string to blocks.
     let was_empty = blocks.members.len() == 0;
     for number in block_numbers(offset..end) {
+        // Read the block. What is not stored is zero.
         let start = number * BLOCK_SIZE;
         let subkey = subkey(number);
         let mut block = [0; BLOCK_SIZE as usize];
@@ -372,6 +373,8 @@ fn write_blocks(
         if let Some(row) = &row {
             copy_overlap((0, &row.value(txn)?), (0, &mut block));
         }
+
+        // Overwrite its share of the bytes.
         let from = offset.max(start);
         let to = end.min(start + BLOCK_SIZE);
         let old = &mut block[(from - start) as usize..(to - start) as usize];
@@ -383,6 +386,8 @@ fn write_blocks(
         changed = true;
         blocks.state.ones = (blocks.state.ones + count_ones(new)).saturating_sub(count_ones(old));
         old.copy_from_slice(new);
+
+        // Store it without its trailing zeros.
         let used = (to - start).max(row.as_ref().map_or(0, |row| row.size().min(BLOCK_SIZE))) as usize;
         let last = block[..used].iter().rposition(|byte| *byte != 0);
         let contents = last.map(|last| Blob::from(block[..=last].to_vec()));

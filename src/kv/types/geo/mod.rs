@@ -189,6 +189,8 @@ fn parse_distance(args: &Args<'_>) -> ParseResult {
 
 fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
     let is_legacy = form != Form::Search;
+
+    // The older forms have their center and radius at fixed positions.
     let (mut center, mut area, mut destination, mut index) = match form {
         Form::AroundPoint => {
             (Some(Center::Point(parse_point(args, 2)?)), Some(parse_circle(args, 4)?), None, 6)
@@ -198,6 +200,8 @@ fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
         Form::Search => (None, None, None, 2),
     };
     let key = args.key(if destination.is_some() { 2 } else { 1 })?;
+
+    // Read the options, in any order.
     let mut distances = false;
     let mut scores = false;
     let mut positions = false;
@@ -249,6 +253,8 @@ fn parse_search(args: &Args<'_>, form: Form, may_store: bool) -> ParseResult {
             _ => return Err(SYNTAX),
         }
     }
+
+    // Check that they fit together.
     let output = match destination {
         Some(_) if distances || scores || positions => {
             let subject = if is_legacy { "STORE option in GEORADIUS" } else { "GEOSEARCHSTORE" };

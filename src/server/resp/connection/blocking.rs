@@ -79,6 +79,8 @@ impl Client {
         let options = self.session.options();
         // Returning early drops this future, which cancels the wait at the leader.
         let mut execution = pin!(node.router.execute_blocking(&caller, command, options, interrupt));
+
+        // While it waits, keep the connection going, and watch for a disconnect or a changed token.
         let mut token_checks = tokio::time::interval(TOKEN_CHECK_INTERVAL);
         let result = loop {
             if self.transport.end_of_input {

@@ -81,6 +81,8 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
         tracking: None,
         affinity: None,
     };
+
+    // Serve the client on this thread, and on another one while it sends a large request.
     let error = loop {
         let mut exit = client.run().await;
         if let Ok(Exit::ChangeThread) = exit {
@@ -185,6 +187,7 @@ impl Client {
         let mut stopping = self.session.node.stopping();
         let mut stop = pin!(stopping.wait_for(|stopping| *stopping));
         loop {
+            // Send what is ready, and decide whether the connection stays on this thread.
             self.transport.write_now().transpose()?;
             self.publish_progress(self.journal.last_name);
             if !self.check_limits() && !self.transport.wait_for_input_memory().await {
@@ -196,6 +199,8 @@ impl Client {
             if self.session.closing || self.transport.end_of_input {
                 return Ok(Exit::Close);
             }
+
+            // Wait for input, a message or the end of the node.
             let is_mid_request = !self.transport.parser.buffer.is_empty();
             let max_read = match self.session.caller {
                 None => ANONYMOUS_READ_BYTES,
@@ -342,6 +347,8 @@ impl Client {
                         self.session.reply_mode = ReplyMode::Skipping;
                     }
                     let overrode_caching = self.session.overrides_caching;
+
+                    // Add the request to the pipeline. One that cannot join it is answered now, after those before it.
                     let size = size_of_request(&arguments);
                     match self.look_up(&arguments, size) {
                         Ok(spec) => {
@@ -359,6 +366,8 @@ impl Client {
                         }
                         Err(error) => Box::pin(self.reject(std::mem::take(&mut arguments), error)).await?,
                     }
+
+                    // End the settings that apply to one command only.
                     if overrode_caching && !self.transaction.is_open() {
                         self.session.overrides_caching &=
                             self.last_command.is_some_and(|spec| spec.has(Behavior::KeepsCachingOverride));
@@ -368,6 +377,8 @@ impl Client {
                     }
                     arguments.clear();
                     arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
+
+                    // Execute the pipeline if it is full, or if the reply must be omitted.
                     if mode != ReplyMode::On || self.pipeline.is_full(self.transport.pending_request_bytes) {
                         self.execute_pipeline(mode == ReplyMode::On).await?;
                     }
@@ -406,6 +417,8 @@ impl Client {
     ) -> Option<Request> {
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &session.args(arguments));
+
+        // Inside `MULTI`, the command only joins the queue.
         if self.transaction.queues(spec) {
             if lacks_script(&self.session) {
                 return Some(Request::UnknownScript);
@@ -414,6 +427,8 @@ impl Client {
             self.pipeline.push(PendingReply::Ready(queued.unwrap_or_else(Reply::Error)));
             return None;
         }
+
+        // Turn the request into a transaction. Those that have none, or must run alone, return here.
         let (transaction, pending) = match spec.handler {
             Handler::Data(parse) => match parse(&self.session.args(arguments)) {
                 Err(_) if lacks_script(&self.session) => return Some(Request::UnknownScript),
@@ -459,6 +474,8 @@ impl Client {
                 return Some(Request::Local(spec));
             }
         };
+
+        // Add the transaction, unless its messages could overtake earlier ones.
         let size = size + transaction.script_bytes();
         if !self.pipeline.accepts(&transaction, &self.session.node.router) {
             return Some(Request::NextPipeline(Box::new((transaction, pending))));
@@ -513,6 +530,8 @@ impl Client {
             self.execute_pipeline(true).await?;
             self.session.check_token_unchanged()?;
         }
+
+        // Charge the memory of the request, which may have to wait.
         self.transport.pending_request_bytes = match &request {
             Request::NextPipeline(next) => next.0.size(),
             _ => size_of_request(&arguments),
@@ -523,6 +542,8 @@ impl Client {
             self.fail(&NO_MEMORY);
             return Ok(());
         }
+
+        // Execute it. Some requests start the next pipeline instead, or send their own replies.
         let mut started = Instant::now();
         let mut cost = Cost::default();
         self.active_at = Some(started);
@@ -587,6 +608,8 @@ impl Client {
                 updated.and(reply)
             }
         };
+
+        // Record it, and reply.
         let reply = reply.unwrap_or_else(Reply::Error);
         let error = error_of(&reply, call.spec.is_exec());
         self.journal.record_single(&self.session, (call, arguments), (started.elapsed(), &cost), error);
@@ -602,6 +625,7 @@ impl Client {
     /// Finds the command of a request, and checks that the client may send it.
     #[inline(always)]
     fn look_up(&mut self, arguments: &Arguments, size: usize) -> Result<&'static Spec, CommandError> {
+        // Find the row. A client that has not authenticated does not learn whether there is one.
         let repeated =
             self.last_command.filter(|spec| spec.name.as_bytes().eq_ignore_ascii_case(&arguments[0]));
         let spec = repeated.or_else(|| commands::find(&arguments[0]));
@@ -619,6 +643,8 @@ impl Client {
             return Err(format!("ERR unknown command '{name}', with args beginning with: {rest}").into());
         };
         let spec = commands::for_subcommand(spec, arguments);
+
+        // Check the request against the row, the mode of the connection, the token and the state of the node.
         if !spec.accepts(arguments.len()) {
             return Err(wrong_arity(spec.name));
         }

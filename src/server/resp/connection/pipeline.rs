@@ -121,6 +121,8 @@ impl Client {
         let transactions = std::mem::take(&mut pipeline.transactions);
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
+
+        // Without memory for the requests, fail them all before any is executed.
         if !transport.charge_input() && !transport.wait_for_input_memory().await {
             journal.record_failure(session, Duration::ZERO, &NO_MEMORY);
             for pending in pipeline.pending_replies.drain(..) {
@@ -147,6 +149,7 @@ impl Client {
         }
         let mut execution = router.pipeline(caller, transactions, session.options());
         loop {
+            // Wait for the next results, which may cover only a part of the pipeline.
             let started = Instant::now();
             let mut cost = Cost::default();
             *active_at = Some(started);
@@ -161,6 +164,8 @@ impl Client {
                 return Err(io::Error::other("the router returned too few results"));
             }
             transport.pending_reply_bytes = results.iter().flatten().map(Outcome::size).sum();
+
+            // Publish the messages whose preceding transactions have completed.
             let mut receivers = Vec::new();
             if has_messages {
                 transport.charge_output();
@@ -170,6 +175,8 @@ impl Client {
                 let messages = pipeline.pending_replies.iter().take(count).filter_map(message).collect();
                 receivers = Box::pin(router.publish(caller, messages)).await;
             }
+
+            // Match the results with their requests, and write the replies in order.
             let mut results = results.into_iter();
             let mut receivers = receivers.into_iter();
             let elapsed = started.elapsed();
