@@ -193,12 +193,11 @@ impl Builder {
 /// represent an empty second line.
 fn check_content_type(text: &str) -> Result<()> {
     let is_printable = |line: &str| line.bytes().all(|byte| (b' '..=b'~').contains(&byte));
-    match text.len() <= MAX_CONTENT_TYPE_BYTES
-        && !text.ends_with('\n')
-        && text.splitn(2, '\n').all(is_printable)
+    if text.len() <= MAX_CONTENT_TYPE_BYTES && !text.ends_with('\n') && text.splitn(2, '\n').all(is_printable)
     {
-        true => Ok(()),
-        false => Err(invalid("invalid content type")),
+        Ok(())
+    } else {
+        Err(invalid("invalid content type"))
     }
 }
 

@@ -48,13 +48,12 @@ impl RequestLimits {
     pub fn of(caller: &Caller, value_bytes: u64, transaction_bytes: u64) -> RequestLimits {
         /// The memory that a command and its key take while they are parsed and evaluated.
         const BYTES_PER_KEY: u64 = 128;
-        match caller.is_restricted() {
-            true => RequestLimits::strict(value_bytes),
-            false => {
-                let bytes = transaction_bytes as usize;
-                let keys = (transaction_bytes / BYTES_PER_KEY) as usize;
-                RequestLimits { value_bytes, bytes, keys }
-            }
+        if caller.is_restricted() {
+            RequestLimits::strict(value_bytes)
+        } else {
+            let bytes = transaction_bytes as usize;
+            let keys = (transaction_bytes / BYTES_PER_KEY) as usize;
+            RequestLimits { value_bytes, bytes, keys }
         }
     }
 

@@ -329,9 +329,10 @@ impl Tree {
             let sum = |children: Range<usize>| {
                 children.map(|index| page.count_of_child(index)).sum::<Result<u64, Failure>>()
             };
-            first += match index <= page.len() / 2 {
-                true => sum(0..index)?,
-                false => sum(index..page.len()).map(|rest: u64| count.saturating_sub(rest))?,
+            first += if index <= page.len() / 2 {
+                sum(0..index)?
+            } else {
+                sum(index..page.len()).map(|rest: u64| count.saturating_sub(rest))?
             };
             let child = page.branch_cell(index)?;
             count = child.total.count;

@@ -236,9 +236,10 @@ impl<'a> Budget<'a> {
 
     /// Adds the option that raises a limit to `advice`, unless the budget is a strict one.
     pub fn hint(&self, advice: &str, limit: &str) -> String {
-        match self.is_long() {
-            true => format!("{advice}, or raise --max-transaction-{limit} on every node"),
-            false => advice.to_owned(),
+        if self.is_long() {
+            format!("{advice}, or raise --max-transaction-{limit} on every node")
+        } else {
+            advice.to_owned()
         }
     }
 

@@ -49,9 +49,10 @@ pub enum Contents<'a> {
 
 impl<'a> Contents<'a> {
     pub fn of_value(header: &'a [u8], value: &'a Blob) -> Contents<'a> {
-        match value.len() > MAX_COPIED_VALUE_BYTES {
-            true => Contents::LargeValue { header, value },
-            false => Contents::Value { header, value },
+        if value.len() > MAX_COPIED_VALUE_BYTES {
+            Contents::LargeValue { header, value }
+        } else {
+            Contents::Value { header, value }
         }
     }
 
@@ -247,9 +248,10 @@ impl Overlay {
         let replaced_size = replaced.as_ref().map_or(0, |replaced| replaced.size(&row));
         self.sizes.page_bytes = self.sizes.page_bytes + size - replaced_size;
         self.sizes.pending_bytes += size as u64;
-        match is_first_write(self.transactions, &replaced) {
-            true => self.sizes.pending_rows += 1,
-            false => self.sizes.pending_bytes -= replaced_size as u64,
+        if is_first_write(self.transactions, &replaced) {
+            self.sizes.pending_rows += 1
+        } else {
+            self.sizes.pending_bytes -= replaced_size as u64
         }
         self.replaced_pages.push((row, replaced));
     }

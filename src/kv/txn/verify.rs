@@ -101,9 +101,10 @@ pub fn check_parts(view: &dyn View, key: &[u8], proceed: Proceed<'_>) -> Result<
         Ok(meta.map(|meta| (meta.size, meta.checksum)))
     };
     bytes += tree::check(&layout.root, &read_page, &describe_overflow)?.0.bytes;
-    match bytes == collection.bytes {
-        true => Ok(()),
-        false => Err(unrecoverable(format!("the value should have {} bytes, not {bytes}", collection.bytes))),
+    if bytes == collection.bytes {
+        Ok(())
+    } else {
+        Err(unrecoverable(format!("the value should have {} bytes, not {bytes}", collection.bytes)))
     }
 }
 
@@ -113,12 +114,13 @@ fn unrecoverable(detail: String) -> Error {
 
 /// Compares two pairs of a number of rows and their size.
 fn compare(expected: (u64, u64), found: (u64, u64)) -> Result<()> {
-    match found == expected {
-        true => Ok(()),
-        false => Err(unrecoverable(format!(
+    if found == expected {
+        Ok(())
+    } else {
+        Err(unrecoverable(format!(
             "the value should consist of {} rows with {} bytes, but this replica has {} rows with {} bytes",
             expected.0, expected.1, found.0, found.1
-        ))),
+        )))
     }
 }
 

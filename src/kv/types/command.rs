@@ -204,8 +204,12 @@ impl Command {
         // The encoding of a long command ends where the buffer is full.
         let _ = postcard::to_slice(self, &mut start);
         hasher.update(&start);
-        self.script().inspect(|script| hasher.update(script.digest().as_bytes()));
-        self.keys().first().inspect(|key| hasher.update(key));
+        if let Some(script) = self.script() {
+            hasher.update(script.digest().as_bytes());
+        }
+        if let Some(key) = self.keys().first() {
+            hasher.update(key);
+        }
         hasher.finalize()
     }
 

@@ -274,9 +274,10 @@ impl HashCommand {
             }
             Self::Scan { options, with_values, .. } => {
                 let (cursor, fields) = hash.scan(txn, options)?;
-                let elements = match with_values {
-                    true => pairs(txn, &fields)?.into_iter().flat_map(<[Reply; 2]>::from).collect(),
-                    false => fields.iter().map(|field| field.name_reply(txn)).collect::<Result<_, _>>()?,
+                let elements = if *with_values {
+                    pairs(txn, &fields)?.into_iter().flat_map(<[Reply; 2]>::from).collect()
+                } else {
+                    fields.iter().map(|field| field.name_reply(txn)).collect::<Result<_, _>>()?
                 };
                 Ok(scan_reply(cursor, elements))
             }

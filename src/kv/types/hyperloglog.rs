@@ -69,10 +69,13 @@ impl HyperLogLogCommand {
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let (key, reply) = match self {
             Self::Count(_) => return Ok(Reply::Integer(union(txn, self.keys())?.estimate())),
-            Self::Add { key, elements } => match add(txn, key, elements)? {
-                true => (key, Reply::Integer(1)),
-                false => return Ok(Reply::Integer(0)),
-            },
+            Self::Add { key, elements } => {
+                if add(txn, key, elements)? {
+                    (key, Reply::Integer(1))
+                } else {
+                    return Ok(Reply::Integer(0));
+                }
+            }
             Self::Merge { destination, .. } => {
                 let sketch = union(txn, self.keys())?;
                 let entry = txn.lookup(destination)?;

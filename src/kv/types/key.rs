@@ -282,9 +282,10 @@ impl KeyCommand {
             Self::Restore(restore) => restore.execute(txn),
             Self::AddItems { key, key_type, items, are_distinct } => {
                 let items = items.iter().map(|Element(item)| item.clone()).collect();
-                match items::add(txn, key, *key_type, items)? || !are_distinct {
-                    true => Ok(Reply::Ok),
-                    false => Err(CommandError::new("ERR a field or a member is repeated").into()),
+                if items::add(txn, key, *key_type, items)? || !are_distinct {
+                    Ok(Reply::Ok)
+                } else {
+                    Err(CommandError::new("ERR a field or a member is repeated").into())
                 }
             }
             Self::IdleTime(key) => {

@@ -140,9 +140,10 @@ fn check_length(bytes: usize) -> Result<(), Error> {
 }
 
 fn check_closer(lock: &Lock, expected: &[Option<u64>]) -> Result<(), Error> {
-    match expected.contains(&lock.closer.as_ref().map(|closer| closer.id)) {
-        true => Ok(()),
-        false => Err(Error::new(ErrorCode::Locked, "another process is cutting over")),
+    if expected.contains(&lock.closer.as_ref().map(|closer| closer.id)) {
+        Ok(())
+    } else {
+        Err(Error::new(ErrorCode::Locked, "another process is cutting over"))
     }
 }
 

@@ -99,9 +99,8 @@ impl Restore {
         let mut string = Vec::new();
         let mut step = Vec::new();
         let mut step_bytes = 0;
-        let add = |txn: &mut Txn<'_>, key_type, step| match items::add(txn, &self.key, key_type, step)? {
-            true => Ok(()),
-            false => Err(Failure::from(BAD_FORMAT)),
+        let add = |txn: &mut Txn<'_>, key_type, step| {
+            if items::add(txn, &self.key, key_type, step)? { Ok(()) } else { Err(Failure::from(BAD_FORMAT)) }
         };
         // The payload may be compressed, so an item can be much larger than it.
         let max_item_bytes = txn.budget.limits().reply_bytes as usize;

@@ -101,11 +101,12 @@ impl Parser {
                         self.missing = count as usize;
                     }
                     Some(count) if count <= i32::MAX.into() => {
-                        return Err(match anonymous {
-                            true => too_large("unauthenticated multibulk length"),
-                            false => too_large(&format!(
+                        return Err(if anonymous {
+                            too_large("unauthenticated multibulk length")
+                        } else {
+                            too_large(&format!(
                                 "invalid multibulk length: the limit is {max_arguments} arguments"
-                            )),
+                            ))
                         });
                     }
                     _ => return Err(protocol_error("invalid multibulk length")),

@@ -458,9 +458,10 @@ impl Client<'_> {
             self.push(vec![bulk(command), Reply::Nil, Reply::Integer(self.subscriptions.len() as i64)]);
         }
         for name in names {
-            match is_removal {
-                true => self.subscriptions.remove(&(is_pattern, name.clone())),
-                false => self.subscriptions.insert((is_pattern, name.clone())),
+            if is_removal {
+                self.subscriptions.remove(&(is_pattern, name.clone()))
+            } else {
+                self.subscriptions.insert((is_pattern, name.clone()))
             };
             self.push(vec![
                 bulk(command),

@@ -145,12 +145,11 @@ impl World {
         let (to, step) = match action {
             MigratorAction::WaitUntil(_) => return,
             MigratorAction::Propose(step) => {
-                match self.lost() {
-                    true => self.migrators[group].on_failure(&inputs),
-                    false => {
-                        self.groups[group].step(step);
-                        self.migrators[group].on_applied();
-                    }
+                if self.lost() {
+                    self.migrators[group].on_failure(&inputs)
+                } else {
+                    self.groups[group].step(step);
+                    self.migrators[group].on_applied();
                 }
                 return;
             }

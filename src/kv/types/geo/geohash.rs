@@ -95,8 +95,10 @@ impl Shape {
         // The area spans the most degrees on the side that faces the pole.
         let right =
             (half_width / EARTH_RADIUS_METERS / (center.latitude.abs() + up).to_radians().cos()).to_degrees();
-        let [west, east] = [center.longitude - right, center.longitude + right];
-        let [south, north] = [center.latitude - up, center.latitude + up];
+        let west = center.longitude - right;
+        let east = center.longitude + right;
+        let south = center.latitude - up;
+        let north = center.latitude + up;
 
         let mut cell = Cell::containing(center, estimate_step(radius, center.latitude), MAX_LATITUDE);
         let low = cell.moved(-1, -1).corners().0;

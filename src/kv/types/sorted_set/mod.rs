@@ -543,9 +543,10 @@ fn read_members(
     let mut pairs = Vec::new();
     set.walk(txn, ranks.clone(), *order, |member| {
         order.next(ranks);
-        match with_scores {
-            true => pairs.push(pair(txn, member)?),
-            false => names.push(txn.bulk(member.name)?),
+        if *with_scores {
+            pairs.push(pair(txn, member)?)
+        } else {
+            names.push(txn.bulk(member.name)?)
         }
         Ok(if is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
