@@ -115,6 +115,8 @@ pub struct HeartbeatReply {
     /// Set if the worker must give up its replica, to the reason. A server joins again unless it was drained, and
     /// any other worker exits.
     pub rejection: Option<String>,
+    /// Whether the worker was drained, so that a `rejection` is no error.
+    pub is_drained: bool,
     /// Whether the worker was removed in order to move to another group. It then starts again with an empty directory.
     #[serde(default)]
     pub is_displaced: bool,

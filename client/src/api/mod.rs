@@ -11,6 +11,7 @@ mod json;
 mod location;
 mod names;
 mod quarantine;
+mod removal;
 mod slot_migration;
 pub mod slots;
 mod status;
@@ -31,6 +32,7 @@ pub use json::{
 pub use location::Location;
 pub use names::{is_name_of, short_name};
 pub use quarantine::Quarantine;
+pub use removal::RemovalReason;
 pub use slot_migration::{
     MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
 };

@@ -1,5 +1,6 @@
 //! The status of workers, groups and masters.
 
+use super::RemovalReason;
 use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
 use super::{Location, Quarantine};
@@ -383,9 +384,8 @@ pub struct NodeEntry {
     pub start_count: u64,
     /// The run ID from the node's last registration.
     pub run_id: u64,
-    /// The reason the node was permanently removed. In messages, it appears after a prefix such as
-    /// `worker 0 was removed: `.
-    pub removal_reason: Option<String>,
+    /// The reason the node was permanently removed.
+    pub removal_reason: Option<RemovalReason>,
     /// Whether the node has been down for too long to vote.
     pub dead: bool,
     /// The node's zone and host.

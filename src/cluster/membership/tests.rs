@@ -4,7 +4,7 @@ use super::{
     CurrentMembership, DesiredMembership, MembershipChange, PeerProgress, desired_master_membership,
     desired_membership, index_of, next_change, raft_id, round_down_to_odd,
 };
-use crate::api::{ClusterView, GroupView, Location, MemberView, NodeEntry};
+use crate::api::{ClusterView, GroupView, Location, MemberView, NodeEntry, RemovalReason};
 use crate::cluster::topology::Topology;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,7 +214,7 @@ fn desired_membership_follows_the_view_and_topology() {
     let mut topology = Topology::default();
     assert_eq!(sets(desired_master_membership(&topology)), sets(members(1)));
     for (index, removal_reason, dead) in
-        [(0, None, true), (1, Some("lost".to_owned()), false), (2, None, false)]
+        [(0, None, true), (1, Some(RemovalReason::ServerLeft), false), (2, None, false)]
     {
         topology.master_nodes.insert(index, NodeEntry { removal_reason, dead, ..NodeEntry::default() });
     }

@@ -3,11 +3,8 @@
 //! The masters only schedule migrations and record their outcome; the groups carry them out. A group's report
 //! is therefore accepted no matter how late it arrives, and applying it twice has no effect.
 
-use super::{
-    CommandResult, REMOVAL_REASON_DRAINED, RebalanceOptions, SEE_STATUS, Topology, TopologyReply, format_ids,
-    reject,
-};
-use crate::api::{MigrationTask, SlotSet};
+use super::{CommandResult, RebalanceOptions, SEE_STATUS, Topology, TopologyReply, format_ids, reject};
+use crate::api::{MigrationTask, RemovalReason, SlotSet};
 use std::collections::BTreeSet;
 
 impl Topology {
@@ -115,7 +112,7 @@ impl Topology {
         let worker = self.require_worker(index, "drain")?;
         let group = worker.group;
         if worker.removal_reason.is_some() {
-            self.remove_master_half(index);
+            self.remove_master_of(index);
             return Ok(TopologyReply::Done);
         }
         let label = self.label(index);
@@ -147,8 +144,8 @@ impl Topology {
             entry.dissolved = true;
             self.groups.insert(group, entry);
         }
-        self.remove_worker(index, REMOVAL_REASON_DRAINED.into());
-        self.remove_master_half(index);
+        self.remove_worker(index, RemovalReason::Drained);
+        self.remove_master_of(index);
         self.epoch += 1;
         Ok(TopologyReply::Done)
     }

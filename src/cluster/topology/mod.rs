@@ -34,16 +34,12 @@ pub use recover::{RecoveredTopology, recover};
 
 use super::messages::RegisterRequest;
 use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
-use crate::api::{ClusterView, GroupView, MemberView, MigrationTask, NodeEntry, SlotSet, short_name};
+use crate::api::{
+    ClusterView, GroupView, MemberView, MigrationTask, NodeEntry, RemovalReason, SlotSet, short_name,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-
-/// The removal reason for a drained worker. A worker removed for this reason exits without an error. This value is
-/// persisted and compared, so it is part of the on-disk format.
-pub const REMOVAL_REASON_DRAINED: &str = "drained";
-/// How the removal reason of the other members begins when one is promoted.
-pub const REMOVAL_REASON_EXCLUDED: &str = "excluded by the promotion of";
 
 /// The name of the group that a server joins unless it names another.
 pub const DEFAULT_GROUP: &str = "default";
@@ -556,14 +552,14 @@ impl Topology {
     }
 
     /// Permanently removes a worker. A worker that was already removed keeps its original reason.
-    fn remove_worker(&mut self, index: u32, reason: String) {
+    fn remove_worker(&mut self, index: u32, reason: RemovalReason) {
         if let Some(worker) = self.workers.get_mut(&index) {
             worker.removal_reason.get_or_insert(reason);
         }
     }
 
-    /// Removes the master half of a server whose worker has left for good, unless it is the last master.
-    fn remove_master_half(&mut self, worker: u32) {
+    /// Removes the master of a server whose worker has left for good, unless it is the last master.
+    fn remove_master_of(&mut self, worker: u32) {
         let Some(worker) = self.workers.get(&worker).filter(|worker| worker.server) else { return };
         if self
             .workers
@@ -575,10 +571,10 @@ impl Topology {
         if self.master_indices().count() <= 1 {
             return;
         }
-        let is_half = |index: &u32| self.master_nodes[index].address == worker.address;
-        let half = self.master_indices().find(is_half);
+        let is_its_master = |index: &u32| self.master_nodes[index].address == worker.address;
+        let half = self.master_indices().find(is_its_master);
         if let Some(master) = half.and_then(|index| self.master_nodes.get_mut(&index)) {
-            master.removal_reason = Some("its server has left the cluster".into());
+            master.removal_reason = Some(RemovalReason::ServerLeft);
             self.epoch += 1;
             self.update_master_addresses();
         }
@@ -608,9 +604,9 @@ impl Topology {
                 sentinel_port: worker.sentinel_port,
                 server: worker.server,
             };
-            match worker.removal_reason.as_deref() {
+            match worker.removal_reason {
                 None => group.members.push(member),
-                Some(REMOVAL_REASON_DRAINED) => group.drained.push(member),
+                Some(RemovalReason::Drained) => group.drained.push(member),
                 Some(_) => {}
             }
         }

@@ -15,8 +15,8 @@
 //! Otherwise, a crash midway could leave the worker as an unfenced sole voter of the old incarnation.
 
 use super::register::GroupAssignment;
-use super::{CommandResult, GroupEntry, REMOVAL_REASON_EXCLUDED, Topology, TopologyReply, reject};
-use crate::api::{Quarantine, WorkerReport};
+use super::{CommandResult, GroupEntry, Topology, TopologyReply, reject};
+use crate::api::{Quarantine, RemovalReason, WorkerReport};
 use crate::cluster::membership::round_down_to_odd;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::reports::{latest_config_report, voters_lack_entries};
@@ -253,7 +253,7 @@ impl Topology {
         }
         if self.group(group).promoted != Some(index) || !removed.is_empty() || quarantine.is_some() {
             self.check_promotion(index, group, health)?;
-            let reason = format!("{REMOVAL_REASON_EXCLUDED} {}", self.label(index));
+            let reason = RemovalReason::Promotion(self.label(index));
             self.start_incarnation(group, index, true, &reason);
         }
         Ok(TopologyReply::Promoted { group, incarnation: self.group(group).incarnation, removed })
@@ -317,9 +317,15 @@ impl Topology {
     ///
     /// An incoming migration is cancelled because the data received so far may be lost. An outgoing migration
     /// continues because the target may already own the slots, and the source must ask the target to find out.
-    pub(super) fn start_incarnation(&mut self, group: u32, member: u32, promoted: bool, reason: &str) {
+    pub(super) fn start_incarnation(
+        &mut self,
+        group: u32,
+        member: u32,
+        promoted: bool,
+        reason: &RemovalReason,
+    ) {
         for other in self.members(group).filter(|other| *other != member).collect::<Vec<_>>() {
-            self.remove_worker(other, reason.to_owned());
+            self.remove_worker(other, reason.clone());
         }
         if let Some(worker) = self.workers.get_mut(&member) {
             worker.dead = false;

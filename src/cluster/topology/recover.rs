@@ -23,6 +23,7 @@
 //!   `--recover`.
 
 use super::{Topology, TopologyReply};
+use crate::api::RemovalReason;
 use crate::api::WorkerReport;
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::planning::{GroupReports, collect_reports, migration_update};
@@ -115,7 +116,7 @@ pub fn recover(replies: &[RecoveryReport], step: u64) -> Result<RecoveredTopolog
     topology.next_migration_id = topology.next_migration_id.max(1) + MIGRATION_ID_GAP;
     topology.masters.clear();
     for master in topology.master_nodes.values_mut() {
-        master.removal_reason.get_or_insert("excluded by master recovery".into());
+        master.removal_reason.get_or_insert(RemovalReason::MasterRecovery);
     }
     let notes = recovery_notes(&topology, &responded, &reports);
     Ok(RecoveredTopology {

@@ -6,11 +6,10 @@
 
 use super::promote::GroupHealth;
 use super::{
-    CommandResult, DEFAULT_GROUP, MASTER, REMOVAL_REASON_DRAINED, SEE_STATUS, Topology, TopologyReply,
-    WORKER, format_ids, reject,
+    CommandResult, DEFAULT_GROUP, MASTER, SEE_STATUS, Topology, TopologyReply, WORKER, format_ids, reject,
 };
 use crate::api::slots::SlotTable;
-use crate::api::{NodeEntry, Quarantine, is_name_of};
+use crate::api::{NodeEntry, Quarantine, RemovalReason, is_name_of};
 use crate::cluster::messages::RegisterRequest;
 use std::collections::BTreeMap;
 
@@ -188,9 +187,9 @@ impl Topology {
         self.epoch += 1;
         upsert_node(&mut self.workers, index, group, request);
         if let Some(lost) = lost {
-            self.remove_worker(lost, format!("replaced by worker {index}"));
+            self.remove_worker(lost, RemovalReason::ReplacedByWorker(index));
             if self.workers[&lost].address != request.address {
-                self.remove_master_half(lost);
+                self.remove_master_of(lost);
             }
         }
         if let Some(displaced) = assignment.displaces.and_then(|index| self.workers.get_mut(&index)) {
@@ -200,7 +199,7 @@ impl Topology {
             self.groups.entry(group).or_default().name = Some(name.clone());
         }
         if assignment.resets_group {
-            let reason = format!("group {group} was reset by worker {index}");
+            let reason = RemovalReason::GroupReset(index);
             self.start_incarnation(group, index, false, &reason);
         }
         if self.slots.ranges().is_empty() {
@@ -229,7 +228,7 @@ impl Topology {
             }
         };
         if let Some(lost) = lost.and_then(|lost| self.master_nodes.get_mut(&lost)) {
-            lost.removal_reason = Some(format!("replaced by master {index}"));
+            lost.removal_reason = Some(RemovalReason::ReplacedByMaster(index));
         }
         self.epoch += u64::from(upsert_node(&mut self.master_nodes, index, 0, request));
         self.next_master_index = self.next_master_index.max(index + 1);
@@ -326,7 +325,7 @@ impl Topology {
             } else {
                 format!("{role} {index}")
             };
-            if request.server_group.is_some() && reason != REMOVAL_REASON_DRAINED {
+            if request.server_group.is_some() && *reason != RemovalReason::Drained {
                 return Err(TopologyReply::Outdated { detail: format!("{who} was removed: {reason}") });
             }
             let advice = if request.server_group.is_some() {

@@ -233,7 +233,7 @@ fn lost_worker_is_replaced_while_the_group_has_a_quorum() {
         Ok((3, 0, 0, false)),
         "the address can be reused"
     );
-    assert_eq!(topology.workers[&1].removal_reason.as_deref(), Some("replaced by worker 3"));
+    assert_eq!(topology.workers[&1].removal_reason, Some(RemovalReason::ReplacedByWorker(3)));
     let view = topology.view();
     let group = view.group(0).unwrap();
     assert_eq!((group.removed.as_slice(), group.incarnation), (&[1][..], 1));
@@ -323,7 +323,7 @@ fn group_without_replicas_can_be_reset() {
     );
     assert_eq!(topology.members(0).collect::<Vec<_>>(), [3]);
     assert_eq!(register(&mut topology, accept, &[]), Ok((3, 0, 1, true)), "a retry also bootstraps");
-    assert_rejected(register(&mut topology, request("b", 3002, 2), &[]), "group 0 was reset by worker 3");
+    assert_rejected(register(&mut topology, request("b", 3002, 2), &[]), "its group was reset by worker 3");
     assert_eq!(register(&mut topology, clone("y", 3002, 3), &[]), Ok((4, 0, 0, false)));
     // The common case: a single-member group loses its disk.
     let mut topology = group_of(1);
@@ -574,7 +574,7 @@ fn topology_serialization_is_stable() {
         .unwrap();
     let stored = concat!(
         r#"{"cluster":"c","incarnation":0,"epoch":1012,"masters":["127.0.0.1:3000","127.0.0.1:3010"],"workers":{"#,
-        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":"excluded by the promotion of worker 1","dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":{"promotion":"worker 1"},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
@@ -582,7 +582,7 @@ fn topology_serialization_is_stable() {
         r#""groups":{"0":{"incarnation":2,"promoted":1,"bootstrap_worker":null,"draining":false,"dissolved":false,"name":null},"#,
         r#""3":{"incarnation":1,"promoted":null,"bootstrap_worker":null,"draining":true,"dissolved":false,"name":null}},"#,
         r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
-        r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":"replaced by master 2","dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":{"replaced_by_master":2},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
         r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"split_transactions":false,"notify_flags":0,"awaits_restore":false},"#,
         r#""migrations":{"1":{"id":1,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":true,"switched":false}},"next_migration_id":2,"#,

@@ -661,7 +661,7 @@ mod tests {
             migration: None,
         };
         let mut removed = worker(3, "", false);
-        removed.entry.removal_reason = Some("replaced by worker 2".into());
+        removed.entry.removal_reason = Some(crate::api::RemovalReason::ReplacedByWorker(2));
         MasterStatus {
             cluster: "c0ffee".into(),
             address: "127.0.0.1:3000".into(),

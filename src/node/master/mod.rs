@@ -17,7 +17,7 @@ use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{
     ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Quarantine,
-    WorkerReport, WorkerStatus,
+    RemovalReason, WorkerReport, WorkerStatus,
 };
 use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
@@ -25,9 +25,7 @@ use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::{add_outcomes, critical_domains, describe_promotion_loss, group_status};
 use crate::cluster::planning::{self, GroupReports};
 use crate::cluster::reports::{apply_reports, is_still_needed};
-use crate::cluster::topology::{
-    DeltaSource, GroupHealth, REMOVAL_REASON_DRAINED, REMOVAL_REASON_EXCLUDED, Topology, TopologyReply,
-};
+use crate::cluster::topology::{DeltaSource, GroupHealth, Topology, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
@@ -311,8 +309,7 @@ impl Master {
             stats.voters.iter().chain(&stats.outgoing).filter_map(|voter| topology.master_nodes.get(voter));
         let incarnation = topology.group(group).incarnation;
         // Such a worker has the current incarnation if other masters, which these have replaced, promoted it too.
-        let is_excluded =
-            entry.removal_reason.as_ref().is_some_and(|reason| reason.starts_with(REMOVAL_REASON_EXCLUDED));
+        let is_excluded = matches!(entry.removal_reason, Some(RemovalReason::Promotion(_)));
         voters.any(|master| master.address == entry.address && master.removal_reason.is_some())
             || !is_excluded
                 && self
@@ -334,7 +331,10 @@ impl Master {
             && self.topology().has_majority(entry.group, &self.group_health(entry.group), Some(index));
         // The group may not have applied a removal yet, or may have just made the worker a voter.
         (is_dispensable || is_removed && !self.must_keep_running(index, entry, report)).then(|| {
-            entry.removal_reason.clone().unwrap_or_else(|| "its group has continued without it".to_owned())
+            entry
+                .removal_reason
+                .as_ref()
+                .map_or_else(|| "its group has continued without it".to_owned(), ToString::to_string)
         })
     }
 
@@ -344,7 +344,7 @@ impl Master {
     fn check_not_departing(&self, request: &RegisterRequest) -> Result<()> {
         let topology = self.topology();
         let is_departing = |entry: &NodeEntry| {
-            let is_drained = entry.removal_reason.as_deref() == Some(REMOVAL_REASON_DRAINED);
+            let is_drained = entry.removal_reason == Some(RemovalReason::Drained);
             is_drained && entry.uuid == request.uuid && request.start_count > entry.start_count
         };
         let departing = topology.workers.iter().find(|(_, entry)| is_departing(entry));

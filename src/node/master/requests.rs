@@ -6,7 +6,8 @@
 
 use super::{Master, rejection_error};
 use crate::api::{
-    DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, WorkerReport,
+    DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, RemovalReason,
+    WorkerReport,
 };
 use crate::audit;
 use crate::clock::Instant;
@@ -285,6 +286,7 @@ pub fn heartbeat(master: &Master, request: HeartbeatRequest) -> Result<Heartbeat
         voters,
         alive,
         rejection,
+        is_drained: known.is_some_and(|entry| entry.removal_reason == Some(RemovalReason::Drained)),
         is_displaced: known.is_some_and(|entry| entry.displaced),
         is_leader,
         incarnation: topology.version().0,

@@ -5,7 +5,7 @@ use super::{Wakeup, Worker};
 use crate::api::{ClusterView, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
-use crate::cluster::topology::{REMOVAL_REASON_DRAINED, Topology, TopologyDelta};
+use crate::cluster::topology::{Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shared::known_addresses::{self, KnownAddresses};
 use crate::node::shared::registration::{excluded_master_error, is_rejection, register, union};
@@ -272,14 +272,14 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
     }
     let Some(reply) = from_leader else { return outcome };
     match reply.rejection {
-        Some(reason) if reason == REMOVAL_REASON_DRAINED && reply.is_displaced => {
+        Some(_) if reply.is_drained && reply.is_displaced => {
             log::info!(
                 "a worker in another zone or on another host has taken this one's place; joining another group"
             );
             worker.shared.request_stop(Exit::StartAgain);
             return Ok(false);
         }
-        Some(reason) if reason == REMOVAL_REASON_DRAINED => {
+        Some(_) if reply.is_drained => {
             let who = if worker.shared.is_server() {
                 "this server".to_owned()
             } else {

@@ -1,6 +1,7 @@
 //! Tests of the migration and drain commands.
 
 use super::*;
+use crate::api::RemovalReason;
 use crate::api::SlotSpan;
 use crate::api::slots::SLOT_COUNT;
 
@@ -133,7 +134,7 @@ fn group_is_drained_and_dissolved() {
 fn drained_member_is_removed_permanently() {
     let mut topology = group_of(3);
     run_done(&mut topology, TopologyCommand::DrainMember { index: 1, accept_fewer_copies: true }).unwrap();
-    assert_eq!(topology.workers[&1].removal_reason.as_deref(), Some("drained"));
+    assert_eq!(topology.workers[&1].removal_reason, Some(RemovalReason::Drained));
     assert_eq!(topology.view().group(0).unwrap().removed, [1]);
     assert_rejected(
         run_done(&mut topology, TopologyCommand::DrainMember { index: 9, accept_fewer_copies: true }),
