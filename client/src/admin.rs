@@ -6,7 +6,7 @@ use crate::api::{
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
-use crate::http::{NodeRequest, NodeResponse};
+use crate::http::{NodeRequest, NodeResponse, encode_json};
 use crate::parallel::parallel_map;
 use crate::retry::MAX_ATTEMPT_TIMEOUT;
 use crate::routes::{METADATA_TIMEOUT, Target};
@@ -347,9 +347,4 @@ impl Client {
 
 fn parse_json<T: DeserializeOwned>(response: NodeResponse) -> Result<T> {
     response.json().map_err(|failure| failure.error)
-}
-
-pub(crate) fn encode_json(document: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec(document)
-        .map_err(|error| Error::new(ErrorCode::BadRequest, "cannot encode the request as JSON").cause(error))
 }

@@ -6,6 +6,7 @@ use crate::api::Problem;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::{CaBundle, connector};
 use crate::{Client, MAX_BUFFERED_BYTES};
+use serde::Serialize;
 use std::io::{self, Read};
 use std::net::ToSocketAddrs;
 use std::str::FromStr;
@@ -365,6 +366,11 @@ fn unresolved(address: &str, cause: io::Error) -> AttemptError {
 /// Builds the error for a write that may have been applied.
 fn unknown_outcome(detail: String) -> Error {
     Error::new(ErrorCode::UnknownOutcome, detail).hint("check whether it was applied before retrying")
+}
+
+pub(crate) fn encode_json(document: &impl Serialize) -> Result<Vec<u8>> {
+    serde_json::to_vec(document)
+        .map_err(|error| Error::new(ErrorCode::BadRequest, "cannot encode the request as JSON").cause(error))
 }
 
 #[cfg(test)]

@@ -284,7 +284,7 @@ impl Client {
         let first = body.ops.first().map(|op| match op {
             BatchOp::Put { key, .. } | BatchOp::Delete { key } | BatchOp::Check { key, .. } => &key.0,
         });
-        let json = crate::admin::encode_json(body)?;
+        let json = crate::http::encode_json(body)?;
         let request = NodeRequest::write(Method::POST, "/batch", &[ErrorCode::ConditionFailed]);
         let target = first.map_or(Target::Any, |key| Target::Key(key));
         self.execute_write(target, request.body("application/json", &json), NodeResponse::json)

@@ -1,6 +1,6 @@
 //! Deadlines that do not count the pauses of this process.
 
-use super::pauses::running_ns;
+use super::pauses::{nanos, running_ns};
 use std::ops::{Add, AddAssign, Sub};
 use std::pin::pin;
 use std::time::Duration;
@@ -27,10 +27,6 @@ impl Instant {
     pub fn remaining(self) -> Duration {
         self - Instant::now()
     }
-}
-
-pub(super) fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 impl Add<Duration> for Instant {

@@ -3,7 +3,6 @@
 //! A thread wakes at short intervals, called *beats*. It needs almost no CPU, so the scheduler favors it, and it is late only
 //! if the whole process is. The JVM's jHiccup measures pauses in the same way.
 
-use super::instant::nanos;
 use crate::system::{self, CpuHealth};
 use parking_lot::Mutex;
 use std::sync::LazyLock;
@@ -84,6 +83,10 @@ impl Share {
         self.0 += (time.div_duration_f64(interval) - self.0) / SMOOTHING;
         (100.0 * self.0).round() as u32
     }
+}
+
+pub(super) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@
 //! All IDs in this module are Raft IDs: the node's index plus one.
 
 use super::topology::Topology;
+use super::topology::round_down_to_odd;
 use crate::api::{ClusterView, Location};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -315,11 +316,6 @@ impl Reconciler<'_> {
     fn is_removed(&self, id: u64) -> bool {
         self.desired.removed.contains(&id)
     }
-}
-
-/// Returns the largest odd number that does not exceed `number`, or 0 for 0.
-pub(super) fn round_down_to_odd(number: usize) -> usize {
-    number.saturating_sub(usize::from(number.is_multiple_of(2)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The cluster status shown by `GET /master` and `catstore status`, built from the topology and heartbeats.
 
-use super::membership::round_down_to_odd;
 use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries};
+use super::topology::round_down_to_odd;
 use crate::api::{
     FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, WorkerReport,
     WorkerStatus,

@@ -12,8 +12,8 @@
 //! All functions are pure. Groups run migrations independently of the masters, so a master that was offline can
 //! catch up using only the latest heartbeats.
 
-use super::membership::round_down_to_odd;
 use super::reports::{latest_config_report, reported_leader};
+use super::topology::round_down_to_odd;
 use super::topology::{RebalanceOptions, Topology, TopologyCommand};
 use crate::api::slots::SlotTable;
 use crate::api::{

@@ -4,9 +4,9 @@ use super::machine::*;
 use super::raft::clock::GroupTime;
 use crate::error::Result;
 use crate::store::keys;
+use crate::store::record::ValuePointer;
 use crate::store::record::{self, Meta, checksum};
 use crate::store::state::{State, View, WriteBatch};
-use crate::store::value_log::ValuePointer;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

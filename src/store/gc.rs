@@ -9,8 +9,8 @@
 //! flushed.
 
 use super::record;
+use super::record::ValuePointer;
 use super::state::{State, WriteBatch, scan_kinds};
-use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

@@ -24,7 +24,6 @@
 //! 5. **Hash with field TTLs**: like a collection, with the [`FieldExpiry`] before the state.
 
 use super::keys;
-use super::value_log::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Buf as _;
 use serde::{Deserialize, Serialize};
@@ -43,6 +42,15 @@ const HEADER_SIZE: usize = 1 + 1 + 8 + 8 + 8 + 4 + 2;
 
 /// Maximum chunk size in bytes. Larger values are split into chunks.
 pub const CHUNK_SIZE: usize = 1 << 20;
+
+/// The location of a value in the value log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ValuePointer {
+    /// The number of the segment or value file.
+    pub file: u32,
+    /// The byte offset in that file.
+    pub offset: u32,
+}
 
 /// The data type of a key. The discriminant is the tag in the record header.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,8 @@
 //!   has finished ([`ValueLog::pin`]).
 
 use super::disk::{Disk, DiskFile, disk_error};
-use super::{fs_util, record};
+use super::fs_util;
+use super::record::{self, ValuePointer};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
 use std::borrow::Cow;
@@ -36,15 +37,6 @@ const MAX_OPEN_FILES: usize = 256;
 const MAX_TRACKED_CORRUPTIONS: usize = 10_000;
 /// The lowest file number of a value file. Lower numbers denote log segments.
 const VALUE_FILE_BASE: u32 = 1 << 31;
-
-/// The location of a value in the value log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ValuePointer {
-    /// The number of the segment or value file.
-    pub file: u32,
-    /// The byte offset in that file.
-    pub offset: u32,
-}
 
 /// Reads separated values and manages the lifetime of the files that hold them.
 pub struct ValueLog {

@@ -41,7 +41,22 @@ const SHARED_MODULES: &[&str] = &[
 ];
 
 /// Modules whose submodules must not form a dependency cycle. The empty path is the crate root.
-const ACYCLIC_MODULES: &[&str] = &["", "server", "server/http", "server/resp", "node", "router", "rpc", "kv"];
+const ACYCLIC_MODULES: &[&str] = &[
+    "",
+    "clock",
+    "store",
+    "transfer",
+    "transfer/redis",
+    "transfer/repository",
+    "cluster/topology",
+    "server",
+    "server/http",
+    "server/resp",
+    "node",
+    "router",
+    "rpc",
+    "kv",
+];
 
 /// Restricted crates and the modules that may use them.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[

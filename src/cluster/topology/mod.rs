@@ -652,6 +652,11 @@ fn reject<T>(detail: impl Into<String>, hint: impl Into<String>) -> Result<T, To
     Err(TopologyReply::Rejected { detail: detail.into(), hint: Some(hint.into()) })
 }
 
+/// Returns the largest odd number that does not exceed `number`, or 0 for 0.
+pub(super) fn round_down_to_odd(number: usize) -> usize {
+    number.saturating_sub(usize::from(number.is_multiple_of(2)))
+}
+
 /// Formats IDs for messages: `0, 1`, or `none` for an empty list.
 pub(super) fn format_ids(ids: impl IntoIterator<Item = u32>) -> String {
     let ids: Vec<String> = ids.into_iter().map(|id| id.to_string()).collect();

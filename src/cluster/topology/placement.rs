@@ -8,6 +8,19 @@ use super::Topology;
 use crate::api::{Location, NodeEntry, WorkerReport};
 use std::collections::BTreeMap;
 
+/// The group that a new worker is assigned to.
+#[derive(Debug, Default)]
+pub(super) struct GroupAssignment {
+    /// The group to join. With `None`, the worker creates a group whose ID is its own index.
+    pub(super) group: Option<u32>,
+    /// Whether the group has lost all replicas and restarts empty.
+    pub(super) resets_group: bool,
+    /// An informational message for the operator.
+    pub(super) note: Option<String>,
+    /// The member that will move to another group.
+    pub(super) displaces: Option<u32>,
+}
+
 /// The place of a new worker in an existing group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {

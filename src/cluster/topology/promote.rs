@@ -14,12 +14,12 @@
 //! finds this marker in its data directory does not serve requests until a master confirms the promotion again.
 //! Otherwise, a crash midway could leave the worker as an unfenced sole voter of the old incarnation.
 
-use super::register::GroupAssignment;
+use super::placement::GroupAssignment;
 use super::{CommandResult, GroupEntry, Topology, TopologyReply, reject};
 use crate::api::{Quarantine, RemovalReason, WorkerReport};
-use crate::cluster::membership::round_down_to_odd;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::reports::{latest_config_report, voters_lack_entries};
+use crate::cluster::topology::round_down_to_odd;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -4,6 +4,7 @@
 //! index so that no vote is forgotten. This loses nothing: a quorum of the remaining masters must commit the
 //! replacement, and a worker's group must have a quorum without it. For a server, the address alone suffices.
 
+use super::placement::GroupAssignment;
 use super::promote::GroupHealth;
 use super::{
     CommandResult, DEFAULT_GROUP, MASTER, SEE_STATUS, Topology, TopologyReply, WORKER, format_ids, reject,
@@ -12,19 +13,6 @@ use crate::api::slots::SlotTable;
 use crate::api::{NodeEntry, Quarantine, RemovalReason, is_name_of};
 use crate::cluster::messages::RegisterRequest;
 use std::collections::BTreeMap;
-
-/// The group that a new worker is assigned to.
-#[derive(Debug, Default)]
-pub(super) struct GroupAssignment {
-    /// The group to join. With `None`, the worker creates a group whose ID is its own index.
-    pub(super) group: Option<u32>,
-    /// Whether the group has lost all replicas and restarts empty.
-    pub(super) resets_group: bool,
-    /// An informational message for the operator.
-    pub(super) note: Option<String>,
-    /// The member that will move to another group.
-    pub(super) displaces: Option<u32>,
-}
 
 /// Inserts or updates a node's entry. Returns whether the change is visible to other nodes.
 fn upsert_node(

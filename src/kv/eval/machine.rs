@@ -19,8 +19,8 @@ use crate::replica::{
     Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, Position, RequestClass,
     StateMachine, Ticket, parse_payload,
 };
+use crate::store::record::ValuePointer;
 use crate::store::state::{self, State, View};
-use crate::store::value_log::ValuePointer;
 use crate::store::{keys, record};
 use bytes::Bytes;
 use std::cell::Cell;

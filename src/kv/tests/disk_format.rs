@@ -11,8 +11,8 @@ use crate::kv::model::migrations::{InPhase, OutPhase, Source, TargetState, Trans
 use crate::kv::types::script_call::parse_script_call;
 use crate::store::disk::SystemDisk;
 use crate::store::log::{LogWrite, RaftLog as _, SEGMENT_SIZE};
+use crate::store::record::ValuePointer;
 use crate::store::record::{self, Meta, ValueType};
-use crate::store::value_log::ValuePointer;
 use crate::version::NEWEST_VERSION;
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};

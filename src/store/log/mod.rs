@@ -13,7 +13,7 @@ pub use segments::{MAX_ENTRY_SIZE, SEGMENT_SIZE, SegmentLog};
 pub(super) use segments::{recycle_or_remove, remove_recycled, segment_file_name};
 pub use sync::LogSync;
 
-use super::value_log::ValuePointer;
+use super::record::ValuePointer;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};

@@ -24,7 +24,7 @@ use super::{LogRead, LogSync, LogWrite, RaftLog};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::disk::{Disk, DiskFile, disk_error};
 use crate::store::fs_util::corruption_error;
-use crate::store::value_log::ValuePointer;
+use crate::store::record::ValuePointer;
 use raft::eraftpb::{ConfState, Entry, HardState};
 use std::collections::VecDeque;
 use std::io;

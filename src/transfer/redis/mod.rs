@@ -12,6 +12,7 @@ pub mod files;
 pub mod follow;
 pub mod replication;
 pub mod source;
+mod space;
 mod spool;
 pub mod survey;
 

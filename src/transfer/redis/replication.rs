@@ -4,7 +4,7 @@
 
 use super::connection::{malformed, parse_length};
 use super::source::{Session, Source, unreachable};
-use super::spool::{check_space, spool_error};
+use super::space::{check_space, spool_error};
 use crate::error::{Error, ErrorCode, Result};
 use std::fs::File;
 use std::io::{self, BufRead as _, Seek as _, Write as _};

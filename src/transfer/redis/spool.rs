@@ -6,6 +6,7 @@
 use super::connection::IO_TIMEOUT;
 use super::replication::{Link, Request, other_history};
 use super::source::{Source, unreachable};
+use super::space::{check_space, spool_error};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -19,25 +20,6 @@ use std::time::{Duration, Instant};
 const SEGMENT_BYTES: u64 = 64 << 20;
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_millis(100);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-
-pub fn spool_error(error: io::Error) -> Error {
-    Error::new(
-        ErrorCode::Io,
-        format!("cannot keep what the source sends in {}", std::env::temp_dir().display()),
-    )
-    .cause(error)
-    .hint("set TMPDIR to a directory with more free space")
-}
-
-/// Fails if `used` bytes are more than what is still free next to `file`. That is left to others, such as a worker.
-pub fn check_space(file: &File, used: u64) -> Result<()> {
-    let space = rustix::fs::fstatvfs(file).map_err(|error| spool_error(error.into()))?;
-    if used <= space.f_bavail.saturating_mul(space.f_frsize) {
-        Ok(())
-    } else {
-        Err(spool_error(io::Error::other("it would take more than half of the free space")))
-    }
-}
 
 /// Why nothing more is received.
 pub enum End {

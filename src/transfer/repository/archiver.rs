@@ -226,7 +226,7 @@ impl Archiver<'_> {
                         "another cluster has taken the place of this one",
                     )),
                     Ok(view) => {
-                        self.share.refresh(&self.settings);
+                        self.share.refresh(self.settings.objects, self.settings.client);
                         let is_archived =
                             |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
                         for group in view
@@ -254,7 +254,7 @@ impl Archiver<'_> {
 
     /// Writes rows or log entries to the repository, if it has room.
     fn put(&self, path: &str, object: &Bytes) -> Result<()> {
-        self.share.check_room(&self.settings, object.len() as u64)?;
+        self.share.check_room(self.settings.objects, self.settings.keep, object.len() as u64)?;
         self.settings.objects.put(path, object.clone())?;
         self.share.add(object.len() as u64);
         Ok(())
@@ -455,7 +455,11 @@ impl Archiver<'_> {
 
     fn take_base(&self, stream: &Stream, Progress { timeline, incarnation, .. }: Progress) -> Result<()> {
         let Settings { client, objects, .. } = self.settings;
-        self.share.check_room(&self.settings, stream.rejected_base_bytes.load(Ordering::Relaxed))?;
+        self.share.check_room(
+            self.settings.objects,
+            self.settings.keep,
+            stream.rejected_base_bytes.load(Ordering::Relaxed),
+        )?;
         let snapshot = client.begin_backup(timeline.group)?;
         let mut base = Base {
             index: snapshot.index,

@@ -4,7 +4,8 @@
 //! writes nothing, so the backup has a gap before the database rejects a write. Older objects do not count, because they
 //! can expire only after a new base has been written.
 
-use super::archiver::Settings;
+use super::objects::Objects;
+use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::text::format_bytes;
@@ -38,11 +39,11 @@ struct Usage {
 
 impl Share {
     /// Asks the masters, if that is due. Without an answer, the last one stays valid.
-    pub(super) fn refresh(&self, settings: &Settings<'_>) {
-        let Some(Ok(directory)) = settings.objects.directory().map(std::fs::metadata) else { return };
+    pub(super) fn refresh(&self, objects: &Objects, client: &Client) {
+        let Some(Ok(directory)) = objects.directory().map(std::fs::metadata) else { return };
         let mut refreshed_at = self.refreshed_at.lock();
         if refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL)
-            && let Some(reserve) = reserve_of_workers(settings.client, &directory)
+            && let Some(reserve) = reserve_of_workers(client, &directory)
         {
             self.reserve.store(reserve, Ordering::Relaxed);
             *refreshed_at = Some(Instant::now());
@@ -54,8 +55,7 @@ impl Share {
     /// # Errors
     ///
     /// [`ErrorCode::DiskFull`] if a worker needs the space, and any error from listing the repository.
-    pub(super) fn check_room(&self, settings: &Settings<'_>, bytes: u64) -> Result<()> {
-        let Settings { objects, keep, .. } = settings;
+    pub(super) fn check_room(&self, objects: &Objects, keep: Duration, bytes: u64) -> Result<()> {
         let reserve = self.reserve.load(Ordering::Relaxed);
         if reserve == 0 {
             return Ok(());
@@ -65,7 +65,7 @@ impl Share {
         let spare = free.saturating_sub(reserve).saturating_sub(FREE_MARGIN + bytes);
 
         let mut usage = self.usage.lock();
-        let is_outdated = |at: Instant| at.elapsed() >= MAX_LISTING_INTERVAL.min(*keep / 4);
+        let is_outdated = |at: Instant| at.elapsed() >= MAX_LISTING_INTERVAL.min(keep / 4);
         if usage.listed_at.is_none_or(|at| spare < usage.bytes + bytes && is_outdated(at)) {
             usage.bytes = objects.size_since(wall_clock_ms().saturating_sub(keep.as_millis() as u64))?;
             usage.listed_at = Some(Instant::now());
