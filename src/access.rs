@@ -4,7 +4,7 @@
 //! group's leader. The leader checks the caller's permissions on every key access.
 
 use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, split_database};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use std::fmt;

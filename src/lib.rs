@@ -16,24 +16,20 @@
 
 mod access;
 mod activity;
-mod audit;
 mod clock;
 mod cluster;
 mod cmd;
-mod codec;
+mod encoding;
 mod kv;
-mod latency;
 mod limits;
 mod node;
-mod percent;
 mod replica;
 mod router;
 mod rpc;
 mod server;
-mod stderr;
 mod store;
 mod system;
-mod text;
+mod telemetry;
 mod transfer;
 mod version;
 
@@ -54,5 +50,5 @@ pub mod internals {
         )*};
     }
 
-    expose!(access, cluster, codec, kv, limits, percent, replica, router, rpc, node, server, store, version);
+    expose!(access, cluster, encoding, kv, limits, replica, router, rpc, node, server, store, version);
 }

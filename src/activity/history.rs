@@ -5,7 +5,7 @@ use super::{Activity, RequestStats};
 use crate::access::Caller;
 use crate::api::Top;
 use crate::clock::wall_clock_ms;
-use crate::latency::Latencies;
+use crate::telemetry::latency::Latencies;
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Counts and latencies of requests, for metrics and `INFO`.
 
 use crate::kv::Cost;
-use crate::latency::Latencies;
+use crate::telemetry::latency::Latencies;
 use foldhash::HashMap;
 use std::collections::BTreeMap;
 

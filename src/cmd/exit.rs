@@ -4,7 +4,7 @@ use super::Cli;
 use super::terminal::logging::{self, LogFormat};
 use super::terminal::output;
 use crate::error::{Error, ErrorCode};
-use crate::stderr;
+use crate::telemetry::stderr;
 use clap::error::ErrorKind;
 use std::process::ExitCode;
 

@@ -1,7 +1,7 @@
 //! The messages that routers exchange.
 
 use crate::access::Tenant;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::{ChunkedValue, Key, Reply, Request, Response, Selection};
 use crate::rpc::{Channel, Endpoint, Method};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use super::connection::{Completion, Connection, Observer};
 use super::endpoint::{CallError, Channel, Endpoint};
 use super::handshake::{Hello, TokenKey};
 use crate::clock::Instant;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::CaBundle;
 use bytes::Bytes;

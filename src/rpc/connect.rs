@@ -7,7 +7,7 @@ use super::handshake::{
 use super::resolver::resolve;
 use super::wire::Wire;
 use crate::clock::timeout;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::handshake_error;
 use bytes::Bytes;

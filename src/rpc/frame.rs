@@ -6,9 +6,9 @@
 //! body length: u32 | kind: u8 | method: u8 | timeout in ms: u32 | id: u64 | body
 //! ```
 //!
-//! Fields that a kind does not use are zero. Bodies are encoded with [`crate::codec`].
+//! Fields that a kind does not use are zero. Bodies are encoded with [`crate::encoding::codec`].
 
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use std::io;

@@ -7,7 +7,7 @@ use super::handshake::{
 };
 use super::wire::Wire;
 use crate::clock::{Instant, timeout, timeout_at};
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::system::scale_to_memory;
 use bytes::Bytes;

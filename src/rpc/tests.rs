@@ -7,7 +7,7 @@ use super::{
     CallError, Channel, Client, Endpoint, Json, Method, Observer, Peer, RpcReply, RpcRequest, Service, accept,
 };
 use crate::clock::Instant;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::GaugeGuard;
 use futures_util::future::join_all;

@@ -2,9 +2,9 @@
 
 use super::admission::OpenConnection;
 use crate::access::Caller;
-use crate::audit;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::Node;
+use crate::telemetry::audit;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use sha1::{Digest as _, Sha1};
@@ -76,7 +76,9 @@ pub async fn audited<T>(
 /// backup.
 pub async fn with_restore_point(node: &Node, caller: &Caller, what: String) -> String {
     match node.router.restore_point(caller).await {
-        Some(time) => format!("{what}; the state before it is --at {}", crate::text::format_time(time)),
+        Some(time) => {
+            format!("{what}; the state before it is --at {}", crate::encoding::text::format_time(time))
+        }
         None => what,
     }
 }

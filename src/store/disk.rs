@@ -5,7 +5,7 @@
 
 use super::{fs_util, page_cache};
 use crate::clock::RateLimit;
-use crate::latency::{Latencies, micros};
+use crate::telemetry::latency::{Latencies, micros};
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::fs::{self, OpenOptions};

@@ -9,10 +9,10 @@
 //! older archives.
 
 use super::gzip;
+use crate::encoding::percent::decode;
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{MAX_VALUE_SIZE, TransactionLimits};
-use crate::percent::decode;
-use crate::text;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;

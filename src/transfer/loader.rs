@@ -13,7 +13,7 @@ use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::clock::wall_clock_ms;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::{LoadStep, STAGING_INFIX};
 use crate::kv::dump::{Fragment, KeyInfo};

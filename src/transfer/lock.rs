@@ -5,7 +5,7 @@ use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, database_slot};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::types::lock::{GroupLocks, LockAction, LockCommand};

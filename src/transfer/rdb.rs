@@ -5,12 +5,12 @@ use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, split_database};
 use crate::clock::wall_clock_ms;
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::export::ExportedFragment;
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::rdb::{self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
 use crate::kv::types::items::Element;
-use crate::text;
 use std::io::{self, Read, Write};
 use tempfile::SpooledTempFile;
 

@@ -6,10 +6,10 @@ use crate::api::slots::{split_database, stored_key};
 use crate::api::{CollectionPage, KeyType};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
+use crate::encoding::text;
 use crate::error::{Error, Result};
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::store::record::CHUNK_SIZE;
-use crate::text;
 use std::io::{self, BufReader, Read};
 
 /// Which keys of an archive are restored, and how.

@@ -36,8 +36,20 @@ const SHARED_IN_LAYER: &[&str] = &["replica/machine"];
 
 /// Modules that every layer may use. They depend on no layer.
 const SHARED_MODULES: &[&str] = &[
-    "access", "api", "audit", "clock", "cluster", "codec", "error", "latency", "limits", "parallel",
-    "percent", "reload", "stderr", "system", "text", "version", "backoff", "tls",
+    "access",
+    "api",
+    "telemetry",
+    "clock",
+    "cluster",
+    "encoding",
+    "error",
+    "limits",
+    "parallel",
+    "reload",
+    "system",
+    "version",
+    "backoff",
+    "tls",
 ];
 
 /// Modules whose submodules must not form a dependency cycle. The empty path is the crate root.

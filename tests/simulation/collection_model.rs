@@ -5,7 +5,7 @@
 
 use crate::keys::{self, COLLECTION_COUNT};
 use crate::model::{Check, earliest_expiry, ensure};
-use catstore::internals::codec::Blob;
+use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::rdb;
 use catstore::internals::kv::types::geo::{GeoCommand, GeoOutput};
 use catstore::internals::kv::types::list::End;

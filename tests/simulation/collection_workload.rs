@@ -4,7 +4,7 @@ use crate::keys::{self, COLLECTION_SLOTS, Kind, collection};
 use crate::scripts::Program;
 use crate::workload::Generator;
 use bytes::Bytes;
-use catstore::internals::codec::Blob;
+use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::types::list::End;
 use catstore::internals::kv::types::serialization::Restore;
 use catstore::internals::kv::types::sorted_set::Extreme;

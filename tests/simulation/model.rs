@@ -7,7 +7,7 @@ use crate::collection_model::Collections;
 use crate::keys::{self, KEY_COUNT};
 use crate::scripts;
 use crate::system::MS;
-use catstore::internals::codec::Blob;
+use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{
     Command, Expected, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery, Outcome, Page, Reply,
     StringCommand, Transaction, Ttl, ValueData, parse_integer,

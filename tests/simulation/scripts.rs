@@ -1,7 +1,7 @@
 //! The Lua scripts that clients run, and their sequential specification.
 
 use crate::model::{Check, Model, ensure};
-use catstore::internals::codec::Blob;
+use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{Command, Key, Reply, Script, ScriptCommand};
 use std::sync::LazyLock;
 

@@ -5,7 +5,7 @@ use crate::instrumented::Instrumented;
 use crate::node::Nodes;
 use crate::system::{Endpoint, MS, System};
 use catstore::internals::access::Caller;
-use catstore::internals::codec::Blob;
+use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::changes::{
     self, ChangeKind, FeedPosition, FeedRecord, InitialListing, KeyChange, Query, ReadOutcome, RecordPage,
 };

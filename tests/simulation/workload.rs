@@ -3,7 +3,7 @@
 use crate::history::History;
 use crate::keys::{self, KEY_COUNT, key};
 use crate::system::System;
-use catstore::internals::codec::Blob;
+use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{
     Atomicity, Command, Expected, ExpireFlags, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery,
     Precondition, Set, StringCommand, Transaction, Ttl,

@@ -9,7 +9,7 @@ use crate::measure::{MIB, cpu_seconds, describe_latencies, setting};
 use bytes::{Bytes, BytesMut};
 use catstore::internals::cluster::founding::Announcement;
 use catstore::internals::cluster::messages::{HeartbeatRequest, RegisterReply, RegisterRequest};
-use catstore::internals::codec::{self, Blob};
+use catstore::internals::encoding::codec::{self, Blob};
 use catstore::internals::rpc::frame::{Frame, FrameDecoder, Kind};
 use catstore::internals::rpc::handshake::Hello;
 use catstore::internals::rpc::{Channel, Json, Method, PROTOCOL_VERSION};

@@ -5,8 +5,8 @@ use crate::api::{SlowLog, SlowRequest, Subject, Top, TopRow};
 use crate::clock::wall_clock_ms;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
+use crate::encoding::text::{self, or_dash};
 use crate::error::Result;
-use crate::text::{self, or_dash};
 use std::collections::BTreeSet;
 
 const PHASE_COLUMNS: &str = "QUEUE\tEVALUATION\tFSYNC\tREPLICATION";

@@ -6,8 +6,8 @@ use crate::api::{DrainRequest, Plan, PlannedMigration, RebalanceRequest};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::text;
 
 /// Arguments of `catstore rebalance`.
 #[derive(Debug, clap::Args)]

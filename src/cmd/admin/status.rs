@@ -11,8 +11,8 @@ use crate::cluster::overview::describe_critical_domains;
 use crate::cluster::topology::DEFAULT_GROUP;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
+use crate::encoding::text::{self, or_dash};
 use crate::error::{Error, ErrorCode, Result};
-use crate::text::{self, or_dash};
 use serde_json::json;
 use std::time::Duration;
 

@@ -6,11 +6,11 @@ use crate::api::{ClusterView, Verification, VerificationState, VerificationStats
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::node::is_data_dir;
 use crate::parallel::parallel_map;
 use crate::store::inspect::{InspectionReport, inspect};
-use crate::text;
 use indicatif::MultiProgress;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};

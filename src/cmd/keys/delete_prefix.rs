@@ -2,8 +2,8 @@
 
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::text;
 use std::ffi::OsStr;
 
 /// Prints the keys that [`delete`] would delete, one per line.

@@ -3,8 +3,8 @@
 use crate::api::{KeyType, ListedKey};
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
+use crate::encoding::text;
 use crate::error::Result;
-use crate::text;
 use serde_json::json;
 use std::ffi::OsString;
 use std::num::NonZeroUsize;

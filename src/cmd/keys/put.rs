@@ -9,8 +9,8 @@ use crate::cmd::options::{
     ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration,
 };
 use crate::cmd::terminal::{output, progress};
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
-use crate::text;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Cursor, Read, SeekFrom};

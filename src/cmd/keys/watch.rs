@@ -3,9 +3,9 @@
 use crate::client::{WatchEvent, WatchEventKind, WatchOptions};
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::stderr;
-use crate::text;
+use crate::telemetry::stderr;
 use serde_json::json;
 use std::ffi::OsString;
 

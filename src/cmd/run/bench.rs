@@ -5,9 +5,9 @@
 use crate::client::MAX_BUFFERED_BYTES;
 use crate::cmd::options::{self, ClientArgs};
 use crate::cmd::terminal::{output, signals};
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
-use crate::text;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};

@@ -11,7 +11,7 @@ use crate::node::{
     self, Exit, MasterOptions, NodeOptions, SentinelOptions, WorkerOptions, address, recover_topology,
 };
 use crate::server::listen;
-use crate::stderr;
+use crate::telemetry::stderr;
 use clap::builder::BoolishValueParser;
 use std::num::ParseIntError;
 use std::os::unix::process::CommandExt as _;

@@ -1,8 +1,8 @@
 //! Logger setup and log formats.
 
+use crate::encoding::text;
 use crate::error::Error;
-use crate::stderr::{self, NonBlockingWriter};
-use crate::text;
+use crate::telemetry::stderr::{self, NonBlockingWriter};
 use log::Level;
 use serde::Serialize;
 use std::io::{self, IsTerminal, Write};
@@ -71,7 +71,7 @@ pub fn init(node_format: Option<LogFormat>) {
     // On a terminal, erase the current status line, if any, before each log message.
     let erase = if is_terminal { "\r\x1b[K" } else { "" };
     let mut builder = env_logger::Builder::new();
-    builder.filter_module(crate::audit::TARGET, log::LevelFilter::Info).parse_env(env);
+    builder.filter_module(crate::telemetry::audit::TARGET, log::LevelFilter::Info).parse_env(env);
     builder.format(move |out, record| {
         let level = record.level();
         let target = record.target();

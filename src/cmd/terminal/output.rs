@@ -3,9 +3,9 @@
 //! A closed standard output (`catstore list | head`) is not a failure. The command stops without a message.
 
 use crate::api::Problem;
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::stderr;
-use crate::text;
+use crate::telemetry::stderr;
 use std::fmt;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};

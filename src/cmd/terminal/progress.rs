@@ -2,8 +2,8 @@
 
 use super::output;
 use crate::api::{MigrationPhase, MigrationStatus, MigrationTask};
+use crate::encoding::text;
 use crate::error::{Result, RetryAdvice};
-use crate::text;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::{Duration, Instant};
 

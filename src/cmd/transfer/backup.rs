@@ -3,10 +3,10 @@
 use crate::cmd::keys::get;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
 use crate::cmd::terminal::{output, progress, signals};
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::Dialect;
 use crate::system::lower_thread_priority;
-use crate::text;
 use crate::transfer::backup::{Archive, Backup, Format};
 use crate::transfer::rdb::RdbFile;
 use crate::transfer::repository::archiver;

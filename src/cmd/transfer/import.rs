@@ -3,8 +3,8 @@
 use crate::api::slots::DATABASE_COUNT;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
+use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::text;
 use crate::transfer::lock;
 use crate::transfer::rdb::{Imported, Selection};
 use crate::transfer::redis::Import;

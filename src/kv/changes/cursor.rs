@@ -6,7 +6,7 @@
 
 use super::{FeedPosition, ResetReason};
 use crate::cluster::topology::Secret;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -8,7 +8,7 @@
 use super::{ChangeKind, Filter, KeyChange};
 use crate::api::SlotSet;
 use crate::api::slots::{SLOT_COUNT, slot};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Head, Page};
 use crate::kv::types::keyspace::ListQuery;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use super::{ChangeKind, FeedPosition, Filter, KeyChange, ResetReason};
 use crate::access::Caller;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};

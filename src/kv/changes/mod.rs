@@ -31,7 +31,7 @@ pub use log::{FeedRecord, Query, ReadOutcome, RecordPage, read};
 pub use merge::{Merge, Need};
 
 use crate::api::slots::{DATABASE_MARKER, split_database};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::Notification;
 use crate::store::record::{CHUNK_SIZE, ValueType};

@@ -8,7 +8,7 @@ use super::{Fragment, KeyInfo};
 use crate::access::printable;
 use crate::api::BackupView;
 use crate::api::slots::slot;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Keyspace, Snapshot, inspect};
 use crate::kv::model::Key;

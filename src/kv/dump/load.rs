@@ -5,7 +5,7 @@
 
 use crate::api::slots::DATABASE_COUNT;
 use crate::api::{Item, KeyType};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
 use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
@@ -213,7 +213,7 @@ mod tests {
     fn parse_items(key_type: KeyType, items: Vec<Item>) -> Result<Transaction> {
         let items = items.into_iter().map(|item| LoadStep::Item(Element(item)));
         let steps = [LoadStep::Replace(b"a".to_vec().into(), key_type)].into_iter().chain(items);
-        let load: Vec<u8> = steps.flat_map(|step| crate::codec::encode(&step).unwrap()).collect();
+        let load: Vec<u8> = steps.flat_map(|step| crate::encoding::codec::encode(&step).unwrap()).collect();
         parse(&load, &RequestLimits::strict(0)).map(|(_, transaction)| transaction)
     }
 
@@ -226,7 +226,7 @@ mod tests {
         assert!(parse_items(KeyType::Stream, entry(60_000)).is_ok());
         assert!(parse_items(KeyType::Stream, entry(70_000)).is_err());
         let command = LoadStep::Command { database: 0, arguments: vec![Blob::default(); 7] };
-        assert_eq!(count_strings(&crate::codec::encode(&command).unwrap()), 7);
+        assert_eq!(count_strings(&crate::encoding::codec::encode(&command).unwrap()), 7);
     }
 
     #[test]

@@ -9,7 +9,7 @@ pub mod replay;
 
 use super::types::items::Element;
 use crate::api::{Item, KeyType};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use serde::{Deserialize, Serialize};
 
 /// What is known about a key before its value has been read.

@@ -5,7 +5,7 @@
 
 use crate::api::SlotSet;
 use crate::api::slots::SlotTable;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::eval::{Keyspace, Snapshot, decode_slots, initial_rows, linked_record};
 use crate::kv::model::Counters;

@@ -7,7 +7,7 @@
 //! and ignores keys of the wrong type.
 
 use super::request::{Request, Transaction, Wait};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Key, Keys, Outcome, Reply};
 use crate::kv::txn::Txn;
 use crate::kv::types::command::Command;

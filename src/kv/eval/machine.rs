@@ -8,7 +8,7 @@ use super::response::Response;
 use super::rows::{decode_slots, encode_slots, linked_record};
 use super::waiters::Waiters;
 use crate::api::slots::SlotTable;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
 use crate::kv::model::{ControlState, Counters, KeyCounts, add_owned};

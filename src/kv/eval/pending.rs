@@ -3,7 +3,7 @@
 //! They are read from the payload itself. Nothing here holds a value pointer, because garbage collection moves values.
 
 use super::rows::linked_record;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::Result;
 use crate::kv::model::entry::{self, EntryItem, Mutation};
 use crate::kv::model::{Bucket, ControlState, Counters, KeyCount, KeyCounts, add_owned};

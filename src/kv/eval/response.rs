@@ -1,7 +1,7 @@
 //! A group's response to a request.
 
 use super::request::Transaction;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Cost, Message, Outcome, Pin, Reply, not_owner};
 use crate::kv::txn::SharedAudience;

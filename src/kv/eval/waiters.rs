@@ -5,7 +5,7 @@
 
 use super::blocking::{Interest, interest_of};
 use super::request::Request;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Key;
 use crate::kv::model::entry::encoding_error;

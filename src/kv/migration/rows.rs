@@ -1,7 +1,7 @@
 //! Importing and purging the rows of migrating slots. Derived rows and counts are not migrated. Instead, they are
 //! updated as each row is imported or purged.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::model::Failure;
 use crate::kv::txn::Txn;

@@ -2,7 +2,7 @@
 //!
 //! The table of row kinds defines which rows migrate. The target derives the others, such as the expiry index.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Counters;
 use crate::kv::model::migrations::{Outgoing, TransferPosition};

@@ -3,7 +3,7 @@
 use super::migrations::Migrations;
 use super::{ArchiveHold, Lock};
 use crate::api::SlotSet;
-use crate::codec;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@
 
 use super::migrations::Source;
 use super::notification::Notification;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};

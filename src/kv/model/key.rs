@@ -2,7 +2,7 @@
 
 use crate::access::printable;
 use crate::api::slots::{slot, split_database, stored_key};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;

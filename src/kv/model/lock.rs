@@ -3,7 +3,7 @@
 use crate::access::Databases;
 use crate::api::SlotSet;
 use crate::api::slots::database_slot;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@
 //! returned in its [`Response`](crate::kv::eval::Response), so the leader's router sends them only after the commit.
 
 use crate::access::{Caller, Role, printable};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@ use super::migrations::TargetState;
 use super::selection::StreamedReply;
 use super::summary::{GroupCounts, Page};
 use crate::api::SlotSet;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::record::{ChunkLayout, Meta};
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use super::counters::DatabaseCounts;
 use super::migrations::OwnershipPeriod;
 use crate::api::SlotSet;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
 

@@ -147,7 +147,7 @@ impl<R: Read> FileReader<R> {
                 FUNCTION => {
                     let source = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
                     let shebang = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-                    return Ok(Some(Record::Functions(crate::text::excerpt(shebang))));
+                    return Ok(Some(Record::Functions(crate::encoding::text::excerpt(shebang))));
                 }
                 MODULE_DATA => {
                     let name = module_name(input.length()?);

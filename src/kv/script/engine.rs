@@ -6,7 +6,7 @@ use super::library::{self, Context};
 use super::meter::Stopped;
 use super::{Script, ScriptCommand, ScriptDigest, convert, scalars};
 use crate::access::Tenant;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{CommandError, Failure, Reply};
 use crate::kv::txn::{ScriptHandler, Txn};

@@ -30,7 +30,7 @@ use super::model::{CommandError, CommandErrorKind, Failure, Key, Keys, Reply};
 use super::txn::Txn;
 use crate::access::Tenant;
 use crate::api::slots::database_slot;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::Error;
 use compiler::CompileError;
 use serde::{Deserialize, Serialize};

@@ -191,7 +191,7 @@ fn samples() -> Vec<String> {
         Instruction::Digest { id: 1, members: vec![2, 3] },
         Instruction::Acquired { migration: 1, source: Source { group: 2, incarnation: 3, index: 4 } },
     ] {
-        let bytes = crate::codec::encode(&EntryItem::Instruction(instruction.clone())).unwrap();
+        let bytes = crate::encoding::codec::encode(&EntryItem::Instruction(instruction.clone())).unwrap();
         lines.push(format!("{} is {instruction:?}", show(&bytes)));
     }
     let header = record::encode(&Meta { version: 1, modified: 2, checksum: 3, ..Meta::default() }, &[]);

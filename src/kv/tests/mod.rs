@@ -8,7 +8,7 @@ use super::*;
 use crate::access::{Caller, Role, Tenant};
 use crate::api::slots::SlotTable;
 use crate::api::{Condition, SlotSet, SlotSpan};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{ErrorCode, Result};
 use crate::kv::model::entry;
 use crate::replica::{

@@ -3,7 +3,7 @@
 
 use super::page::{BranchCell, LeafCell, Overflow, Page, Separator, Total, encode};
 use super::{PageStore, Tree, locate_rank};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, malformed};
 use crate::store::record::checksum;
 use smallvec::{SmallVec, smallvec};

@@ -20,7 +20,7 @@ mod tests;
 pub use check::check;
 pub use page::{Overflow, Page, Reference, Total};
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Order, malformed};
 use page::LeafCell;
 use serde::{Deserialize, Serialize};

@@ -31,7 +31,7 @@ use super::model::{
 };
 use crate::access::Caller;
 use crate::api::slots::{SlotTable, split_database};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::store::keys::{self, Space};
 use crate::store::record::{self, Meta};

@@ -7,7 +7,7 @@
 //! Consecutive transactions tend to change the same pages of a tree, so pages are kept apart, and only their final
 //! images are appended to the entry.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
 use crate::kv::model::{Bucket, KeyCount, Notification};

@@ -7,7 +7,7 @@ use super::reclaim::garbage::{Dropped, Garbage};
 use super::strings::blocks;
 use crate::api::Condition;
 use crate::api::slots::{slot, split_database};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{

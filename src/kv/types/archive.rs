@@ -1,7 +1,7 @@
 //! Commands on the [hold](ArchiveHold) of a continuous backup.
 
 use crate::access::Role;
-use crate::codec;
+use crate::encoding::codec;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{ArchiveHold, Failure, Reply};
 use crate::kv::txn::Txn;

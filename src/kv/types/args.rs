@@ -3,7 +3,7 @@
 use super::ttl::Expiry;
 use crate::access::Tenant;
 use crate::api::slots::DATABASE_COUNT;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::{parse_double, parse_integer};
 use crate::kv::model::{CommandError, Key};
 use crate::kv::txn::collection::hashed::ScanOptions;

@@ -5,7 +5,7 @@ use super::key::ExpireFlags;
 use super::spec::{CommandSpec, ONE_KEY, ParseResult, spec};
 use super::ttl::{Expiry, Ttl};
 use crate::api::{Condition, Item, JsonBytes};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
 use crate::kv::txn::collection::dictionary::{Dictionary, Field};

@@ -5,7 +5,7 @@
 //! Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", 2017.
 
 use super::spec::{ALL_KEYS, CommandSpec, ONE_KEY, spec};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::strings::blocks::Editor;
 use crate::kv::txn::{KeyEntry, Txn, store_plain};

@@ -6,7 +6,7 @@ use super::set::SetCommand;
 use super::sorted_set::{AddOptions, SortedSetCommand};
 use super::stream;
 use crate::api::{Item, JsonBytes, KeyType};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::parse_double_leniently;
 use crate::kv::model::{CommandError, Failure, Key, Reply};
 use crate::kv::txn::Txn;

@@ -6,7 +6,7 @@
 use super::archive::HoldCommand;
 use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, SLOT_COUNT, database_slot, slot};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};

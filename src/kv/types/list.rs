@@ -4,7 +4,7 @@
 
 use super::args::{Args, MultiPop, SYNTAX, pop_count, wrong_arity};
 use super::spec::{CommandSpec, KEYS_AND_TIMEOUT, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Order, Reply, Selection, malformed};
 use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::kv::txn::{KeyEntry, Txn};

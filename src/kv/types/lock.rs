@@ -3,13 +3,13 @@
 use super::keyspace::{can_clear, owns_database};
 use crate::access::{Databases, Role};
 use crate::api::slots::database_slot;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
+use crate::encoding::text::pluralize;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::{Change, encoding_error};
 use crate::kv::model::{Failure, Lock, LockClaim, Reply, migrating};
 use crate::kv::txn::Txn;
 use crate::store::keys;
-use crate::text::pluralize;
 use serde::{Deserialize, Serialize};
 
 /// The maximum length of a purpose, and of a progress.
@@ -93,7 +93,7 @@ impl LockCommand {
             }
             LockAction::Acquire { claim, purpose, replaces } => {
                 check_length(purpose.len().max(claim.progress.len()))?;
-                let purpose = crate::text::sanitize(purpose);
+                let purpose = crate::encoding::text::sanitize(purpose);
                 let claim = claim.clone();
                 acquire(
                     txn,

@@ -1,7 +1,7 @@
 //! The syntax of `SCAN`, which scripts share with the server.
 
 use super::args::{Args, SYNTAX};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::CommandError;
 
 /// Maximum number of keys that are fetched at a time.

@@ -9,7 +9,7 @@ use super::scan::{KeyScan, parse_scan};
 use super::spec::arity_allows;
 use super::table;
 use crate::api::slots::{split_database, stored_key};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
 use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size, malformed};

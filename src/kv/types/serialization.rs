@@ -4,7 +4,7 @@ use super::export::{PageQuery, key_type};
 use super::items;
 use super::ttl::Expiry;
 use crate::api::KeyType;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};

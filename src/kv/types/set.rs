@@ -2,7 +2,7 @@
 
 use super::args::{Args, SYNTAX};
 use super::spec::{ALL_KEYS, CommandSpec, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, Selection, malformed};
 use crate::kv::txn::collection::dictionary::{Dictionary, Field};

@@ -4,7 +4,7 @@ use super::export::PageQuery;
 use super::list::{self, List};
 use super::sorted_set::SortedSet;
 use crate::api::Item;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::parse_sort_weight;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};

@@ -7,7 +7,7 @@ use super::spec::{ALL_KEYS, CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseRe
 use super::subsequence::{self, SubsequenceOutput};
 use super::ttl::Ttl;
 use crate::api::Condition;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_FLOAT_LEN, MAX_INTEGER_LEN, add_decimals, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};

@@ -6,7 +6,7 @@
 
 use super::ttl::Ttl;
 use crate::api::Condition;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::txn::Txn;

@@ -4,9 +4,9 @@
 //! that starts with `#` is a comment. The prefix is percent-encoded and applies in each of the token's databases.
 
 use crate::access::{Caller, Databases, Role};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
+use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
-use crate::percent;
 use crate::reload::Reloadable;
 use crate::rpc::TokenKey;
 use std::collections::HashMap;

@@ -7,7 +7,6 @@
 use super::recovery::check_with_workers;
 use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
 use crate::api::NodeEntry;
-use crate::audit;
 use crate::clock::Instant;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::is_settled;
@@ -23,6 +22,7 @@ use crate::node::storage::topology::TopologyMachine;
 use crate::parallel::parallel_map;
 use crate::replica::{Leader, Replica};
 use crate::store::identity::NodeKind;
+use crate::telemetry::audit;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -9,7 +9,6 @@ use crate::api::{
     DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, RemovalReason,
     WorkerReport,
 };
-use crate::audit;
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
 use crate::cluster::planning;
@@ -24,6 +23,7 @@ use crate::node::storage::Handle;
 use crate::node::storage::topology::TopologyMachine;
 use crate::replica::Leader;
 use crate::store::identity::NodeKind;
+use crate::telemetry::audit;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,6 @@
 //! nodes.
 
 use crate::api::short_name;
-use crate::audit;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
@@ -19,6 +18,7 @@ use crate::node::{Node, spawn_thread};
 use crate::replica::{Leader, ReplicaStats};
 use crate::router::NO_QUORUM_HINT;
 use crate::store::identity::NodeKind;
+use crate::telemetry::audit;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::sleep;

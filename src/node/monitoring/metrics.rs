@@ -7,11 +7,11 @@ use crate::activity::Statistics;
 use crate::api::Cause;
 use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
-use crate::latency::Latencies;
 use crate::limits::{Pool, pools};
 use crate::node::{Node, NodeStats};
 use crate::store::disk::sync_latencies;
 use crate::system::resident_bytes;
+use crate::telemetry::latency::Latencies;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
     DescriptorEncoder, EncodeGaugeValue, MetricEncoder, NoLabelSet, prometheus_text,

@@ -6,7 +6,7 @@ use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
 };
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
 use crate::replica;

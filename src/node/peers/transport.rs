@@ -3,7 +3,7 @@
 use super::endpoints::{RaftAppend, RaftControl, RaftEnvelope, Row, SnapshotChunk, SnapshotChunkRequest};
 use super::{Peers, call};
 use crate::cluster::membership::index_of;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::PeerTransport;
 use crate::rpc::{self, Observer};

@@ -313,7 +313,7 @@ async fn reopen(
     blocking(move || {
         match store.open() {
             Ok(true) => {
-                crate::audit::record(who, format_args!("reopened this {}", store.kind().as_str()));
+                crate::telemetry::audit::record(who, format_args!("reopened this {}", store.kind().as_str()));
                 resume();
             }
             Ok(false) => {}

@@ -1,7 +1,7 @@
 //! Serves the archiver of a continuous backup.
 
 use crate::access::Caller;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::{ArchiveRequest, LogPage};
 use crate::kv::{KeyspaceCommand, Reply, Transaction};

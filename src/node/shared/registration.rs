@@ -8,9 +8,9 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address;
 use crate::node::peers::endpoints::Identification;
 use crate::parallel::parallel_map;
-use crate::stderr;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::NodeKind;
+use crate::telemetry::stderr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 

@@ -6,7 +6,7 @@
 use super::RETRY_BACKOFF;
 use crate::access::Caller;
 use crate::clock::Instant;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::router::Router;
 use crate::router::endpoints::{CursorRequest, LookUpCursor};

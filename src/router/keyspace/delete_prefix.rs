@@ -6,7 +6,7 @@
 use crate::access::Caller;
 use crate::api::{DeletedKeys, JsonBytes};
 use crate::clock::Instant;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};
 use crate::limits::pools;

@@ -65,7 +65,7 @@ pub(super) fn merge_pages(left: Page, right: Page, max_keys: usize, max_bytes: u
 mod tests {
     use super::*;
     use crate::api::SlotSpan;
-    use crate::codec::Blob;
+    use crate::encoding::codec::Blob;
     use proptest::prelude::*;
 
     fn entry(key: u8) -> ListEntry {

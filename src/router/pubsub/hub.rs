@@ -3,7 +3,7 @@
 use super::mailbox::{Delivery, Mailbox, SharedDelivery};
 use super::notifications::Listeners;
 use crate::access::{Caller, Tenant};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{Message, NOTIFICATION_CHANNELS, check_channel};

@@ -2,7 +2,7 @@
 
 use crate::access::Caller;
 use crate::clock::now_ms;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::Message;
 use crate::limits::Reservation;
 use parking_lot::Mutex;

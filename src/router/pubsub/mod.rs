@@ -23,7 +23,7 @@ use super::{Host, Router};
 use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
 use crate::clock::{self, cpu_health, now_ms};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Audience, Message, Outcome, Publications, Reply, Response};
 use crate::limits::{Turn, UNCHARGED_BYTES, blocking, pools};

@@ -6,7 +6,7 @@ use super::hub::{Topic, TopicQuery};
 use super::{MAX_SILENCE, nodes_of};
 use crate::access::{Caller, Tenant};
 use crate::clock::{self, Instant};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{MAX_CHANNEL_LEN, Script, check_channel};
 use crate::limits::{blocking, pools};

@@ -4,7 +4,7 @@ use super::leases::Leases;
 use crate::access::Tenant;
 use crate::backoff::Backoff;
 use crate::clock::{self, Instant};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Keyspace, Pin, PinLease, Reply, Response, Selection, Snapshot, StreamedReply};
 use crate::limits::{Pool, Reservation, blocking, pools};

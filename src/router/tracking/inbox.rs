@@ -1,7 +1,7 @@
 //! The invalidation messages that are waiting to be sent on a connection.
 
 use crate::access::Tenant;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::limits::{Reservation, pools};
 use parking_lot::Mutex;
 use std::sync::Arc;

@@ -18,7 +18,7 @@ use super::Router;
 use super::notifier::{Interest, Purpose};
 use crate::access::{Caller, Tenant};
 use crate::api::slots::split_database;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::Key;
 use crate::kv::changes::{ChangeKind, KeyChange};

@@ -5,7 +5,7 @@
 //! it from the index. A record therefore costs nothing for watchers of other keys, nor for those that have stopped
 //! reading.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::changes::{FeedPosition, FeedRecord, Filter, MAX_VALUE_BYTES, RecordPage};
 use foldhash::{HashMap, HashSet};
 use std::collections::{BTreeMap, VecDeque};

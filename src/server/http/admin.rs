@@ -5,7 +5,7 @@ use super::call::Call;
 use super::endpoint::AdminOperation;
 use super::params::{bad_request, number};
 use super::{respond, ui};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
 use crate::server::admission::OpenConnection;

@@ -79,9 +79,10 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
 /// Handles `POST /admin/load`. The response to an empty load is the size of the largest item that a load may have.
 pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if let Some(purpose) = call.query.bytes("purpose") {
-        call.audited(format!("load keys; the client says: {}", crate::text::excerpt(&purpose)), async {
-            Ok(())
-        })
+        call.audited(
+            format!("load keys; the client says: {}", crate::encoding::text::excerpt(&purpose)),
+            async { Ok(()) },
+        )
         .await?;
     }
     let id = call.unconditional_request_id("remove the header")?;

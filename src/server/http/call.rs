@@ -3,10 +3,10 @@
 use super::params::{Namespace, Query, bad_request, number, write_condition};
 use crate::access::Caller;
 use crate::api::Condition;
+use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
 use crate::node::Node;
-use crate::percent;
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::server::admission::OpenConnection;
 use crate::server::auth;

@@ -4,11 +4,11 @@ use super::call::Call;
 use super::params::bad_request;
 use super::respond;
 use crate::api::slots::split_database;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
+use crate::encoding::text::excerpt;
 use crate::error::Result;
 use crate::kv::Key;
 use crate::router::PrefixDeletion;
-use crate::text::excerpt;
 use actix_web::HttpResponse;
 
 const MAX_LIMIT: usize = 10_000;

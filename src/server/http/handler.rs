@@ -11,13 +11,13 @@ use crate::activity::Execution;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::Cost;
 use crate::kv::dump::load::STAGING_INFIX;
-use crate::latency::micros;
 use crate::limits::{GaugeGuard, pools};
 use crate::node::{Node, ReportKind, starting_error};
 use crate::router::metered;
 use crate::server::admission::OpenConnection;
 use crate::server::auth;
 use crate::server::socket::{ReadAhead, Socket};
+use crate::telemetry::latency::micros;
 use actix_web::dev::{Extensions, Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{
     ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE,

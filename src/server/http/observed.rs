@@ -4,9 +4,9 @@ use super::endpoint::Endpoint;
 use crate::access::Caller;
 use crate::activity::{Audience, Commands, Summary, shorten};
 use crate::api::{Cause, Sender};
+use crate::encoding::percent;
 use crate::error::{Error, ErrorCode};
 use crate::kv::{Key, Transaction};
-use crate::percent;
 use actix_web::{HttpMessage as _, HttpRequest};
 use std::net::SocketAddr;
 

@@ -2,9 +2,9 @@
 
 use crate::api::Condition;
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
-use crate::percent;
 use mime_guess::mime;
 use std::path::Path;
 

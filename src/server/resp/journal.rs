@@ -12,7 +12,7 @@ use crate::activity::{Audience, Commands, Execution, Summary, shorten};
 use crate::api::slots::stored_key;
 use crate::api::{Cause, Sender};
 use crate::kv::{Command, CommandError, Cost, KeyCommand, MAX_KEY_LEN};
-use crate::latency::micros;
+use crate::telemetry::latency::micros;
 use bytes::Bytes;
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -4,7 +4,7 @@ use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
 use crate::access::{Caller, Role, Tenant};
 use crate::clock;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::CommandError;
 use crate::kv::types::args::Args;
 use crate::node::Node;
@@ -149,7 +149,7 @@ impl Session {
 
     /// Writes an audit line that names this client and `what`.
     pub(super) fn audit(&self, what: impl std::fmt::Display) {
-        crate::audit::record(describe_client(&self.node, &self.connection), what);
+        crate::telemetry::audit::record(describe_client(&self.node, &self.connection), what);
     }
 
     pub(super) fn check_admin(&self) -> Result<(), CommandError> {

@@ -1,7 +1,7 @@
 //! A connection to Redis, and the parts of RESP2 that an import needs. The client libraries have no limits on what a server
 //! may send, and cannot read a replication stream.
 
-use crate::text;
+use crate::encoding::text;
 use bytes::Bytes;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use std::io::{self, BufRead, BufReader, Read, Write};

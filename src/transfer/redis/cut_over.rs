@@ -12,9 +12,9 @@ use super::source::{Session, Source, count_replicas};
 use super::survey::{compare_clocks, has_unstoppable_scripts};
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Lock;
-use crate::text::format_bytes;
 use crate::transfer::lock;
 use std::time::{Duration, Instant};
 

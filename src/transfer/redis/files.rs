@@ -268,7 +268,7 @@ fn open_directory(dir: &Path) -> Result<Vec<Input>> {
         let missing = |error| {
             let detail = format!(
                 "cannot open {}, which the manifest lists; nothing was imported",
-                crate::text::sanitize(name)
+                crate::encoding::text::sanitize(name)
             );
             Error::new(ErrorCode::Corrupt, detail).cause(error)
         };

@@ -44,7 +44,7 @@ impl Import<'_> {
         let mut purpose = format!("import from {}", self.source);
         purpose.extend(database.map(|database| format!(" --db {database}")));
         purpose.extend(into.map(|database| format!(" --into-db {database}")));
-        purpose.extend(pattern.map(|pattern| format!(" --match {}", crate::text::escape(pattern))));
+        purpose.extend(pattern.map(|pattern| format!(" --match {}", crate::encoding::text::escape(pattern))));
         purpose
     }
 }

@@ -81,7 +81,9 @@ impl Link {
         let header = connection.next_line().map_err(failed)?;
         let (mark, mut remaining) = match (header.strip_prefix(b"$EOF:"), header.strip_prefix(b"-")) {
             (Some(mark), _) if mark.len() == ID_LEN => (Some(mark), usize::MAX),
-            (_, Some(reason)) => return Err(failed(io::Error::other(crate::text::excerpt(reason)))),
+            (_, Some(reason)) => {
+                return Err(failed(io::Error::other(crate::encoding::text::excerpt(reason))));
+            }
             _ => (None, parse_length(&header, b'$').map_err(failed)?),
         };
         let mut file = tempfile::tempfile().map_err(spool_error)?;

@@ -145,7 +145,10 @@ impl Session {
         {
             // There is a line named `module` for each module.
             let name = if name == "module" { value.split(',').next().unwrap_or(name) } else { name };
-            fields.insert(crate::text::excerpt(name.as_bytes()), crate::text::excerpt(value.as_bytes()));
+            fields.insert(
+                crate::encoding::text::excerpt(name.as_bytes()),
+                crate::encoding::text::excerpt(value.as_bytes()),
+            );
         }
         Ok(fields)
     }

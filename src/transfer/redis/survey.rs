@@ -39,7 +39,7 @@ pub fn survey(session: &mut Session) -> Result<Survey> {
         Ok(flags) if flags.is_empty() => {}
         Ok(flags) => survey.notes.push(format!(
             "settings are not copied; send `CONFIG SET notify-keyspace-events {}` to catstore",
-            crate::text::excerpt(flags.as_bytes())
+            crate::encoding::text::excerpt(flags.as_bytes())
         )),
         Err(_) => survey.notes.push(format!("the source refuses CONFIG, {STOP_WRITERS}")),
     }

@@ -4,7 +4,7 @@
 
 use super::objects::{MAX_OBJECT_BYTES, damaged};
 use crate::api::SlotSet;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;

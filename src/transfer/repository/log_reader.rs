@@ -3,7 +3,7 @@
 use super::format::hash;
 use crate::api::GroupView;
 use crate::client::Client;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::{ArchiveRequest, LogPage};
 use std::time::{Duration, Instant};

@@ -32,7 +32,7 @@ impl Objects {
 
     /// Opens a directory, which is created if necessary, or `s3://BUCKET/PREFIX`.
     pub fn open(location: &Path) -> Result<Objects> {
-        let name = crate::text::sanitize(&location.to_string_lossy());
+        let name = crate::encoding::text::sanitize(&location.to_string_lossy());
         let unusable = |reason: &dyn std::fmt::Display| {
             Error::new(ErrorCode::Usage, format!("cannot use {name}: {reason}"))
         };
@@ -143,7 +143,7 @@ impl Objects {
         };
         Error::new(
             ErrorCode::Io,
-            format!("cannot {action} {}: {}", self.name, crate::text::sanitize(&explain(&cause))),
+            format!("cannot {action} {}: {}", self.name, crate::encoding::text::sanitize(&explain(&cause))),
         )
         .hint(hint)
     }

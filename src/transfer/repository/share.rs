@@ -7,8 +7,8 @@
 use super::objects::Objects;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
+use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
-use crate::text::format_bytes;
 use crate::transfer::volume::{free_bytes, reserve_of_workers};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use catstore::internals::access::Caller;
-use catstore::internals::codec;
+use catstore::internals::encoding::codec;
 use catstore::internals::kv::{Key, Request, Set, StringCommand, Transaction};
 use catstore::internals::rpc::frame::{Frame, FrameDecoder, HEADER_BYTES, Kind};
 use catstore::internals::rpc::handshake::{Hello, Prover, TokenKey};

@@ -9,7 +9,7 @@
 
 use super::sessions::{self, Remembered, Session, SessionId};
 use crate::access::Tenant;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};

@@ -8,7 +8,7 @@
 //! The rank of a deadline is thus the number of fields that expire before it. A stored deadline is relative to
 //! [`FieldExpiry::offset`], so a migration converts all of them to another group's clock by rewriting the header.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, malformed};
 use crate::kv::tree::Tree;
 use crate::kv::txn::Txn;

@@ -13,7 +13,7 @@ use super::deadlines::Deadlines;
 use super::hashed::{self, ScanOptions, pick};
 use super::members::Row;
 use super::{Collection, HeaderState};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::txn::{KeyEntry, Txn};

@@ -4,7 +4,7 @@
 //! An element is read from the snapshot in which it was found, so its chunks need no pins, and are deleted with it.
 
 use crate::api::Item;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{Failure, check_value_size, malformed};
 use crate::kv::txn::Txn;

@@ -5,7 +5,7 @@
 //! scan returns each member at most once. Random members are found by seeking to a random position.
 
 use super::members::{Members, Row};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Reply};
 use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};

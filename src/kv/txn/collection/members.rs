@@ -10,7 +10,7 @@
 //!   incremental rehashing of Redis, this is spread over the deletions that follow. Rows move in order, so a *boundary*
 //!   tells which of the two tables a subkey belongs to.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Reply, malformed};
 use crate::kv::txn::Txn;
 use crate::kv::txn::reclaim::garbage::Dropped;

@@ -16,7 +16,7 @@ mod trees;
 
 use super::Txn;
 use super::records::KeyEntry;
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::kv::model::entry::{Change, encoding_error};
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::tree::{Root, Sizes, Tree};

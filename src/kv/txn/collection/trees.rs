@@ -1,6 +1,6 @@
 //! Stores the rows of [trees](crate::kv::tree) in a transaction.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, malformed};
 use crate::kv::tree::{Page, PageStore, Reference, Root, Total, Tree, TreeId};
 use crate::kv::txn::Txn;

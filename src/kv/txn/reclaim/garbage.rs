@@ -1,7 +1,7 @@
 //! Rows that no key refers to any more. The entry that removes the last reference adds a *garbage row*, and cleanup
 //! deletes the rows later, a few thousand at a time.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Failure;
 use crate::kv::model::entry::encoding_error;

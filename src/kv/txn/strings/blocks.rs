@@ -7,7 +7,7 @@
 //! trailing zeros. Blocks that contain only zeros are not stored. The header holds the length, the checksum and the
 //! number of set bits of the whole string.
 
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{
     CommandError, CommandErrorKind, Failure, Pin, Reply, Selection, StreamedReply, ValueData,
     check_value_size, malformed,

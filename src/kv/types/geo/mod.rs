@@ -7,7 +7,7 @@ pub use geohash::{Point, Shape};
 use super::args::{Args, SYNTAX, excerpt};
 use super::sorted_set::{self, AddOptions, Interval, Member, ScoreBound, SortedSet, SortedSetCommand};
 use super::spec::{CommandSpec, ONE_KEY, ParseResult, TWO_KEYS, spec};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::parse_double;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply};
 use crate::kv::txn::Txn;

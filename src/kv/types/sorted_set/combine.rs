@@ -2,7 +2,7 @@
 
 use super::position::encode_score;
 use super::table::{Member, SortedSet};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Key, Order};
 use crate::kv::txn::Txn;
 use crate::kv::types::set::SetReader;

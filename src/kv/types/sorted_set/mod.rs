@@ -17,7 +17,7 @@ pub(super) use table::{Member, SortedSet};
 
 use super::args::{Args, MultiPop, SYNTAX, pop_count, wrong_arity};
 use super::spec::{CommandSpec, KEYS_AND_TIMEOUT, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::{format_double, parse_double};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
 use crate::kv::txn::collection::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, scan_reply};

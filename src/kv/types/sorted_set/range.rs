@@ -2,7 +2,7 @@
 
 use super::position::{encode_score, position, successor};
 use super::table::SortedSet;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::parse_score_bound;
 use crate::kv::model::{CommandError, Failure, Order};
 use crate::kv::txn::Txn;

@@ -1,7 +1,7 @@
 //! The tree and the rows of a sorted set, and the operations that keep them consistent with each other.
 
 use super::position::{SCORE_LEN, encode_score, position, score_of};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Order, malformed};
 use crate::kv::tree::Element;
 use crate::kv::txn::Txn;

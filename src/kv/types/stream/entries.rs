@@ -5,7 +5,7 @@ use super::{
     Deferred, Header, NO_SUCH_KEY, Stream, StreamCommand, decode, encode, fail, integer, parse_clamped,
     parse_non_negative, zero_is_unlimited,
 };
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{
     CommandError, Failure, Key, NotifyFlags, Order, Reply, Selection, check_value_size, malformed,
 };

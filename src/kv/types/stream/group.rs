@@ -4,7 +4,7 @@ use super::id::{StreamId, TreeKey, parse_bound, parse_id, ranks_of_ids, with_num
 use super::{
     Deferred, Stream, StreamCommand, decode, encode, fail, integer, subcommand_arity, subcommand_syntax,
 };
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::{CommandError, Failure, Key, MAX_KEY_LEN, Order, Reply, malformed};
 use crate::kv::tree::Element;

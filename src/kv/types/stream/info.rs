@@ -6,7 +6,7 @@ use super::{
     Deferred, NO_SUCH_KEY, Stream, StreamCommand, entries, integer, subcommand_arity, subcommand_syntax,
     zero_is_unlimited,
 };
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Key, Order, Reply};
 use crate::kv::txn::Txn;
 use crate::kv::types::args::Args;

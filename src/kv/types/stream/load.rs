@@ -3,7 +3,7 @@
 use super::group::Group;
 use super::{Stream, StreamId, entries};
 use crate::api::{Item, JsonBytes};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::{CommandError, Failure, Key};
 use crate::kv::txn::Txn;
 

@@ -31,7 +31,7 @@ pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
 
 use super::args::{Args, EARLIEST_NOW_MS, SYNTAX, excerpt, wrong_arity};
 use super::spec::{CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseResult, spec};
-use crate::codec::{self, Blob};
+use crate::encoding::codec::{self, Blob};
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
 use crate::kv::txn::Txn;

@@ -4,7 +4,7 @@ use super::group::{Group, no_key_or_group};
 use super::id::{StreamId, parse_id, parse_interval_end, parse_interval_start};
 use super::{Deferred, Stream, StreamRead, integer};
 use super::{StreamCommand, entries, fail, parse_clamped};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{CommandError, Failure, Key, Order, Reply};
 use crate::kv::txn::Txn;

@@ -2,7 +2,7 @@
 
 use super::{Behavior, CommandResult, Handler, Spec, SubscriptionChange, row};
 use crate::access::Role;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::Reply;
 use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::types::spec::NO_KEYS;

@@ -1,7 +1,7 @@
 //! The subcommands of `CLIENT` for client-side caching. They change the session, and the connection then acts on that.
 
 use super::{CommandResult, bulk, fields};
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::types::args::{Args, SYNTAX, excerpt};
 use crate::kv::{CommandError, Reply};
 use crate::server::resp::clients;

@@ -1,7 +1,7 @@
 //! Publishing, subscriptions, and the delivery of messages to the client.
 
 use super::Client;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::kv::{CommandError, Reply};
 use crate::router::{Delivery, Subscriber};
 use crate::server::resp::commands::{Behavior, Handler, Spec, SubscriptionChange};

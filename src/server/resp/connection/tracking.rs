@@ -6,7 +6,7 @@
 use super::Client;
 use super::pipeline::{PendingReply, VersionCheck};
 use crate::api::slots::split_database;
-use crate::codec::Blob;
+use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Expected, Key, KeyCommand, Outcome, Reply, Transaction};
 use crate::router::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};

@@ -1,0 +1,5 @@
+//! How data is written for other nodes, for URLs and for people.
+
+pub mod codec;
+pub mod percent;
+pub mod text;
