@@ -23,6 +23,7 @@ mod encoding;
 mod kv;
 mod limits;
 mod node;
+mod push;
 mod replica;
 mod router;
 mod rpc;

@@ -1,7 +1,7 @@
 //! The Redis connections of a node.
 
 use crate::access::{Caller, Role, Tenant};
-use crate::router::Inbox;
+use crate::push::Inbox;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

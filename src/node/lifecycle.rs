@@ -220,7 +220,7 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
         let connections = [&node.metrics.connections, &node.draining_connections];
         let is_idle = connections.iter().all(|count| count.load(Ordering::Relaxed) == 0);
         idle_polls = if is_idle { idle_polls + 1 } else { 0 };
-        idle_polls >= IDLE_POLLS && !node.router.is_delivering_messages()
+        idle_polls >= IDLE_POLLS && !node.push.is_delivering_messages()
     });
     listener.stop();
     let closing = spawn_thread("close", move || {

@@ -54,6 +54,7 @@ use crate::api::{ClusterView, MasterStatus};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Keyspace};
+use crate::push::{PubSub, Push};
 use crate::replica::Replica;
 use crate::router::{self, Router};
 use master::Master;
@@ -72,6 +73,8 @@ use worker::Worker;
 pub struct Node {
     /// Executes data requests anywhere in the cluster.
     pub router: Arc<Router>,
+    /// Sends changes and messages to the clients that wait for them.
+    pub push: Arc<Push>,
     /// Request and connection counters.
     pub metrics: Metrics,
     pub activity: Activity,
@@ -115,10 +118,14 @@ impl Node {
         let roles = Arc::new(Roles::new(&shared, &keyspace)?);
         let client = shared.peers.client().clone();
         let cursors = Arc::clone(&keyspace.scan_cursors);
-        let router = Router::new(roles.clone(), client, max_value, options.transactions, cursors);
-        keyspace.audience.get_or_init(|| Box::new(Arc::downgrade(&router)));
+        let pubsub = PubSub::new(shared.instance_id, roles.clone(), client.clone());
+        let router =
+            Router::new(roles.clone(), client, max_value, options.transactions, cursors, pubsub.clone());
+        let push = Push::new(Arc::clone(&router), pubsub);
+        keyspace.audience.get_or_init(|| Box::new(Arc::downgrade(&push)));
         Ok(Arc::new(Node {
             router,
+            push,
             metrics: Metrics::default(),
             activity: Activity::default(),
             failed_logins: FailedLogins::default(),

@@ -12,7 +12,7 @@ pub fn no_leader(group: u32) -> Error {
         .hint(NO_QUORUM_HINT)
 }
 
-pub(super) fn moved() -> Error {
+pub fn moved() -> Error {
     Error::new(ErrorCode::Moved, "the key is served by a different worker")
         .hint("refresh your routes from /cluster")
 }

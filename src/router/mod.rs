@@ -20,8 +20,6 @@
 //! | `scripts` | Caches and compiles scripts, and runs those that only read |
 //! | `streaming` | Moves values and replies that are too large to hold in memory |
 //! | `keyspace` | Lists, counts and deletes the keys of all groups |
-//! | `watch` | Follows the changes of all groups |
-//! | `pubsub`, `tracking` | Push messages and invalidations to Redis clients. The `notifier` feeds them from a watch |
 
 mod dispatcher;
 mod endpoints;
@@ -30,41 +28,36 @@ mod failures;
 mod keyspace;
 mod local;
 mod metering;
-mod notifier;
 mod pipeline;
-mod pubsub;
 mod scripts;
 mod serve;
 mod streaming;
-mod tracking;
-mod watch;
 
 pub use dispatcher::routes::{LocalMember, PeerHints, Routes};
 pub use dispatcher::sessions::Sessions;
 pub use dispatcher::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, PortionLimits,
+    REPLY_MARGIN,
 };
-pub use errors::{NO_QUORUM_HINT, no_leader, no_routes};
+pub use errors::{NO_QUORUM_HINT, moved, no_leader, no_routes};
 pub use keyspace::delete_prefix::PrefixDeletion;
 pub use metering::metered;
 pub use pipeline::Pipeline;
-pub use pubsub::{Delivery, Mailbox, Subscriber, Topic};
 pub use scripts::cache as script_cache;
 pub use scripts::compile::compile_script;
 pub use streaming::download::Download;
 pub use streaming::upload::Put;
-pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
-pub use watch::{WatchOptions, Watcher};
 
 use crate::access::Caller;
 use crate::api::{ClusterView, FailingRequests};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
-use crate::kv::{Keyspace, RequestLimits, ScanCursors, TransactionLimits};
+use crate::kv::{Keyspace, RequestLimits, Response, ScanCursors, TransactionLimits};
 use crate::limits::pools;
 use crate::replica::{BUSY_GRACE_MS, Leader, Replica};
 use crate::rpc;
+use futures_util::future::BoxFuture;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -100,6 +93,12 @@ pub trait Host: Send + Sync + 'static {
     fn no_workers(&self) -> Error;
     /// Returns whether the node is shutting down.
     fn is_stopping(&self) -> bool;
+}
+
+/// Delivers what transactions publish.
+pub trait Publisher: Send + Sync + 'static {
+    /// Sends the messages of a committed `response`, and fills in the receiver counts in its replies.
+    fn publish_response(self: Arc<Self>, response: &mut Response) -> BoxFuture<'_, ()>;
 }
 
 /// A worker's place in the cluster.
@@ -148,8 +147,6 @@ pub struct Stats {
     pub disk_waits: u64,
     /// Requests that are waiting for the local replica to commit them.
     pub submitting: u64,
-    /// Open watches.
-    pub watchers: usize,
 }
 
 /// Routes requests to groups. One router is shared by all threads of a node; its futures stay on one thread.
@@ -162,15 +159,12 @@ pub struct Router {
     max_value: u64,
     limits: TransactionLimits,
     started: Instant,
-    hints: PeerHints,
+    pub hints: PeerHints,
     failures: failures::Failures,
     script_threads: scripts::threads::ScriptThreads,
     cursors: Arc<ScanCursors>,
     sessions: Sessions,
-    pubsub: Arc<pubsub::PubSub>,
-    watches: watch::Watches,
-    notifier: Arc<notifier::Notifier>,
-    tracking: Arc<tracking::Tracking>,
+    publisher: Arc<dyn Publisher>,
     forwards: AtomicU64,
     disk_waits: AtomicU64,
     submitting: AtomicU64,
@@ -186,12 +180,13 @@ impl Router {
         max_value: u64,
         limits: TransactionLimits,
         cursors: Arc<ScanCursors>,
+        publisher: Arc<dyn Publisher>,
     ) -> Arc<Router> {
         // The standard library seeds its hasher from the operating system.
         let process_id = RandomState::new().hash_one(std::process::id());
         Arc::new(Router {
             reader: Arc::new(streaming::Reader::new(Arc::clone(&host), client.clone())),
-            pubsub: pubsub::PubSub::new(process_id, Arc::clone(&host), client.clone()),
+            publisher,
             host,
             client,
             started: Instant::now(),
@@ -203,9 +198,6 @@ impl Router {
             script_threads: scripts::threads::ScriptThreads::default(),
             cursors,
             sessions: Sessions::new(process_id),
-            watches: watch::Watches::new(),
-            notifier: Arc::default(),
-            tracking: Arc::default(),
             forwards: AtomicU64::new(0),
             disk_waits: AtomicU64::new(0),
             submitting: AtomicU64::new(0),
@@ -223,7 +215,6 @@ impl Router {
             forwards: self.forwards.load(Ordering::Relaxed),
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
             submitting: self.submitting.load(Ordering::Relaxed),
-            watchers: self.watches.count(),
         }
     }
 
@@ -297,12 +288,12 @@ impl Router {
     }
 
     /// Fails with `Starting` if this node does not know the other nodes yet.
-    fn check_routes(&self) -> Result<()> {
+    pub fn check_routes(&self) -> Result<()> {
         if self.host.view().cluster.is_empty() { Err(no_routes()) } else { Ok(()) }
     }
 
     /// Returns the time since the router was created.
-    fn now(&self) -> Duration {
+    pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
@@ -333,13 +324,14 @@ impl Router {
         }
     }
 
-    fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
+    /// Returns the replica of this node, or `Moved` if it has no worker.
+    pub fn replica(&self) -> Result<Arc<Replica<Keyspace>>> {
         self.host.replica().unwrap_or_else(|| Err(errors::moved()))
     }
 }
 
 /// Returns the leader according to `replica`, and whether the replica is stuck and may have missed a leader change.
-fn leadership(replica: &Replica<Keyspace>) -> (Leader, bool) {
+pub fn leadership(replica: &Replica<Keyspace>) -> (Leader, bool) {
     if !replica.is_thread_stuck() {
         return (replica.leader(), false);
     }

@@ -20,8 +20,7 @@ use crate::rpc::{self, Method};
 use std::time::Duration;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins`, `LookUpCursor`, `Deliver`,
-    /// `Ask` or `Changes`.
+    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins` or `LookUpCursor`.
     ///
     /// # Errors
     ///
@@ -40,9 +39,6 @@ impl Router {
             Method::Cursor => Ok(rpc::RpcReply::new::<LookUpCursor>(
                 &self.look_up_cursor(&request.decode::<LookUpCursor>()?)?,
             )),
-            Method::Changes => Box::pin(self.serve_changes(request)).await,
-            Method::Deliver => Box::pin(self.serve_shipment(request)).await,
-            Method::Ask => Box::pin(self.serve_question(request, deadline)).await,
             method => Err(Error::new(ErrorCode::BadRequest, format!("the router does not serve {method:?}"))),
         }
     }

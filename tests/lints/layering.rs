@@ -14,9 +14,10 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("main", &["main"]),
     ("cmd", &["transfer", "client", "server", "node", "activity", "kv", "store"]),
     ("transfer", &["client", "kv", "store/record"]),
-    ("server", &["node", "activity", "router", "rpc", "kv", "store/record"]),
-    ("node", &["activity", "router", "rpc", "kv", "replica", "store"]),
-    ("activity", &["router", "kv"]),
+    ("server", &["node", "activity", "push", "router", "rpc", "kv", "store/record"]),
+    ("node", &["activity", "push", "router", "rpc", "kv", "replica", "store"]),
+    ("activity", &["push", "router", "kv"]),
+    ("push", &["router", "rpc", "kv", "replica", "store/record"]),
     ("router", &["rpc", "kv", "replica", "store/prefetch", "store/record"]),
     ("rpc", &[]),
     ("kv", &["replica", "store"]),
@@ -56,6 +57,7 @@ const SHARED_MODULES: &[&str] = &[
 const ACYCLIC_MODULES: &[&str] = &[
     "",
     "clock",
+    "push",
     "store",
     "transfer",
     "transfer/redis",
@@ -121,7 +123,7 @@ const NONDETERMINISTIC_PATHS: &[&str] = &[
 
 /// Modules that wait for peers or enforce deadlines, and the paths that would make them count their own pauses. They use
 /// `crate::clock` instead.
-const WAITING_MODULES: &[&str] = &["kv", "node", "replica", "router", "rpc"];
+const WAITING_MODULES: &[&str] = &["kv", "node", "push", "replica", "router", "rpc"];
 const PAUSE_COUNTING_PATHS: &[&str] =
     &["std::time::Instant", "tokio::time::Instant", "tokio::time::timeout", "tokio::time::timeout_at"];
 

@@ -115,7 +115,7 @@ impl Scrape {
             disk_waits: router.disk_waits,
             rows_read: snapshot.map_or(0, |snapshot| snapshot.published.rows_read.load(Relaxed)),
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
-            watchers: router.watchers as u64,
+            watchers: node.push.watchers() as u64,
             watch_events: node.metrics.watch_events.load(Relaxed),
             watch_resets: node.metrics.watch_resets.load(Relaxed),
             resident_bytes: resident_bytes(),

@@ -121,7 +121,7 @@ impl Node {
                 return Err(error.hint("retry, or check them with `catstore status`"));
             }
         };
-        self.router.spread_settings(version).await;
+        self.push.spread_settings(version).await;
         Ok(())
     }
 }
@@ -220,7 +220,7 @@ async fn execute(
                 deadline,
             )
             .await?;
-            node.router.spread_settings(version).await;
+            node.push.spread_settings(version).await;
             Ok(AdminResponse::NoContent)
         }
         AdminRequest::Archive(request) => {

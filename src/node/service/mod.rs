@@ -146,11 +146,11 @@ impl rpc::Service for Service<'_> {
             | Method::ReadChunk
             | Method::ReadPiece
             | Method::ReleasePins
-            | Method::Cursor
-            | Method::Deliver
-            | Method::Ask
-            | Method::Changes => node.router.serve(request).await,
+            | Method::Cursor => node.router.serve(request).await,
             // Boxed to keep the future small for the frequent methods above.
+            Method::Changes => Box::pin(node.push.serve_changes(request)).await,
+            Method::Deliver => Box::pin(node.push.serve_shipment(request)).await,
+            Method::Ask => Box::pin(node.push.serve_question(request)).await,
             _ => {
                 Box::pin(async {
                     let start = Instant::now();

@@ -43,7 +43,7 @@ use std::time::Duration;
 
 /// The time allowed for a reply to reach the sender. The serving node's deadline is this much earlier than the
 /// sender's, and a request with less time left is not forwarded.
-pub(super) const REPLY_MARGIN: Duration = Duration::from_millis(300);
+pub const REPLY_MARGIN: Duration = Duration::from_millis(300);
 /// A group is not blamed for missing a shorter deadline, which does not even allow for an election.
 const MIN_FAIR_TIMEOUT: Duration = Duration::from_secs(2);
 /// When more than this many portions' worth of replies are buffered, requests are sent only to the group that has

@@ -74,17 +74,17 @@ impl Hints {
 }
 
 impl PeerHints {
-    pub(in crate::router) fn record_silence(&self, index: u32, now: Duration) {
+    pub fn record_silence(&self, index: u32, now: Duration) {
         self.0.write().silent.insert(index, now);
     }
 
-    pub(in crate::router) fn record_reply(&self, index: u32) {
+    pub fn record_reply(&self, index: u32) {
         if self.0.read().silent.contains_key(&index) {
             self.0.write().silent.remove(&index);
         }
     }
 
-    pub(in crate::router) fn record_leader(&self, group: &GroupView, leader: u32) {
+    pub fn record_leader(&self, group: &GroupView, leader: u32) {
         if self.0.read().leader(group) != Some(leader) {
             self.0.write().leaders.insert(group.group, LeaderHint { leader, overrides: group.leader });
         }

@@ -148,7 +148,7 @@ impl Router {
         }
     }
 
-    pub(super) async fn list_page(
+    pub async fn list_page(
         &self,
         caller: &Caller,
         query: ListQuery,

@@ -114,7 +114,7 @@ impl Router {
         // Messages are published only once their transactions have committed.
         if !committed.publications.messages.is_empty() {
             let _slow = GaugeGuard::new(&self.slow_operations);
-            Box::pin(self.publish_committed(&mut committed)).await;
+            Arc::clone(&self.publisher).publish_response(&mut committed).await;
         }
 
         // Put the results of the leading reads in front.

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 /// The length of a digest in hexadecimal.
-pub(in crate::router) const DIGEST_LEN: usize = 40;
+pub const DIGEST_LEN: usize = 40;
 /// Per-tenant cache limits. When either is exceeded, the least recently used scripts are evicted.
 const MAX_CACHED_SCRIPTS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
@@ -72,6 +72,6 @@ pub fn count(tenant: Tenant) -> usize {
     with_cache(tenant, |cache| cache.scripts.len())
 }
 
-pub(in crate::router) fn flush(tenant: Tenant) {
+pub fn flush(tenant: Tenant) {
     with_cache(tenant, std::mem::take);
 }

@@ -16,7 +16,7 @@ use crate::kv::changes::{ChangeKind, CursorKey, Event, EventKind, Filter, KeyCha
 use crate::kv::types::export::key_type;
 use crate::limits::{Reservation, blocking, pools};
 use crate::node::Node;
-use crate::router::{WatchOptions, Watcher};
+use crate::push::{WatchOptions, Watcher};
 use crate::server::admission::OpenConnection;
 use crate::server::socket::ReadAhead;
 use actix_web::HttpResponse;
@@ -51,7 +51,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         initial: call.query.choice("initial", ["false", "true"])?,
         values: call.query.choice("values", ["false", "true"])?,
     };
-    let watcher = call.node.router.watch(call.caller, options, call.options()?.timeout).await?;
+    let watcher = call.node.push.watch(call.caller, options, call.options()?.timeout).await?;
     let connection = call.connection();
     let read_ahead: &Arc<ReadAhead> = call.request.conn_data().expect("set by on_connect");
     let sender = Box::new(Sender {

@@ -3,7 +3,7 @@
 use super::session::Session;
 use crate::activity::clients::Connected;
 use crate::node::Node;
-use crate::router::Inbox;
+use crate::push::Inbox;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Deref;
 use std::os::fd::AsRawFd as _;

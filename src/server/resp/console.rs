@@ -32,7 +32,7 @@ pub(in crate::server) fn run_command(
         if !call.spec.accepts(arguments.len()) {
             return Reply::Error(wrong_arity(spec.name));
         }
-        if session.node.router.has_monitors() {
+        if session.node.push.has_monitors() {
             journal::feed_monitors(&session, call, &arguments);
         }
         let started = Instant::now();

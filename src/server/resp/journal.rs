@@ -304,5 +304,5 @@ pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) 
         room = rest;
     }
     let audience = request.audience(caller, true);
-    session.node.router.feed_monitors(line, |viewer| audience.includes(viewer));
+    session.node.push.feed_monitors(line, |viewer| audience.includes(viewer));
 }

@@ -22,7 +22,7 @@ use crate::kv::types::args::{Args, excerpt};
 use crate::kv::types::spec::{ALL_KEYS, CommandSpec, KeySpec, NO_KEYS, ParseResult, arity_allows};
 use crate::kv::types::table::{DATA_TOPICS, get_ignoring_case};
 use crate::kv::{Command, CommandError, Reply};
-use crate::router;
+use crate::push;
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use futures_util::future::LocalBoxFuture;
@@ -106,7 +106,7 @@ pub(super) enum Handler {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SubscriptionChange {
-    pub topic: router::Topic,
+    pub topic: push::Topic,
     /// Whether the subscriptions are added rather than removed.
     pub subscribes: bool,
 }

@@ -6,7 +6,7 @@ use crate::encoding::codec::Blob;
 use crate::kv::Reply;
 use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::types::spec::NO_KEYS;
-use crate::router::Topic;
+use crate::push::Topic;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
@@ -39,7 +39,7 @@ const fn subscription(name: &'static str, topic: Topic, subscribes: bool) -> Spe
 /// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT` and their sharded forms, for the whole cluster.
 async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
-    let router = &session.node.router;
+    let push = &session.node.push;
     let caller = session.caller()?;
     let timeout = session.options().timeout;
     let subcommand = args.option(1);
@@ -47,17 +47,17 @@ async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
     let reply = match (&subcommand[..], args.len()) {
         ("CHANNELS" | "SHARDCHANNELS", 2 | 3) => {
             let filter = (args.len() == 3).then(|| args.blob(2));
-            let channels = router.list_topics(caller, topic, filter, timeout).await;
+            let channels = push.list_topics(caller, topic, filter, timeout).await;
             channels.map(|channels| Reply::Array(channels.into_iter().map(Reply::Bytes).collect()))
         }
         ("NUMPAT", 2) => {
-            let patterns = router.list_topics(caller, Topic::Pattern, None, timeout).await;
+            let patterns = push.list_topics(caller, Topic::Pattern, None, timeout).await;
             patterns.map(|patterns| Reply::Integer(patterns.len() as i64))
         }
         ("NUMPAT", _) => return Err(wrong_arity("pubsub|numpat")),
         ("NUMSUB" | "SHARDNUMSUB", _) => {
             let channels: Vec<Blob> = args.rest(2).iter().cloned().map(Blob).collect();
-            router.count_subscribers(caller, topic, channels.clone(), timeout).await.map(|counts| {
+            push.count_subscribers(caller, topic, channels.clone(), timeout).await.map(|counts| {
                 let pair = |(channel, count)| [Reply::Bytes(channel), Reply::Integer(count as i64)];
                 Reply::Array(channels.into_iter().zip(counts).flat_map(pair).collect())
             })

@@ -44,7 +44,7 @@ pub(in crate::server::resp) fn lacks_script(spec: &Spec, args: &Args<'_>) -> boo
 
 /// Copies the script of such a request from another node, if one has it.
 pub(in crate::server::resp) async fn fetch_script(session: &Session, args: &Args<'_>) {
-    session.node.router.fetch_script(args.tenant, args.blob(1), session.options().timeout).await;
+    session.node.push.fetch_script(args.tenant, args.blob(1), session.options().timeout).await;
 }
 
 fn by_text(args: &Args<'_>) -> Result<Script, CommandError> {
@@ -87,7 +87,7 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
             if length > 3 || length == 3 && !matches!(&args.option(2)[..], "ASYNC" | "SYNC") {
                 return Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            session.node.router.flush_scripts(args.tenant).await;
+            session.node.push.flush_scripts(args.tenant).await;
             Ok(Reply::Ok)
         }
         ("LOAD", 3) if !args.allows_scripts => Err(SCRIPTS_DISABLED),
@@ -108,7 +108,7 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
             for digests in args.blobs(2).chunks(DIGESTS_PER_QUERY) {
                 let found = session
                     .node
-                    .router
+                    .push
                     .find_scripts(args.tenant, digests.to_vec(), session.options().timeout)
                     .await;
                 replies.extend(found.into_iter().map(Reply::from_bool));

@@ -28,7 +28,8 @@ use crate::kv::{
 };
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::{Affinity, Node};
-use crate::router::{Put, Subscriber, metered};
+use crate::push::Subscriber;
+use crate::router::{Put, metered};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -353,7 +354,7 @@ impl Client {
                     match self.look_up(&arguments, size) {
                         Ok(spec) => {
                             let call = self.transaction.call(&self.session, spec);
-                            if self.session.node.router.has_monitors() {
+                            if self.session.node.push.has_monitors() {
                                 journal::feed_monitors(&self.session, call, &arguments);
                             }
                             match self.enqueue(spec, &arguments, size, true) {
@@ -595,7 +596,7 @@ impl Client {
                     return Ok(());
                 }
                 if spec.has(Behavior::AwaitsInvalidations) && self.tracking.is_some() {
-                    self.session.node.router.await_invalidations().await;
+                    self.session.node.push.await_invalidations().await;
                     self.deliver_invalidations().await?;
                 }
                 let changes_tracking = spec.is_exec() && self.transaction.changes_tracking();

@@ -173,7 +173,7 @@ impl Client {
                     if let PendingReply::Publish(message) = pending { Some(message.clone()) } else { None }
                 };
                 let messages = pipeline.pending_replies.iter().take(count).filter_map(message).collect();
-                receivers = Box::pin(router.publish(caller, messages)).await;
+                receivers = Box::pin(session.node.push.publish(caller, messages)).await;
             }
 
             // Match the results with their requests, and write the replies in order.

@@ -3,7 +3,7 @@
 use super::Client;
 use crate::encoding::codec::Blob;
 use crate::kv::{CommandError, Reply};
-use crate::router::{Delivery, Subscriber};
+use crate::push::{Delivery, Subscriber};
 use crate::server::resp::commands::{Behavior, Handler, Spec, SubscriptionChange};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::parser::Arguments;
@@ -35,7 +35,7 @@ impl Client {
     /// Executes `MONITOR`.
     pub(super) fn monitor(&mut self) -> Result<Reply, CommandError> {
         if self.subscriber.is_none() {
-            let mut monitor = self.session.node.router.subscriber(self.session.caller()?.clone());
+            let mut monitor = self.session.node.push.subscriber(self.session.caller()?.clone());
             monitor.monitor().map_err(|error| from_error(&error))?;
             self.subscriber = Some(Box::new(monitor));
         }
@@ -67,7 +67,7 @@ impl Client {
         self.deliver_messages().await?;
         let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
         let subscriber =
-            self.subscriber.get_or_insert_with(|| Box::new(self.session.node.router.subscriber(caller)));
+            self.subscriber.get_or_insert_with(|| Box::new(self.session.node.push.subscriber(caller)));
         let mut names: Vec<Option<Blob>> = match &arguments[1..] {
             [] => subscriber.names(topic).into_iter().map(Some).collect(),
             names => names.iter().map(|name| Some(Blob(name.clone()))).collect(),
@@ -88,7 +88,7 @@ impl Client {
             let Some(subscriber) = &mut self.subscriber else { break };
             let result = match &name {
                 Some(name) if subscribes => {
-                    subscriber.prepare(&self.session.node.router, topic, name).await;
+                    subscriber.prepare(&self.session.node.push, topic, name).await;
                     subscriber.subscribe(topic, name)
                 }
                 Some(name) => {

@@ -9,7 +9,7 @@ use crate::api::slots::split_database;
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::{Command, CommandError, Expected, Key, KeyCommand, Outcome, Reply, Transaction};
-use crate::router::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
+use crate::push::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
 use crate::server::resp::clients;
 use crate::server::resp::commands::Spec;
 use crate::server::resp::errors::from_error;
@@ -75,7 +75,7 @@ impl Client {
         };
         let tracker = match previous {
             Some(previous) => previous.tracker,
-            None => self.session.node.router.tracker(self.client_id(), self.session.caller()?.clone()).await,
+            None => self.session.node.push.tracker(self.client_id(), self.session.caller()?.clone()).await,
         };
         let target = |id| {
             clients::inbox(&self.session, id).unwrap_or_else(|| {

@@ -10,8 +10,8 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{MAX_CHANNEL_LEN, Script, check_channel};
 use crate::limits::{blocking, pools};
-use crate::router::Router;
-use crate::router::scripts::cache as script_cache;
+use crate::push::Push;
+use crate::router::{REPLY_MARGIN, script_cache};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ struct Answer {
     names: Vec<Blob>,
 }
 
-impl Router {
+impl Push {
     /// Returns the number of subscribers of each channel on all reachable nodes.
     ///
     /// # Errors
@@ -86,7 +86,7 @@ impl Router {
         timeout: Duration,
     ) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
-        self.check_routes()?;
+        self.router.check_routes()?;
         Ok(self.ask_and_sum(channels.len(), Question::CountSubscribers(topic, channels), timeout).await)
     }
 
@@ -104,7 +104,7 @@ impl Router {
         filter: Option<Blob>,
         timeout: Duration,
     ) -> Result<BTreeSet<Blob>> {
-        self.check_routes()?;
+        self.router.check_routes()?;
         if filter.as_ref().is_some_and(|filter| filter.len() > MAX_FILTER_LEN) {
             let detail = format!("the pattern exceeds {MAX_FILTER_LEN} bytes");
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
@@ -149,11 +149,8 @@ impl Router {
         }
     }
 
-    pub(in crate::router) async fn serve_question(
-        &self,
-        request: rpc::RpcRequest,
-        deadline: Instant,
-    ) -> Result<rpc::RpcReply> {
+    pub async fn serve_question(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
+        let deadline = request.deadline - REPLY_MARGIN;
         let request = request.decode::<Ask>()?;
         let mut response = AskResponse::default();
         // A node may send a request to itself, because it does not know all of its own addresses.

@@ -13,7 +13,8 @@ use crate::kv::changes::{
 };
 use crate::kv::{ListEntry, Page};
 use crate::limits::{Reservation, pools};
-use crate::router::{DEFAULT_TIMEOUT, Options, Router};
+use crate::push::Push;
+use crate::router::{DEFAULT_TIMEOUT, Options};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -64,9 +65,9 @@ enum Admitted {
     Nothing,
 }
 
-/// The event stream of one client, created by [`Router::watch`]. It must be used within a Tokio `LocalSet`.
+/// The event stream of one client, created by [`Push::watch`]. It must be used within a Tokio `LocalSet`.
 pub struct Watcher {
-    router: Arc<Router>,
+    push: Arc<Push>,
     id: u64,
     caller: Caller,
     filter: Filter,
@@ -94,7 +95,7 @@ pub struct Watcher {
 
 impl Watcher {
     pub(super) fn new(
-        router: &Arc<Router>,
+        push: &Arc<Push>,
         caller: &Caller,
         (filter, values): (Filter, bool),
         (merge, listing): (Merge, Option<Box<InitialListing>>),
@@ -105,8 +106,8 @@ impl Watcher {
         let needs_cursor = listing.is_none() && !is_resumed;
         let progress_due = Instant::now() + listing.as_ref().map_or(Duration::ZERO, |_| PROGRESS_INTERVAL);
         Watcher {
-            router: Arc::clone(router),
-            id: router.watches.next_id(),
+            push: Arc::clone(push),
+            id: push.watches.next_id(),
             caller: caller.clone(),
             filter,
             values,
@@ -151,7 +152,7 @@ impl Watcher {
         // A busy watcher never has to wait, and would keep other tasks from running.
         tokio::task::coop::consume_budget().await;
         loop {
-            if self.router.host.is_stopping() {
+            if self.push.host.is_stopping() {
                 return Err(
                     Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node")
                 );
@@ -194,15 +195,15 @@ impl Watcher {
 
     /// Asks for [`EventKind::Synced`] after all changes that have been committed by now. That event is among the
     /// returned ones if there are no such changes.
-    pub(in crate::router) async fn sync(&mut self, timeout: Duration) -> Result<Vec<Event>> {
-        let cut = self.router.take_cut(&self.caller, timeout).await?;
+    pub(in crate::push) async fn sync(&mut self, timeout: Duration) -> Result<Vec<Event>> {
+        let cut = self.push.take_cut(&self.caller, timeout).await?;
         let mut events = Vec::new();
         self.merge.sync_at(&cut, &mut events);
         Ok(events)
     }
 
     /// Returns the longest time for which a group has been out of reach during this watch.
-    pub(in crate::router) fn silence(&self) -> Duration {
+    pub(in crate::push) fn silence(&self) -> Duration {
         let silent_since = self.watched.iter().map(|watched| {
             watched
                 .subscription
@@ -227,10 +228,11 @@ impl Watcher {
         let start = Instant::now();
         let result = match self.listing.as_ref().and_then(|listing| listing.query()) {
             Some(query) => {
-                let page = self.router.list_page(&self.caller, query, Options::new(DEFAULT_TIMEOUT)).await;
+                let page =
+                    self.push.router.list_page(&self.caller, query, Options::new(DEFAULT_TIMEOUT)).await;
                 page.map(|(page, _)| self.deliver_page(page, events))
             }
-            None => self.router.take_cut(&self.caller, DEFAULT_TIMEOUT).await.map(|cut| {
+            None => self.push.take_cut(&self.caller, DEFAULT_TIMEOUT).await.map(|cut| {
                 self.listing = None;
                 self.merge.sync_at(&cut, events);
                 Next::Continue
@@ -287,7 +289,7 @@ impl Watcher {
     /// Returns the position of `group` in `watched`, and subscribes to its feed if necessary.
     fn watch_group(&mut self, group: u32) -> usize {
         self.watched.binary_search_by_key(&group, |watched| watched.group).unwrap_or_else(|at| {
-            let subscription = self.router.subscribe(group, self.id, self.filter.clone(), self.wake.clone());
+            let subscription = self.push.subscribe(group, self.id, self.filter.clone(), self.wake.clone());
             let now = Instant::now();
             let watched =
                 WatchedGroup { group, subscription, subscribed_at: now, backoff_until: now, catch_up: None };
@@ -330,9 +332,9 @@ impl Watcher {
                     CatchUpRequest::Changes(self.request(group, incarnation, from))
                 }
             };
-            let router = Arc::clone(&self.router);
+            let push = Arc::clone(&self.push);
             let feed = Arc::clone(&watched.subscription.feed);
-            let catch_up = CatchUp::start(router, self.caller.clone(), feed, request, Arc::clone(&self.wake));
+            let catch_up = CatchUp::start(push, self.caller.clone(), feed, request, Arc::clone(&self.wake));
             self.watched[at].catch_up = Some(catch_up);
             return Next::Wait;
         };

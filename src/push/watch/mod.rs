@@ -18,8 +18,7 @@ pub use watcher::Watcher;
 
 use self::feed::Feed;
 use self::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
-use super::Router;
-use super::dispatcher::REPLY_MARGIN;
+use super::Push;
 use crate::access::Caller;
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
@@ -28,6 +27,7 @@ use crate::kv::changes::{
     CursorKey, Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, WatchCursor,
 };
 use crate::limits::pools;
+use crate::router::REPLY_MARGIN;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,14 +77,14 @@ impl Watches {
     }
 }
 
-impl Router {
+impl Push {
     /// Starts a watch. It sees every write that begins after this call has returned.
     ///
     /// # Errors
     ///
     /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a corrupt or forged cursor,
     /// `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many watchers, or any
-    /// error that [`Router::list`] can return.
+    /// error that [`Router::list`](crate::router::Router::list) can return.
     pub async fn watch(
         self: &Arc<Self>,
         caller: &Caller,
@@ -133,7 +133,7 @@ impl Router {
 
     /// Returns the cluster ID and the key for new cursors.
     fn cursor_identity(&self) -> Result<(String, CursorKey)> {
-        self.groups_with_slots()?;
+        self.router.groups_with_slots()?;
         let cluster = self.host.view().cluster.clone();
         match self.host.cursor_key() {
             Some(key) if !cluster.is_empty() => Ok((cluster, key)),
@@ -147,7 +147,7 @@ impl Router {
         let mut new_owners = BTreeSet::new();
         let mut earlier = None;
         loop {
-            let groups = &self.groups_with_slots()? | &new_owners;
+            let groups = &self.router.groups_with_slots()? | &new_owners;
             let timeout = deadline.remaining();
             let heads =
                 try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;

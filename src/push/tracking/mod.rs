@@ -14,7 +14,7 @@ mod tests;
 use inbox::KeyList;
 pub use inbox::{Inbox, Invalidation};
 
-use super::Router;
+use super::Push;
 use super::notifier::{Interest, Purpose};
 use crate::access::{Caller, Tenant};
 use crate::api::slots::split_database;
@@ -335,7 +335,7 @@ impl Drop for Tracker {
     }
 }
 
-impl Router {
+impl Push {
     /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
     pub async fn await_invalidations(&self) {
         self.await_notifier().await;

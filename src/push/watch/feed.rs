@@ -6,7 +6,7 @@ use crate::access::{Caller, Tenant};
 use crate::clock::Instant;
 use crate::kv::changes::{FeedPosition, Filter, Query};
 use crate::limits::{Capacity, Pool};
-use crate::router::Router;
+use crate::push::Push;
 use crate::system::scale_to_memory;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ impl Drop for Subscription {
     }
 }
 
-impl Router {
+impl Push {
     /// Subscribes watcher `id` to the feed of `group`, which is started on this thread if necessary.
     pub(super) fn subscribe(
         self: &Arc<Self>,

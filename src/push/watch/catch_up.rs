@@ -8,7 +8,7 @@ use super::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use crate::access::Caller;
 use crate::kv::Head;
 use crate::limits::{Reservation, pools};
-use crate::router::Router;
+use crate::push::Push;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(super) struct CatchUp {
 impl CatchUp {
     /// Starts `request` on this thread, and notifies `wake` when it has an outcome.
     pub(super) fn start(
-        router: Arc<Router>,
+        push: Arc<Push>,
         caller: Caller,
         feed: Arc<Feed>,
         request: CatchUpRequest,
@@ -58,7 +58,7 @@ impl CatchUp {
         let task = tokio::task::spawn_local(async move {
             let _permit = feed.catch_ups.acquire(caller.tenant(), 1).await;
             // Boxed, so that requests that wait for a permit are small.
-            let outcome = Box::pin(fetch(&router, &caller, request)).await;
+            let outcome = Box::pin(fetch(&push, &caller, request)).await;
             let weight: usize = match &outcome {
                 CatchUpResult::Fetched(Fetched::Batch { batch, .. }) => {
                     batch.records.iter().map(|(_, record)| record.weight()).sum()
@@ -90,15 +90,15 @@ impl Drop for CatchUp {
     }
 }
 
-async fn fetch(router: &Router, caller: &Caller, request: CatchUpRequest) -> CatchUpResult {
+async fn fetch(push: &Push, caller: &Caller, request: CatchUpRequest) -> CatchUpResult {
     match request {
-        CatchUpRequest::Head(group) => match router.fetch_head(caller, group, MEMBER_TIMEOUT).await {
+        CatchUpRequest::Head(group) => match push.fetch_head(caller, group, MEMBER_TIMEOUT).await {
             Ok(head) => CatchUpResult::Head(Box::new(head)),
-            Err(_) if router.is_dissolved(group) => CatchUpResult::Fetched(Fetched::Removed),
+            Err(_) if push.is_dissolved(group) => CatchUpResult::Fetched(Fetched::Removed),
             Err(_) => CatchUpResult::Failed,
         },
         CatchUpRequest::Changes(request) => {
-            router.fetch_changes(&request).await.map_or(CatchUpResult::Failed, CatchUpResult::Fetched)
+            push.fetch_changes(&request).await.map_or(CatchUpResult::Failed, CatchUpResult::Fetched)
         }
     }
 }

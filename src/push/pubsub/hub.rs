@@ -8,8 +8,8 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{Message, NOTIFICATION_CHANNELS, check_channel};
 use crate::limits::{Reservation, pools};
-use crate::router::notifier::{Interest, Purpose};
-use crate::router::{INVALIDATION_CHANNEL, Router};
+use crate::push::notifier::{Interest, Purpose};
+use crate::push::{INVALIDATION_CHANNEL, Push};
 use crate::system::scale_to_memory;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -359,7 +359,7 @@ impl Subscriber {
         self.subscriptions.each_ref().map(BTreeMap::len)
     }
 
-    /// Makes the mailbox receive the lines of [`Router::feed_monitors`].
+    /// Makes the mailbox receive the lines of [`Push::feed_monitors`].
     ///
     /// # Errors
     ///
@@ -381,10 +381,10 @@ impl Subscriber {
 
     /// Must be awaited before subscribing to `name`, so that exactly the notifications of later writes are delivered.
     /// It must be called within a Tokio `LocalSet`.
-    pub async fn prepare(&mut self, router: &Arc<Router>, topic: Topic, name: &[u8]) {
+    pub async fn prepare(&mut self, push: &Arc<Push>, topic: Topic, name: &[u8]) {
         if self.interest.is_none() && topic.covers_notifications(name) {
-            self.interest = Some(router.register_interest(Purpose::Notifications));
-            router.await_notifier().await;
+            self.interest = Some(push.register_interest(Purpose::Notifications));
+            push.await_notifier().await;
             self.hub.add_listener(self.id, &self.mailbox);
         }
     }

@@ -5,7 +5,7 @@
 //! may have missed a change, and keeps doing so for as long as it may be missing some. Subscribers that may have
 //! missed a notification are disconnected.
 
-use super::{Router, Watcher};
+use super::{Push, Watcher};
 use crate::clock::{self, Instant};
 use crate::error::Result;
 use crate::kv::NotifyFlags;
@@ -75,7 +75,7 @@ impl Notifier {
     }
 }
 
-impl Router {
+impl Push {
     /// Starts the notifier on this thread if necessary.
     pub(super) fn register_interest(self: &Arc<Self>, purpose: Purpose) -> Interest {
         let mut state = self.notifier.state.lock();

@@ -6,9 +6,10 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::{self, MAX_VALUE_BYTES, Query, ReadOutcome, RecordPage, ResetReason};
 use crate::kv::{Head, KeyspaceCommand, Reply, Transaction};
 use crate::limits::{UNCHARGED_BYTES, blocking, pools};
+use crate::push::Push;
 use crate::replica::Leader;
-use crate::router::errors::{moved, no_leader};
-use crate::router::{Options, Peer, Router, leadership};
+use crate::router::{Options, Peer, leadership};
+use crate::router::{moved, no_leader};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method};
 use crate::system::scale_to_memory;
 use serde::{Deserialize, Serialize};
@@ -64,7 +65,7 @@ pub(super) enum Fetched {
     Removed,
 }
 
-impl Router {
+impl Push {
     /// Queries the members of a group in turn, until one returns records or the leader confirms that there are
     /// none.
     pub(super) async fn fetch_changes(&self, request: &ChangesRequest) -> Result<Fetched> {
@@ -83,7 +84,7 @@ impl Router {
                 && let Some(group) = view.group(request.group)
                 && let Some(peer) = &member
             {
-                self.hints.record_leader(group, peer.index);
+                self.router.hints.record_leader(group, peer.index);
             }
             match outcome {
                 ReadOutcome::Batch(batch)
@@ -112,7 +113,8 @@ impl Router {
     /// Reads the end of a group's log linearizably.
     pub(super) async fn fetch_head(&self, caller: &Caller, group: u32, timeout: Duration) -> Result<Head> {
         let transaction = Transaction::single(KeyspaceCommand::Head);
-        match self.execute_on(caller, group, transaction, Options::new(timeout)).await?.0.into_reply() {
+        match self.router.execute_on(caller, group, transaction, Options::new(timeout)).await?.0.into_reply()
+        {
             Reply::Head(head) => Ok(*head),
             reply => Err(reply.unexpected()),
         }
@@ -122,17 +124,19 @@ impl Router {
         self.host.view().group(group).is_some_and(|group| group.members.is_empty())
     }
 
-    pub(in crate::router) async fn serve_changes(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
+    pub async fn serve_changes(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
         let request = request.decode::<ReadChanges>()?;
         Ok(rpc::RpcReply::new::<ReadChanges>(&self.read_changes(request).await?))
     }
 
     /// Returns the members to query, in order. `None` represents this node.
     fn change_sources(&self, request: &ChangesRequest) -> Vec<Option<Peer>> {
-        let mut members: Vec<_> = self.members_by_preference(request.group).into_iter().map(Some).collect();
+        let mut members: Vec<_> =
+            self.router.members_by_preference(request.group).into_iter().map(Some).collect();
         if self.host.identity().is_some_and(|identity| identity.group == request.group) {
             // A local follower is the cheapest source of old entries, but the leader has new ones first.
-            let is_leader = self.replica().is_ok_and(|replica| leadership(&replica).0 == Leader::Local);
+            let is_leader =
+                self.router.replica().is_ok_and(|replica| leadership(&replica).0 == Leader::Local);
             members.insert(if request.wait && !is_leader { members.len() } else { 0 }, None);
         }
         // The last member of a dissolved group may still be running.
@@ -146,10 +150,10 @@ impl Router {
     async fn read_changes_of(&self, peer: &Peer, request: &ChangesRequest) -> Option<ChangesResponse> {
         match self.client.call::<ReadChanges>(&peer.address, request, Instant::now() + MEMBER_TIMEOUT).await {
             Ok(response) => {
-                self.hints.record_reply(peer.index);
+                self.router.hints.record_reply(peer.index);
                 return Some(response);
             }
-            Err(CallError::NoReply(_)) => self.hints.record_silence(peer.index, self.now()),
+            Err(CallError::NoReply(_)) => self.router.hints.record_silence(peer.index, self.router.now()),
             Err(error) => log::debug!("cannot read changes from worker {}: {error}", peer.index),
         }
         None
@@ -159,7 +163,7 @@ impl Router {
     async fn read_changes(&self, request: ChangesRequest) -> Result<ChangesResponse> {
         let ChangesRequest { group, mut query, wait, is_bulk, tenant } = request;
         query.max_value = query.max_value.min(MAX_VALUE_BYTES);
-        let replica = self.replica()?;
+        let replica = self.router.replica()?;
         if self.host.identity().is_none_or(|identity| identity.group != group) {
             return Err(moved());
         }

@@ -18,8 +18,7 @@ pub use mailbox::{Delivery, Mailbox};
 
 use self::hub::{Hub, Recipients};
 use self::link::{Confirmation, Contents, Deliver, Link, Parcel, Shipment};
-use super::scripts::cache as script_cache;
-use super::{Host, Router};
+use super::Push;
 use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
 use crate::clock::{self, cpu_health, now_ms};
@@ -27,8 +26,11 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Audience, Message, Outcome, Publications, Reply, Response};
 use crate::limits::{Turn, UNCHARGED_BYTES, blocking, pools};
+use crate::router::script_cache;
+use crate::router::{Host, Publisher};
 use crate::rpc;
 use foldhash::HashMap;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,10 +52,10 @@ const MAX_INLINE_STEPS: u64 = 64 << 10;
 const MAX_SENDERS: usize = 4096;
 
 /// The pub/sub state of a node.
-pub(super) struct PubSub {
+pub struct PubSub {
     id: u64,
-    host: Arc<dyn Host>,
-    client: rpc::Client,
+    pub(super) host: Arc<dyn Host>,
+    pub(super) client: rpc::Client,
     hub: Arc<Hub>,
     /// Keyed by peer address.
     links: Mutex<HashMap<String, Arc<Link>>>,
@@ -68,7 +70,7 @@ pub(super) struct PubSub {
 
 impl PubSub {
     /// Creates the pub/sub state. `id` must be unique to this process.
-    pub(super) fn new(id: u64, host: Arc<dyn Host>, client: rpc::Client) -> Arc<PubSub> {
+    pub fn new(id: u64, host: Arc<dyn Host>, client: rpc::Client) -> Arc<PubSub> {
         Arc::new(PubSub {
             id,
             host,
@@ -194,6 +196,23 @@ impl PubSub {
         }
     }
 
+    /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.
+    async fn publish_committed(self: Arc<Self>, response: &mut Response) {
+        let Publications { messages, replies, .. } = std::mem::take(&mut response.publications);
+        let channels: Vec<_> =
+            messages.iter().map(|message| (message.channel.clone(), message.is_sharded)).collect();
+        // The messages are due even if the caller stops waiting.
+        let counts = tokio::spawn(async move { self.publish(messages).await }).await.unwrap_or_default();
+        let counts: HashMap<(Blob, bool), u64> = channels.into_iter().zip(counts).collect();
+        for (transaction, command, channel) in replies {
+            if let Some(Ok(Outcome::Executed(replies))) = response.results.get_mut(transaction)
+                && let Some(Reply::Integer(receivers)) = replies.get_mut(command)
+            {
+                *receivers = counts.get(&channel).map_or(0, |count| *count as i64);
+            }
+        }
+    }
+
     async fn deliver(&self, messages: &[Message], recipients: Recipients) -> Vec<u64> {
         let mut counts = self.hub.publish(&recipients, messages, MAX_INLINE_STEPS);
         if counts.len() < messages.len() {
@@ -213,22 +232,28 @@ impl PubSub {
     }
 }
 
-impl Audience for std::sync::Weak<Router> {
-    /// The subscribers on other nodes are not known, so there may always be one.
-    fn estimate(&self, message: &Message) -> u64 {
-        let Some(router) = self.upgrade() else { return 1 };
-        let has_others = nodes_of(&router.host.newest_view()).any(|address| address != router.host.address());
-        router.pubsub.hub.count_receivers(message, MAX_INLINE_STEPS).max(has_others.into())
-    }
-
-    fn publish(&self, messages: Vec<Message>) {
-        let Some(router) = self.upgrade() else { return };
-        let pubsub = Arc::clone(&router.pubsub);
-        router.client.spawn(async move { pubsub.publish(messages).await });
+impl Publisher for PubSub {
+    fn publish_response(self: Arc<Self>, response: &mut Response) -> BoxFuture<'_, ()> {
+        Box::pin(self.publish_committed(response))
     }
 }
 
-impl Router {
+impl Audience for std::sync::Weak<Push> {
+    /// The subscribers on other nodes are not known, so there may always be one.
+    fn estimate(&self, message: &Message) -> u64 {
+        let Some(push) = self.upgrade() else { return 1 };
+        let has_others = nodes_of(&push.host.newest_view()).any(|address| address != push.host.address());
+        push.pubsub.hub.count_receivers(message, MAX_INLINE_STEPS).max(has_others.into())
+    }
+
+    fn publish(&self, messages: Vec<Message>) {
+        let Some(push) = self.upgrade() else { return };
+        let pubsub = Arc::clone(&push.pubsub);
+        push.client.spawn(async move { pubsub.publish(messages).await });
+    }
+}
+
+impl Push {
     /// Creates a subscriber without subscriptions.
     pub fn subscriber(&self, caller: Caller) -> Subscriber {
         Subscriber::new(Arc::clone(&self.pubsub.hub), caller)
@@ -252,7 +277,7 @@ impl Router {
     /// Publishes `messages` in order, and returns the number of receivers per message. A message that fails with
     /// `Forbidden`, `RequestTooLarge` or `Overloaded` is not sent.
     pub async fn publish(&self, caller: &Caller, messages: Vec<Message>) -> Vec<Result<u64>> {
-        if let Err(error) = self.check_routes() {
+        if let Err(error) = self.router.check_routes() {
             return vec![Err(error); messages.len()];
         }
         // Reserve memory for one copy of the messages per peer connection.
@@ -281,25 +306,7 @@ impl Router {
         self.pubsub.broadcast(Contents::FlushScripts(tenant)).await;
     }
 
-    /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.
-    pub(super) async fn publish_committed(&self, response: &mut Response) {
-        let Publications { messages, replies, .. } = std::mem::take(&mut response.publications);
-        let channels: Vec<_> =
-            messages.iter().map(|message| (message.channel.clone(), message.is_sharded)).collect();
-        // The messages are due even if the caller stops waiting.
-        let pubsub = Arc::clone(&self.pubsub);
-        let counts = tokio::spawn(async move { pubsub.publish(messages).await }).await.unwrap_or_default();
-        let counts: HashMap<(Blob, bool), u64> = channels.into_iter().zip(counts).collect();
-        for (transaction, command, channel) in replies {
-            if let Some(Ok(Outcome::Executed(replies))) = response.results.get_mut(transaction)
-                && let Some(Reply::Integer(receivers)) = replies.get_mut(command)
-            {
-                *receivers = counts.get(&channel).map_or(0, |count| *count as i64);
-            }
-        }
-    }
-
-    pub(super) async fn serve_shipment(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
+    pub async fn serve_shipment(&self, request: rpc::RpcRequest) -> Result<rpc::RpcReply> {
         // A parcel that counts as received must be delivered, even if the call is cancelled.
         let receiving = tokio::spawn(Arc::clone(&self.pubsub).receive(request.decode::<Deliver>()?));
         let failed = |error| Error::new(ErrorCode::Internal, "cannot deliver messages").cause(error);
