@@ -5,6 +5,7 @@
 
 use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, split_database};
 use crate::encoding::codec::Blob;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -286,21 +287,6 @@ impl Tenant {
             _ => 1024,
         }
     }
-}
-
-/// Formats untrusted bytes for use in a message, truncating them to 200 characters and escaping control characters.
-pub fn printable(bytes: &[u8]) -> String {
-    const MAX_CHARS: usize = 200;
-    let mut text = String::new();
-    for character in String::from_utf8_lossy(&bytes[..bytes.len().min(4 * MAX_CHARS)]).chars().take(MAX_CHARS)
-    {
-        if character.is_control() {
-            text.extend(character.escape_default());
-        } else {
-            text.push(character);
-        }
-    }
-    text
 }
 
 #[cfg(test)]

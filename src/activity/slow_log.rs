@@ -4,9 +4,10 @@
 //! kept apart by tenant and by cause, and of the requests that have only waited, a few are recorded each second.
 
 use super::{Commands, Execution, Summary};
-use crate::access::{Caller, Tenant, printable};
+use crate::access::{Caller, Tenant};
 use crate::api::{Cause, JsonBytes, Phases, SlowRequest};
 use crate::clock::wall_clock_ms;
+use crate::encoding::text::printable;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

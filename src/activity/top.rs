@@ -4,9 +4,10 @@
 //! sampling costs the same at any rate. An expensive request is always sampled, and stands for itself.
 
 use super::{Commands, Execution, Summary};
-use crate::access::{Caller, printable};
+use crate::access::Caller;
 use crate::api::slots::split_database;
 use crate::api::{JsonBytes, Load, Phases, Subject, Top, TopRow};
+use crate::encoding::text::printable;
 use crate::kv::Cost;
 use parking_lot::Mutex;
 use std::cmp::Reverse;

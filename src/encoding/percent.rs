@@ -1,6 +1,6 @@
 //! Strict percent-encoding (RFC 3986, section 2.1), as used for keys in URLs, token files and archives.
 
-use crate::access::printable;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
 use std::borrow::Cow;

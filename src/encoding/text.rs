@@ -130,6 +130,21 @@ pub fn format_table(header: &str, right_aligned: &[usize], rows: impl IntoIterat
     text
 }
 
+/// Formats untrusted bytes for use in a message, truncating them to 200 characters and escaping control characters.
+pub fn printable(bytes: &[u8]) -> String {
+    const MAX_CHARS: usize = 200;
+    let mut text = String::new();
+    for character in String::from_utf8_lossy(&bytes[..bytes.len().min(4 * MAX_CHARS)]).chars().take(MAX_CHARS)
+    {
+        if character.is_control() {
+            text.extend(character.escape_default());
+        } else {
+            text.push(character);
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,10 +5,10 @@
 //! meantime.
 
 use super::{Fragment, KeyInfo};
-use crate::access::printable;
 use crate::api::BackupView;
 use crate::api::slots::slot;
 use crate::encoding::codec;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Keyspace, Snapshot, inspect};
 use crate::kv::model::Key;

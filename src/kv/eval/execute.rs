@@ -2,7 +2,8 @@
 
 use super::request::{Atomicity, Expected, Precondition, Transaction};
 use super::response::{Response, Stop};
-use crate::access::{Role, printable};
+use crate::access::Role;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::kv::txn::{Published, Txn};

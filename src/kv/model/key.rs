@@ -1,8 +1,8 @@
 //! Keys in their stored form.
 
-use crate::access::printable;
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::encoding::codec::Blob;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;

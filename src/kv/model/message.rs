@@ -3,8 +3,9 @@
 //! Messages are not stored. They are collected next to the transaction's writes, rolled back with them, and
 //! returned in its [`Response`](crate::kv::eval::Response), so the leader's router sends them only after the commit.
 
-use crate::access::{Caller, Role, printable};
+use crate::access::{Caller, Role};
 use crate::encoding::codec::Blob;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,8 @@
 //! chunk again for the next slice.
 
 use super::reader::{Reader, SLICE_BYTES};
-use crate::access::{Caller, Tenant, printable};
+use crate::access::{Caller, Tenant};
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{ChunkedValue, Pin};
 use crate::limits::{Reservation, pools};

@@ -5,9 +5,9 @@ use super::body::BodyMemory;
 use super::call::Call;
 use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
 use super::{body, observed, respond};
-use crate::access::printable;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::clock::timeout;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::dump::load;
 use crate::kv::{

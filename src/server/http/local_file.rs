@@ -5,7 +5,7 @@
 
 use super::params::content_type_of_path;
 use super::secret_files;
-use crate::access::printable;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
 use actix_web::dev::Payload;

@@ -13,7 +13,7 @@ use super::body::{self, BodyReader};
 use super::call::Call;
 use super::params::{bad_request, check_content_type, parse_ttl};
 use super::{collections, error, respond};
-use crate::access::printable;
+use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::types::export::PageQuery;
 use crate::kv::{
