@@ -475,7 +475,7 @@ fn expire(
     expiry: Expiry,
     flags: ExpireFlags,
 ) -> Result<Reply, Failure> {
-    let time = expiry.resolve(txn);
+    let time = limit_deadline(txn, expiry.resolve(txn));
     update_each(txn, hash, fields, expiry_event(txn, Some(time)), |txn, hash, field| {
         let reply = match deadline(txn, hash, field)? {
             Err(NO_FIELD) => NO_FIELD,
@@ -486,8 +486,13 @@ fn expire(
     })
 }
 
+/// Keeps a time on the group clock within what Redis loads from an export. The parser, which has no clock, accepts slightly more.
+fn limit_deadline(txn: &Txn<'_>, time: u64) -> u64 {
+    time.min(Expiry::At(MAX_EXPIRY_MS).resolve(txn))
+}
+
 fn get_expire(txn: &mut Txn<'_>, hash: Hash<'_>, fields: &[Blob], ttl: Ttl) -> Result<Reply, Failure> {
-    let time = ttl.resolve(txn, None);
+    let time = ttl.resolve(txn, None).map(|time| limit_deadline(txn, time));
     update_each(txn, hash, fields, expiry_event(txn, time), |txn, hash, field| {
         let reply = get(txn, hash, field)?;
         let has_effect = match ttl {
@@ -517,7 +522,7 @@ fn set_expire(
             }
         }
     }
-    let time = ttl.resolve(txn, None);
+    let time = ttl.resolve(txn, None).map(|time| limit_deadline(txn, time));
     let is_new = hash.len() == 0;
     for (field, value) in pairs {
         hash.insert(txn, field, value.clone())?;
