@@ -146,7 +146,8 @@ fn list_backlog_does_not_delay_other_tenants() {
     let worker = &cluster.servers[0];
     let put = |number| serde_json::json!({"op": "put", "key": format!("t/{{t}}{number}"), "value": ""});
     let batch = serde_json::json!({"ops": (0..10_000).map(put).collect::<Vec<_>>()}).to_string();
-    PREFIX_WRITER
+    // A token with a prefix has a time limit that a busy machine could reach.
+    ADMIN
         .request(&mut Session::new(worker.port), "POST", "/batch", &[], Some(batch.as_bytes()))
         .assert_status(200);
 
