@@ -80,7 +80,9 @@ impl SlotSet {
 
     /// Returns whether the sets have a slot in common.
     pub fn overlaps(&self, other: &SlotSet) -> bool {
-        self.iter().any(|slot| other.contains(slot))
+        // Of two spans that overlap, one starts within the other.
+        self.spans.iter().any(|span| other.contains(span.first))
+            || other.spans.iter().any(|span| self.contains(span.first))
     }
 
     /// Checks that the spans are in bounds and in canonical form, which deserialization does not guarantee.
