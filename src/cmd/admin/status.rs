@@ -528,8 +528,9 @@ fn worker_notes(worker: &WorkerStatus) -> String {
     };
     let mut text = String::new();
     if worker.entry.address.is_empty() {
+        let mode = if worker.entry.server { "server" } else { "worker" };
         text += &format!(
-            "{label} was on {} in the original cluster: start a server on its volume with --from-cluster, or run `catstore drain {argument}`\n",
+            "{label} was on {} in the original cluster: start a {mode} on its volume with --from-cluster, or, once its group has a quorum, run `catstore drain {argument}`\n",
             worker.entry.location.host
         );
     } else if worker.alive == Some(false) {

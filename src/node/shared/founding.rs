@@ -148,14 +148,16 @@ pub enum Wanted {
 
 impl Wanted {
     /// Turns the answer of a member of any other cluster into an error.
-    fn check(&self, address: &str, announcement: Announcement) -> Result<Announcement> {
+    fn check(&self, address: &str, announcement: Announcement, peers_option: &str) -> Result<Announcement> {
         let DirectoryState::Member { cluster, origin, .. } = &announcement.state else {
             return Ok(announcement);
         };
         let problem = match self {
             Wanted::Cluster(id) if id != cluster => format!("belongs to cluster {cluster}"),
             Wanted::CopyOf(id) if id == cluster => {
-                "belongs to the original; restart it with --from-cluster too, or name another node".to_owned()
+                format!(
+                    "belongs to the original; {peers_option} must name the nodes of the copy, and each of those needs --from-cluster"
+                )
             }
             Wanted::CopyOf(id) if origin.as_ref() != Some(id) => format!("belongs to cluster {cluster}"),
             Wanted::Any | Wanted::Cluster(_) | Wanted::CopyOf(_) => return Ok(announcement),
@@ -194,13 +196,15 @@ pub fn search(
         addresses = union(&addresses, &[own_address.to_owned()]);
         let mut answers = ask(shared, &addresses);
         for (address, answer) in &mut answers {
-            *answer = answer.clone().and_then(|announcement| wanted.check(address, announcement));
+            *answer = answer.clone().and_then(|announcement| {
+                wanted.check(address, announcement, shared.options.mode().peers_option())
+            });
         }
         let decision = decide(own_address, founders, &answers);
         if !matches!(decision, Decision::Refuse(_)) {
             refused_at = None;
         }
-        let reason = match (decision, wanted) {
+        let mut reason = match (decision, wanted) {
             (Decision::Join { cluster, masters }, _) => {
                 return Ok(Found::Cluster { cluster, masters, answers });
             }
@@ -228,6 +232,13 @@ pub fn search(
             }
             (Decision::Wait(reason) | Decision::Refuse(reason), _) => reason,
         };
+        if let Wanted::CopyOf(_) = wanted
+            && let Some(contact) = founding.some_contacts().first()
+        {
+            reason += &format!(
+                "; {contact} keeps contacting this node: stop it, or restart it with --from-cluster"
+            );
+        }
         waiter.wait(&reason)?;
     }
 }
