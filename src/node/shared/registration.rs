@@ -182,6 +182,10 @@ pub fn register(
             // The node is a follower, a closed master or a worker, and may know a leader that this node does not.
             masters = union(&masters, &view.masters);
         }
+        // That a worker is no master says nothing about the masters that it has named.
+        if error.code() == ErrorCode::NotFound && masters.len() > 1 {
+            continue;
+        }
         // Only the leader gives these answers, which say more than those of the other masters.
         if !matches!(last_error.code(), ErrorCode::NotReady | ErrorCode::DiskFull) {
             last_error = error;
