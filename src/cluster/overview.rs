@@ -270,7 +270,7 @@ impl Assessment<'_> {
         };
         has_majority(self.voters)
             && (self.outgoing_voters.is_empty() || has_majority(self.outgoing_voters))
-            && !voters_lack_entries(self.voters, live)
+            && !voters_lack_entries(self.voters, self.outgoing_voters, live)
     }
 
     /// Returns the best member to continue from, other than a sole voter.

@@ -11,14 +11,16 @@ pub(super) fn latest_config_report<'a>(
     reports.into_iter().filter(|report| !report.voters.is_empty()).max_by_key(|report| report.applied)
 }
 
-/// Returns whether a learner has applied entries that the live `voters` lack, so that they refuse to elect a leader.
+/// Returns whether a learner has applied entries that the live voters lack, so that they refuse to elect a leader.
 /// `reports` are those of the live members.
 pub(super) fn voters_lack_entries<'a>(
     voters: &[u32],
+    outgoing_voters: &[u32],
     mut reports: impl Iterator<Item = &'a WorkerReport> + Clone,
 ) -> bool {
-    let longest =
-        reports.clone().filter(|report| voters.contains(&report.index)).map(|report| report.last_index).max();
+    let votes =
+        |report: &&WorkerReport| voters.contains(&report.index) || outgoing_voters.contains(&report.index);
+    let longest = reports.clone().filter(votes).map(|report| report.last_index).max();
     reports.clone().all(|report| report.role != "leader" && report.state != "closed")
         && reports.any(|report| longest.is_some_and(|longest| report.applied > longest))
 }

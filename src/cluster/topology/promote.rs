@@ -94,7 +94,7 @@ impl Topology {
             incarnation,
             quarantined,
             voters_lack_entries: configuration
-                .is_some_and(|report| voters_lack_entries(&report.voters, live())),
+                .is_some_and(|report| voters_lack_entries(&report.voters, &report.outgoing_voters, live())),
             voters: configuration.map(|report| report.voters.clone()).unwrap_or_default(),
             outgoing_voters: configuration.map(|report| report.outgoing_voters.clone()).unwrap_or_default(),
             available: open.chain(closed.iter().copied()).collect(),
