@@ -121,12 +121,28 @@ pub fn find_cluster(
     }
     let found = match options.mode() {
         Mode::Server => search_as_server(shared, &wanted)?,
-        Mode::Master => search_as_master(shared, &wanted)?,
+        Mode::Master => search_as_master(shared, &wanted, original)?,
         Mode::Worker => search(shared, shared.address(), &options.peers, &wanted, &mut Waiter::new(shared))?,
     };
+    // `--cluster-id` may name any cluster, but the directory can pass only to a copy of its own.
+    if let Found::Cluster { cluster, answers, .. } = &found
+        && let Some(original) = original
+        && !has_copy_of(answers, &original.cluster)
+    {
+        let detail = format!("cluster {cluster} is not a copy of {}", original.cluster);
+        return Err(Error::new(ErrorCode::Conflict, detail).hint("correct or omit --cluster-id"));
+    }
     // The node will not help to create another cluster, even if this one falls silent.
     shared.founding.set_state(DirectoryState::Unknown);
     Ok(Some(found))
+}
+
+/// Returns whether one of `answers` is from a member of a copy of `cluster`.
+fn has_copy_of(answers: &[Answer], cluster: &str) -> bool {
+    let mut states = answers.iter().flat_map(|(_, answer)| answer).map(|announcement| &announcement.state);
+    states.any(
+        |state| matches!(state, DirectoryState::Member { origin: Some(origin), .. } if origin == cluster),
+    )
 }
 
 fn search_as_server(shared: &Shared, wanted: &Wanted) -> Result<Found> {
@@ -143,12 +159,19 @@ fn search_as_server(shared: &Shared, wanted: &Wanted) -> Result<Found> {
 
 /// Asks the nodes in `--join` or `--master`. If this master is one of them, a new cluster needs all of them. Otherwise, it
 /// needs none of those in `--master`, because the variable may just be set for client commands.
-fn search_as_master(shared: &Shared, wanted: &Wanted) -> Result<Found> {
+fn search_as_master(shared: &Shared, wanted: &Wanted, original: Option<&Topology>) -> Result<Found> {
     let listed = &shared.founding.peers;
     let own_answer = ask(shared, listed).into_iter().find(|answer| is_own(shared, answer));
     let is_listed = own_answer.is_some();
     let own_address = own_answer.map_or_else(|| shared.address().to_owned(), |(address, _)| address);
     let is_invited = is_listed || !shared.options.peers.is_empty();
+    // Only founders compare their snapshots, and the others give up theirs.
+    if !is_invited && original.is_some_and(|original| original.masters.len() > 1) {
+        let detail = "the original has other masters, whose directories may be newer";
+        let hint =
+            format!("give every master of the copy the same --join, which lists them all, {own_address} too");
+        return Err(Error::new(ErrorCode::Usage, detail).hint(hint));
+    }
     let founders = if is_invited { listed } else { std::slice::from_ref(&own_address) };
     let mut waiter = Waiter::new(shared);
     loop {
@@ -222,12 +245,8 @@ pub fn check_peers_agree(shared: &Shared, own_cluster: &str, known: &[String]) -
     let data = options.data.display();
     let detail =
         format!("{data} belongs to cluster {own_cluster}, but {address} belongs to cluster {cluster}");
-    let is_copy = |(_, answer): &Answer| match answer.as_ref().map(|announcement| &announcement.state) {
-        Ok(DirectoryState::Member { origin: Some(origin), .. }) => origin == own_cluster,
-        Ok(_) | Err(_) => false,
-    };
     let mut hint = format!("correct {}, or join them with an empty --data", options.mode().peers_option());
-    if answers.iter().any(is_copy) {
+    if has_copy_of(&answers, own_cluster) {
         hint = format!("that is a copy; to take part in it, add --from-cluster {own_cluster}");
     } else if options.master.is_none() {
         hint += &format!(

@@ -73,13 +73,13 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     if let Some((worker, dir)) = &worker {
         worker.store.set_info(dir, shared.instance_id);
     }
+    let original = (options.from_cluster.as_ref() == Some(&cached.cluster)).then_some(cached);
     let mut master = node.roles.master().zip(directories.master);
     if let Some((role, dir)) = master {
-        let original = (options.from_cluster.as_ref() == Some(&cached.cluster)).then_some(cached);
         let dir = prepare_master(shared, &role, dir, original)?;
         master = Some((role, dir));
     } else if cluster.is_none()
-        && let Some(Found::Cluster { cluster, .. }) = find_cluster(shared, None, None)?
+        && let Some(Found::Cluster { cluster, .. }) = find_cluster(shared, None, original.as_ref())?
     {
         shared.founding.set_cluster(cluster, options.from_cluster.clone());
     }

@@ -56,6 +56,11 @@ fn cluster_recovers_after_nodes_change_addresses() {
     restart_on_ports(&mut fleet, &ports, &[]);
     // The same, as a copy.
     let cluster = fleet.masters[0].get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
+    // One of several masters may have missed changes, so it does not create the copy alone.
+    fleet.masters[0].kill();
+    let alone = fleet.env.node_spec("master", free_port(), &["--from-cluster", &cluster]);
+    alone.data(&fleet.masters[0].data).expect_failure().assert_exit(2);
+    fleet.masters[0].restart();
     ports.rotate_left(1);
     restart_on_ports(&mut fleet, &ports, &["--from-cluster", &cluster]);
 }

@@ -44,6 +44,9 @@ fn wrong_data_directory_is_rejected_and_left_unchanged() {
     assert!(before == contents(&data), "a rejected directory was modified");
     let mut other = env.master();
     let foreign_worker = env.node_spec("worker", cluster.worker.port, &["--master", &other.port.to_string()]);
+    let other_id = other.get("/master").json()["cluster"].as_str().unwrap().to_owned();
+    let as_copy = foreign_worker.clone().data(&data).with_option("--from-cluster", &id);
+    assert_rejected(&as_copy.with_option("--cluster-id", &other_id), "is not a copy of");
     // The other master could be the worker's original master, restarted after losing its data directory, so the
     // hint mentions `--recover`.
     assert!(assert_rejected(&foreign_worker.data(&data), &id).contains("--recover 127.0.0.1:"));
