@@ -67,7 +67,7 @@ impl Routes {
             return Ok(());
         }
         Err(Error::new(ErrorCode::Starting, "the cluster is new, and not all of its peers have joined yet")
-            .hint("start every server in --peers"))
+            .hint("start every server in --peers, or every worker of a copy"))
     }
 
     /// Replaces the view if `topology` is newer, keeping the known leaders. Returns whether it was replaced.

@@ -120,11 +120,14 @@ impl Record {
 
         // The only master of a cluster has nobody to ask: its workers wait for it to vouch for them.
         let is_only_master = options.mode() == Mode::Master && cached.masters.len() == 1;
-        let reason = format!(
+        let mut reason = format!(
             "this {mode} has a new name or new peers, so {} must name a running member of its cluster, whose masters were {}; {for_copy}",
             options.mode().peers_option(),
             cached.masters.join(",")
         );
+        if options.mode() == Mode::Worker && name == shared.address() {
+            reason += "; if a new master is to --recover from this worker, add one of those to --master";
+        }
         let witnesses = union(&options.peers, &shared.founding.peers);
         let mut waiter = Waiter::new(shared);
         while !is_only_master && !members(&ask(shared, &witnesses)).any(|(_, other, _)| other == cluster) {
