@@ -74,20 +74,23 @@ fn parse_server_command(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
         ("dbsize", 1) => Ok(ScriptCall::Size),
         ("randomkey", 1) => Ok(ScriptCall::RandomKey),
         ("info", _) => parse_info(args),
-        ("echo" | "select" | "time" | "keys" | "scan" | "dbsize" | "randomkey", _) => Err(WRONG_ARITY),
-        (name, _) => Err(unavailable(name)),
+        (name, count) => Err(unavailable(name, count)),
     }
 }
 
-/// Returns the error for a command that scripts cannot call.
-fn unavailable(name: &str) -> CommandError {
-    if table::is_listed(table::NOSCRIPT_COMMANDS, name) {
+/// Returns the error for a command that scripts cannot call, or not with `count` arguments.
+fn unavailable(name: &str, count: usize) -> CommandError {
+    let forbidden = table::arity_in(table::NOSCRIPT_COMMANDS, name);
+    let Some(arity) = forbidden.or_else(|| table::arity_in(table::OTHER_SERVER_COMMANDS, name)) else {
+        return CommandError::new("ERR Unknown Redis command called from script");
+    };
+    if !arity_allows(arity, count) {
+        WRONG_ARITY
+    } else if forbidden.is_some() {
         CommandError::new("ERR This Redis command is not allowed from script")
-    } else if table::is_listed(table::OTHER_SERVER_COMMANDS, name) {
+    } else {
         // Redis would run it, so this is a limit of ours.
         CommandError::limit(format_args!("the {name} command is not allowed from script"))
-    } else {
-        CommandError::new("ERR Unknown Redis command called from script")
     }
 }
 

@@ -24,14 +24,60 @@ pub(crate) const DATA_TOPICS: &[(&str, Option<&str>, &[CommandSpec])] = &[
     ("Pub/sub", Some("pubsub"), publish::COMMANDS),
 ];
 
-/// The server's own commands that Redis forbids in scripts. Scripts and import need only their names, to tell them from
-/// unknown commands. A test in the server compares this list and the next with its table.
-pub(crate) const NOSCRIPT_COMMANDS: &str = "auth client config discard eval eval_ro evalsha evalsha_ro exec function \
-    hello latency monitor multi psubscribe punsubscribe quit reset role script ssubscribe subscribe sunsubscribe \
-    unsubscribe unwatch wait waitaof watch";
+/// The server's own commands that Redis forbids in scripts. Scripts and import need only their names and arities, to
+/// answer as Redis does. A test in the server compares this list and the next with its table.
+pub(crate) const NOSCRIPT_COMMANDS: &[(&str, i64)] = &[
+    ("auth", -2),
+    ("client", -2),
+    ("config", -2),
+    ("discard", 1),
+    ("eval", -3),
+    ("eval_ro", -3),
+    ("evalsha", -3),
+    ("evalsha_ro", -3),
+    ("exec", 1),
+    ("function", -2),
+    ("hello", -1),
+    ("latency", -2),
+    ("monitor", 1),
+    ("multi", 1),
+    ("psubscribe", -2),
+    ("punsubscribe", -1),
+    ("quit", -1),
+    ("reset", 1),
+    ("role", 1),
+    ("script", -2),
+    ("ssubscribe", -2),
+    ("subscribe", -2),
+    ("sunsubscribe", -1),
+    ("unsubscribe", -1),
+    ("unwatch", 1),
+    ("wait", 3),
+    ("waitaof", 4),
+    ("watch", -2),
+];
 /// The rest of the server's own commands.
-pub(crate) const OTHER_SERVER_COMMANDS: &str = "asking cluster command dbsize echo flushall flushdb info keys lolwut \
-    ping pubsub randomkey readonly readwrite scan select slowlog time";
+pub(crate) const OTHER_SERVER_COMMANDS: &[(&str, i64)] = &[
+    ("asking", 1),
+    ("cluster", -2),
+    ("command", -1),
+    ("dbsize", 1),
+    ("echo", 2),
+    ("flushall", -1),
+    ("flushdb", -1),
+    ("info", -1),
+    ("keys", 2),
+    ("lolwut", -1),
+    ("ping", -1),
+    ("pubsub", -2),
+    ("randomkey", 1),
+    ("readonly", 1),
+    ("readwrite", 1),
+    ("scan", -2),
+    ("select", 2),
+    ("slowlog", -2),
+    ("time", 1),
+];
 
 /// Finds a data command by name, ignoring case.
 pub(crate) fn find(name: &[u8]) -> Option<&'static CommandSpec> {
@@ -51,15 +97,17 @@ pub(crate) fn get_ignoring_case<T: Copy>(by_name: &HashMap<&[u8], T>, name: &[u8
     by_name.get(&*lower_case).copied()
 }
 
-pub(super) fn is_listed(names: &str, name: &str) -> bool {
-    names.split(' ').any(|listed| listed.eq_ignore_ascii_case(name))
+/// Returns the arity of the command `name`, if it is among `commands`.
+pub(super) fn arity_in(commands: &[(&str, i64)], name: &str) -> Option<i64> {
+    let (_, arity) = commands.iter().find(|(listed, _)| listed.eq_ignore_ascii_case(name))?;
+    Some(*arity)
 }
 
 /// Returns whether catstore has the command `name`.
 pub fn has_command(name: &str) -> bool {
     find(name.as_bytes()).is_some()
-        || is_listed(NOSCRIPT_COMMANDS, name)
-        || is_listed(OTHER_SERVER_COMMANDS, name)
+        || arity_in(NOSCRIPT_COMMANDS, name).is_some()
+        || arity_in(OTHER_SERVER_COMMANDS, name).is_some()
 }
 
 /// Parses a command on the keys of `database` that Redis has sent to a replica, or written to its append-only file.

@@ -357,10 +357,10 @@ mod tests {
             let specs = SERVER_TOPICS.iter().flat_map(|(.., specs)| *specs);
             let mut names: Vec<_> = specs
                 .filter(|spec| has_flag(spec.flags, "noscript") == noscript)
-                .map(|spec| spec.name)
+                .map(|spec| (spec.name, spec.arity))
                 .collect();
             names.sort_unstable();
-            assert_eq!(listed, names.join(" "));
+            assert_eq!(listed, names);
         }
     }
 
