@@ -200,7 +200,7 @@ fn sigma(mut x: f64) -> f64 {
         x *= x;
         previous = sum;
         sum += x * weight;
-        weight = 2.0 * weight;
+        weight *= 2.0;
     }
     sum
 }
