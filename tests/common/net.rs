@@ -198,14 +198,51 @@ impl Shared {
 
 /// Returns the inode of the loopback socket connected from port `local` to port `remote`. Both ports are
 /// needed, because connections to different destinations can share a local port.
+///
+/// It asks through sock_diag(7). Reading `/proc/net/tcp` takes seconds while other tests have many connections.
+#[cfg(target_os = "linux")]
 pub fn socket_inode(local: u16, remote: u16) -> Option<u64> {
-    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    // State 01 is ESTABLISHED. The table can be large and is read for every connection, so search it instead
-    // of parsing it.
-    let row = format!("0100007F:{local:04X} 0100007F:{remote:04X} 01 ");
-    let rest = &table[memchr::memmem::find(table.as_bytes(), row.as_bytes())? + row.len()..];
-    // Skip the queues, timer, retransmissions, UID and timeout columns.
-    rest.split_whitespace().nth(5)?.parse().ok()
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
+
+    const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
+    const NLM_F_REQUEST: [u8; 2] = 1_u16.to_ne_bytes();
+    const AF_INET: u8 = 2;
+    const IPPROTO_TCP: u8 = 6;
+    const TCP_ESTABLISHED: u8 = 1;
+    const INET_DIAG_NOCOOKIE: u8 = 0xff;
+
+    // A `struct nlmsghdr` of 16 bytes, and a `struct inet_diag_req_v2`.
+    let mut request = [0; 72];
+    request[..4].copy_from_slice(&72_u32.to_ne_bytes());
+    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY);
+    request[6..8].copy_from_slice(&NLM_F_REQUEST);
+    request[16..18].copy_from_slice(&[AF_INET, IPPROTO_TCP]);
+    request[24..26].copy_from_slice(&local.to_be_bytes());
+    request[26..28].copy_from_slice(&remote.to_be_bytes());
+    request[28..32].copy_from_slice(&Ipv4Addr::LOCALHOST.octets());
+    request[44..48].copy_from_slice(&Ipv4Addr::LOCALHOST.octets());
+    request[64..].fill(INET_DIAG_NOCOOKIE);
+    let kernel = socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC,
+        Some(netlink::SOCK_DIAG),
+    );
+    let kernel = kernel.expect("the kernel has sock_diag");
+    rustix::io::write(&kernel, &request).ok()?;
+
+    // The header, and either an error or a `struct inet_diag_msg`, which ends with the inode.
+    let mut reply = [0; 88];
+    rustix::io::read(&kernel, &mut reply).ok()?;
+    if reply[4..6] != SOCK_DIAG_BY_FAMILY || reply[17] != TCP_ESTABLISHED {
+        return None;
+    }
+    Some(u32::from_ne_bytes(*reply.last_chunk()?).into())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn socket_inode(_local: u16, _remote: u16) -> Option<u64> {
+    None
 }
 
 fn is_timeout(error: &io::Error) -> bool {
