@@ -13,9 +13,9 @@ use std::ops::Range;
 
 pub(crate) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
 
-/// The start of 2026 in Unix milliseconds. Redis rejects a delay that overflows when it is added to the current time.
-/// Parsers read no clock, so they add it to this time, and accept every delay that Redis does.
-pub(crate) const EARLIEST_NOW_MS: i64 = 1_767_225_600_000;
+/// The start of 2026 in Unix milliseconds. Scripts and import have no clock, so they use this time, and accept every delay
+/// that Redis does.
+const EARLIEST_NOW_MS: u64 = 1_767_225_600_000;
 
 /// The arguments of a request. Index 0 is the command name.
 pub(crate) struct Args<'a> {
@@ -28,6 +28,8 @@ pub(crate) struct Args<'a> {
     pub(crate) allows_scripts: bool,
     /// Whether the command comes from the replication stream or the append-only file of Redis.
     pub(crate) is_replicated: bool,
+    /// The time of the caller in Unix milliseconds. Only the commands with a delay ask for it.
+    now_ms: fn() -> u64,
 }
 
 /// How a time argument is expressed.
@@ -77,7 +79,16 @@ impl<'a> Args<'a> {
         tenant: Tenant,
         allows_scripts: bool,
     ) -> Args<'a> {
-        Args { arguments, database, tenant, allows_scripts, is_replicated: false }
+        Args { arguments, database, tenant, allows_scripts, is_replicated: false, now_ms: || EARLIEST_NOW_MS }
+    }
+
+    pub(crate) fn with_clock(self, now_ms: fn() -> u64) -> Args<'a> {
+        Args { now_ms, ..self }
+    }
+
+    /// Returns the time to which a delay is added, because Redis rejects one that then overflows.
+    pub(super) fn now_ms(&self) -> i64 {
+        (self.now_ms)() as i64
     }
 
     pub(crate) fn in_database(self, database: u8) -> Args<'a> {
@@ -86,7 +97,14 @@ impl<'a> Args<'a> {
 
     /// Wraps the arguments of a command that is called from a script.
     pub(crate) fn in_script(arguments: &'a [Bytes], database: u8) -> Args<'a> {
-        Args { arguments, database, tenant: Tenant::ADMIN, allows_scripts: false, is_replicated: false }
+        Args {
+            arguments,
+            database,
+            tenant: Tenant::ADMIN,
+            allows_scripts: false,
+            is_replicated: false,
+            now_ms: || EARLIEST_NOW_MS,
+        }
     }
 
     pub(crate) fn replicated(arguments: &'a [Bytes], database: u8) -> Args<'a> {
@@ -177,7 +195,7 @@ impl<'a> Args<'a> {
         let time = self.integer(index)?.checked_mul(factor);
         let expiry = match unit {
             TimeUnit::UnixSeconds | TimeUnit::UnixMilliseconds => time.map(Expiry::At),
-            _ => time.filter(|time| time.checked_add(EARLIEST_NOW_MS).is_some()).map(Expiry::In),
+            _ => time.filter(|time| time.checked_add(self.now_ms()).is_some()).map(Expiry::In),
         };
         expiry.ok_or_else(|| self.invalid_expiry())
     }

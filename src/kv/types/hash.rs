@@ -1,6 +1,6 @@
 //! Commands on hashes. See the `dictionary` module for the storage layout.
 
-use super::args::{Args, EARLIEST_NOW_MS, TimeUnit, excerpt, wrong_arity};
+use super::args::{Args, TimeUnit, excerpt, wrong_arity};
 use super::key::ExpireFlags;
 use super::spec::{CommandSpec, ONE_KEY, ParseResult, spec};
 use super::ttl::{Expiry, Ttl};
@@ -357,7 +357,7 @@ fn parse_field_expiry(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<E
     }
     let expiry = args.expiry(index, unit)?;
     let time = match expiry {
-        Expiry::In(delay) => delay.saturating_add(EARLIEST_NOW_MS),
+        Expiry::In(delay) => delay.saturating_add(args.now_ms()),
         Expiry::At(time) => time,
     };
     if time <= MAX_EXPIRY_MS { Ok(expiry) } else { Err(args.invalid_expiry()) }
@@ -486,7 +486,7 @@ fn expire(
     })
 }
 
-/// Keeps a time on the group clock within what Redis loads from an export. The parser, which has no clock, accepts slightly more.
+/// Keeps a time on the group clock within what Redis loads from an export. Scripts may ask for slightly more.
 fn limit_deadline(txn: &Txn<'_>, time: u64) -> u64 {
     time.min(Expiry::At(MAX_EXPIRY_MS).resolve(txn))
 }

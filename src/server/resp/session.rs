@@ -4,6 +4,7 @@ use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
 use crate::access::{Caller, Role, Tenant};
 use crate::clock;
+use crate::clock::wall_clock_ms;
 use crate::encoding::codec::Blob;
 use crate::kv::CommandError;
 use crate::kv::types::args::Args;
@@ -140,6 +141,7 @@ impl Session {
     /// Wraps the arguments of one of this client's requests.
     pub(super) fn args<'a>(&self, arguments: &'a [Bytes]) -> Args<'a> {
         Args::new(arguments, self.database, self.tenant(), !self.node.options().no_scripts)
+            .with_clock(wall_clock_ms)
     }
 
     /// Returns the options of this client's commands.

@@ -29,7 +29,7 @@ pub use info::StreamInfo;
 pub(super) use load::load;
 pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
 
-use super::args::{Args, EARLIEST_NOW_MS, SYNTAX, excerpt, wrong_arity};
+use super::args::{Args, SYNTAX, excerpt, wrong_arity};
 use super::spec::{CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseResult, spec};
 use crate::encoding::codec::{self, Blob};
 use crate::kv::model::number::parse_integer;
@@ -311,7 +311,7 @@ fn parse_read(args: &Args<'_>, in_group: bool) -> ParseResult {
         let remaining = args.len().saturating_sub(index + 1);
         index += match (&args.option(index)[..], remaining) {
             ("BLOCK", 1..) => {
-                block_ms = Some(parse_block_timeout(args.get(index + 1))?);
+                block_ms = Some(parse_block_timeout(args, args.get(index + 1))?);
                 2
             }
             ("COUNT", 1..) => {
@@ -354,13 +354,11 @@ fn parse_read(args: &Args<'_>, in_group: bool) -> ParseResult {
     Ok(StreamCommand::Read(Box::new(read)).into())
 }
 
-fn parse_block_timeout(text: &[u8]) -> Result<u64, CommandError> {
+fn parse_block_timeout(args: &Args<'_>, text: &[u8]) -> Result<u64, CommandError> {
     match parse_integer(text) {
         None => fail("ERR timeout is not an integer or out of range"),
         Some(..0) => fail("ERR timeout is negative"),
-        Some(timeout) if timeout.checked_add(EARLIEST_NOW_MS).is_none() => {
-            fail("ERR timeout is out of range")
-        }
+        Some(timeout) if timeout.checked_add(args.now_ms()).is_none() => fail("ERR timeout is out of range"),
         Some(timeout) => Ok(timeout as u64),
     }
 }
