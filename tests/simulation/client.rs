@@ -485,11 +485,14 @@ impl Client {
 
         // The connection may also break before the timeout.
         let timeout = timeout.as_micros() as u64;
-        let give_up_after = match () {
-            () if in_burst => sys.between(20, 120) * MS,
-            () if sys.one_in(6) => sys.between(50, 500) * MS,
-            () if sys.one_in(2) => timeout,
-            () => max_silence.as_micros().try_into().unwrap_or(u64::MAX),
+        let give_up_after = if in_burst {
+            sys.between(20, 120) * MS
+        } else if sys.one_in(6) {
+            sys.between(50, 500) * MS
+        } else if sys.one_in(2) {
+            timeout
+        } else {
+            max_silence.as_micros().try_into().unwrap_or(u64::MAX)
         };
         sys.after(timeout.min(give_up_after), move |world| world.on_attempt_response(client, attempt, None));
 

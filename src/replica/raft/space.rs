@@ -88,11 +88,14 @@ impl DiskAdmission {
         let rejects = |grows| {
             !self.awaits_history && DiskAdmission::new(self.free, self.reserve).admit(0, grows).is_err()
         };
-        match () {
-            () if rejects(false) => Space::Exhausted,
-            () if rejects(true) => Space::Full,
-            () if self.is_short(true) => Space::Low,
-            () => Space::Ample,
+        if rejects(false) {
+            Space::Exhausted
+        } else if rejects(true) {
+            Space::Full
+        } else if self.is_short(true) {
+            Space::Low
+        } else {
+            Space::Ample
         }
     }
 
