@@ -54,6 +54,8 @@ pub struct DiskAdmission {
     admitted: u64,
     /// Whether the watch history might be occupying space that is about to be released.
     awaits_history: bool,
+    /// Whether value-log GC may have copied values whose old files it has yet to delete.
+    awaits_gc: bool,
     /// The room that a majority of the voters has. Followers cannot reject a write, so the leader does it for them.
     pub(super) of_quorum: Space,
 }
@@ -71,16 +73,24 @@ impl DiskAdmission {
         DiskAdmission { awaits_history, ..self }
     }
 
+    /// Sets whether value-log GC might be occupying space that it will give back. To free anything on a tight disk, it
+    /// has to borrow the space that is kept for deletions, so those wait for it.
+    pub fn awaiting_gc(self, awaits_gc: bool) -> DiskAdmission {
+        DiskAdmission { awaits_gc, ..self }
+    }
+
     /// Returns whether free space is so low that part of a maximum-size batch could be rejected.
     pub fn is_short(&self, grows: bool) -> bool {
         let batch = WRITE_AMPLIFICATION * self.admitted + BATCH_MARGIN;
         self.free.is_some_and(|free| free.bytes.saturating_sub(batch) < self.required(grows))
     }
 
-    /// Whether writes must wait until the history has been released. The space used by the history cannot simply be
+    /// Whether writes must wait for the history to be released, or for GC. The space of the history cannot simply be
     /// counted as free, because it may still contain live values and the log must never run out of disk space.
     pub fn must_wait(&self, grows: bool) -> bool {
-        self.awaits_history && self.is_short(grows)
+        let needed = WRITE_AMPLIFICATION * self.admitted + self.required(false);
+        let is_exhausted = self.free.is_some_and(|free| free.bytes < needed);
+        (self.awaits_history && self.is_short(grows)) || (self.awaits_gc && is_exhausted)
     }
 
     /// Returns the room on this member's own disk. It is not full while it may yet release the history.
@@ -88,7 +98,7 @@ impl DiskAdmission {
         let rejects = |grows| {
             !self.awaits_history && DiskAdmission::new(self.free, self.reserve).admit(0, grows).is_err()
         };
-        if rejects(false) {
+        if rejects(false) && !self.awaits_gc {
             Space::Exhausted
         } else if rejects(true) {
             Space::Full
@@ -181,6 +191,17 @@ mod tests {
         }
         assert!(!space.must_wait(false), "a follower may use the reserve");
         assert!(!space.awaiting_history(false).must_wait(true), "there is nothing to wait for");
+    }
+
+    #[test]
+    fn deletes_wait_for_the_space_that_gc_has_borrowed() {
+        let disk =
+            |mib: u64| DiskAdmission::new(Some(FreeSpace { bytes: mib << 20, inodes: 100 }), 120 << 20);
+        assert!(disk(29).awaiting_gc(true).must_wait(false));
+        assert_eq!(disk(29).awaiting_gc(true).space(), Space::Full, "the leader must not reject deletes");
+        assert!(!disk(31).awaiting_gc(true).must_wait(false));
+        assert!(!disk(29).must_wait(false));
+        assert_eq!(disk(29).space(), Space::Exhausted);
     }
 
     #[test]

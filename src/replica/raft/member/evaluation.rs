@@ -72,7 +72,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries to be applied,
-    /// for a long transaction, for the write backlog to shrink, or for the watch history to be released.
+    /// for a long transaction, for the write backlog to shrink, or for disk space to be released.
     pub fn accepts_requests(&self) -> bool {
         let is_ready = || {
             self.long.is_none()

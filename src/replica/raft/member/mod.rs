@@ -251,7 +251,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
         // Drop entries for which the disk or the write buffer has no room.
         if message.get_msg_type() == MessageType::MsgAppend && self.space.must_wait(false) {
-            // The entries might not fit until the history has been released. The leader will resend them.
+            // The entries might not fit until space has been released. The leader will resend them.
             return;
         }
         if message.get_msg_type() == MessageType::MsgAppend && self.is_throttled_at(MAX_FOLLOWER_BACKLOG) {

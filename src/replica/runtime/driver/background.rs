@@ -36,6 +36,9 @@ const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
 /// that all of the free space is available to it.
 const MIN_FREE_FOR_GC_AND_COMPACTION: u64 = 512 << 20;
 
+/// After a pass of GC, its files may stay pinned, or be kept as spares until the next pass, for this many ticks.
+const TICKS_TO_RETURN_SPACE: u64 = 15;
+
 /// Unrecoverable values become eligible for another repair attempt at this interval.
 const TICKS_PER_REPAIR_RETRY: u64 = 100;
 
@@ -60,6 +63,8 @@ pub(super) struct Reclaimer {
     freed: bool,
     /// Deletion of the files that were still pinned when GC retired them.
     deletion: Task<()>,
+    /// The tick until which GC may be the reason why the disk is exhausted.
+    borrows_until: u64,
     index: Task<(Tolerance, CompactionResult)>,
     /// Whether the last compaction was abandoned for lack of disk space.
     lacks_space: bool,
@@ -280,6 +285,17 @@ where
         let Reclaimer { values, freed, .. } = &mut self.reclaimer;
         *freed = values.poll().unwrap_or(*freed);
         values.running.is_some()
+    }
+
+    /// Whether value-log GC may occupy space that it will give back. It is not to blame for a disk that was exhausted
+    /// before it began. Called once per tick, after any pass has been started.
+    pub(super) fn borrows_space(&mut self, is_disk_exhausted: bool) -> bool {
+        let Reclaimer { values, deletion, borrows_until, .. } = &mut self.reclaimer;
+        let is_working = values.running.is_some() || deletion.running.is_some();
+        if is_working && (!is_disk_exhausted || self.ticks < *borrows_until) {
+            *borrows_until = self.ticks + TICKS_TO_RETURN_SPACE;
+        }
+        self.ticks < *borrows_until
     }
 
     /// Starts a full pass of value-log GC because writes are waiting for space. Must not be called while another

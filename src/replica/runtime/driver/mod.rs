@@ -523,7 +523,6 @@ where
         self.release_backups(space.is_short(true), is_deleting);
         let awaits_history =
             self.release_history(free, space.is_short(true), is_disk_exhausted, is_deleting)?;
-        self.member.set_disk_admission(space.awaiting_history(awaits_history));
         if is_disk_exhausted {
             // The remaining space is reserved for the log.
             self.cancel_transfer.store(true, Ordering::Relaxed);
@@ -533,6 +532,8 @@ where
             self.inbox.shared.stats.lock().log_bytes = log_bytes;
             self.reclaim(free, log_bytes, is_disk_exhausted);
         }
+        let awaits_gc = self.borrows_space(is_disk_exhausted);
+        self.member.set_disk_admission(space.awaiting_history(awaits_history).awaiting_gc(awaits_gc));
         self.repair_values();
         self.publish_health(now, free);
         self.publish_membership();
