@@ -5,6 +5,7 @@
 mod activity;
 mod admin;
 mod changed_key;
+mod databases;
 mod deletion;
 mod items;
 mod json;
@@ -24,6 +25,7 @@ pub use admin::{
     RebalanceRequest, RecoverRequest,
 };
 pub use changed_key::{ChangedKey, WatchReset};
+pub use databases::{DatabasePolicy, DatabaseReport, DatabaseSettings, DatabaseStatus, Layout};
 pub use deletion::DeletedKeys;
 pub use items::{CollectionPage, Item, KeyType};
 pub use json::{

@@ -4,7 +4,7 @@
 //! the Redis Cluster specification ("Key distribution model" and "Hash tags"), so Redis Cluster clients can
 //! route requests correctly.
 //!
-//! Redis Cluster has only database 0. Here, each of the databases 1 to 15 lives in a single slot, so that
+//! Redis Cluster has only database 0. Here, each of the databases 1 to 254 has a slot of its own, so that
 //! transactions in those databases work regardless of the cluster topology.
 
 use super::slot_migration::{SlotSet, SlotSpan};
@@ -12,15 +12,18 @@ use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The number of slots in a cluster.
-pub const SLOT_COUNT: u16 = 16384;
+/// The number of slots that the keys of database 0 hash to. They are the first ones.
+pub const HASH_SLOT_COUNT: u16 = 16384;
+
+/// The number of slots in a cluster: those of database 0, and one for each other database.
+pub const SLOT_COUNT: u16 = HASH_SLOT_COUNT + DATABASE_COUNT as u16 - 1;
 
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 /// The number of Redis databases.
 pub const DATABASE_COUNT: u8 = 16;
 
-/// Keys in Redis databases 1 to 15 start with this marker and the database number. All other keys belong to
+/// Keys in Redis databases 1 to 254 start with this marker and the database number. All other keys belong to
 /// database 0. The marker is invalid UTF-8, so it cannot collide with a text key.
 pub const DATABASE_MARKER: [u8; 2] = [0xff, 0xdb];
 
@@ -49,16 +52,27 @@ pub fn split_database(key: &[u8]) -> (u8, &[u8]) {
 }
 
 /// Returns the slot that holds all keys of `database`, or `None` for database 0, which is sharded by key.
-///
-/// The slots are divided into 15 equal ranges, and each database uses the middle slot of one range.
 pub fn database_slot(database: u8) -> Option<u16> {
-    let range = SLOT_COUNT / u16::from(DATABASE_COUNT - 1);
-    (1..DATABASE_COUNT).contains(&database).then(|| u16::from(database - 1) * range + range / 2)
+    (1..DATABASE_COUNT).contains(&database).then(|| HASH_SLOT_COUNT + u16::from(database - 1))
+}
+
+/// Returns the slots that hold the keys of `database`, and no others.
+pub fn database_slots(database: u8) -> SlotSet {
+    let span = match database_slot(database) {
+        Some(slot) => SlotSpan { first: slot, last: slot },
+        None => SlotSpan { first: 0, last: HASH_SLOT_COUNT - 1 },
+    };
+    SlotSet::from_spans([span])
+}
+
+/// Returns the database that `slot` belongs to. `slot` must be below [`SLOT_COUNT`].
+pub fn database_of_slot(slot: u16) -> u8 {
+    slot.saturating_sub(HASH_SLOT_COUNT - 1) as u8
 }
 
 /// Returns the slot of a stored key, in `0..SLOT_COUNT`.
 pub fn slot(key: &[u8]) -> u16 {
-    database_slot(split_database(key).0).unwrap_or_else(|| CRC.checksum(tag(key)) % SLOT_COUNT)
+    database_slot(split_database(key).0).unwrap_or_else(|| CRC.checksum(tag(key)) % HASH_SLOT_COUNT)
 }
 
 /// Returns the part of `key` to hash: the bytes between the first `{` and the next `}`, or the entire key if
@@ -220,8 +234,9 @@ mod tests {
             }
         }
         let slots: Vec<u16> = (0..=DATABASE_COUNT).filter_map(database_slot).collect();
-        assert_eq!((slots.len(), slots[0], slots[14]), (15, 546, 15834));
-        for key in [&b"\xff\xdb"[..], b"\xff\xdb\x00a", b"\xff\xdb\x10a"] {
+        assert_eq!((slots.len(), slots[0], slots[253]), (254, HASH_SLOT_COUNT, SLOT_COUNT - 1));
+        assert!(slots.into_iter().map(database_of_slot).eq(1..DATABASE_COUNT));
+        for key in [&b"\xff\xdb"[..], b"\xff\xdb\x00a", b"\xff\xdb\xffa"] {
             assert_eq!(split_database(key), (0, key));
         }
     }

@@ -3,7 +3,7 @@
 use super::RemovalReason;
 use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
-use super::{Location, Quarantine};
+use super::{DatabaseReport, DatabaseStatus, Location, Quarantine};
 use serde::{Deserialize, Serialize};
 
 /// A process that waits for a CPU for this share of the time, in percent, counts as starved.
@@ -37,6 +37,8 @@ pub struct WorkerReport {
     pub keys: Option<u64>,
     /// The total size of keys and values in bytes, if `keys` is known.
     pub bytes: Option<u64>,
+    /// The databases that have data or a policy in the group's slots, sorted by number.
+    pub databases: Vec<DatabaseReport>,
     /// The group's version counter.
     pub version: u64,
     /// The index of the last applied log entry.
@@ -62,6 +64,8 @@ pub struct WorkerReport {
     pub snapshot: Option<SnapshotProgress>,
     /// The slots that the group owns, according to the applied state.
     pub slots: SlotSet,
+    /// Examples of commands that have used database 0 as a whole. While there are any, the group does not let it spread.
+    pub whole_uses: Vec<String>,
     /// Progress of the group's outgoing migration. Only the leader reports it.
     pub migration: Option<MigrationProgress>,
     /// The ID of the last outgoing migration that the group finished or declined.
@@ -297,6 +301,9 @@ pub struct MasterStatus {
     pub workers: Vec<WorkerStatus>,
     /// The groups, sorted by ID.
     pub groups: Vec<GroupStatus>,
+    /// Database 0, and the databases that have data, settings or tokens, sorted by number.
+    #[serde(default)]
+    pub databases: Vec<DatabaseStatus>,
     /// Slot ranges and their owners.
     pub slots: SlotTable,
     /// The index of this master, once it is known.

@@ -1,8 +1,8 @@
 //! The routing view of the cluster.
 
-use super::Location;
 use super::slot_migration::MigrationTask;
 use super::slots::{SlotTable, slot};
+use super::{DatabaseSettings, Location};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -21,6 +21,9 @@ pub struct ClusterView {
     pub groups: Vec<GroupView>,
     /// Maps each slot range to the group that owns it.
     pub slots: SlotTable,
+    /// The settings of the databases, by number.
+    #[serde(default)]
+    pub databases: BTreeMap<u8, DatabaseSettings>,
     /// Migrations in progress, sorted by ID.
     pub migrations: Vec<MigrationTask>,
     /// The ID that the next migration will receive.

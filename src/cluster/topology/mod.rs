@@ -18,6 +18,7 @@
 //! reports them in heartbeats.
 
 mod copy;
+mod databases;
 mod delta;
 mod migrate;
 mod placement;
@@ -28,6 +29,7 @@ mod register;
 mod tests;
 
 pub use copy::Origin;
+pub use databases::DatabaseToken;
 pub use delta::{DeltaSource, TopologyDelta};
 pub use promote::GroupHealth;
 pub use recover::{RecoveredTopology, recover};
@@ -35,7 +37,8 @@ pub use recover::{RecoveredTopology, recover};
 use super::messages::RegisterRequest;
 use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
 use crate::api::{
-    ClusterView, GroupView, MemberView, MigrationTask, NodeEntry, RemovalReason, SlotSet, short_name,
+    ClusterView, DatabaseSettings, GroupView, MemberView, MigrationTask, NodeEntry, RemovalReason, SlotSet,
+    short_name,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -322,6 +325,10 @@ pub struct Topology {
     pub next_master_index: u32,
     /// The cluster-wide settings.
     pub settings: Settings,
+    /// The settings of the databases, by number.
+    pub databases: BTreeMap<u8, DatabaseSettings>,
+    /// The tokens of the databases. They never enter the view.
+    pub tokens: Vec<DatabaseToken>,
     /// Unfinished migrations by ID.
     pub migrations: BTreeMap<u64, MigrationTask>,
     /// The ID that the next migration will receive. IDs start at 1; 0 is treated as 1.
@@ -622,6 +629,7 @@ impl Topology {
             masters: self.masters.clone(),
             groups: groups.into_values().collect(),
             slots: self.slots.clone(),
+            databases: self.databases.clone(),
             incarnation: self.incarnation,
             migrations: self.migrations.values().cloned().collect(),
             next_migration_id: self.next_migration_id.max(1),

@@ -491,6 +491,7 @@ impl Master {
             groups,
             migrations: planning::active_migrations(&topology, &reports),
             workers,
+            databases: Vec::new(),
             slots: topology.slots.clone(),
             index: self.index.get().copied(),
             role: stats.role.to_owned(),

@@ -297,6 +297,7 @@ impl Worker {
             term: stats.term,
             keys: has_replica.then_some(keys),
             bytes: has_replica.then_some(bytes),
+            databases: Vec::new(),
             unreferenced_bytes,
             version,
             applied: stats.applied,
@@ -320,6 +321,7 @@ impl Worker {
                 .and_then(|state| state.control.migrations.received())
                 .filter(|id| is_pending(*id)),
             awaiting_slots: published.is_some_and(|state| state.awaits_slots()),
+            whole_uses: Vec::new(),
             repaired_values: stats.repaired,
             unrecoverable_values: stats.unrecoverable,
             keeping_up: stats.keeping_up,
