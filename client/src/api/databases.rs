@@ -43,6 +43,8 @@ pub struct DatabaseSettings {
     pub pinned_to: Option<u32>,
     /// The limit, and what happens there.
     pub policy: DatabasePolicy,
+    /// How often a database with this number has been dropped. Its tokens see nothing of earlier generations.
+    pub generation: u32,
 }
 
 /// The part of a database that is in the slots of one group.

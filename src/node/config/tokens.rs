@@ -52,7 +52,7 @@ impl Tokens {
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
             admin_keys.extend((role == Role::Admin).then(|| TokenKey::new(token)));
             let hash = blake3::hash(token.as_bytes());
-            let caller = Caller::new(role, Blob::from(prefix)).in_databases(databases);
+            let caller = Caller::in_databases(role, Blob::from(prefix), databases);
             if callers.insert(hash, caller).is_some() {
                 return Err(syntax_error(format!("duplicate token on line {number}")));
             }
@@ -211,7 +211,7 @@ pub(in crate::node) mod tests {
     fn ambiguous_lines_are_rejected_without_being_quoted() {
         for text in [
             "admin xyz db=1",
-            "read xyz db=16",
+            "read xyz db=255",
             "read xyz db=",
             "read db=1",
             "read db=1 xyz",
