@@ -194,6 +194,10 @@ impl Caller {
         }
     }
 
+    pub fn has_all_databases(&self) -> bool {
+        self.databases() == Databases::ALL
+    }
+
     /// Returns whether the caller is limited neither to a prefix nor to some databases.
     pub fn has_all_keys(&self) -> bool {
         matches!(self.scope, Scope::All)

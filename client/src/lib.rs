@@ -181,8 +181,11 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Sets the bearer token that is sent with every request. By default, no token is sent.
+    /// Sets the bearer token that is sent with every request. By default, no token is sent. With the token of a
+    /// database, the client starts in that database.
     pub fn token(mut self, token: Option<String>) -> ClientBuilder {
+        let database = token.as_deref().and_then(api::database_of_token).unwrap_or(0);
+        self.client.database_prefix = api::slots::database_prefix(database);
         self.client.token = token;
         self
     }

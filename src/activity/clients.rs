@@ -1,6 +1,6 @@
 //! The Redis connections of a node.
 
-use crate::access::{Caller, Role, Tenant};
+use crate::access::{Caller, DatabaseId, Role, Tenant};
 use crate::push::Inbox;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,9 @@ pub struct Connected {
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
     pub tenant: Tenant,
+    /// See [`Caller::database_id`].
+    pub own_database: Option<DatabaseId>,
+    pub token_name: Option<Arc<str>>,
     pub name: Arc<str>,
     /// The name and the version.
     pub library: [Arc<str>; 2],
@@ -65,6 +68,7 @@ pub struct ClientReport {
     id: i64,
     address: String,
     name: String,
+    token: String,
     library: String,
     db: u8,
     age_seconds: u64,
@@ -112,11 +116,15 @@ impl Clients {
         self.0.lock().get(&id).cloned()
     }
 
-    /// Returns the clients of the viewer's tenant, oldest first. An admin gets all.
+    /// Returns the clients of the viewer's tenant or of its own database, oldest first. An admin gets all.
     pub fn visible_to(&self, viewer: &Caller) -> Vec<Arc<Connected>> {
         let mut clients: Vec<_> = self.0.lock().values().cloned().collect();
-        clients
-            .retain(|client| viewer.role == Role::Admin || client.settings.lock().tenant == viewer.tenant());
+        if viewer.role != Role::Admin {
+            clients.retain(|client| {
+                let Settings { tenant, own_database, .. } = *client.settings.lock();
+                tenant == viewer.tenant() || own_database.is_some() && own_database == viewer.database_id()
+            });
+        }
         clients
     }
 
@@ -125,13 +133,14 @@ impl Clients {
         let mut clients = self.visible_to(viewer);
         clients.sort_by_cached_key(|client| client.idle_seconds());
         let describe = |client: &Arc<Connected>| {
-            let Settings { name, library, database: db, .. } = client.settings.lock().clone();
+            let Settings { name, token_name, library, database: db, .. } = client.settings.lock().clone();
             let Progress { command, commands, .. } = *client.progress.lock();
             ClientReport {
                 node: node.to_owned(),
                 id: client.id,
                 address: client.address.to_string(),
                 name: format!("{name:.128}"),
+                token: token_name.as_deref().unwrap_or_default().to_owned(),
                 library: format!("{:.128}", library.join(" ").trim()),
                 db,
                 age_seconds: client.since.elapsed().as_secs(),

@@ -251,7 +251,7 @@ mod tests {
     impl Commands for Pipeline {
         fn summarize(&self, index: usize) -> Summary {
             let key = if index.is_multiple_of(4) { "hot".to_owned() } else { index.to_string() };
-            let client = Sender { address: String::new(), name: String::new(), protocol: String::new() };
+            let client = Sender::default();
             let audience = Audience::new(&Caller::admin(), [key.as_bytes()], true);
             Summary { audience, client, command: "get".into(), database: 0, arguments: Vec::new() }
         }

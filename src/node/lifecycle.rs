@@ -124,6 +124,7 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
                 log::info!("stopping");
                 return Ok(exit);
             }
+            Some(Event::TokenRevoked) => listener.tokens_changed(),
             Some(Event::ListenerStopped) => {
                 return Err(Error::new(ErrorCode::Io, "the HTTP server stopped unexpectedly"));
             }

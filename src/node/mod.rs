@@ -14,6 +14,7 @@
 //! | `roles` | The roles that this node has, as the router sees them |
 //! | `supervisor` | Replaces the master of a server while its worker keeps serving |
 //! | `start` | The start sequence |
+//! | `login` | Checks the tokens of clients |
 //! | `monitoring` | Health, metrics and reports |
 //! | `affinity` | One master for each Redis client that connects to several nodes |
 //! | `lifecycle` | The main thread, and graceful shutdown |
@@ -22,6 +23,7 @@
 mod affinity;
 mod config;
 mod lifecycle;
+mod login;
 mod master;
 mod monitoring;
 mod peers;
@@ -39,16 +41,17 @@ pub use config::tokens::{TokenFile, Tokens};
 pub use config::{MasterOptions, NodeOptions, SentinelOptions, WorkerOptions, shell_quote};
 pub use config::{address, tokens};
 pub use lifecycle::{Listener, run, wait_until};
+pub use login::Login;
 pub use master::recovery::recover_topology;
 pub use monitoring::failed_logins::FailedLogins;
 pub use monitoring::metrics;
 pub use monitoring::metrics::Metrics;
+pub use monitoring::reports::TokenUses;
 pub use peers::endpoints::{AdminRequest, AdminResponse, DirectoryInfo, ReportKind};
 pub use shared::{Exit, SOFTWARE_VERSION, spawn_thread, starting_error};
 pub use storage::{bootstrap, topology};
 pub use worker::NodeStats;
 
-use crate::access::Caller;
 use crate::activity::Activity;
 use crate::api::{ClusterView, MasterStatus};
 use crate::clock::Instant;
@@ -148,15 +151,6 @@ impl Node {
     /// Returns a flag that becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.shared.stopping.subscribe()
-    }
-
-    /// Returns the current permissions of `token`, or `None` if it is unknown. A node without tokens treats
-    /// every caller as an administrator.
-    pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
-        match &self.options().tokens {
-            Some(tokens) => tokens.get().authenticate(token),
-            None => Some(Caller::admin()),
-        }
     }
 
     /// Returns the value of [`Node::stopping`].

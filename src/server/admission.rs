@@ -14,6 +14,8 @@
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::is_within_share;
+use crate::node::Login;
+use crate::node::tokens::is_database_token;
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -90,8 +92,8 @@ pub struct OpenConnection {
     source: IpAddr,
     admission: Arc<Admission>,
     admitted: AtomicBool,
-    /// The token that the connection last authenticated with.
-    token: Mutex<Vec<u8>>,
+    /// What the connection last authenticated with.
+    login: Mutex<Login>,
     requests_without_permit: AtomicU32,
     /// Whether the connection speaks HTTP, which is the only protocol with an idle timeout.
     is_http: AtomicBool,
@@ -146,7 +148,7 @@ impl Admission {
             source: source_of(address.ip()),
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),
-            token: Mutex::default(),
+            login: Mutex::default(),
             requests_without_permit: AtomicU32::new(0),
             is_http: AtomicBool::new(false),
             busy: AtomicBool::new(false),
@@ -178,7 +180,7 @@ impl Admission {
     }
 
     /// Frees the client permits of connections whose token is no longer valid. Like any pending connection, they are
-    /// closed unless they authenticate in time.
+    /// closed unless they authenticate in time. Those of a database's token are closed at once.
     pub fn demote_revoked(&self, is_valid: impl Fn(&[u8]) -> bool) {
         let table = self.table.lock();
         let clients = table.entries.values().filter(|(_, state)| {
@@ -189,8 +191,13 @@ impl Admission {
         for connection in clients {
             // Hold the lock until after the demotion, so that a connection that is switching to a valid token keeps
             // its permit.
-            let token = connection.token.lock();
-            if !is_valid(&token) {
+            let login = connection.login.lock();
+            if is_valid(&login.token) {
+                continue;
+            }
+            if is_database_token(&login.token) {
+                connection.abort();
+            } else {
                 connection.demote();
             }
         }
@@ -307,14 +314,19 @@ impl OpenConnection {
         self.admitted.load(Relaxed)
     }
 
-    /// Records the token that the connection has authenticated with.
-    pub fn set_token(&self, token: &[u8]) {
-        token.clone_into(&mut self.token.lock());
+    /// Records what the connection has authenticated with.
+    pub fn set_login(&self, login: Login) {
+        *self.login.lock() = login;
+    }
+
+    /// Returns the name of the connection's token, if it has one.
+    pub fn token_name(&self) -> Option<Arc<str>> {
+        self.login.lock().name.clone()
     }
 
     /// Calls `inspect` with the token that the connection has authenticated with.
     pub fn with_token<T>(&self, inspect: impl FnOnce(&[u8]) -> T) -> T {
-        inspect(&self.token.lock())
+        inspect(&self.login.lock().token)
     }
 
     /// Takes a client permit, unless the connection already has one.
@@ -410,6 +422,7 @@ impl OpenConnection {
     /// Unregisters the connection, releasing its permit or the memory charged to it.
     pub fn release(&self) {
         self.admission.table.lock().remove(self.id);
+        self.set_login(Login::default());
     }
 
     pub fn is_http(&self) -> bool {
@@ -419,6 +432,11 @@ impl OpenConnection {
     /// Returns the number of clients that the node admits.
     pub fn client_permits(&self) -> usize {
         self.admission.client_permits
+    }
+
+    /// Returns the number of connections that `tenant` has to the node.
+    pub fn connections_of(&self, tenant: Tenant) -> usize {
+        self.admission.table.lock().admitted_by_tenant.get(&tenant).copied().unwrap_or(0)
     }
 
     /// Records that the client speaks HTTP.

@@ -3,61 +3,67 @@
 use super::admission::OpenConnection;
 use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::Node;
+use crate::node::tokens::is_database_token;
+use crate::node::{Login, Node};
 use crate::telemetry::audit;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use sha1::{Digest as _, Sha1};
 use std::borrow::Cow;
 use std::fmt::Display;
 
 /// Authenticates `connection` with `token`, and logs a failed login for `protocol` if the token is invalid. Does
 /// not acquire a connection permit.
+///
+/// # Errors
+///
+/// [`ErrorCode::Unauthorized`] or [`ErrorCode::Starting`].
 pub fn login(
     node: &Node,
     connection: &OpenConnection,
     protocol: &'static str,
     token: &[u8],
-) -> Option<Caller> {
-    let caller = node.authenticate(token);
-    match caller {
-        Some(_) => connection.set_token(token),
-        None => node.failed_logins.record(protocol, Some(connection.address)),
-    }
-    caller
+) -> Result<Caller> {
+    let Some((caller, login)) = node.log_in(token)? else {
+        node.failed_logins.record(protocol, Some(connection.address));
+        return Err(Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
+            .hint("use a token from the node's token file, or from `catstore database token`"));
+    };
+    connection.set_login(login);
+    Ok(caller)
 }
 
 /// Authenticates an HTTP request by its `Authorization` header.
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Unauthorized`] if the node requires a token and the header has no valid one.
+/// Those of [`login`], and [`ErrorCode::Unauthorized`] if the node requires a token and there is no header.
 pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Option<&[u8]>) -> Result<Caller> {
-    if node.options().tokens.is_none() {
-        return Ok(Caller::admin());
+    match authorization {
+        // A value without a scheme is not accepted, but a database's token must not be overlooked either.
+        Some(header) if is_database_token(header) => Err(missing_token("the token has no scheme")),
+        Some(header) => login(node, connection, "HTTP", &token_of(header).unwrap_or_default()),
+        // This is not logged as a failed login, because every browser starts without credentials.
+        None if node.options().tokens.is_some() => Err(missing_token("this node requires a token")),
+        None => {
+            connection.set_login(Login::default());
+            Ok(Caller::admin())
+        }
     }
-    // This is not logged as a failed login, because every browser starts without credentials.
-    let Some(authorization) = authorization else {
-        return Err(Error::new(ErrorCode::Unauthorized, "this node requires a token")
-            .hint("send Authorization: Bearer TOKEN, or pass --token-file FILE"));
-    };
-    login(node, connection, "HTTP", &token_of(authorization).unwrap_or_default()).ok_or_else(|| {
-        Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
-            .hint("use a token from the node's token file")
-    })
+}
+
+fn missing_token(detail: &str) -> Error {
+    Error::new(ErrorCode::Unauthorized, detail)
+        .hint("send Authorization: Bearer TOKEN, or pass --token-file FILE")
 }
 
 /// Describes the client of `connection` for the audit trail, by its token and its address.
 pub fn describe_client(node: &Node, connection: &OpenConnection) -> String {
-    if node.options().tokens.is_none() {
+    let Some(name) = connection.token_name() else {
         return format!("a client from {}", connection.address);
-    }
-    let token = connection.with_token(|token| {
-        let caller = node.authenticate(token);
-        let fingerprint: String = Sha1::digest(token)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{} token {fingerprint}", caller.map_or("revoked", |caller| caller.role.as_str()))
-    });
-    format!("{token} from {}", connection.address)
+    };
+    let caller = connection.with_token(|token| node.authenticate(token));
+    let role = caller.map_or("revoked", |caller| caller.role.as_str());
+    format!("{role} token {name} from {}", connection.address)
 }
 
 /// Runs `action`, after writing an audit line that names the client and `what`. A failure gets a second line.

@@ -7,7 +7,7 @@ use std::fmt;
 use std::ops::AddAssign;
 
 /// The sender of a request.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Sender {
     /// The address of its connection (`ip:port`).
     pub address: String,
@@ -15,10 +15,16 @@ pub struct Sender {
     pub name: String,
     /// `redis` or `http`.
     pub protocol: String,
+    /// The name of its token, such as `shop/worker`, or empty if it has no token.
+    #[serde(default)]
+    pub token: String,
 }
 
 impl fmt::Display for Sender {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.token.is_empty() {
+            write!(formatter, "{} at ", self.token)?;
+        }
         match self.name.as_str() {
             "" => formatter.write_str(&self.address),
             name => write!(formatter, "{} ({name})", self.address),

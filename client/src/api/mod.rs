@@ -16,6 +16,7 @@ mod removal;
 mod slot_migration;
 pub mod slots;
 mod status;
+mod tokens;
 mod verification;
 mod view;
 
@@ -42,5 +43,6 @@ pub use status::{
     ArchiveStatus, FailingRequests, GroupState, GroupStatus, MIN_STARVED_PERCENT, MasterStatus,
     MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
+pub use tokens::{DATABASE_TOKEN_PREFIX, database_of_token};
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};

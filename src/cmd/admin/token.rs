@@ -6,7 +6,7 @@ use crate::cmd::options::arg_bytes;
 use crate::cmd::terminal::output;
 use crate::encoding::percent::encode;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::tokens::DATABASES_FIELD;
+use crate::node::tokens::{DATABASES_FIELD, NAME_FIELD, new_token, parse_name};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::fs::{FileType, Mode};
 use std::ffi::OsString;
@@ -35,6 +35,9 @@ pub struct Args {
     /// Restrict the new token to these Redis databases. Without --role, it gets the write role
     #[arg(long, value_name = "N,…", group = "new")]
     db: Option<Databases>,
+    /// Name of the new token in CLIENT LIST, top, the slow log and audit lines
+    #[arg(long, value_name = "NAME", requires = "new", value_parser = parse_name)]
+    name: Option<String>,
     /// Write the token to a new file with mode 0600 instead of printing it
     #[arg(short, long, value_name = "CLIENT_FILE", requires = "new")]
     output: Option<PathBuf>,
@@ -78,7 +81,8 @@ impl Args {
         };
         let prefix = self.prefix.map(|prefix| format!(" {}", encode(arg_bytes(&prefix)).replace("%2F", "/")));
         let databases = self.db.map(|list| format!(" {DATABASES_FIELD}{list}")).unwrap_or_default();
-        let line = format!("{role} {}{}{databases}\n", new_token()?, prefix.unwrap_or_default());
+        let name = self.name.map(|name| format!(" {NAME_FIELD}{name}")).unwrap_or_default();
+        let line = format!("{role} {}{}{databases}{name}\n", new_token()?, prefix.unwrap_or_default());
         // Prepare the destination first, so that a failure does not leave an unused token in the token file.
         match &self.output {
             Some(path) => {
@@ -120,13 +124,6 @@ fn parse_shared_name(name: &str) -> Result<String, &'static str> {
         }
         domain => parse_host(domain.unwrap_or(name)).map(|_| name.to_owned()),
     }
-}
-
-fn new_token() -> Result<String> {
-    let mut random = [0; 32];
-    getrandom::fill(&mut random)
-        .map_err(|_| Error::new(ErrorCode::Io, "cannot get random bytes from the operating system"))?;
-    Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Issues a certificate for `name`, the `shared` names and the loopback address, in the directory of `file`.

@@ -27,6 +27,7 @@ pub(crate) const DATA_TOPICS: &[(&str, Option<&str>, &[CommandSpec])] = &[
 /// The server's own commands that Redis forbids in scripts. Scripts and import need only their names and arities, to
 /// answer as Redis does. A test in the server compares this list and the next with its table.
 pub(crate) const NOSCRIPT_COMMANDS: &[(&str, i64)] = &[
+    ("acl", -2),
     ("auth", -2),
     ("client", -2),
     ("config", -2),

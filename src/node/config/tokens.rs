@@ -1,15 +1,16 @@
-//! Token files.
+//! Token files, and new tokens.
 //!
-//! Each line is `ROLE TOKEN [PREFIX] [db=N,...]`. A long alphanumeric token on its own has the `admin` role, and a line
-//! that starts with `#` is a comment. The prefix is percent-encoded and applies in each of the token's databases.
+//! Each line is `ROLE TOKEN [PREFIX] [db=N,...] [name=NAME]`. A long alphanumeric token on its own has the `admin` role,
+//! and a line that starts with `#` is a comment. The prefix is percent-encoded and applies in each of the token's databases.
 
 use crate::access::{Caller, Databases, Role};
+use crate::api::{DATABASE_TOKEN_PREFIX, database_of_token};
 use crate::encoding::codec::Blob;
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::rpc::TokenKey;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,11 +21,14 @@ const MIN_BARE_TOKEN_LEN: usize = 32;
 
 /// Starts the field that limits a token to some databases.
 pub const DATABASES_FIELD: &str = "db=";
+/// Starts the field with the name of a token. A token without one is named after its line.
+pub const NAME_FIELD: &str = "name=";
+const MAX_NAME_LEN: usize = 63;
 
 /// The contents of a token file.
 pub struct Tokens {
-    /// Keyed by hash, so that the lookup time reveals nothing about a token.
-    callers: HashMap<blake3::Hash, Caller>,
+    /// The permissions and the name of each token. Keyed by hash, so that the lookup time reveals nothing about a token.
+    callers: HashMap<blake3::Hash, (Caller, Arc<str>)>,
     /// The token to authenticate with: the first one with the highest role.
     pub own: String,
     /// The keys of the admin tokens, with which other nodes authenticate.
@@ -46,14 +50,15 @@ impl Tokens {
         let mut admin_keys = Vec::new();
         let mut prefix_may_follow = false;
         for (number, line) in entries(text) {
-            let TokenEntry { token, role, prefix, databases } = parse_line(line, prefix_may_follow)
+            let TokenEntry { token, role, prefix, databases, name } = parse_line(line, prefix_may_follow)
                 .map_err(|reason| syntax_error(format!("invalid token on line {number}: {reason}")))?;
             prefix_may_follow = role < Role::Admin && prefix.is_empty();
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
             admin_keys.extend((role == Role::Admin).then(|| TokenKey::new(token)));
             let hash = blake3::hash(token.as_bytes());
             let caller = Caller::in_databases(role, Blob::from(prefix), databases);
-            if callers.insert(hash, caller).is_some() {
+            let name = name.unwrap_or_else(|| format!("line-{number}"));
+            if callers.insert(hash, (caller, name.into())).is_some() {
                 return Err(syntax_error(format!("duplicate token on line {number}")));
             }
         }
@@ -108,7 +113,50 @@ impl Tokens {
 
     /// Returns the permissions of `token`, or `None` if it is unknown.
     pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
-        self.callers.get(&blake3::hash(token)).cloned()
+        self.find(token).map(|(caller, _)| caller.clone())
+    }
+
+    /// Returns the permissions and the name of `token`.
+    pub fn find(&self, token: &[u8]) -> Option<&(Caller, Arc<str>)> {
+        self.callers.get(&blake3::hash(token))
+    }
+
+    /// Returns the databases that some token is limited to.
+    pub fn listed_databases(&self) -> BTreeSet<u8> {
+        let lists = self.callers.values().map(|(caller, _)| caller.databases());
+        lists.filter(|list| *list != Databases::ALL).flat_map(Databases::iter).collect()
+    }
+}
+
+/// Returns 256 random bits in hexadecimal.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Io`] if the operating system has no random bytes.
+pub fn new_token() -> Result<String> {
+    let mut random = [0; 32];
+    getrandom::fill(&mut random)
+        .map_err(|_| Error::new(ErrorCode::Io, "cannot get random bytes from the operating system"))?;
+    Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Returns a new token for `database`, which needs no escaping in a URL. Fails like [`new_token`].
+pub fn new_database_token(database: u8) -> Result<String> {
+    Ok(format!("{DATABASE_TOKEN_PREFIX}{database}_{}", new_token()?))
+}
+
+/// Returns whether `token` claims to be that of a database. If it is not valid, no node accepts it.
+pub fn is_database_token(token: &[u8]) -> bool {
+    token.starts_with(DATABASE_TOKEN_PREFIX.as_bytes())
+}
+
+/// Validates the name of a token in the file. It has no slash, unlike that of a database's token.
+pub fn parse_name(name: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if (1..=MAX_NAME_LEN).contains(&name.len()) && name.bytes().all(is_allowed) {
+        Ok(name.to_owned())
+    } else {
+        Err("a name must consist of 1 to 63 letters, digits, `_`, `.` and `-`")
     }
 }
 
@@ -119,7 +167,7 @@ pub fn looks_like_token_file(text: &str) -> bool {
         line.contains(char::is_whitespace)
             && parse_line(line, false).is_ok_and(|entry| entry.token.len() >= MIN_TOKEN_LEN)
     };
-    entries(text).any(|(_, line)| has_role_and_token(line))
+    entries(text).any(|(_, line)| has_role_and_token(line) || database_of_token(line).is_some())
         || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
 }
 
@@ -134,17 +182,23 @@ struct TokenEntry<'a> {
     role: Role,
     prefix: Vec<u8>,
     databases: Databases,
+    name: Option<String>,
 }
 
 /// Parses one entry, rejecting anything that could be an editing mistake that turns a guessable word into a
 /// token. `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
 fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'static str> {
     let mut fields: Vec<&str> = line.split_whitespace().collect();
+    let name = fields.pop_if(|field| field.starts_with(NAME_FIELD));
+    let name = name.map(|field| parse_name(&field[NAME_FIELD.len()..])).transpose()?;
+    if fields.iter().any(|field| field.starts_with(NAME_FIELD)) {
+        return Err("`name=` must be the last field");
+    }
     let list = fields.pop_if(|field| field.starts_with(DATABASES_FIELD));
     if fields.iter().any(|field| field.starts_with(DATABASES_FIELD))
         || list.is_some() && !matches!(fields[..], ["read" | "write", ..])
     {
-        return Err("`db=` must be the last field of a read or write token");
+        return Err("`db=` must follow a read or write token and its prefix");
     }
     let databases = list.map_or(Ok(Databases::ALL), |field| field[DATABASES_FIELD.len()..].parse())?;
     let (role, token, prefix) = match fields[..] {
@@ -166,12 +220,17 @@ fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'s
         ["read", token, prefix] => (Role::Read, token, prefix),
         _ => return Err("the role is unknown, or the line has too many fields"),
     };
+    if is_database_token(token.as_bytes()) {
+        return Err(
+            "a token that starts with `catdb` belongs to a database; put it alone in a client's file",
+        );
+    }
     if !is_token(token) {
         return Err("a token must be printable ASCII, must not be a role name, and must not start with `#`");
     }
     let prefix =
         percent::decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
-    Ok(TokenEntry { token, role, prefix, databases })
+    Ok(TokenEntry { token, role, prefix, databases, name })
 }
 
 fn is_token(word: &str) -> bool {
@@ -182,7 +241,7 @@ fn is_token(word: &str) -> bool {
 
 fn syntax_error(detail: impl Into<String>) -> Error {
     Error::new(ErrorCode::Usage, detail)
-        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX] [db=N,...]` or the same with `read`")
+        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX] [db=N,...]` or the same with `read`, and may end with `name=NAME`")
 }
 
 #[cfg(test)]
@@ -198,8 +257,11 @@ pub(in crate::node) mod tests {
     #[test]
     fn first_token_of_the_highest_role_is_used() {
         let tokens =
-            Tokens::parse("# cats\nread r a%20b/\n\n  admin first\r\nadmin second\nwrite w").unwrap();
+            Tokens::parse("# cats\nread r a%20b/\n\n  admin first\r\nadmin second\nwrite w db=3 name=app")
+                .unwrap();
         assert_eq!(tokens.own, "first");
+        assert_eq!([b"r", b"w"].map(|token| &*tokens.find(token).unwrap().1), ["line-2", "app"]);
+        assert_eq!(tokens.listed_databases(), BTreeSet::from([3]));
         let read = tokens.authenticate(b"r").unwrap();
         assert_eq!(read.role, Role::Read);
         assert!(read.check_key(b"a b/c").is_ok() && read.check_key(b"a b").is_err());
@@ -213,6 +275,10 @@ pub(in crate::node) mod tests {
             "admin xyz db=1",
             "read xyz db=255",
             "read xyz db=",
+            "read xyz name=a/b",
+            "read xyz name=a db=1",
+            "read name=xyz",
+            "write catdb1_xyz",
             "read db=1",
             "read db=1 xyz",
             "",

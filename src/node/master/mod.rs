@@ -154,7 +154,7 @@ impl Master {
             let addresses = masters.map(|(index, master)| (raft_id(*index), master.address.clone()));
             self.store.transport().set_members(addresses.collect(), HashSet::new());
             if !self.shared.is_server() {
-                self.shared.routes.update(&topology);
+                self.shared.adopt(&topology);
             }
         }
         if !self.is_retired.load(Ordering::Relaxed) {

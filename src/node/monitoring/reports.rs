@@ -14,9 +14,9 @@ use crate::router::DEFAULT_TIMEOUT;
 use crate::rpc::CallError;
 use crate::telemetry::audit;
 use futures_util::{StreamExt as _, stream};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +30,44 @@ struct ClientList {
     unreachable: Vec<String>,
 }
 
+/// When the tokens of the databases were last used. An open connection counts as a use. Times are in Unix milliseconds.
+#[derive(Debug, Default)]
+pub struct TokenUses {
+    /// By database and name. A token that no node has seen is missing.
+    pub last_used_ms: BTreeMap<(u8, String), u64>,
+    /// The latest start of a node. Uses are kept in memory, so earlier ones may have been forgotten.
+    pub since_ms: u64,
+    /// The addresses of the nodes that did not reply.
+    pub unreachable: Vec<String>,
+}
+
+/// One node's part of [`TokenUses`].
+#[derive(Serialize, Deserialize)]
+struct NodeTokenUses {
+    last_used_ms: Vec<((u8, String), u64)>,
+    since_ms: u64,
+}
+
 impl Node {
+    /// Asks all nodes when the tokens of the databases were last used. Fails like [`Node::report`].
+    pub async fn token_uses(self: &Arc<Self>) -> Result<TokenUses> {
+        let report = self.report(&Caller::admin(), ReportKind::TokenUses).await?;
+        blocking(move || {
+            let (nodes, unreachable): (Vec<NodeTokenUses>, _) =
+                serde_json::from_slice(&report).map_err(malformed)?;
+            let mut uses = TokenUses { unreachable, ..TokenUses::default() };
+            for node in nodes {
+                uses.since_ms = uses.since_ms.max(node.since_ms);
+                for (token, time) in node.last_used_ms {
+                    let latest = uses.last_used_ms.entry(token).or_default();
+                    *latest = time.max(*latest);
+                }
+            }
+            Ok(uses)
+        })
+        .await
+    }
+
     /// Returns a report in JSON, with what `viewer` may see.
     ///
     /// # Errors
@@ -90,9 +127,15 @@ pub(in crate::node) async fn own_part(
             }
             ReportKind::Top => serde_json::to_vec(&activity.top(&viewer, address)),
             ReportKind::Clients => serde_json::to_vec(&activity.clients.report(&viewer, address)),
+            ReportKind::TokenUses => serde_json::to_vec(&NodeTokenUses {
+                last_used_ms: node.shared.database_tokens.last_uses(),
+                since_ms: clock::wall_clock_ms().saturating_sub(node.started_at.elapsed().as_millis() as u64),
+            }),
             ReportKind::Events => {
-                // The requests of clients name their keys.
-                let is_visible = |event: &audit::Event| event.who == audit::CLUSTER || viewer.has_all_keys();
+                // The requests of clients name their keys, and the events of the cluster name databases.
+                let is_visible = |event: &audit::Event| {
+                    viewer.has_all_keys() || event.who == audit::CLUSTER && viewer.has_all_databases()
+                };
                 serde_json::to_vec(&audit::recent().into_iter().filter(is_visible).collect::<Vec<_>>())
             }
         };
@@ -115,6 +158,7 @@ fn merge(kind: ReportKind, parts: &[Blob], unreachable: Vec<String>) -> serde_js
             let events = audit::merge(decode::<Vec<audit::Event>>(parts)?.concat());
             serde_json::to_vec(&serde_json::json!({ "events": events, "unreachable": unreachable }))
         }
+        ReportKind::TokenUses => serde_json::to_vec(&(decode::<NodeTokenUses>(parts)?, unreachable)),
         ReportKind::Clients => {
             let clients = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
             serde_json::to_vec(&ClientList { clients, unreachable })

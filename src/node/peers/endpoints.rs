@@ -82,6 +82,7 @@ pub enum ReportKind {
     Top,
     Clients,
     Events,
+    TokenUses,
 }
 
 /// A batch of Raft messages for one member.

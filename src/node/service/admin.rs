@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::NotifyFlags;
 use crate::kv::dump::export;
 use crate::limits::blocking;
+use crate::node::login::hide_other_databases;
 use crate::node::master::requests;
 use crate::node::monitoring::{health, metrics};
 use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
@@ -87,6 +88,12 @@ impl Node {
         match (target.filter(|target| *target != self.address()), request) {
             (_, AdminRequest::BeginBackup { group }) => {
                 begin_backup_on_leader(self, group, Instant::now() + client_timeout).await
+            }
+            // Another node would not know what to leave out.
+            (_, AdminRequest::Cluster) if !caller.has_all_databases() => {
+                let mut document = describe_cluster(self)?;
+                hide_other_databases(&mut document.view, caller);
+                json(&document)
             }
             (Some(target), request) => relay(self, target, administrator, request, deadline).await,
             (None, request) => execute(self, administrator, request, deadline).await,

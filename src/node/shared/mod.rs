@@ -1,6 +1,7 @@
 //! What the roles of a node share: its options, name, routes and connections, and the steps by which either role finds
 //! its cluster and registers with it.
 
+pub mod database_tokens;
 pub mod founding;
 pub mod known_addresses;
 pub mod registration;
@@ -9,9 +10,11 @@ mod routes;
 use super::config::{Mode, NodeOptions, address};
 use super::peers::Peers;
 use crate::api::ClusterView;
+use crate::cluster::topology::Topology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::Probation;
 use crate::system::random_u64;
+use database_tokens::DatabaseTokens;
 use founding::Founding;
 use parking_lot::Mutex;
 use routes::Routes;
@@ -35,7 +38,7 @@ pub enum Exit {
     SetAside,
 }
 
-/// A reason for the main thread to shut the node down.
+/// Something that the main thread must act on.
 pub enum Event {
     /// A signal arrived, or the worker has left its group.
     Stop(Exit),
@@ -43,6 +46,8 @@ pub enum Event {
     Fatal(Error),
     /// The listener stopped accepting connections.
     ListenerStopped,
+    /// A database's token is no longer valid, so its connections must be closed.
+    TokenRevoked,
 }
 
 /// The parts of a node that do not belong to one role.
@@ -52,6 +57,7 @@ pub struct Shared {
     pub instance_id: u64,
     pub peers: Peers,
     pub routes: Routes,
+    pub database_tokens: DatabaseTokens,
     pub founding: Founding,
     /// Becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
     pub stopping: watch::Sender<bool>,
@@ -67,6 +73,7 @@ impl Shared {
             instance_id: random_u64()?,
             peers: Peers::new(&options)?,
             routes: Routes::new(options.awaits_restore),
+            database_tokens: DatabaseTokens::default(),
             founding: Founding::new(&options.host, &options.founders()),
             stopping: watch::Sender::new(false),
             address: OnceLock::new(),
@@ -94,6 +101,15 @@ impl Shared {
     /// Sets the advertised address, which never changes.
     pub fn set_address(&self, address: String) {
         let _ = self.address.set(address);
+    }
+
+    /// Adopts the tokens and the routes of `topology`, if that is newer. Returns whether it was.
+    pub fn adopt(&self, topology: &Topology) -> bool {
+        // The tokens come first, because the version of the routes confirms them.
+        if self.database_tokens.update(topology) {
+            self.notify(Event::TokenRevoked);
+        }
+        self.routes.update(topology)
     }
 
     /// Returns the cached routes.

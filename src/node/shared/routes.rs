@@ -71,7 +71,7 @@ impl Routes {
     }
 
     /// Replaces the view if `topology` is newer, keeping the known leaders. Returns whether it was replaced.
-    pub fn update(&self, topology: &Topology) -> bool {
+    pub(super) fn update(&self, topology: &Topology) -> bool {
         self.cursor_key.get_or_init(|| CursorKey::new(&topology.secret));
         let mut view = topology.view();
         let mut cached = self.view.write();

@@ -328,7 +328,7 @@ fn apply_delta(worker: &Worker, delta: &TopologyDelta) -> bool {
 
 /// Adopts and caches `topology` if it is newer. Blocks while it is written to disk.
 fn update_topology(worker: &Worker, topology: &Topology) {
-    if worker.shared.routes.update(topology) {
+    if worker.shared.adopt(topology) {
         if let Some(info) = worker.store.info() {
             save_topology(&info.data, topology);
         }

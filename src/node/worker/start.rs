@@ -47,7 +47,7 @@ pub fn serve(
     if let Some(cached) = read_topology(&path)
         && dir.identity().cluster.as_ref() == Some(&cached.cluster)
     {
-        shared.routes.update(&cached);
+        shared.adopt(&cached);
     }
 
     // Check before incrementing the start count, or a copy's start count could catch up with the original's.
@@ -74,7 +74,7 @@ pub fn serve(
         if reply.topology.group(reply.group).promoted == Some(reply.index) && dir.quarantine().is_none() {
             promote_worker(&mut dir, reply.incarnation)?;
         }
-        if shared.routes.update(&reply.topology) {
+        if shared.adopt(&reply.topology) {
             save_topology(&path, &reply.topology);
         }
     }

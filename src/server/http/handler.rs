@@ -115,13 +115,8 @@ impl Handler {
                     let failure = error
                         .as_ref()
                         .and_then(|error| Some((0, cause_of(error, status)?, summary.as_str())));
-                    let observed = Observed {
-                        request: &request,
-                        endpoint,
-                        rest,
-                        caller: &caller,
-                        address: connection.address,
-                    };
+                    let observed =
+                        Observed { request: &request, endpoint, rest, caller: &caller, connection };
                     node.activity.observe(
                         Execution { count: 1, duration_us: micros(elapsed), cost: &cost },
                         failure,

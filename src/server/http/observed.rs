@@ -7,8 +7,8 @@ use crate::api::{Cause, Sender};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode};
 use crate::kv::{Key, Transaction};
+use crate::server::admission::OpenConnection;
 use actix_web::{HttpMessage as _, HttpRequest};
-use std::net::SocketAddr;
 
 /// The first key in the body of a request, in the request's extensions.
 struct BodyKey(Key);
@@ -27,12 +27,12 @@ pub struct Observed<'a> {
     /// The raw path after the endpoint's prefix.
     pub rest: &'a str,
     pub caller: &'a Caller,
-    pub address: SocketAddr,
+    pub connection: &'a OpenConnection,
 }
 
 impl Commands for Observed<'_> {
     fn summarize(&self, _: usize) -> Summary {
-        let Observed { request, endpoint, rest, caller, address } = *self;
+        let Observed { request, endpoint, rest, caller, connection } = *self;
         let mut query = endpoint.query(request.uri().query()).unwrap_or_default();
         let database = query.namespace().unwrap_or_default();
         // The rest of a shorthand path is a value or a file.
@@ -51,7 +51,12 @@ impl Commands for Observed<'_> {
         };
         Summary {
             audience,
-            client: Sender { address: address.to_string(), name: String::new(), protocol: "http".into() },
+            client: Sender {
+                address: connection.address.to_string(),
+                name: String::new(),
+                protocol: "http".into(),
+                token: connection.token_name().as_deref().unwrap_or_default().to_owned(),
+            },
             command: format!("http {}", endpoint.label),
             database: database.0,
             arguments: shorten(arguments.clone(), arguments.count()),

@@ -6,6 +6,9 @@ use crate::kv::{CommandError, CommandErrorKind, Reply};
 
 pub(super) const NO_AUTH: CommandError =
     CommandError::new("NOAUTH Authentication required.").with_kind(CommandErrorKind::Unauthorized);
+pub(super) const WRONG_PASSWORD: CommandError =
+    CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
+        .with_kind(CommandErrorKind::Unauthorized);
 
 /// Converts a store error into an error reply.
 pub(super) fn from_error(error: &Error) -> CommandError {
@@ -69,5 +72,15 @@ pub(super) fn cause_of(error: &CommandError) -> Option<Cause> {
         | CommandErrorKind::ScriptsDisabled
         | CommandErrorKind::Unauthorized
         | CommandErrorKind::Forbidden => None,
+    }
+}
+
+/// Returns the reply to a login that has failed with `error`.
+pub(super) fn login_error(error: &Error) -> CommandError {
+    match error.code() {
+        ErrorCode::Starting => {
+            CommandError::from(format!("LOADING {error}")).with_kind(CommandErrorKind::Unavailable)
+        }
+        _ => WRONG_PASSWORD,
     }
 }

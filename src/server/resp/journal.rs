@@ -272,6 +272,7 @@ fn sender(session: &Session) -> Sender {
         address: session.connection.address.to_string(),
         name: format!("{:.128}", session.name),
         protocol: protocol.into(),
+        token: session.connection.token_name().as_deref().unwrap_or_default().to_owned(),
     }
 }
 

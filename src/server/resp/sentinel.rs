@@ -10,6 +10,7 @@
 //! the connection if it has none to name or is cut off.
 
 use super::encoder::{Encoder, Step, copy_bulk, write_number};
+use super::errors::login_error;
 use super::parser::{Arguments, Parser};
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
 use crate::api::{ClusterView, MemberView};
@@ -407,10 +408,7 @@ impl Client<'_> {
     /// Checks a password, although none is needed, so that a misconfigured client is noticed.
     fn log_in(&self, password: &[u8]) -> Result<(), CommandError> {
         let caller = auth::login(&self.sentinel.node, &self.socket.connection, "Sentinel", password);
-        caller.map(drop).ok_or(
-            CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
-                .with_kind(CommandErrorKind::Unauthorized),
-        )
+        caller.map(drop).map_err(|error| login_error(&error))
     }
 
     fn hello(&mut self, arguments: &[Bytes]) -> Result<Reply, CommandError> {

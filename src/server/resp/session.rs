@@ -17,6 +17,9 @@ use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
+/// The name of a client without a token.
+pub(super) const DEFAULT_USER: &str = "default";
+
 /// Which replies the client wants (`CLIENT REPLY`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplyMode {

@@ -107,7 +107,7 @@ const READ_COMMANDS: &str = "\
     expiretime K,function flush,get K,getrange K 0 1,info,keys K*,latency latest,memory usage K,\
     mget app/a K,multi,pexpiretime K,ping,pttl K,randomkey,readonly,readwrite,role,scan 0 match K*,\
     script flush,select 1,strlen K,substr K 0 1,time,touch K,ttl K,type K,unwatch,wait 0 0,watch app/a K,\
-    eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,hello 2,monitor,slowlog get,\
+    eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,acl whoami,hello 2,monitor,slowlog get,\
     bitcount K,bitfield_ro K get u8 0,bitpos K 1,getbit K 0,object encoding K,hexists K f,hget K f,\
     hgetall K,hkeys K,hlen K,hmget K f,hrandfield K,hscan K 0,hstrlen K f,hvals K,lindex K 0,llen K,\
     lpos K x,lrange K 0 1,scard K,sdiff app/a K,sinter app/a K,sintercard 2 app/a K,sismember K x,\

@@ -32,9 +32,9 @@ export function phaseBar(phases, requests = 1) {
 export const phaseLegend = () => html('ul', {className: 'legend muted'}, ...Object.entries(PHASES).map(
   ([name, meaning]) => html('li', {}, html('i', {'data-tint': name}), html('b', {}, name), `: ${meaning}`)));
 
-export const clientCell = ({name, address, protocol}) => [
+export const clientCell = ({name, address, protocol, token}) => [
   html('code', {}, name ? label(name, 80) : address),
-  muted([name && address, protocol === 'http' && 'HTTP'].filter(Boolean).join(', ')),
+  muted([token, name && address, protocol === 'http' && 'HTTP'].filter(Boolean).join(', ')),
 ];
 
 export const keyLink = ({db, key}) =>

@@ -50,7 +50,7 @@ function render() {
   if (!clients) return;
   const filter = byId('client-filter').value.toLowerCase();
   table.show(clients.filter(client =>
-    ['name', 'address', 'library', 'node', 'command'].some(field => client[field]?.toLowerCase().includes(filter))));
+    ['name', 'token', 'address', 'library', 'node', 'command'].some(field => client[field]?.toLowerCase().includes(filter))));
 }
 
 export function startClients(signal) {

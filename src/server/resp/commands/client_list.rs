@@ -1,7 +1,8 @@
-//! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. They cover the connections to this node that use the same token as the
-//! caller, or all of them for an admin.
+//! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. They cover the connections to this node of the caller's tenant or own
+//! database, or all of them for an admin.
 
 use super::{CommandResult, Handler, Spec, bulk, row};
+use crate::access::Role;
 use crate::activity::clients::{Connected, Progress, Settings};
 use crate::kv::types::args::{Args, SYNTAX, excerpt};
 use crate::kv::types::spec::NO_KEYS;
@@ -9,7 +10,7 @@ use crate::kv::{CommandError, Reply};
 use crate::limits::{blocking, pools};
 use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::from_error;
-use crate::server::resp::session::Session;
+use crate::server::resp::session::{DEFAULT_USER, Session};
 use std::collections::BTreeSet;
 
 /// Stands in for the row of `CLIENT`, because a long list is too much work for a network thread.
@@ -64,6 +65,7 @@ pub(super) fn info(session: &Session) -> Reply {
 fn describe(client: &Connected) -> String {
     let Settings {
         name,
+        token_name,
         library: [library, version],
         database,
         resp3,
@@ -74,11 +76,12 @@ fn describe(client: &Connected) -> String {
     let Progress { command, commands, queued, input, input_capacity, arguments, output, .. } =
         *client.progress.lock();
     let (multi, multi_bytes) = queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
+    let user = token_name.as_deref().unwrap_or(DEFAULT_USER);
     // All output is in one buffer, so there is no list of replies (`oll`).
     format!(
         "id={} addr={} laddr={} fd={} name={name} age={} idle={} flags={} db={database} sub={sub} psub={psub} \
          ssub={ssub} multi={multi} qbuf={input} qbuf-free={} argv-mem={arguments} multi-mem={multi_bytes} obl={output} \
-         oll=0 omem={output} tot-mem={} events={} cmd={} user=default redir={} resp={} lib-name={library} \
+         oll=0 omem={output} tot-mem={} events={} cmd={} user={user} redir={} resp={} lib-name={library} \
          lib-ver={version} tot-cmds={commands}\n",
         client.id,
         client.address,
@@ -106,6 +109,7 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let mut skips_self = !is_legacy;
     let mut max_age = 0;
     let mut address = None;
+    let mut user = None;
     if is_legacy {
         address = address_at(2);
     } else {
@@ -125,14 +129,26 @@ pub(super) fn kill(session: &mut Session, args: &Args<'_>) -> CommandResult {
                 }
                 ("ADDR", _) => address = address_at(index),
                 ("LADDR", _) => local_address = address_at(index),
-                ("USER", _) if args.get(index) == b"default" => {}
-                ("USER", _) => return Err(format!("ERR No such user '{}'", excerpt(args.get(index))).into()),
+                // Clients log in as the default user, whatever their token is.
+                ("USER", _) if args.get(index) == DEFAULT_USER.as_bytes() => {}
+                ("USER", _) => user = Some(args.get(index)),
                 ("SKIPME", answer @ ("YES" | "NO")) => skips_self = answer == "YES",
                 _ => return Err(SYNTAX),
             }
         }
     }
-    let mut selected = session.node.activity.clients.visible_to(session.caller()?);
+    let caller = session.caller()?;
+    let mut selected = session.node.activity.clients.visible_to(caller);
+    if caller.role == Role::Read {
+        selected.retain(|client| client.settings.lock().tenant == caller.tenant());
+    }
+    if let Some(user) = user {
+        selected
+            .retain(|client| client.settings.lock().token_name.as_deref().map(str::as_bytes) == Some(user));
+        if selected.is_empty() {
+            return Err(format!("ERR No such user '{}'", excerpt(user)).into());
+        }
+    }
     selected.retain(|client| {
         id.is_none_or(|id| id == client.id)
             && address.is_none_or(|address| address == Some(client.address))

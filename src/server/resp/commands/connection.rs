@@ -2,17 +2,20 @@
 
 use super::topology::Standing;
 use super::{Behavior, CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
+use crate::api::DATABASE_TOKEN_PREFIX;
 use crate::clock::Instant;
 use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, SYNTAX, excerpt, wrong_arity};
 use crate::kv::types::info::REDIS_VERSION;
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, CommandErrorKind, Reply};
+use crate::node::Login;
+use crate::node::tokens::is_database_token;
 use crate::server::auth;
 use crate::server::resp::blocked::Unblock;
-use crate::server::resp::errors::from_error;
+use crate::server::resp::errors::{WRONG_PASSWORD, from_error, login_error};
 use crate::server::resp::pause::{self, Scope};
-use crate::server::resp::session::{ReplyMode, Session};
+use crate::server::resp::session::{DEFAULT_USER, ReplyMode, Session};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +24,7 @@ const ANONYMOUS: &str = "noscript loading stale fast no_auth";
 const CLIENT: Spec = session("client", -2, "noscript loading stale", client);
 
 pub(super) const COMMANDS: &[Spec] = &[
+    session("acl", -2, "noscript loading stale", acl).with_secrets_after(|_| 2),
     session("auth", -2, ANONYMOUS, authenticate).with_secrets_after(|_| 1),
     CLIENT.with(&[Behavior::IgnoresPause, Behavior::KeepsCachingOverride]),
     session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))).with(&[Behavior::JoinsPipeline]),
@@ -43,7 +47,6 @@ pub(super) const COMMANDS: &[Spec] = &[
     ]),
 ];
 
-const DEFAULT_USER: &[u8] = b"default";
 /// Maximum length of a client name.
 const MAX_NAME_BYTES: usize = 1024;
 
@@ -155,6 +158,7 @@ fn quit(session: &mut Session, _: &Args<'_>) -> CommandResult {
 }
 
 fn reset(session: &mut Session, _: &Args<'_>) -> CommandResult {
+    session.connection.set_login(Login::default());
     *session = Session::new(session.node.clone(), session.connection.clone(), session.id);
     Ok(Reply::Status("RESET".into()))
 }
@@ -166,38 +170,64 @@ fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `AUTH [username] password`. The password is a token, and the username is ignored. A node without tokens has
-/// only the default user.
+/// `AUTH [username] password`. The password is a token, and the username is ignored. A client that needs no token
+/// must be the default user.
 fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
     match args.len() {
-        2 if session.node.options().tokens.is_none() => Err(CommandError::new(
+        2 if !is_checked(session, args.get(1)) => Err(CommandError::new(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure \
              your configuration is correct?",
         )),
-        2 => log_in(session, DEFAULT_USER, args.get(1)),
+        2 => log_in(session, DEFAULT_USER.as_bytes(), args.get(1)),
         3 => log_in(session, args.get(1), args.get(2)),
         _ => Err(SYNTAX),
     }
 }
 
+/// Returns whether the node takes `password` for a token. Any other password is accepted.
+fn is_checked(session: &Session, password: &[u8]) -> bool {
+    session.node.options().tokens.is_some() || is_database_token(password)
+}
+
 fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
-    const WRONG_PASSWORD: CommandError =
-        CommandError::new("WRONGPASS invalid username-password pair or user is disabled.")
-            .with_kind(CommandErrorKind::Unauthorized);
-    let caller = auth::login(&session.node, &session.connection, "Redis", token).ok_or(WRONG_PASSWORD)?;
-    if session.node.options().tokens.is_none() && user != DEFAULT_USER {
+    if !is_checked(session, token) && user != DEFAULT_USER.as_bytes() {
         return Err(WRONG_PASSWORD);
+    }
+    let is_admin_by_default = session.caller.is_some() && session.token.is_empty();
+    let caller = match auth::login(&session.node, &session.connection, "Redis", token) {
+        Ok(caller) => caller,
+        Err(error) => {
+            // Clients send commands without waiting for this reply. Those must not run with more rights than the token
+            // would have given, so the session gets one that is never valid.
+            if is_admin_by_default {
+                session.caller = None;
+                session.token = DATABASE_TOKEN_PREFIX.into();
+            }
+            return Err(login_error(&error));
+        }
+    };
+
+    // The permit counts toward the share of a tenant.
+    if caller.tenant() != session.tenant() {
+        session.connection.demote();
     }
     if let Err(error) = session.connection.admit_client(caller.tenant()) {
         session.closing = true;
         return Err(CommandError::from(format!("ERR {error}")).with_kind(CommandErrorKind::Limit));
     }
+    session.database = caller.own_database().unwrap_or(session.database);
     session.caller = Some(caller);
-    // Without a token file, any password is accepted, so there is no need to keep it for later checks.
-    if session.node.options().tokens.is_some() {
-        session.token = token.to_vec();
-    }
+    session.token = session.connection.with_token(<[u8]>::to_vec);
     Ok(Reply::Ok)
+}
+
+/// `ACL WHOAMI`. Tokens take the place of users, and are managed with the CLI.
+fn acl(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    match (&args.option(1)[..], args.len()) {
+        ("WHOAMI", 2) => Ok(bulk(session.connection.token_name().as_deref().unwrap_or(DEFAULT_USER))),
+        ("WHOAMI", _) => Err(wrong_arity("acl|whoami")),
+        _ => Err(args.unknown_subcommand()),
+    }
 }
 
 fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {

@@ -14,6 +14,12 @@ pub(super) static HELP: Spec = session("help", 2, "loading stale", reply);
 /// The help text of each command that the server answers at least in part, by lower-case name.
 const TEXTS: &[(&str, &str)] = &[
     (
+        "acl",
+        "ACL <subcommand>. Manage access with `catstore database token`. Subcommands are:
+WHOAMI
+    Return the name of this connection's token.",
+    ),
+    (
         "client",
         "CLIENT <subcommand> [<arg> ...]. Subcommands are:
 CACHING (YES|NO)
@@ -26,7 +32,7 @@ ID
     Return the ID of this connection.
 INFO
     Return information about this connection.
-KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER default] [MAXAGE <seconds>] [SKIPME (YES|NO)]
+KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER <name>] [MAXAGE <seconds>] [SKIPME (YES|NO)]
     Close connections to this node.
 LIST [TYPE (NORMAL|PUBSUB) | ID <id> ...]
     Return information about the connections to this node.

@@ -95,7 +95,7 @@ impl Client {
                 result = &mut execution => break result,
                 transferred = self.transport.transfer(max_read), if may_transfer => drop(transferred?),
                 () = next_delivery(self.subscriber.as_deref()) => self.deliver_messages().await?,
-                _ = token_checks.tick(), if node.options().tokens.is_some() => {
+                _ = token_checks.tick(), if !self.session.token.is_empty() => {
                     if self.session.check_token_unchanged().is_err() {
                         return Ok(None);
                     }

@@ -18,6 +18,7 @@ use super::pause;
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
 use super::transport::Transport;
+use crate::access::Caller;
 use crate::activity::clients::{Progress, Settings};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
@@ -251,6 +252,8 @@ impl Client {
         let subscriber = self.subscriber.as_deref();
         *self.listing.settings.lock() = Settings {
             tenant: session.tenant(),
+            own_database: session.caller.as_ref().and_then(Caller::database_id),
+            token_name: session.connection.token_name(),
             name: Arc::clone(&session.name),
             library: session.library.clone(),
             database: session.database,
@@ -310,7 +313,7 @@ impl Client {
         self.session.closing = true;
     }
 
-    /// Looks up the token again, because changes to the token file also affect open connections.
+    /// Looks up the token again, because changes to the tokens also affect open connections.
     fn refresh_caller(&mut self) {
         self.session.caller = self.session.node.authenticate(&self.session.token);
         self.transport.set_caller(self.session.caller.as_ref());

@@ -1,0 +1,76 @@
+//! Finds out who a client is. A token is either in the node's file or, if it is a database's, in the topology.
+
+use super::Node;
+use super::config::tokens::is_database_token;
+use super::shared::database_tokens::TokenInUse;
+use crate::access::Caller;
+use crate::api::ClusterView;
+use crate::error::{Error, ErrorCode, Result};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// What a connection has authenticated with. The default stands for no token.
+#[derive(Default)]
+pub struct Login {
+    pub token: Vec<u8>,
+    /// The name that the token had at the time, such as `shop/worker`.
+    pub name: Option<Arc<str>>,
+    _in_use: Option<TokenInUse>,
+}
+
+impl Node {
+    /// Returns the current permissions of `token`, or `None` if it is unknown. A node without a token file treats
+    /// every caller as an administrator, unless the token has the form of a database's.
+    pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
+        if is_database_token(token) {
+            return self.shared.database_tokens.authenticate(token);
+        }
+        match &self.options().tokens {
+            Some(tokens) => tokens.get().authenticate(token),
+            None => Some(Caller::admin()),
+        }
+    }
+
+    /// Like [`Node::authenticate`], for a client that has just presented `token`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Starting`] if the node cannot tell yet. Clients do not retry after a wrong password.
+    pub fn log_in(&self, token: &[u8]) -> Result<Option<(Caller, Login)>> {
+        let login = |name, _in_use| Login { token: token.to_vec(), name: Some(name), _in_use };
+        if is_database_token(token) {
+            if self.view().cluster.is_empty() {
+                let detail = "this node is starting, and does not know the tokens of the databases yet";
+                return Err(Error::new(ErrorCode::Starting, detail).hint("retry in a moment"));
+            }
+            let found = self.shared.database_tokens.log_in(token);
+            return Ok(found.map(|(caller, name, in_use)| (caller, login(name, Some(in_use)))));
+        }
+        Ok(match &self.options().tokens {
+            Some(tokens) => {
+                tokens.get().find(token).cloned().map(|(caller, name)| (caller, login(name, None)))
+            }
+            None => Some((Caller::admin(), Login::default())),
+        })
+    }
+
+    /// Returns the databases that a token in this node's file is limited to.
+    pub fn databases_in_token_file(&self) -> BTreeSet<u8> {
+        self.options().tokens.as_ref().map(|tokens| tokens.get().listed_databases()).unwrap_or_default()
+    }
+
+    /// Returns the cached routes, without what they say about databases that `caller` may not use.
+    pub fn view_for(&self, caller: &Caller) -> Arc<ClusterView> {
+        let mut view = self.view();
+        if !caller.has_all_databases() {
+            hide_other_databases(Arc::make_mut(&mut view), caller);
+        }
+        view
+    }
+}
+
+pub(super) fn hide_other_databases(view: &mut ClusterView, caller: &Caller) {
+    let databases = caller.databases();
+    view.databases.retain(|number, _| databases.contains(*number));
+    view.migrations.clear();
+}

@@ -1,0 +1,104 @@
+//! The tokens of the databases, as a node has them from its topology, and when each was last used.
+
+use crate::access::{Caller, DatabaseId};
+use crate::clock::wall_clock_ms;
+use crate::cluster::topology::Topology;
+use parking_lot::{Mutex, RwLock};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The valid tokens of all databases.
+#[derive(Default)]
+pub struct DatabaseTokens {
+    /// Keyed by hash, so that the lookup time reveals nothing about a token.
+    entries: RwLock<HashMap<blake3::Hash, Entry>>,
+    /// The version of the topology that the entries are from. It is locked while they are replaced.
+    version: Mutex<(u64, u64)>,
+}
+
+struct Entry {
+    caller: Caller,
+    /// Such as `shop/worker`.
+    full_name: Arc<str>,
+    /// The database, and the name within it.
+    key: (u8, String),
+    usage: Arc<Usage>,
+}
+
+#[derive(Default)]
+struct Usage {
+    connections: AtomicU64,
+    /// When a connection last ended, in Unix milliseconds, or 0.
+    ended_ms: AtomicU64,
+}
+
+/// Counts a token as being in use, until this is dropped. A connection holds one, so that its commands need not record
+/// anything, and a client that only waits counts too.
+pub struct TokenInUse(Arc<Usage>);
+
+impl Drop for TokenInUse {
+    fn drop(&mut self) {
+        self.0.ended_ms.store(wall_clock_ms(), Relaxed);
+        self.0.connections.fetch_sub(1, Relaxed);
+    }
+}
+
+impl DatabaseTokens {
+    /// Adopts the tokens of `topology`, if that is newer. Returns whether a token has been revoked.
+    pub fn update(&self, topology: &Topology) -> bool {
+        let mut version = self.version.lock();
+        if topology.version() <= *version {
+            return false;
+        }
+        *version = topology.version();
+
+        let old = self.entries.read();
+        let mut new = HashMap::new();
+        for token in &topology.tokens {
+            let Ok(hash) = blake3::Hash::from_hex(&token.hash) else { continue };
+            let number = token.database;
+            let settings = topology.databases.get(&number).cloned().unwrap_or_default();
+            let label = settings.name.unwrap_or_else(|| number.to_string());
+            let entry = Entry {
+                caller: Caller::of_database(
+                    DatabaseId { number, generation: settings.generation },
+                    token.read_only,
+                ),
+                full_name: format!("{label}/{}", token.name).into(),
+                key: (number, token.name.clone()),
+                usage: old.get(&hash).map(|entry| Arc::clone(&entry.usage)).unwrap_or_default(),
+            };
+            new.insert(hash, entry);
+        }
+        let has_revoked = old.keys().any(|hash| !new.contains_key(hash));
+        drop(old);
+        std::mem::swap(&mut *self.entries.write(), &mut new);
+        has_revoked
+    }
+
+    /// Returns the permissions of `token`, or `None` if it is unknown.
+    pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
+        let hash = blake3::hash(token);
+        self.entries.read().get(&hash).map(|entry| entry.caller.clone())
+    }
+
+    /// Like [`DatabaseTokens::authenticate`], but also returns the full name of the token, and begins a use of it.
+    pub fn log_in(&self, token: &[u8]) -> Option<(Caller, Arc<str>, TokenInUse)> {
+        let hash = blake3::hash(token);
+        let entries = self.entries.read();
+        let entry = entries.get(&hash)?;
+        entry.usage.connections.fetch_add(1, Relaxed);
+        Some((entry.caller.clone(), Arc::clone(&entry.full_name), TokenInUse(Arc::clone(&entry.usage))))
+    }
+
+    /// Returns the database and the name of each token that this process has seen, with its last use in Unix milliseconds.
+    pub fn last_uses(&self) -> Vec<((u8, String), u64)> {
+        let now = wall_clock_ms();
+        let last_use = |Entry { key, usage, .. }: &Entry| {
+            let time = if usage.connections.load(Relaxed) > 0 { now } else { usage.ended_ms.load(Relaxed) };
+            (time > 0).then(|| (key.clone(), time))
+        };
+        self.entries.read().values().filter_map(last_use).collect()
+    }
+}
