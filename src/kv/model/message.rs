@@ -3,7 +3,7 @@
 //! Messages are not stored. They are collected next to the transaction's writes, rolled back with them, and
 //! returned in its [`Response`](crate::kv::eval::Response), so the leader's router sends them only after the commit.
 
-use crate::access::{Caller, Role};
+use crate::access::{Caller, DatabaseId, Role};
 use crate::encoding::codec::Blob;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
@@ -18,7 +18,7 @@ pub const MAX_CHANNEL_BYTES: u64 = 128 << 10;
 /// The minimum number of bytes charged for a channel name. This bounds the number of messages in a transaction.
 pub const MIN_CHANNEL_COST: u64 = 16;
 
-/// A pub/sub message. Channels are shared by all databases.
+/// A pub/sub message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The name of the channel.
@@ -27,9 +27,22 @@ pub struct Message {
     pub payload: Blob,
     /// Whether the channel is one of `SPUBLISH`. Those have names of their own, but are delivered in the same way.
     pub is_sharded: bool,
+    /// The database that owns the channel. The tokens of a database have channels of their own, and all other clients
+    /// share theirs, whichever database they have selected. See [`Message::among`].
+    pub database: Option<DatabaseId>,
 }
 
 impl Message {
+    /// Creates a message on a shared channel of `PUBLISH`.
+    pub fn new(channel: Blob, payload: Blob) -> Message {
+        Message { channel, payload, is_sharded: false, database: None }
+    }
+
+    /// Moves the message to the channels that `caller` uses.
+    pub fn among(self, caller: &Caller) -> Message {
+        Message { database: caller.database_id(), ..self }
+    }
+
     /// The approximate memory usage in bytes.
     pub fn size(&self) -> usize {
         size_of::<Message>() + self.channel.len() + self.payload.len()

@@ -36,7 +36,7 @@ impl Notification {
         ];
         kinds.into_iter().filter(move |(flag, ..)| flags.contains(*flag)).map(|(_, kind, suffix, payload)| {
             let channel = [format!("__{kind}@{}__:", self.key.database()).as_bytes(), suffix].concat();
-            Message { channel: channel.into(), payload: payload.to_vec().into(), is_sharded: false }
+            Message::new(channel.into(), payload.to_vec().into())
         })
     }
 }

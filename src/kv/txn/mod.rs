@@ -579,7 +579,7 @@ impl<'a> Txn<'a> {
     pub fn publish(&mut self, message: &Message) -> Result<(), Failure> {
         message.check(self.caller)?;
         self.budget.charge_message(message)?;
-        self.overlay.messages.push(message.clone());
+        self.overlay.messages.push(message.clone().among(self.caller));
         Ok(())
     }
 

@@ -11,5 +11,5 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 ];
 
 fn parse_publish(args: &Args<'_>, is_sharded: bool) -> ParseResult {
-    Ok(Command::Publish(Message { channel: args.blob(1), payload: args.blob(2), is_sharded }))
+    Ok(Command::Publish(Message { is_sharded, ..Message::new(args.blob(1), args.blob(2)) }))
 }

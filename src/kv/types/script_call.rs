@@ -151,7 +151,8 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
     let reply = command.execute(txn)?;
     // A message is sent only after the commit, so its receivers cannot be counted.
     let Command::Publish(message) = command else { return Ok(reply) };
-    Ok(Reply::Integer(txn.config().audience.get().map_or(0, |audience| audience.estimate(message)) as i64))
+    let message = message.clone().among(txn.caller());
+    Ok(Reply::Integer(txn.config().audience.get().map_or(0, |audience| audience.estimate(&message)) as i64))
 }
 
 /// Fails unless this group owns the whole database, which `command` needs.

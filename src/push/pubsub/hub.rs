@@ -2,7 +2,7 @@
 
 use super::mailbox::{Delivery, Mailbox, SharedDelivery};
 use super::notifications::Listeners;
-use crate::access::{Caller, Tenant};
+use crate::access::{Caller, DatabaseId, Tenant};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
@@ -61,6 +61,7 @@ impl Topic {
 /// Selects channels or patterns that have subscribers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct TopicQuery {
+    pub database: Option<DatabaseId>,
     pub topic: Topic,
     pub prefix: Blob,
     pub filter: Option<Blob>,
@@ -108,7 +109,7 @@ pub(super) fn detach(message: &Message) -> Message {
         ..MIN_SHARED_PAYLOAD_BYTES => message.payload.to_vec().into(),
         MIN_SHARED_PAYLOAD_BYTES.. => message.payload.clone(),
     };
-    Message { channel: message.channel.to_vec().into(), payload, is_sharded: message.is_sharded }
+    Message { channel: message.channel.to_vec().into(), payload, ..*message }
 }
 
 /// The subscribers of one channel or pattern.
@@ -121,13 +122,16 @@ struct SubscriberSet {
     _weight: Option<Reservation>,
 }
 
+/// The subscribers by name, indexed by [`Topic`].
+type Topics = [BTreeMap<Blob, SubscriberSet>; Topic::ALL.len()];
+
 /// Delivers messages to the subscribers on this node.
 #[derive(Default)]
 pub(super) struct Hub {
-    /// Indexed by [`Topic`]. Network threads wait for this lock, so it is never held while a pattern is matched.
-    topics: RwLock<[BTreeMap<Blob, SubscriberSet>; Topic::ALL.len()]>,
+    /// By [`Message::database`]. Network threads wait for this lock, so it is never held while a pattern is matched.
+    topics: RwLock<BTreeMap<Option<DatabaseId>, Topics>>,
     mailboxes: Mutex<BTreeMap<SubscriberId, Arc<Mailbox>>>,
-    /// A tenant is never removed, but the token file has few of them.
+    /// A tenant is never removed, but only an operator can add one.
     pub(super) listeners: Mutex<BTreeMap<Tenant, Listeners>>,
     next_id: AtomicU64,
     /// The subscribers that have sent `MONITOR`, and whether there are any. Every request reads the latter.
@@ -144,11 +148,8 @@ impl Hub {
         let mut total = 0;
         for message in messages {
             let mut matching = Vec::new();
-            let patterns = if message.is_sharded {
-                Vec::new()
-            } else {
-                self.candidate_patterns(recipients, &message.channel)
-            };
+            let patterns =
+                if message.is_sharded { Vec::new() } else { self.candidate_patterns(recipients, message) };
             for (pattern, literal_len) in patterns {
                 match matcher.matches(&pattern[literal_len..], &message.channel[literal_len..]) {
                     Ok(true) => matching.push(pattern),
@@ -182,25 +183,28 @@ impl Hub {
         let mut patterns = if message.is_sharded {
             Vec::new()
         } else {
-            self.candidate_patterns(&Recipients::all(), &message.channel)
+            self.candidate_patterns(&Recipients::all(), message)
         };
         let mut matcher = glob::limited_to(max_steps);
         patterns.retain(|(pattern, _)| matcher.matches(pattern, &message.channel).unwrap_or(true));
-        self.count_subscribers(topic, std::slice::from_ref(&message.channel))[0] + patterns.len() as u64
+        self.count_subscribers(message.database, topic, std::slice::from_ref(&message.channel))[0]
+            + patterns.len() as u64
     }
 
-    /// Returns the patterns whose literal prefix matches `channel`, each with the length of that prefix.
-    fn candidate_patterns(&self, recipients: &Recipients, channel: &[u8]) -> Vec<(Blob, usize)> {
-        let [_, patterns, _] = &*self.topics.read();
+    /// Returns the patterns whose literal prefix matches the channel of `message`, each with the length of that prefix.
+    fn candidate_patterns(&self, recipients: &Recipients, message: &Message) -> Vec<(Blob, usize)> {
+        let topics = self.topics.read();
+        let Some([_, patterns, _]) = topics.get(&message.database) else { return Vec::new() };
         let candidates =
-            patterns.iter().filter(|(pattern, set)| channel.starts_with(&pattern[..set.literal_len]));
+            patterns.iter().filter(|(pattern, set)| message.channel.starts_with(&pattern[..set.literal_len]));
         let candidates = candidates.filter(|(_, set)| recipients.among(&set.mailboxes).next().is_some());
         candidates.map(|(pattern, set)| (pattern.clone(), set.literal_len)).collect()
     }
 
     /// Queues `message` for the subscribers of its channel and of the `matching` patterns, and counts them.
     fn deliver(&self, recipients: &Recipients, message: &Message, matching: Vec<Blob>) -> u64 {
-        let [channels, patterns, shard_channels] = &*self.topics.read();
+        let topics = self.topics.read();
+        let Some([channels, patterns, shard_channels]) = topics.get(&message.database) else { return 0 };
         let channels = if message.is_sharded { shard_channels } else { channels };
         let exact = channels.get(&message.channel).map(|set| (None, set));
         let matching =
@@ -219,7 +223,7 @@ impl Hub {
 
     /// Queues `line` as the payload of a message for the monitors that `may_read` it.
     pub(super) fn feed_monitors(&self, line: Blob, may_read: impl Fn(&Caller) -> bool) {
-        let message = Message { channel: Blob::default(), payload: line, is_sharded: false };
+        let message = Message::new(Blob::default(), line);
         let monitors = self.monitors.read();
         let readers: Vec<_> = monitors.values().filter(|mailbox| may_read(&mailbox.caller)).collect();
         self.enqueue(&Delivery { pattern: None, message }, &readers);
@@ -265,21 +269,33 @@ impl Hub {
         memory
     }
 
-    pub(super) fn count_subscribers(&self, topic: Topic, names: &[Blob]) -> Vec<u64> {
-        let channels = &self.topics.read()[topic as usize];
+    pub(super) fn count_subscribers(
+        &self,
+        database: Option<DatabaseId>,
+        topic: Topic,
+        names: &[Blob],
+    ) -> Vec<u64> {
+        let topics = self.topics.read();
+        let Some(topics) = topics.get(&database) else { return vec![0; names.len()] };
+        let channels = &topics[topic as usize];
         let count = |name| channels.get::<Blob>(name).map_or(0, |set| set.mailboxes.len() as u64);
         names.iter().map(count).collect()
     }
 
     /// Returns the selected names. This is too slow for a network thread.
-    pub(super) fn list(&self, TopicQuery { topic, prefix, filter, .. }: &TopicQuery) -> Result<Vec<Blob>> {
+    pub(super) fn list(
+        &self,
+        TopicQuery { database, topic, prefix, filter, .. }: &TopicQuery,
+    ) -> Result<Vec<Blob>> {
         let mut matcher = glob::limited_to(MAX_LISTING_STEPS);
         let mut names = Vec::new();
         let mut bytes = 0;
         let mut from = Bound::Included(prefix.clone());
         loop {
             let page: Vec<Blob> = {
-                let sets = &self.topics.read()[*topic as usize];
+                let topics = self.topics.read();
+                let Some(topics) = topics.get(database) else { return Ok(names) };
+                let sets = &topics[*topic as usize];
                 let rest = sets.range((from, Bound::Unbounded)).map(|(name, _)| name);
                 rest.take_while(|name| name.starts_with(prefix)).take(LISTING_PAGE_LEN).cloned().collect()
             };
@@ -298,12 +314,17 @@ impl Hub {
         }
     }
 
-    fn remove(&self, topic: Topic, name: &[u8], id: SubscriberId) {
-        let sets = &mut self.topics.write()[topic as usize];
+    fn remove(&self, database: Option<DatabaseId>, topic: Topic, name: &[u8], id: SubscriberId) {
+        let mut databases = self.topics.write();
+        let Some(topics) = databases.get_mut(&database) else { return };
+        let sets = &mut topics[topic as usize];
         let Some(set) = sets.get_mut(name) else { return };
         set.mailboxes.remove(&id);
         if set.mailboxes.is_empty() {
             sets.remove(name);
+        }
+        if topics.iter().all(BTreeMap::is_empty) {
+            databases.remove(&database);
         }
     }
 }
@@ -427,7 +448,8 @@ impl Subscriber {
         let memory = pools::SUBSCRIPTIONS.reserve(tenant, SUBSCRIPTION_OVERHEAD + name.len())?;
         let literal_len = fixed_prefix(name).len();
         let name = Blob::from(name.to_vec());
-        let sets = &mut self.hub.topics.write()[topic as usize];
+        let mut topics = self.hub.topics.write();
+        let sets = &mut topics.entry(self.caller.database_id()).or_default()[topic as usize];
         let weight = if topic == Topic::Pattern && !sets.contains_key(&name) {
             Some(pools::PATTERN_BYTES.reserve(tenant, 1 + name.len() - literal_len)?)
         } else {
@@ -442,7 +464,7 @@ impl Subscriber {
     /// Ends the subscription to `name`, if there is one. Messages that are already queued stay in the mailbox.
     pub fn unsubscribe(&mut self, topic: Topic, name: &[u8]) {
         if self.subscriptions[topic as usize].remove(name).is_some() {
-            self.hub.remove(topic, name, self.id);
+            self.hub.remove(self.caller.database_id(), topic, name, self.id);
         }
     }
 }
@@ -451,7 +473,7 @@ impl Drop for Subscriber {
     fn drop(&mut self) {
         for topic in Topic::ALL {
             for name in self.subscriptions[topic as usize].keys() {
-                self.hub.remove(topic, name, self.id);
+                self.hub.remove(self.caller.database_id(), topic, name, self.id);
             }
         }
         if self.is_monitor() {
@@ -481,8 +503,7 @@ mod tests {
         slow.subscribe(Topic::Channel, b"a/1").unwrap();
         fast.subscribe(Topic::Pattern, b"a/*").unwrap();
 
-        let messages =
-            [Message { channel: "a/1".into(), payload: vec![0; 1 << 20].into(), is_sharded: false }];
+        let messages = [Message::new("a/1".into(), vec![0; 1 << 20].into())];
         for _ in 0..40 {
             hub.publish(&Recipients::all(), &messages, u64::MAX);
             fast.mailbox().acknowledge();

@@ -297,7 +297,11 @@ impl Push {
         }
         let checks: Vec<Result<()>> = messages.iter().map(|message| message.check(caller)).collect();
         let allowed = messages.into_iter().zip(&checks).filter(|(_, check)| check.is_ok());
-        let mut counts = self.pubsub.publish(allowed.map(|(message, _)| message).collect()).await.into_iter();
+        let mut counts = self
+            .pubsub
+            .publish(allowed.map(|(message, _)| message.among(caller)).collect())
+            .await
+            .into_iter();
         checks.into_iter().map(|check| check.map(|()| counts.next().unwrap_or(0))).collect()
     }
 

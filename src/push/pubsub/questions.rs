@@ -4,7 +4,7 @@
 
 use super::hub::{Topic, TopicQuery};
 use super::{MAX_SILENCE, nodes_of};
-use crate::access::{Caller, Tenant};
+use crate::access::{Caller, DatabaseId, Tenant};
 use crate::clock::{self, Instant};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -54,7 +54,7 @@ struct AskResponse {
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Question {
-    CountSubscribers(Topic, Vec<Blob>),
+    CountSubscribers(Option<DatabaseId>, Topic, Vec<Blob>),
     List(TopicQuery),
     /// Waits until the node has this version of the topology, and has applied its notification settings.
     AwaitSettings((u64, u64)),
@@ -87,7 +87,9 @@ impl Push {
     ) -> Result<Vec<u64>> {
         channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
         self.router.check_routes()?;
-        Ok(self.ask_and_sum(channels.len(), Question::CountSubscribers(topic, channels), timeout).await)
+        let length = channels.len();
+        let question = Question::CountSubscribers(caller.database_id(), topic, channels);
+        Ok(self.ask_and_sum(length, question, timeout).await)
     }
 
     /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
@@ -109,8 +111,13 @@ impl Push {
             let detail = format!("the pattern exceeds {MAX_FILTER_LEN} bytes");
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
         }
-        let listing =
-            TopicQuery { topic, prefix: caller.prefix().to_vec().into(), filter, tenant: caller.tenant() };
+        let listing = TopicQuery {
+            database: caller.database_id(),
+            topic,
+            prefix: caller.prefix().to_vec().into(),
+            filter,
+            tenant: caller.tenant(),
+        };
         let mut names = BTreeSet::new();
         for answer in self.ask_all(Question::List(listing), timeout).await {
             names.extend(answer?.names.into_iter().filter(|name| check_channel(caller, name).is_ok()));
@@ -165,8 +172,8 @@ impl Push {
     async fn answer(&self, question: &Question, deadline: Instant) -> Result<Answer> {
         let mut answer = Answer::default();
         match question {
-            Question::CountSubscribers(topic, channels) => {
-                answer.counts = self.pubsub.hub.count_subscribers(*topic, channels);
+            Question::CountSubscribers(database, topic, channels) => {
+                answer.counts = self.pubsub.hub.count_subscribers(*database, *topic, channels);
             }
             Question::List(listing) => {
                 answer.names = Box::pin(self.list_local_topics(listing, deadline)).await?
