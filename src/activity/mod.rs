@@ -108,10 +108,13 @@ impl Audience {
         }
     }
 
-    /// Returns whether `viewer` may read all that the sender may read, or all that the request concerns.
+    /// Returns whether `viewer` may read all that the sender may read, or all that the request concerns. The latter is
+    /// not enough for a database's token, because the keys may be those of an earlier database with its number.
     pub fn includes(&self, viewer: &Caller) -> bool {
         viewer.covers(&self.sender)
-            || self.is_confined && self.keys.iter().all(|key| viewer.check_key(key).is_ok())
+            || self.is_confined
+                && viewer.database_id().is_none()
+                && self.keys.iter().all(|key| viewer.check_key(key).is_ok())
     }
 }
 

@@ -5,6 +5,7 @@
 //! checksum distinguishes a corrupt cursor from one issued by another cluster, since the MAC check fails for both.
 
 use super::{FeedPosition, ResetReason};
+use crate::access::Caller;
 use crate::cluster::topology::Secret;
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -69,6 +70,14 @@ impl CursorKey {
         CursorKey(blake3::derive_key("catstore watch cursor", secret.expose()))
     }
 
+    /// Returns the key for the cursors of `caller`. The tokens of a database have their own, because an older cursor would
+    /// replay the changes of a dropped database with the same number.
+    pub fn for_caller(self, caller: &Caller) -> CursorKey {
+        let Some(database) = caller.database_id() else { return self };
+        let material = [&self.0[..], &[database.number], &database.generation.to_be_bytes()].concat();
+        CursorKey(blake3::derive_key("catstore watch cursor of a database", &material))
+    }
+
     fn mac(&self, message: &[u8]) -> [u8; MAC_LEN] {
         let hash = blake3::keyed_hash(&self.0, message);
         std::array::from_fn(|at| hash.as_bytes()[at])
@@ -102,7 +111,7 @@ impl WatchCursor {
         let invalid = |detail| Error::new(ErrorCode::BadRequest, detail).hint("pass an unmodified event ID");
         match parse(text, key).ok_or_else(|| invalid("the cursor is not valid"))? {
             (cursor, _) if cursor.cluster != hash(cluster) => Err(ResetReason::OtherCluster.into_error()),
-            (_, false) => Err(invalid("the cursor was not issued by this cluster")),
+            (_, false) => Err(invalid("the cursor was not issued by this cluster, or not for this token")),
             (cursor, true) => Ok(cursor),
         }
     }

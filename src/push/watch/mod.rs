@@ -97,6 +97,7 @@ impl Push {
         let admission =
             admission.map_err(|error| error.hint("watch a common prefix, or use another node"))?;
         let (cluster, key) = self.cursor_identity()?;
+        let key = key.for_caller(caller);
         let is_resumed = since.is_some();
         let start = match since {
             Some(text) => {
