@@ -5,6 +5,7 @@
 
 use crate::access::Tenant;
 use crate::kv::{Script, ScriptDigest};
+use crate::system::scale_to_memory;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -14,6 +15,8 @@ pub const DIGEST_LEN: usize = 40;
 /// Per-tenant cache limits. When either is exceeded, the least recently used scripts are evicted.
 const MAX_CACHED_SCRIPTS: usize = 1024;
 const MAX_CACHED_BYTES: usize = 8 << 20;
+/// The limit for all tenants together, beyond which the largest cache loses scripts.
+const MAX_TOTAL_BYTES: usize = 128 << 20;
 
 /// The cache of each token. Caches are isolated from each other, except that all admins share one.
 static CACHES: LazyLock<Mutex<HashMap<Tenant, ScriptCache>>> = LazyLock::new(Mutex::default);
@@ -35,16 +38,21 @@ impl ScriptCache {
         Some(script.clone())
     }
 
+    /// Removes the least recently used script, and returns its size.
+    fn evict(&mut self) -> Option<usize> {
+        let (oldest, _) = self.scripts.values().min_by_key(|(_, last_used)| *last_used).cloned()?;
+        self.scripts.remove(oldest.digest());
+        self.bytes -= oldest.size();
+        Some(oldest.size())
+    }
+
+    /// Adds a script that is not in the cache.
     fn insert(&mut self, script: &Script) {
-        if self.get(script.digest()).is_some() {
-            return;
-        }
         self.bytes += script.size();
-        while (self.scripts.len() >= MAX_CACHED_SCRIPTS || self.bytes > MAX_CACHED_BYTES)
-            && let Some((oldest, _)) = self.scripts.values().min_by_key(|(_, last_used)| *last_used).cloned()
-        {
-            self.scripts.remove(oldest.digest());
-            self.bytes -= oldest.size();
+        while self.scripts.len() >= MAX_CACHED_SCRIPTS || self.bytes > MAX_CACHED_BYTES {
+            if self.evict().is_none() {
+                break;
+            }
         }
         self.uses += 1;
         self.scripts.insert(script.digest().clone(), (script.clone(), self.uses));
@@ -64,7 +72,17 @@ pub fn get(tenant: Tenant, digest: &[u8]) -> Option<Script> {
 
 /// Adds a script on this node.
 pub fn insert(tenant: Tenant, script: &Script) {
-    with_cache(tenant, |cache| cache.insert(script));
+    let mut caches = CACHES.lock();
+    if caches.entry(tenant).or_default().get(script.digest()).is_some() {
+        return;
+    }
+    let mut total = script.size() + caches.values().map(|cache| cache.bytes).sum::<usize>();
+    while total > scale_to_memory(MAX_TOTAL_BYTES)
+        && let Some(freed) = caches.values_mut().max_by_key(|cache| cache.bytes).and_then(ScriptCache::evict)
+    {
+        total -= freed;
+    }
+    caches.entry(tenant).or_default().insert(script);
 }
 
 /// Returns the number of the tenant's scripts on this node.

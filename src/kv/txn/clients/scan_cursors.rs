@@ -26,12 +26,15 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The memory quota for the cursors of one tenant. Scans in progress may use twice as much, so that they can finish
 /// while new ones are rejected.
 const QUOTA_BYTES: usize = 8 << 20;
+/// The quota shrinks, down to the minimum, as the cursors of all tenants approach this size.
+const TOTAL_BYTES: usize = 64 << 20;
+const MIN_QUOTA_BYTES: usize = 64 << 10;
 /// The approximate memory usage of a cursor, excluding its key.
 const CURSOR_OVERHEAD: usize = 256;
 /// A connection with at most this many unused cursors never loses one to eviction.
 const PROTECTED_CURSORS: usize = 4;
-/// The part of the quota that scripts may use.
-const SCRIPT_QUOTA_BYTES: usize = QUOTA_BYTES / 4;
+/// Scripts may use the quota divided by this.
+const SCRIPT_QUOTA_DIVISOR: usize = 4;
 /// Lua 5.1 and `cjson` print 14 digits of a number.
 const SCRIPT_CURSOR_BITS: u32 = 46;
 
@@ -134,6 +137,13 @@ impl CursorTable {
 }
 
 impl Tables {
+    /// Returns the quota of `tenant` in bytes.
+    fn quota(&self, tenant: Tenant) -> usize {
+        let others = self.by_tenant.iter().filter(|(other, _)| **other != tenant);
+        let held: usize = others.map(|(_, table)| table.bytes).sum();
+        TOTAL_BYTES.saturating_sub(held).clamp(MIN_QUOTA_BYTES, QUOTA_BYTES)
+    }
+
     fn free_expired(&mut self, now: Duration) {
         if now < self.next_expiry {
             return;
@@ -167,15 +177,15 @@ impl ScanCursors {
         let entry = StoredCursor { after, holder: Holder::Connection(connection), expires: now + CURSOR_TTL };
         let mut tables = self.0.lock();
         tables.free_expired(now);
+        let quota = tables.quota(tenant);
         let table = tables.by_tenant.entry(tenant).or_default();
-        while table.bytes + entry.size() > QUOTA_BYTES
+        while table.bytes + entry.size() > quota
             && let Some(victim) = table.eviction_candidate()
         {
             table.remove(victim);
         }
-        if table.bytes + entry.size() > if resumed { 2 * QUOTA_BYTES } else { QUOTA_BYTES } {
-            let detail =
-                format!("the cursors of this token's unfinished scans exceed {} MiB", QUOTA_BYTES >> 20);
+        if table.bytes + entry.size() > if resumed { 2 * quota } else { quota } {
+            let detail = format!("the cursors of this token's unfinished scans exceed {} KiB", quota >> 10);
             return Err(Error::new(ErrorCode::Overloaded, detail)
                 .hint("retry later; unused cursors expire after ten minutes"));
         }
@@ -203,12 +213,13 @@ impl ScanCursors {
             blake3::hash(after).as_bytes().iter().take(8).fold(0, |bits, byte| bits << 8 | u64::from(*byte));
         let cursor = hash >> (64 - SCRIPT_CURSOR_BITS) | 1;
         let mut tables = self.0.lock();
+        let quota = tables.quota(tenant);
         let table = tables.by_tenant.entry(tenant).or_default();
         table.insert(
             cursor,
             StoredCursor { after: after.to_vec(), holder: Holder::Scripts, expires: Duration::MAX },
         );
-        while table.script_bytes > SCRIPT_QUOTA_BYTES
+        while table.script_bytes > quota / SCRIPT_QUOTA_DIVISOR
             && let Some(oldest) = table.oldest_of(Holder::Scripts)
         {
             table.remove(oldest);
