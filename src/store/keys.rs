@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | counters | `01 63` ("c") | the state machine's counters |
 //! | topology | `01 64` ("d") | the cluster topology, on masters |
-//! | key count | `01 6b` ("k"), slot u16, database u8 | number of keys, and of keys with a TTL |
+//! | key count | `01 6b` ("k"), slot u16 | number of keys, and of keys with a TTL; in a database's first slot, also its size |
 //! | lineage | `01 6c` ("l") | the index and the term of the first entry of each recent term |
 //! | flush marker | `01 6d` ("m") | empty; local to this replica |
 //! | session count | `01 72` ("r"), tenant u64 | number of sessions, u64 little-endian |
@@ -442,22 +442,22 @@ pub fn decode_slot(row: &[u8]) -> Option<u16> {
     row[kind.range.0.len()..].first_chunk().map(|slot| u16::from_be_bytes(*slot))
 }
 
-/// Returns the row that counts the keys of `database` in `slot`.
-pub fn key_count(slot: u16, database: u8) -> Vec<u8> {
-    with_prefix(META, &[&[KEY_COUNT], &slot.to_be_bytes(), &[database]])
+/// Returns the row that counts the keys in `slot`.
+pub fn key_count(slot: u16) -> Vec<u8> {
+    with_prefix(META, &[&[KEY_COUNT], &slot.to_be_bytes()])
 }
 
-/// Decodes a key count row into (slot, database).
-pub fn key_count_parts(row: &[u8]) -> Option<(u16, u8)> {
-    let [META, KEY_COUNT, high, low, database] = *row else { return None };
-    (database < DATABASE_COUNT).then_some((u16::from_be_bytes([high, low]), database))
+/// Extracts the slot from a key count row.
+pub fn decode_key_count(row: &[u8]) -> Option<u16> {
+    let [META, KEY_COUNT, high, low] = *row else { return None };
+    Some(u16::from_be_bytes([high, low]))
 }
 
-/// Returns the ranges of record rows that make up Redis database `database` (0 to 15).
+/// Returns the ranges of record rows that make up Redis database `database` (0 to 254).
 pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     let first = |database: u8| with_prefix(RECORD, &[&DATABASE_MARKER, &[database]]);
     match database {
-        0 => vec![(vec![RECORD], first(1)), (first(16), vec![RECORD + 1])],
+        0 => vec![(vec![RECORD], first(1)), (first(DATABASE_COUNT), vec![RECORD + 1])],
         _ => vec![(first(database), first(database + 1))],
     }
 }
@@ -561,7 +561,7 @@ mod tests {
         assert_eq!(TOPOLOGY_ROW, [0x01, 0x64]);
         assert_eq!(FLUSH_ROW, [0x01, 0x6d]);
         assert_eq!(CONTROL_ROW, [0x01, 0x76]);
-        assert_eq!(key_count(259, 3), [0x01, 0x6b, 1, 3, 3]);
+        assert_eq!(key_count(259), [0x01, 0x6b, 1, 3]);
         assert_eq!(record(b"A"), [0x02, 0x41]);
         assert_eq!(record(b""), [0x02]);
         assert_eq!(RECORDS, (&[0x02][..], &[0x03][..]));
@@ -599,7 +599,7 @@ mod tests {
         let rows = [
             COUNTERS_ROW.to_vec(),
             TOPOLOGY_ROW.to_vec(),
-            key_count(259, 3),
+            key_count(259),
             LINEAGE_ROW.to_vec(),
             FLUSH_ROW.to_vec(),
             session_count(1),
@@ -641,7 +641,7 @@ mod tests {
     fn each_key_belongs_to_exactly_one_database() {
         let databases_containing = |key: &[u8]| -> Vec<u8> {
             let within = |(from, to): &(Vec<u8>, Vec<u8>)| *from <= record(key) && record(key) < *to;
-            (0..16).filter(|number| database_ranges(*number).iter().any(within)).collect()
+            (0..DATABASE_COUNT).filter(|number| database_ranges(*number).iter().any(within)).collect()
         };
         for (key, number) in [
             (&b"A"[..], 0),
@@ -651,7 +651,7 @@ mod tests {
             (b"\xff\xdb\x01", 1),
             (b"\xff\xdb\x09A", 9),
             (b"\xff\xdb\x0f\xff", 15),
-            (b"\xff\xdb\x10", 0),
+            (b"\xff\xdb\xff", 0),
             (b"\xff\xff", 0),
         ] {
             assert_eq!(databases_containing(key), [number], "{key:?}");

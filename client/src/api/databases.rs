@@ -55,7 +55,8 @@ pub struct DatabaseReport {
     pub number: u8,
     /// The number of keys, including expired keys that have not been deleted yet.
     pub keys: u64,
-    /// The logical size in bytes: keys, values and unfinished uploads.
+    /// The logical size in bytes: keys, values and unfinished uploads. While only some slots of database 0 migrate,
+    /// both groups count the rows that they store of them.
     pub bytes: u64,
     /// The number of keys that have been evicted.
     pub evicted_keys: u64,

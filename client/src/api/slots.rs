@@ -21,7 +21,7 @@ pub const SLOT_COUNT: u16 = HASH_SLOT_COUNT + DATABASE_COUNT as u16 - 1;
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 /// The number of Redis databases.
-pub const DATABASE_COUNT: u8 = 16;
+pub const DATABASE_COUNT: u8 = 255;
 
 /// Keys in Redis databases 1 to 254 start with this marker and the database number. All other keys belong to
 /// database 0. The marker is invalid UTF-8, so it cannot collide with a text key.

@@ -11,7 +11,7 @@ use crate::api::slots::SlotTable;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
-use crate::kv::model::{ControlState, Counters, KeyCounts, add_owned};
+use crate::kv::model::{ControlState, Counters, KeyCounts};
 use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
@@ -302,9 +302,9 @@ impl StateMachine for Keyspace {
 impl Keyspace {
     /// Updates the in-memory copy of `row`, if there is one. Returns whether the group's slots have changed.
     fn refresh(&mut self, row: &[u8], value: Option<&[u8]>) -> Result<bool> {
-        if let Some(bucket) = keys::key_count_parts(row) {
-            let delta = self.key_counts.refresh(bucket, value)?;
-            add_owned(&mut self.applied.databases, [(bucket, delta)], &self.applied.slots);
+        if let Some(slot) = keys::decode_key_count(row) {
+            let delta = self.key_counts.refresh(slot, value)?;
+            self.applied.databases.add_owned(slot, delta, &self.applied.slots);
         } else if row == keys::CONTROL_ROW {
             self.applied.control = Arc::new(ControlState::decode(value.unwrap_or_default())?);
         } else if row == keys::SLOTS_ROW {

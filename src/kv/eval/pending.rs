@@ -6,7 +6,7 @@ use super::rows::linked_record;
 use crate::encoding::codec;
 use crate::error::Result;
 use crate::kv::model::entry::{self, EntryItem, Mutation};
-use crate::kv::model::{Bucket, ControlState, Counters, KeyCount, KeyCounts, add_owned};
+use crate::kv::model::{ControlState, Counters, KeyCount, KeyCounts};
 use crate::kv::txn::Published;
 use crate::replica::{Position, parse_payload};
 use crate::store::keys::{self, RowKey};
@@ -26,7 +26,7 @@ pub struct PendingEntries(VecDeque<Arc<PendingEntry>>);
 struct PendingEntry {
     /// The in-memory state after this entry.
     published: Published,
-    key_counts: HashMap<Bucket, KeyCount>,
+    key_counts: HashMap<u16, KeyCount>,
     payload: Bytes,
     /// The last change of each row.
     rows: HashMap<RowKey, Change>,
@@ -88,10 +88,10 @@ impl PendingEntries {
         for item in entry::items(parse_payload(payload, entry::FORMAT)?.1) {
             let EntryItem::Write { row, mutation, .. } = item? else { continue };
             let value = if let Mutation::Put(value) = mutation { Some(value) } else { None };
-            if let Some(bucket) = keys::key_count_parts(row) {
+            if let Some(slot) = keys::decode_key_count(row) {
                 let count = KeyCount::decode(value)?;
-                add_owned(databases, [(bucket, count - self.key_count(key_counts, bucket))], slots);
-                entry.key_counts.insert(bucket, count);
+                databases.add_owned(slot, count - self.key_count(key_counts, slot), slots);
+                entry.key_counts.insert(slot, count);
             } else if row == keys::COUNTERS_ROW {
                 *counters = Counters::decode(value.unwrap_or_default())?;
             } else if row == keys::CONTROL_ROW {
@@ -117,10 +117,10 @@ impl PendingEntries {
         self.0.back().map_or(applied, |entry| &entry.published)
     }
 
-    /// Returns the count of `bucket` after these entries.
-    pub fn key_count(&self, applied: &KeyCounts, bucket: Bucket) -> KeyCount {
-        let pending = self.0.iter().rev().find_map(|entry| entry.key_counts.get(&bucket).copied());
-        pending.unwrap_or_else(|| applied.get(bucket))
+    /// Returns the count of `slot` after these entries.
+    pub fn key_count(&self, applied: &KeyCounts, slot: u16) -> KeyCount {
+        let pending = self.0.iter().rev().find_map(|entry| entry.key_counts.get(&slot).copied());
+        pending.unwrap_or_else(|| applied.get(slot))
     }
 }
 

@@ -74,10 +74,13 @@ impl Txn<'_> {
             counters.unreferenced += 1;
             counters.unreferenced_bytes += bytes;
         }
-        let Some(id) = keys::upload_name(row) else { return self.put(row, value) };
+        let Some((slot, id)) = keys::decode_slot(row).zip(keys::upload_name(row)) else {
+            return self.put(row, value);
+        };
         adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), 1)?;
         let mut upload = Upload::decode(value)?;
         upload.expires = to_local_time(upload.expires);
+        self.count_uploaded(slot, upload.bytes() as i64);
         self.put(row, &upload.encode()?)
     }
 
@@ -95,8 +98,9 @@ impl Txn<'_> {
         if let Some(bytes) = unreferenced_bytes(row, &value)? {
             self.counters_mut().remove_unreferenced(1, bytes);
         }
-        if let Some(id) = keys::upload_name(row) {
+        if let Some((slot, id)) = keys::decode_slot(row).zip(keys::upload_name(row)) {
             adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), -1)?;
+            self.count_uploaded(slot, -(Upload::decode(&value)?.bytes() as i64));
         }
         self.delete_row(row)
     }

@@ -1,6 +1,6 @@
 //! Counters that are updated in the same log entry as the rows they track.
 
-use crate::api::slots::{DATABASE_COUNT, SlotTable};
+use crate::api::slots::{HASH_SLOT_COUNT, SlotTable, database_of_slot, database_slot};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::GroupTime;
 use crate::store::keys;
@@ -115,16 +115,27 @@ impl Counters {
     }
 }
 
-/// A number of keys. As in Redis, an expired key is counted until it is removed.
+/// A number of keys, and their size. As in Redis, an expired key is counted until it is removed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyCount {
     /// All keys.
     pub keys: i64,
     /// The keys that have a TTL.
     pub expiring: i64,
+    /// The logical size in bytes: stored keys, their values, and unfinished uploads.
+    pub bytes: i64,
+    /// The part of `bytes` that is in unfinished uploads.
+    pub uploading: i64,
+    /// The keys that have been evicted. It is set only in replies, because the control state keeps it.
+    pub evicted: i64,
 }
 
 impl KeyCount {
+    /// Returns only the sizes.
+    pub fn sizes(self) -> KeyCount {
+        KeyCount { bytes: self.bytes, uploading: self.uploading, ..KeyCount::default() }
+    }
+
     /// Decodes a row. An absent one counts nothing.
     pub fn decode(row: Option<&[u8]>) -> Result<KeyCount> {
         row.map_or(Ok(KeyCount::default()), postcard::from_bytes).map_err(|_| corrupt_key_count())
@@ -135,7 +146,13 @@ impl Sub for KeyCount {
     type Output = KeyCount;
 
     fn sub(self, other: KeyCount) -> KeyCount {
-        KeyCount { keys: self.keys - other.keys, expiring: self.expiring - other.expiring }
+        KeyCount {
+            keys: self.keys - other.keys,
+            expiring: self.expiring - other.expiring,
+            bytes: self.bytes - other.bytes,
+            uploading: self.uploading - other.uploading,
+            evicted: self.evicted - other.evicted,
+        }
     }
 }
 
@@ -143,23 +160,100 @@ impl AddAssign for KeyCount {
     fn add_assign(&mut self, other: KeyCount) {
         self.keys += other.keys;
         self.expiring += other.expiring;
+        self.bytes += other.bytes;
+        self.uploading += other.uploading;
+        self.evicted += other.evicted;
     }
 }
 
-/// Key counts, indexed by database.
-pub type DatabaseCounts = [KeyCount; DATABASE_COUNT as usize];
+/// The key counts of the databases that have any, sorted by database.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseCounts(Vec<(u8, KeyCount)>);
 
-/// A slot and a database.
-pub type Bucket = (u16, u8);
+impl DatabaseCounts {
+    pub fn get(&self, database: u8) -> KeyCount {
+        self.position(database).map(|index| self.0[index].1).unwrap_or_default()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (u8, KeyCount)> {
+        self.0.iter().copied()
+    }
+
+    /// Returns the sum over all databases.
+    pub fn total(&self) -> KeyCount {
+        let mut total = KeyCount::default();
+        for (_, count) in self.iter() {
+            total += count;
+        }
+        total
+    }
+
+    pub fn add(&mut self, database: u8, count: KeyCount) {
+        let index = self.position(database).unwrap_or_else(|index| {
+            self.0.insert(index, (database, KeyCount::default()));
+            index
+        });
+        self.0[index].1 += count;
+        if self.0[index].1 == KeyCount::default() {
+            self.0.remove(index);
+        }
+    }
+
+    /// Adds the part of the `count` of `slot` that concerns a group with these `slots`. See [`KeyCounts`].
+    pub fn add_owned(&mut self, slot: u16, count: KeyCount, slots: &SlotTable) {
+        let database = database_of_slot(slot);
+        if slots.owner(slot).is_some() {
+            self.add(database, count);
+        } else if owns_part_of(slots, database) {
+            self.add(database, count.sizes());
+        }
+    }
+
+    fn position(&self, database: u8) -> Result<usize, usize> {
+        self.0.binary_search_by_key(&database, |(database, _)| *database)
+    }
+}
+
+impl Extend<(u8, KeyCount)> for DatabaseCounts {
+    fn extend<I: IntoIterator<Item = (u8, KeyCount)>>(&mut self, counts: I) {
+        for (database, count) in counts {
+            self.add(database, count);
+        }
+    }
+}
+
+impl FromIterator<(u8, KeyCount)> for DatabaseCounts {
+    fn from_iter<I: IntoIterator<Item = (u8, KeyCount)>>(counts: I) -> DatabaseCounts {
+        let mut sum = DatabaseCounts::default();
+        sum.extend(counts);
+        sum
+    }
+}
+
+/// Returns the first slot of `database`, which stands for it wherever something is kept once per database.
+pub fn first_slot(database: u8) -> u16 {
+    database_slot(database).unwrap_or(0)
+}
+
+/// Returns whether `slots` has any slot of `database`.
+pub fn owns_part_of(slots: &SlotTable, database: u8) -> bool {
+    match database_slot(database) {
+        Some(slot) => slots.owner(slot).is_some(),
+        None => slots.ranges().first().is_some_and(|range| range.first < HASH_SLOT_COUNT),
+    }
+}
 
 /// The in-memory copy of the key count rows, which lets `DBSIZE` and `INFO` avoid a scan.
 ///
 /// A group also stores records of slots that it does not own: those being imported, and those waiting to be
 /// purged. Keys are therefore counted per slot, so that the totals can be recomputed when slots change owner.
+///
+/// Sizes are kept only in the [`first_slot`] of each database. Nearly every write changes a size, and in database 0 it
+/// would otherwise write a second row. So a group that owns a part of database 0 counts all bytes that it stores of it.
 #[derive(Debug, Clone, Default)]
 pub struct KeyCounts {
-    /// Empty buckets are omitted, both from this map and from the store.
-    buckets: HashMap<Bucket, KeyCount>,
+    /// Empty counts are omitted, both from this map and from the store.
+    by_slot: HashMap<u16, KeyCount>,
 }
 
 impl KeyCounts {
@@ -167,43 +261,31 @@ impl KeyCounts {
         let mut counts = KeyCounts::default();
         let (from, to) = keys::KEY_COUNTS;
         let visit = |row: &[u8], value: &[u8]| {
-            counts.refresh(keys::key_count_parts(row).ok_or_else(corrupt_key_count)?, Some(value))?;
+            counts.refresh(keys::decode_key_count(row).ok_or_else(corrupt_key_count)?, Some(value))?;
             Ok(ControlFlow::Continue(()))
         };
         try_scan(|scan| state.scan(from, to, scan), visit)?;
         Ok(counts)
     }
 
-    pub fn get(&self, bucket: Bucket) -> KeyCount {
-        self.buckets.get(&bucket).copied().unwrap_or_default()
+    pub fn get(&self, slot: u16) -> KeyCount {
+        self.by_slot.get(&slot).copied().unwrap_or_default()
     }
 
-    /// Updates a bucket from the new value of its row, and returns the difference.
-    pub fn refresh(&mut self, bucket: Bucket, value: Option<&[u8]>) -> Result<KeyCount> {
+    /// Updates the count of a slot from the new value of its row, and returns the difference.
+    pub fn refresh(&mut self, slot: u16, value: Option<&[u8]>) -> Result<KeyCount> {
         let new = KeyCount::decode(value)?;
-        let old =
-            if value.is_some() { self.buckets.insert(bucket, new) } else { self.buckets.remove(&bucket) };
+        let old = if value.is_some() { self.by_slot.insert(slot, new) } else { self.by_slot.remove(&slot) };
         Ok(new - old.unwrap_or_default())
     }
 
     /// Returns the per-database totals for the slots in `slots`.
     pub fn totals(&self, slots: &SlotTable) -> DatabaseCounts {
         let mut totals = DatabaseCounts::default();
-        add_owned(&mut totals, self.buckets.iter().map(|(bucket, count)| (*bucket, *count)), slots);
-        totals
-    }
-}
-
-/// Adds `counts` to `totals`, skipping buckets whose slot is not in `slots`.
-pub fn add_owned(
-    totals: &mut DatabaseCounts,
-    counts: impl IntoIterator<Item = (Bucket, KeyCount)>,
-    slots: &SlotTable,
-) {
-    for ((slot, database), count) in counts {
-        if slots.owner(slot).is_some() {
-            totals[usize::from(database)] += count;
+        for (slot, count) in &self.by_slot {
+            totals.add_owned(*slot, *count, slots);
         }
+        totals
     }
 }
 

@@ -23,7 +23,9 @@ pub use archive::ArchiveHold;
 pub use command_error::{CommandError, CommandErrorKind};
 pub use control::ControlState;
 pub use cost::{Cost, Work};
-pub use counters::{Bucket, Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, add_owned};
+pub use counters::{
+    Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, first_slot, owns_part_of,
+};
 pub use failure::{Failure, malformed, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN};
 pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, TransactionLimits, check_value_size};

@@ -186,14 +186,14 @@ impl Group {
         assert_eq!(expiring, count(|row| keys::decode_expiry(row).is_some()));
         assert_eq!(sessions, count(|row| keys::decode_session(row).is_some()));
         assert_eq!(unreferenced, count(|row| keys::is_upload(row) || keys::decode_garbage(row).is_some()));
-        assert_eq!(published.databases.iter().map(|count| count.keys).sum::<i64>(), records as i64);
+        assert_eq!(published.databases.total().keys, records as i64);
         let metas = rows.iter().filter(|(row, _)| keys::record_key(row).is_some());
         let with_ttl =
             metas.filter_map(|(_, value)| crate::store::record::decode_meta(value).unwrap().0.expires);
-        assert_eq!(
-            published.databases.iter().map(|count| count.expiring).sum::<i64>(),
-            with_ttl.count() as i64
-        );
+        assert_eq!(published.databases.total().expiring, with_ttl.count() as i64);
+        let sizes: DatabaseCounts =
+            published.databases.iter().map(|(database, count)| (database, count.sizes())).collect();
+        assert_eq!(sizes, verify::recount_sizes(&*self.snapshot().view, &published.slots).unwrap());
         let loaded = Keyspace::load(&*self.generations.live(), &published.config).unwrap().publish();
         assert_eq!((loaded.counters, loaded.databases), (published.counters, published.databases));
     }

@@ -26,8 +26,8 @@ pub use records::{KeyEntry, is_expired, store_plain};
 use super::model::entry::{Change, Instruction};
 use super::model::migrations::{Migrations, Throttle};
 use super::model::{
-    ArchiveHold, ControlState, Counters, DatabaseCounts, Failure, Key, Message, Notification, NotifyFlags,
-    Pin, Reply, Selection, StreamedReply, add_owned, migrating,
+    ArchiveHold, ControlState, Counters, DatabaseCounts, Failure, Key, KeyCount, Message, Notification,
+    NotifyFlags, Pin, Reply, Selection, StreamedReply, migrating,
 };
 use crate::access::Caller;
 use crate::api::slots::{SlotTable, split_database};
@@ -343,9 +343,16 @@ impl<'a> Txn<'a> {
 
     /// Returns the number of keys in the slots that the group owns.
     pub fn database_counts(&self) -> DatabaseCounts {
-        let mut totals = self.environment.applied.databases;
-        add_owned(&mut totals, self.overlay.count_deltas.iter().copied(), self.slots());
+        let mut totals = self.environment.applied.databases.clone();
+        for (slot, delta) in &self.overlay.count_deltas {
+            totals.add_owned(*slot, *delta, self.slots());
+        }
         totals
+    }
+
+    /// Adds `bytes`, which may be negative, to the size of the unfinished uploads in `slot`.
+    pub fn count_uploaded(&mut self, slot: u16, bytes: i64) {
+        self.overlay.count_deltas.push((slot, KeyCount { bytes, uploading: bytes, ..KeyCount::default() }));
     }
 
     /// Returns whether the group owns `slot` and has not frozen it.

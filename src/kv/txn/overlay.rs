@@ -7,10 +7,11 @@
 //! Consecutive transactions tend to change the same pages of a tree, so pages are kept apart, and only their final
 //! images are appended to the entry.
 
+use crate::api::slots::HASH_SLOT_COUNT;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
-use crate::kv::model::{Bucket, KeyCount, Notification};
+use crate::kv::model::{KeyCount, Notification};
 use crate::kv::tree::Page;
 use crate::store::keys::RowKey;
 use foldhash::HashMap;
@@ -130,8 +131,8 @@ pub struct Overlay {
     /// The images that the current transaction has replaced, oldest first.
     replaced_pages: Vec<(RowKey, Option<PageWrite>)>,
     transactions: usize,
-    /// Changes to the key counts, which are added up when the batch is closed.
-    pub count_deltas: Vec<(Bucket, KeyCount)>,
+    /// Changes to the key counts of slots, which are added up when the batch is closed.
+    pub count_deltas: Vec<(u16, KeyCount)>,
     pub instructions: Vec<Instruction>,
     /// The pub/sub messages of the current transaction.
     pub messages: Vec<crate::kv::model::Message>,
@@ -165,6 +166,31 @@ impl Overlay {
             }
         }
         Ok(payload)
+    }
+
+    /// Returns the change of each key count row that the batch has touched, sorted by slot.
+    pub fn take_count_deltas(&mut self) -> Vec<(u16, KeyCount)> {
+        let mut deltas = std::mem::take(&mut self.count_deltas);
+        // The size of database 0 is kept in slot 0.
+        let mut sizes = KeyCount::default();
+        deltas.retain_mut(|(slot, delta)| {
+            if *slot < HASH_SLOT_COUNT {
+                sizes += delta.sizes();
+                *delta = *delta - delta.sizes();
+            }
+            *delta != KeyCount::default()
+        });
+        if sizes != KeyCount::default() {
+            deltas.push((0, sizes));
+        }
+        deltas.sort_unstable_by_key(|(slot, _)| *slot);
+        deltas.dedup_by(|(slot, delta), (previous, sum)| {
+            if slot == previous {
+                *sum += *delta;
+            }
+            slot == previous
+        });
+        deltas
     }
 
     fn decode<'a>(&'a self, write: &'a Write) -> (&'a [u8], Contents<'a>) {
@@ -357,9 +383,9 @@ impl Overlay {
             self.writes.push(moved);
         }
         self.sizes.superseded_bytes = 0;
-        let mut deltas = BTreeMap::<Bucket, KeyCount>::new();
-        for (bucket, delta) in self.count_deltas.drain(self.committed.count_deltas..) {
-            *deltas.entry(bucket).or_default() += delta;
+        let mut deltas = BTreeMap::<u16, KeyCount>::new();
+        for (slot, delta) in self.count_deltas.drain(self.committed.count_deltas..) {
+            *deltas.entry(slot).or_default() += delta;
         }
         self.count_deltas.extend(deltas);
     }

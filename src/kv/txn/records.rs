@@ -12,7 +12,7 @@ use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Change;
 use crate::kv::model::{
     ChunkedValue, CommandError, Failure, Key, KeyCount, NotifyFlags, Outcome, Pin, Reply, Value, ValueData,
-    check_value_size,
+    check_value_size, first_slot,
 };
 use crate::store::keys::{self, RowKey};
 use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
@@ -455,7 +455,7 @@ impl Txn<'_> {
             _ => {
                 self.duplicate(source, destination, Change::RenamedTo).map_err(|failure| match failure {
                     Failure::Abort(error) if error.code() == ErrorCode::RequestTooLarge => Failure::Abort(
-                        error.hint("RENAME copies nothing if the keys share a {hash tag}, or are in databases 1 to 15"),
+                        error.hint("RENAME copies nothing if the keys share a {hash tag}, or are in databases 1 to 254"),
                     ),
                     failure => failure,
                 })?;
@@ -623,6 +623,8 @@ impl Txn<'_> {
         let delta = KeyCount {
             keys: i64::from(new.is_some()) - i64::from(old.is_some()),
             expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),
+            bytes: bytes(new) as i64 - bytes(old) as i64,
+            ..KeyCount::default()
         };
         let was_due = old.and_then(Meta::due_at);
         let due = new.and_then(Meta::due_at);
@@ -631,8 +633,11 @@ impl Txn<'_> {
         counters.expiring =
             (counters.expiring + u64::from(due.is_some())).saturating_sub(was_due.is_some().into());
         counters.bytes = (counters.bytes + bytes(new)).saturating_sub(bytes(old));
-        if delta != KeyCount::default() {
-            self.overlay.count_deltas.push(((slot(key), split_database(key).0), delta));
+        if delta != delta.sizes() {
+            self.overlay.count_deltas.push((slot(key), delta));
+        } else if delta.bytes != 0 {
+            // Sizes are kept by database, so the key need not be hashed.
+            self.overlay.count_deltas.push((first_slot(split_database(key).0), delta));
         }
         if was_due != due {
             if let Some(time) = was_due {

@@ -235,6 +235,33 @@ pub fn count_leaked_rows(
     Ok(stored.saturating_sub(referenced))
 }
 
+/// Computes the sizes of the databases from the rows of a group that owns `slots`, without any counter.
+///
+/// # Errors
+///
+/// Any error of `view`.
+#[cfg(feature = "internals")]
+pub fn recount_sizes(view: &dyn View, slots: &SlotTable) -> Result<crate::kv::model::DatabaseCounts> {
+    use super::strings::chunks::Upload;
+    use crate::kv::model::{DatabaseCounts, KeyCount};
+    let mut sizes = DatabaseCounts::default();
+    for (from, to) in [keys::RECORDS, keys::UPLOADS] {
+        let visit = |row: &[u8], value: &[u8]| {
+            let mut size = KeyCount::default();
+            if let Some(key) = keys::record_key(row) {
+                size.bytes = key.len() as i64 + record::decode_meta(value)?.0.stored_size() as i64;
+            } else {
+                size.bytes = Upload::decode(value)?.bytes() as i64;
+                size.uploading = size.bytes;
+            }
+            sizes.add_owned(keys::slot_of(row).unwrap_or_default(), size, slots);
+            Ok(ControlFlow::Continue(()))
+        };
+        try_scan(|scan| view.scan(from, to, scan), visit)?;
+    }
+    Ok(sizes)
+}
+
 /// Returns the layout of a record, if it is the header of a collection.
 pub fn layout_of(record: &[u8]) -> Option<Layout> {
     let (_, offset) = record::decode_meta(record).ok().filter(|(meta, _)| meta.collection.is_some())?;

@@ -9,7 +9,7 @@ use crate::api::slots::{DATABASE_MARKER, SLOT_COUNT, database_slot, slot};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::migrations::migrated_to;
-use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
+use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, ListEntry, Page, Reply};
 use crate::kv::txn::{Txn, head};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
@@ -104,13 +104,8 @@ impl KeyspaceCommand {
 
 /// Returns the number of keys in each database, or zero if the caller may not read all of them.
 pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
-    let mut counts = txn.database_counts();
-    for (database, count) in (0..).zip(&mut counts) {
-        if txn.caller().check_all_keys(Some(database)).is_err() {
-            *count = KeyCount::default();
-        }
-    }
-    counts
+    let counts = txn.database_counts();
+    counts.iter().filter(|(database, _)| txn.caller().check_all_keys(Some(*database)).is_ok()).collect()
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
@@ -201,7 +196,7 @@ fn list_entry(
 
 /// Returns whether clearing the group is a way to remove `count` of its keys.
 pub(super) fn can_clear(txn: &Txn<'_>, count: i64, is_every_database: bool) -> Result<bool, Failure> {
-    Ok(count == txn.database_counts().iter().map(|count| count.keys).sum::<i64>()
+    Ok(count == txn.database_counts().total().keys
         // Clearing ends the watches on all databases, and would reveal that the others are empty.
         && txn.caller().has_all_keys()
         && txn.migrations().active_id().is_none()
@@ -230,9 +225,7 @@ fn check_unlocked(txn: &Txn<'_>, database: Option<u8>) -> Result<(), Error> {
 fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
     check_unlocked(txn, database)?;
     let counts = txn.database_counts();
-    let total: i64 = counts.iter().map(|count| count.keys).sum();
-    let to_remove =
-        database.map_or(total, |database| counts.get(usize::from(database)).map_or(0, |count| count.keys));
+    let to_remove = database.map_or(counts.total(), |database| counts.get(database)).keys;
     let can_clear = can_clear(txn, to_remove, database.is_none())?;
     if can_clear {
         txn.clear();

@@ -173,7 +173,7 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
         if let Some(other) = txn.control().lock_of(database) {
             return Err(other.error().into());
         }
-        let keys = counts[usize::from(database)].keys.unsigned_abs();
+        let keys = counts.get(database).keys.unsigned_abs();
         let problem = if !owns_database(txn, database) {
             "the databases are spread over several groups".to_owned()
         } else if keys > 0 {
@@ -200,7 +200,7 @@ fn empty(txn: &mut Txn<'_>, claim: &LockClaim, databases: Databases) -> Result<b
     let lock = &txn.control().locks[index];
     let databases = || databases.iter().filter(|database| lock.databases.contains(*database));
     let counts = txn.database_counts();
-    let count: i64 = databases().map(|database| counts[usize::from(database)].keys).sum();
+    let count: i64 = databases().map(|database| counts.get(database).keys).sum();
     let mut ranges: Vec<_> = databases().flat_map(keys::database_ranges).collect();
     ranges.sort();
     let mut rows = Vec::new();

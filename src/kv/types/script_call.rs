@@ -242,14 +242,14 @@ fn random_key(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
 fn size(txn: &Txn<'_>, database: u8) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "DBSIZE")?;
     txn.caller().check_all_keys(Some(database))?;
-    Ok(Reply::Integer(txn.database_counts()[usize::from(database)].keys))
+    Ok(Reply::Integer(txn.database_counts().get(database).keys))
 }
 
 /// Appends the counts of the databases that are wholly in this group.
 fn describe_keyspace(txn: &Txn<'_>, text: &mut String) {
-    let counts = (0..).zip(visible_counts(txn));
+    let counts = visible_counts(txn);
     for (database, count) in
-        counts.filter(|(database, count)| count.keys > 0 && owns_database(txn, *database))
+        counts.iter().filter(|(database, count)| count.keys > 0 && owns_database(txn, *database))
     {
         *text += &format!("db{database}:keys={},expires={},avg_ttl=0\r\n", count.keys, count.expiring);
     }

@@ -146,6 +146,7 @@ fn put_chunk(
     txn.require_disk_space();
     txn.put_value(&row, &Meta { checksum: chunk.checksum, ..Meta::default() }, value.clone())?;
     txn.counters_mut().unreferenced_bytes += u64::from(chunk.size);
+    txn.count_uploaded(slot, chunk.size.into());
     upload.expires = txn.now().saturating_add(UPLOAD_TTL_MS);
     upload.add(chunk);
     txn.put(&keys::upload(slot, &id.0), &upload.encode()?)

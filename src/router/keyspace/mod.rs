@@ -72,9 +72,7 @@ impl Router {
     pub async fn count(&self, caller: &Caller, options: Options) -> Result<DatabaseCounts> {
         let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
             Reply::Counts(counts) => {
-                for (total, count) in totals.iter_mut().zip(counts.databases) {
-                    *total += count;
-                }
+                totals.extend(counts.databases.iter());
                 coverage.add(&counts.slots, counts.migrated_to)
             }
             reply => Err(reply.unexpected()),

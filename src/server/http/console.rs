@@ -136,7 +136,7 @@ pub async fn databases(call: Call<'_>) -> HttpResponse {
     } else {
         call.node.router.count(caller, Options::new(COUNT_TIMEOUT)).await.ok()
     };
-    let describe = |db: u8| json!({ "db": db, "keys": counts.map(|counts| counts[usize::from(db)].keys) });
+    let describe = |db: u8| json!({ "db": db, "keys": counts.as_ref().map(|counts| counts.get(db).keys) });
     let databases: Value = caller.databases().iter().map(describe).collect();
     respond::json(&json!({ "role": caller.role.as_str(), "databases": databases }), false)
 }

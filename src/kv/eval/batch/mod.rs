@@ -209,14 +209,12 @@ impl<'a> Batch<'a> {
             let mutation = value.map_or(Mutation::Delete, Mutation::Put);
             EntryItem::Write { row, mutation, change: None }.append_to(payload)
         };
-        self.overlay.count_deltas.sort_unstable_by_key(|(bucket, _)| *bucket);
-        for deltas in self.overlay.count_deltas.chunk_by(|left, right| left.0 == right.0) {
-            let bucket @ (slot, database) = deltas[0].0;
-            let mut count = self.pending.key_count(self.key_counts, bucket);
-            deltas.iter().for_each(|(_, delta)| count += *delta);
+        for (slot, delta) in self.overlay.take_count_deltas() {
+            let mut count = self.pending.key_count(self.key_counts, slot);
+            count += delta;
             let mut buffer = [0; 2 * size_of::<KeyCount>()];
             let value = postcard::to_slice(&count, &mut buffer).map_err(encoding_error)?;
-            append(&keys::key_count(slot, database), (count.keys != 0).then_some(value))?;
+            append(&keys::key_count(slot), (count != KeyCount::default()).then_some(value))?;
         }
         let applied = self.environment.applied;
         let cleared = self.overlay.instructions.contains(&Instruction::Clear);

@@ -207,6 +207,7 @@ pub(crate) fn discard_upload(
 pub fn remove_upload(txn: &mut Txn<'_>, slot: u16, id: UploadId, upload: &Upload) -> Result<(), Failure> {
     adjust_quota(txn, Counted::Uploads, id.tenant(), -1)?;
     txn.counters_mut().remove_unreferenced(1, upload.bytes());
+    txn.count_uploaded(slot, -(upload.bytes() as i64));
     txn.delete_row(&keys::upload(slot, &id.0))
 }
 

@@ -53,7 +53,7 @@ async fn size(session: &Session) -> CommandResult {
     let caller = session.caller()?;
     caller.check_all_keys(Some(session.database)).map_err(|error| from_error(&error))?;
     let counts = session.node.router.count(caller, Options::new(DEFAULT_TIMEOUT)).await;
-    Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?[usize::from(session.database)].keys))
+    Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?.get(session.database).keys))
 }
 
 /// `FLUSHDB`, or `FLUSHALL` if `database` is `None`.

@@ -281,7 +281,7 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
             // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
             let caller = session.caller.as_ref().filter(|caller| !caller.is_restricted())?;
             let counts = node.router.count(caller, Options::new(INFO_TIMEOUT)).await.ok()?;
-            let used = counts.iter().enumerate().filter(|(_, count)| count.keys > 0);
+            let used = counts.iter().filter(|(_, count)| count.keys > 0);
             // redis_exporter ignores a line without `avg_ttl`. As in Redis, 0 means that there is no estimate.
             used.map(|(index, count)| {
                 format!("db{index}:keys={},expires={},avg_ttl=0 ", count.keys, count.expiring)
