@@ -50,7 +50,7 @@ pub enum ErrorCode {
     Forbidden,
     /// The request conflicts with the current state of the node or cluster.
     Conflict,
-    /// The database is locked by an import. Nothing was written.
+    /// The database is locked by an import, or is being dropped. Nothing was written.
     Locked,
     /// No worker owns any slots yet.
     NoWorkers,
@@ -72,6 +72,8 @@ pub enum ErrorCode {
     Overloaded,
     /// There is not enough free disk space. Nothing was written.
     DiskFull,
+    /// The write would take its database beyond the size limit. Nothing was written.
+    DatabaseFull,
     /// The write may or may not have been applied.
     UnknownOutcome,
     /// The slot or group is served by other nodes.
@@ -131,7 +133,7 @@ pub enum RetryAdvice {
 
 impl ErrorCode {
     /// All error codes, in declaration order.
-    pub const ALL: [ErrorCode; 47] = [
+    pub const ALL: [ErrorCode; 48] = [
         ErrorCode::NotFound,
         ErrorCode::ConditionFailed,
         ErrorCode::BadRequest,
@@ -158,6 +160,7 @@ impl ErrorCode {
         ErrorCode::Closed,
         ErrorCode::Overloaded,
         ErrorCode::DiskFull,
+        ErrorCode::DatabaseFull,
         ErrorCode::UnknownOutcome,
         ErrorCode::Moved,
         ErrorCode::NotLeader,
@@ -210,6 +213,7 @@ impl ErrorCode {
             ErrorCode::Closed => "closed",
             ErrorCode::Overloaded => "overloaded",
             ErrorCode::DiskFull => "disk_full",
+            ErrorCode::DatabaseFull => "database_full",
             ErrorCode::UnknownOutcome => "unknown_outcome",
             ErrorCode::Moved => "moved",
             ErrorCode::NotLeader => "not_leader",

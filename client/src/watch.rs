@@ -48,6 +48,8 @@ pub enum WatchEventKind {
     Delete(ChangedKey),
     /// A key was removed because its TTL ran out.
     Expire(ChangedKey),
+    /// A key was removed to keep its database within the size limit.
+    Evict(ChangedKey),
     /// All existing keys have been reported.
     Synced,
     /// The cursor has advanced. An idle watch receives this at least every ten seconds, as long as its node is in
@@ -65,6 +67,7 @@ impl WatchEventKind {
             WatchEventKind::Put(_) => "put",
             WatchEventKind::Delete(_) => "delete",
             WatchEventKind::Expire(_) => "expire",
+            WatchEventKind::Evict(_) => "evict",
             WatchEventKind::Synced => "synced",
             WatchEventKind::Progress => "progress",
             WatchEventKind::Reset(_) => "reset",
@@ -121,7 +124,9 @@ impl Client {
     /// for event in client.watch_with("services/", WatchOptions { initial: true, ..WatchOptions::default() })? {
     ///     match event?.kind {
     ///         WatchEventKind::Put(change) => _ = keys.insert(change.key.0),
-    ///         WatchEventKind::Delete(change) | WatchEventKind::Expire(change) => _ = keys.remove(&change.key.0),
+    ///         WatchEventKind::Delete(change) | WatchEventKind::Expire(change) | WatchEventKind::Evict(change) => {
+    ///             keys.remove(&change.key.0);
+    ///         }
     ///         WatchEventKind::Reset(_) => keys.clear(),
     ///         WatchEventKind::Synced | WatchEventKind::Progress => {}
     ///     }
@@ -312,6 +317,7 @@ impl<'a> Watch<'a> {
             "put" => Some(WatchEventKind::Put(change()?)),
             "delete" => Some(WatchEventKind::Delete(change()?)),
             "expire" => Some(WatchEventKind::Expire(change()?)),
+            "evict" => Some(WatchEventKind::Evict(change()?)),
             "synced" => Some(WatchEventKind::Synced),
             "progress" if self.options.progress => Some(WatchEventKind::Progress),
             "reset" => return Ok(Some(self.reset(parse(&data)?, cursor))),

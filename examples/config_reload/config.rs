@@ -29,7 +29,10 @@ pub fn follow(
                 config.extend(value.map(|value| (text(&change.key.0), text(&value))));
             }
             // A key that has become a collection is no longer a setting either.
-            WatchEventKind::Put(change) | WatchEventKind::Delete(change) | WatchEventKind::Expire(change) => {
+            WatchEventKind::Put(change)
+            | WatchEventKind::Delete(change)
+            | WatchEventKind::Expire(change)
+            | WatchEventKind::Evict(change) => {
                 config.remove(&text(&change.key.0));
             }
             WatchEventKind::Synced => is_complete = true,

@@ -25,7 +25,10 @@ impl<'a> Leadership<'a> {
         for event in client.watch_key(key, WatchOptions { initial: true, ..Default::default() })? {
             let may_be_vacant = matches!(
                 event?.kind,
-                WatchEventKind::Synced | WatchEventKind::Delete(_) | WatchEventKind::Expire(_)
+                WatchEventKind::Synced
+                    | WatchEventKind::Delete(_)
+                    | WatchEventKind::Expire(_)
+                    | WatchEventKind::Evict(_)
             );
             if may_be_vacant && candidate.write(Condition::Absent)? {
                 return Ok(Leadership { fencing_token: candidate.version, ..candidate });

@@ -100,6 +100,7 @@ fn exit_code(code: ErrorCode) -> u8 {
         | ErrorCode::RequestTooLarge
         | ErrorCode::CursorExpired
         | ErrorCode::DiskFull
+        | ErrorCode::DatabaseFull
         | ErrorCode::Io => 4,
         ErrorCode::Corrupt
         | ErrorCode::ValueUnrecoverable

@@ -63,8 +63,8 @@ pub use txn::clients::{receipts, sessions};
 pub use txn::collection::hashed::{self, ScanOptions};
 pub use txn::strings::chunks::{self, UploadId};
 pub use txn::{
-    Audience, Config, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler, ScriptScope, Txn,
-    collection, head, verify,
+    Audience, Config, DatabaseNames, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler,
+    ScriptScope, Txn, collection, head, verify,
 };
 pub use types::bitmap::BitmapCommand;
 pub use types::command::{Command, Gather};

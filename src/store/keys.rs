@@ -12,7 +12,7 @@
 //! | session count | `01 72` ("r"), tenant u64 | number of sessions, u64 little-endian |
 //! | owned slots | `01 73` ("s") | slot ranges |
 //! | upload count | `01 75` ("u"), tenant u64 | number of unfinished uploads, u64 little-endian |
-//! | control | `01 76` ("v") | the group's migrations, locks and archive hold |
+//! | control | `01 76` ("v") | the group's migrations, policies, locks and archive hold |
 //! | cleanup cursor | `01 77` ("w"), row prefix u8 | where the cleanup of uploads or garbage resumes |
 //! | record | `02`, user key | a [record](super::record) |
 //! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
@@ -68,7 +68,7 @@ pub const SLOTS_ROW: [u8; 2] = [META, b's'];
 pub const TOPOLOGY_ROW: [u8; 2] = [META, b'd'];
 /// The row that holds the terms of the applied entries.
 pub const LINEAGE_ROW: [u8; 2] = [META, b'l'];
-/// The row that holds the group's migrations, locks and archive hold.
+/// The row that holds the group's migrations, policies, locks and archive hold.
 pub const CONTROL_ROW: [u8; 2] = [META, b'v'];
 /// An empty row that always exists in a keyspace.
 pub const FENCE_ROW: [u8; 1] = [FENCE];

@@ -448,7 +448,11 @@ fn omission(result: Result<()>) -> Result<Option<Omission>> {
         return Err(error);
     }
     match error.code() {
-        ErrorCode::Unauthorized | ErrorCode::DiskFull | ErrorCode::Io | ErrorCode::Locked => Err(error),
+        ErrorCode::Unauthorized
+        | ErrorCode::DiskFull
+        | ErrorCode::DatabaseFull
+        | ErrorCode::Io
+        | ErrorCode::Locked => Err(error),
         ErrorCode::ConditionFailed => Ok(Some(Omission::Exists)),
         ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(Omission::Rejected(error.to_string()))),
         // Other hints are advice on the request, which the user did not write.

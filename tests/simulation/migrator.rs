@@ -11,7 +11,7 @@ use catstore::internals::kv::migration::{Inputs, Migrator, MigratorAction, Step,
 use catstore::internals::kv::{InternalCommand, Reply, Request, TargetState};
 use catstore::internals::replica::RaftRole;
 use catstore::internals::replica::raft::core::TICK_MS;
-use catstore_client::api::{MigrationProgress, MigrationTask};
+use catstore_client::api::{DatabaseSettings, MigrationProgress, MigrationTask};
 use std::collections::BTreeMap;
 
 /// The migration assignments that a worker last received from the masters. They survive restarts.
@@ -23,6 +23,7 @@ pub struct Assignments {
     pub incoming: Option<MigrationTask>,
     /// The next migration ID. The masters have recorded every migration with a lower ID.
     pub next_migration: u64,
+    pub databases: BTreeMap<u8, DatabaseSettings>,
 }
 
 /// A worker's migrator and its request state.
@@ -68,6 +69,7 @@ fn input<'a>(
         incoming_task: assignments.incoming.as_ref(),
         next_migration_id: assignments.next_migration,
         slots: None,
+        databases: &assignments.databases,
         rate: sys.faults_enabled.then_some(4000),
     }
 }

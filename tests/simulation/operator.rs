@@ -320,7 +320,12 @@ impl World {
         let desired = desired_membership(&view, group);
         let outgoing = view.migrations.iter().find(|task| task.from == group).cloned();
         let incoming = view.migrations.iter().find(|task| task.to == group).cloned();
-        let assignments = Assignments { outgoing, incoming, next_migration: view.next_migration_id };
+        let assignments = Assignments {
+            outgoing,
+            incoming,
+            next_migration: view.next_migration_id,
+            databases: view.databases.clone(),
+        };
         for delay in self.sys.send(Endpoint::Master(master), Endpoint::Worker(worker)) {
             // Occasionally delay a view so that it arrives out of order.
             let extra_delay = if self.sys.faults_enabled && self.sys.one_in(6) {
@@ -365,6 +370,7 @@ impl World {
             last_index: core.last_index(),
             last_term: core.last_term(),
             incarnation: 1,
+            databases: published.database_reports(),
             slots: published.slots.assigned_slots(),
             migration: self.drivers.get(&id).and_then(|driver| driver.progress(node, process)),
             last_outgoing_migration: published.control.migrations.done(),

@@ -416,6 +416,7 @@ impl Watcher {
                         ChangeKind::Put => "watched put without its value",
                         ChangeKind::Delete => "watched delete",
                         ChangeKind::Expire => "watched expiry",
+                        ChangeKind::Evict => "watched eviction",
                     });
                 }
             }

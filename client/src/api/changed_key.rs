@@ -4,7 +4,7 @@ use super::items::KeyType;
 use super::json::JsonBytes;
 use serde::{Deserialize, Serialize};
 
-/// The data of a `put`, `delete` or `expire` event.
+/// The data of a `put`, `delete`, `expire` or `evict` event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedKey {
     /// The key.

@@ -84,7 +84,10 @@ fn report_connection(is_connected: bool) {
 
 fn text_line(event: &WatchEvent) -> String {
     let details = match &event.kind {
-        WatchEventKind::Put(change) | WatchEventKind::Delete(change) | WatchEventKind::Expire(change) => {
+        WatchEventKind::Put(change)
+        | WatchEventKind::Delete(change)
+        | WatchEventKind::Expire(change)
+        | WatchEventKind::Evict(change) => {
             let value = change.value.as_ref().map(|value| format!("\t{}", text::escape(&value.0)));
             let key = text::escape(&change.key.0);
             format!("\t{key}\t{}\t{}{}", change.version, change.key_type, value.unwrap_or_default())
@@ -98,7 +101,10 @@ fn text_line(event: &WatchEvent) -> String {
 
 fn json_line(event: &WatchEvent) -> String {
     let mut object = match &event.kind {
-        WatchEventKind::Put(change) | WatchEventKind::Delete(change) | WatchEventKind::Expire(change) => {
+        WatchEventKind::Put(change)
+        | WatchEventKind::Delete(change)
+        | WatchEventKind::Expire(change)
+        | WatchEventKind::Evict(change) => {
             json!(change)
         }
         WatchEventKind::Reset(reset) => json!(reset),

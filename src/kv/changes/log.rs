@@ -6,7 +6,7 @@ use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};
-use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
+use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation, Removal};
 use crate::kv::model::migrations::Source;
 use crate::kv::model::{Notification, Outcome, Reply};
 use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
@@ -214,8 +214,12 @@ fn decode_change(
     let visible = |value_type: ValueType| if value_type.is_string() { ValueType::String } else { value_type };
     // Copy the key, because a slice would keep the whole entry in memory.
     let key = Blob::from(key.to_vec());
-    if let Change::Removed { expired, value_type, version } = change {
-        let kind = if expired { ChangeKind::Expire } else { ChangeKind::Delete };
+    if let Change::Removed { cause, value_type, version } = change {
+        let kind = match cause {
+            Removal::Deleted => ChangeKind::Delete,
+            Removal::Expired => ChangeKind::Expire,
+            Removal::Evicted => ChangeKind::Evict,
+        };
         return Ok(KeyChange {
             kind,
             key,

@@ -98,6 +98,8 @@ pub enum ChangeKind {
     Delete,
     /// The key was removed because its TTL expired.
     Expire,
+    /// The key was removed to keep its database within the size limit.
+    Evict,
 }
 
 impl ChangeKind {
@@ -107,6 +109,7 @@ impl ChangeKind {
             ChangeKind::Put => "put",
             ChangeKind::Delete => "delete",
             ChangeKind::Expire => "expire",
+            ChangeKind::Evict => "evict",
         }
     }
 }

@@ -118,6 +118,7 @@ fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
         rows: chunk.rows,
         clock: chunk.clock,
         last: Some(source.head().version),
+        databases: Vec::new(),
         source: Source { group: from, incarnation: 1, index: chunk.index },
     }));
     source.step(Step::Finish(id));
@@ -229,7 +230,7 @@ fn clearing_and_promoting_end_the_feed() {
     assert_eq!(truncated(3), ReadOutcome::Truncated);
 
     let slots = SlotTable::with_single_owner(0);
-    groups[0].step(Step::Adopt(Adopt { group: 0, incarnation: 2, slots, task: None }));
+    groups[0].step(Step::Adopt(Adopt { group: 0, incarnation: 2, slots, task: None, policies: Vec::new() }));
     assert_eq!(groups[0].answer(1, FeedPosition::after_entry(3)), ReadOutcome::Promoted);
 }
 

@@ -21,8 +21,8 @@ use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Marks the name under which a large value is built before it replaces a key.
-pub const STAGING_INFIX: &str = ".catstore-staging-";
+pub use crate::kv::model::STAGING_INFIX;
+
 /// The maximum number of steps in a load.
 const MAX_STEPS: usize = 2 * STRICT_REQUEST_KEYS;
 /// The maximum length of a content type together with a content encoding.

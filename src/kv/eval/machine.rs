@@ -61,6 +61,11 @@ impl Hints {
         self.last_cleanup = clock;
         self.cleanup_incomplete = false;
     }
+
+    /// Makes cleanup run at the next tick.
+    pub fn request_cleanup(&mut self) {
+        self.cleanup_incomplete = true;
+    }
 }
 
 /// The state machine of a worker.
@@ -98,6 +103,7 @@ impl StateMachine for Keyspace {
             control: Arc::new(control.unwrap_or_default()),
             config: Arc::new(config.clone()),
             pins: Arc::default(),
+            evictor: Arc::default(),
             random_draws: Arc::default(),
             rows_read: Arc::default(),
         };

@@ -79,10 +79,11 @@ impl Stop {
             Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),
             Stop::NotOwner { slot, .. } => not_owner(slot),
             Stop::Retry(error) => error,
-            Stop::Throttled => {
-                Error::new(ErrorCode::Migrating, "writes are waiting for a migration or for disk space")
-                    .hint("retry in a moment")
-            }
+            Stop::Throttled => Error::new(
+                ErrorCode::Migrating,
+                "writes are waiting for a migration, for eviction or for disk space",
+            )
+            .hint("retry in a moment"),
             Stop::Blocked { .. } => {
                 Error::new(ErrorCode::DeadlineExceeded, "the blocking command found nothing")
             }

@@ -8,10 +8,11 @@
 
 use super::steps::{Adopt, Import, Step};
 use super::transfer::TransferChunk;
-use crate::api::slots::SlotTable;
-use crate::api::{MigrationPhase, MigrationProgress, MigrationTask};
+use crate::api::slots::{SlotTable, database_slots};
+use crate::api::{DatabasePolicy, DatabaseSettings, MigrationPhase, MigrationProgress, MigrationTask};
 use crate::kv::model::ControlState;
 use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
+use std::collections::BTreeMap;
 
 /// The slots are frozen only if at most this many changes are left to send.
 const MAX_BACKLOG_TO_FREEZE: u64 = 1000;
@@ -63,6 +64,8 @@ pub struct Inputs<'a> {
     pub next_migration_id: u64,
     /// The masters' slot assignment, provided that they know of this incarnation or a later one.
     pub slots: Option<&'a SlotTable>,
+    /// The settings of the databases, from the same view as `slots`.
+    pub databases: &'a BTreeMap<u8, DatabaseSettings>,
     /// Maximum bandwidth of the copy in bytes per second. If `None`, the copy is paused half of the time.
     pub rate: Option<u64>,
 }
@@ -152,8 +155,13 @@ impl Migrator {
         if inputs.now < self.wait_until {
             return MigratorAction::WaitUntil(self.wait_until);
         }
+        let newer: Vec<_> = policies(inputs)
+            .filter(|(database, policy)| inputs.control.accepts_policy(*database, policy))
+            .collect();
         let action = if inputs.control.migrations.awaits_slots(inputs.promoted_incarnation) {
             adopt(inputs)
+        } else if !newer.is_empty() {
+            MigratorAction::Propose(Step::SetPolicies(newer))
         } else if let Some(out) = out
             && out.phase == OutPhase::Frozen
         {
@@ -195,10 +203,12 @@ impl Migrator {
         self.sent_bytes += bytes as u64;
         let last = (out.phase == OutPhase::Frozen && self.reached_end).then_some(inputs.version);
         let Outgoing { id, slots, to, .. } = out;
+        let states = inputs.control.databases.iter().map(|(database, state)| (*database, *state));
+        let databases = states.filter(|(database, _)| slots.overlaps(&database_slots(*database))).collect();
         let source =
             Source { group: inputs.group, incarnation: inputs.control.migrations.incarnation(), index };
         let is_archived = inputs.control.archive.is_some();
-        Step::Import(Import { id, slots, to, at, next, rows, clock, last, source, is_archived })
+        Step::Import(Import { id, slots, to, at, next, rows, clock, last, databases, source, is_archived })
     }
 
     /// Records the target's reply.
@@ -398,6 +408,10 @@ fn is_cancelled(inputs: &Inputs<'_>, out: &Outgoing) -> bool {
     inputs.outgoing_task.is_some_and(|task| task.id == out.id && task.cancelled)
 }
 
+fn policies(inputs: &Inputs<'_>) -> impl Iterator<Item = (u8, DatabasePolicy)> {
+    inputs.databases.iter().map(|(database, settings)| (*database, settings.policy))
+}
+
 fn abort(out: &Outgoing) -> MigratorAction {
     MigratorAction::CallTarget(out.to, Step::Abort(out.id))
 }
@@ -421,6 +435,7 @@ fn adopt(inputs: &Inputs<'_>) -> MigratorAction {
             incarnation: inputs.incarnation,
             slots: slots.clone(),
             task: inputs.outgoing_task.or(inputs.incoming_task).cloned(),
+            policies: policies(inputs).collect(),
         })),
     }
 }

@@ -6,13 +6,13 @@ use super::outbox::record_changes;
 use super::rows;
 use super::transfer::{MigratedRow, resume_after};
 use crate::api::slots::SlotTable;
-use crate::api::{MigrationTask, SlotSet};
+use crate::api::{DatabasePolicy, MigrationTask, SlotSet};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
     InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
 };
-use crate::kv::model::{ArchiveHold, Failure, Reply};
+use crate::kv::model::{ArchiveHold, DatabaseState, Failure, Reply};
 use crate::kv::txn::Txn;
 use crate::store::keys;
 use crate::store::state::scan_kinds;
@@ -61,6 +61,8 @@ pub enum Step {
         /// How long the limit holds, in milliseconds. Zero lifts it.
         duration_ms: u64,
     },
+    /// Any group: takes the policies of these databases, if they are newer than its own.
+    SetPolicies(Vec<(u8, DatabasePolicy)>),
 }
 
 /// A chunk of rows for the target. It is ignored unless `at` is the position that the target expects.
@@ -81,6 +83,8 @@ pub struct Import {
     pub clock: u64,
     /// The source's version counter. It is only set in the last import, which transfers ownership.
     pub last: Option<u64>,
+    /// The source's state of the databases in `slots`.
+    pub databases: Vec<(u8, DatabaseState)>,
     /// The source's last applied entry when the rows were read.
     pub source: Source,
     /// Whether the source is being archived.
@@ -97,6 +101,8 @@ pub struct Adopt {
     pub slots: SlotTable,
     /// The unfinished migration that involves the group.
     pub task: Option<MigrationTask>,
+    /// The policies of the databases. The promoted replica may have missed that one no longer evicts.
+    pub policies: Vec<(u8, DatabasePolicy)>,
 }
 
 impl Step {
@@ -126,6 +132,14 @@ pub fn execute(step: &Step, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         }
         Step::Adopt(assignment) => adopt(txn, assignment)?,
         Step::Throttle { id, limit, duration_ms } => set_throttle(txn, *id, *limit, *duration_ms),
+        Step::SetPolicies(policies) => {
+            for (database, policy) in policies {
+                if txn.control().accepts_policy(*database, policy) {
+                    txn.set_policy(*database, *policy);
+                }
+            }
+            txn.push_instruction(Instruction::ContinueCleanup);
+        }
     }
     Ok(match step {
         Step::Import(Import { id, .. }) | Step::Abort(id) => {
@@ -211,7 +225,7 @@ fn cancel(migrations: &mut Migrations, id: u64) {
 }
 
 fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
-    let Import { id, slots, to, at, next, rows, clock, last, source, is_archived } = import;
+    let Import { id, slots, to, at, next, rows, clock, last, databases, source, is_archived } = import;
     // The last import may use the reserved disk space, because requests are waiting for it.
     if last.is_none() {
         txn.require_disk_space();
@@ -253,6 +267,9 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     if txn.slots().ranges().is_empty() {
         txn.migrations_mut().ownership_period =
             OwnershipPeriod { migration: *id, index: txn.counters().index + 1 };
+    }
+    for (database, state) in databases {
+        txn.import_database(*database, *state);
     }
     txn.push_instruction(Instruction::Acquired { migration: *id, source: *source });
     update_slots(txn, |table| table.assign(slots, *to))
@@ -312,9 +329,12 @@ fn abort(migrations: &mut Migrations, id: u64) {
 /// determined by the target's log. Outgoing slots are frozen until the target reports the outcome. Incoming slots
 /// are owned if this group's log contains the last import.
 fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
-    let Adopt { group, incarnation, slots, task } = assignment;
+    let Adopt { group, incarnation, slots, task, policies } = assignment;
     if !txn.migrations().awaits_slots(*incarnation) || slots.validate().is_err() {
         return Ok(());
+    }
+    for (database, policy) in policies {
+        txn.set_policy(*database, *policy);
     }
     let mut owned = slots.slots_of(*group);
     let migrations = txn.migrations_mut();

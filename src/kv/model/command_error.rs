@@ -23,8 +23,8 @@ pub enum CommandErrorKind {
     AbortingLimit,
     /// A queue or a quota is full.
     Overloaded,
-    /// There is not enough free disk space.
-    DiskFull,
+    /// The disk or the database has no room.
+    Full,
     /// The node or the group cannot serve the command now.
     Unavailable,
     /// The command may or may not have been applied.

@@ -1,16 +1,18 @@
 //! The replicated state of the operations that concern a whole group. It is stored in one row.
 
-use super::migrations::Migrations;
-use super::{ArchiveHold, Lock};
-use crate::api::SlotSet;
+use super::migrations::{Migrations, OutPhase};
+use super::{ArchiveHold, DatabaseCounts, DatabaseState, KeyCount, Lock, first_slot};
+use crate::api::slots::{SlotTable, database_slots};
+use crate::api::{DatabasePolicy, SlotSet};
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The first byte of the encoded row.
 const FORMAT: u8 = 5;
 
-/// A group's migrations, its last clear, its locks, and the hold of its archiver.
+/// A group's migrations, its last clear, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlState {
     pub migrations: Migrations,
@@ -21,6 +23,8 @@ pub struct ControlState {
     /// The last lock of each database, if it was completed.
     pub completed_locks: Vec<Lock>,
     pub archive: Option<ArchiveHold>,
+    /// The databases whose policy the group has learned, whether or not it owns them.
+    pub databases: BTreeMap<u8, DatabaseState>,
 }
 
 impl ControlState {
@@ -49,6 +53,35 @@ impl ControlState {
             ));
         }
         postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
+    }
+
+    /// Returns the policy that the group enforces for `database`.
+    pub fn policy(&self, database: u8) -> DatabasePolicy {
+        self.databases.get(&database).map(|state| state.policy).unwrap_or_default()
+    }
+
+    /// Returns whether `policy` is newer than that of `database`, and can take effect now.
+    ///
+    /// The target of a migration may already serve a frozen database under the old policy, so this group must not
+    /// report the new one as enforced.
+    pub fn accepts_policy(&self, database: u8, policy: &DatabasePolicy) -> bool {
+        policy.revision > self.policy(database).revision && !self.is_frozen(database)
+    }
+
+    /// Returns whether any slot of `database` is frozen.
+    pub fn is_frozen(&self, database: u8) -> bool {
+        self.migrations
+            .outgoing_in(OutPhase::Frozen)
+            .is_some_and(|out| out.slots.overlaps(&database_slots(database)))
+    }
+
+    /// Adds the numbers of evicted keys to the `counts` of a group that owns `slots`.
+    pub fn with_evictions(&self, mut counts: DatabaseCounts, slots: &SlotTable) -> DatabaseCounts {
+        for (database, state) in &self.databases {
+            let count = KeyCount { evicted: state.evicted_keys as i64, ..KeyCount::default() };
+            counts.add_owned(first_slot(*database), count, slots);
+        }
+        counts
     }
 
     pub fn lock_of(&self, database: u8) -> Option<&Lock> {

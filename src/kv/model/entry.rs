@@ -30,7 +30,7 @@ pub enum Change {
     CopiedTo,
     /// The logged form of a removal. It carries the metadata, because a deleted record has no header.
     Removed {
-        expired: bool,
+        cause: Removal,
         value_type: ValueType,
         version: u64,
     },
@@ -38,6 +38,15 @@ pub enum Change {
     Linked {
         size: u64,
     },
+    Evicted,
+}
+
+/// Why a key was removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Removal {
+    Deleted,
+    Expired,
+    Evicted,
 }
 
 /// An effect other than a row change.

@@ -17,7 +17,7 @@ pub enum Failure {
     NotOwner(u16),
     /// The transaction may succeed after a backoff. Later transactions in the same request must wait for it.
     Retry(Error),
-    /// The transaction must wait until a migration has caught up, or disk space has been released.
+    /// The transaction must wait until a migration or eviction has caught up, or disk space has been released.
     Throttled,
     /// The transaction exceeds a reduced budget, and has to run again with the full one.
     NeedsFullBudget,

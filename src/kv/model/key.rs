@@ -12,6 +12,14 @@ use std::ops::Deref;
 /// Maximum length of a stored key in bytes, including its database prefix.
 pub const MAX_KEY_LEN: usize = 4096;
 
+/// Marks the name under which a restore or an import builds a large value before it replaces a key.
+pub const STAGING_INFIX: &str = ".catstore-staging-";
+
+/// Returns whether `key` ends with [`STAGING_INFIX`] and a number of 16 digits.
+pub fn is_staging_key(key: &[u8]) -> bool {
+    key.split_last_chunk::<16>().is_some_and(|(stem, _)| stem.ends_with(STAGING_INFIX.as_bytes()))
+}
+
 /// A key as it is stored: the prefix of its Redis database (empty for database 0), followed by its name.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key(Blob);

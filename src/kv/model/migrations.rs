@@ -298,7 +298,7 @@ mod tests {
             row,
             [
                 5, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0,
-                0, 0, 0, 0
+                0, 0, 0, 0, 0
             ]
         );
         assert_eq!(ControlState::decode(&row).unwrap(), state);

@@ -5,6 +5,7 @@ mod command_error;
 mod control;
 mod cost;
 mod counters;
+mod database;
 pub mod entry;
 mod failure;
 pub mod glob;
@@ -26,8 +27,9 @@ pub use cost::{Cost, Work};
 pub use counters::{
     Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, first_slot, owns_part_of,
 };
+pub use database::DatabaseState;
 pub use failure::{Failure, malformed, migrating, not_owner};
-pub use key::{Key, Keys, MAX_KEY_LEN};
+pub use key::{Key, Keys, MAX_KEY_LEN, STAGING_INFIX, is_staging_key};
 pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, TransactionLimits, check_value_size};
 pub use lock::{Lock, LockClaim};
 pub use message::{MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message, check_channel};

@@ -55,6 +55,7 @@ impl NotifyFlags {
     pub const HASH: NotifyFlags = NotifyFlags(1 << 4);
     pub const SORTED_SET: NotifyFlags = NotifyFlags(1 << 5);
     pub const EXPIRED: NotifyFlags = NotifyFlags(1 << 6);
+    pub const EVICTED: NotifyFlags = NotifyFlags(1 << 7);
     pub const STREAM: NotifyFlags = NotifyFlags(1 << 8);
     pub const NEW: NotifyFlags = NotifyFlags(1 << 10);
     const KEYSPACE: NotifyFlags = NotifyFlags(1 << 11);

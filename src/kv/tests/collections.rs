@@ -329,6 +329,7 @@ fn collections_migrate_with_their_garbage() {
         rows,
         clock,
         last,
+        databases: Vec::new(),
         source: Default::default(),
         is_archived: false,
     };

@@ -3,9 +3,12 @@
 use super::Txn;
 use super::clients::scan_cursors::ScanCursors;
 use crate::access::Caller;
+use crate::api::DatabaseSettings;
 use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Message, Reply, RequestLimits, TransactionLimits};
 use crate::kv::tree::Sizes;
 use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU16;
 use std::sync::{Arc, OnceLock};
 
@@ -99,6 +102,26 @@ pub struct Config {
     pub scan_cursors: Arc<ScanCursors>,
     /// Set once the node can have subscribers.
     pub audience: SharedAudience,
+    pub database_names: Arc<DatabaseNames>,
+    /// The number of keys whose last read is remembered for eviction. Each takes 8 bytes.
+    pub remembered_reads: usize,
+}
+
+/// The names of the databases, as this node knows them. Only error messages use them.
+#[derive(Debug, Default)]
+pub struct DatabaseNames(Mutex<BTreeMap<u8, String>>);
+
+impl DatabaseNames {
+    pub fn update(&self, databases: &BTreeMap<u8, DatabaseSettings>) {
+        let names =
+            databases.iter().filter_map(|(database, settings)| Some((*database, settings.name.clone()?)));
+        *self.0.lock() = names.collect();
+    }
+
+    /// Returns the name of `database`, or its number.
+    pub fn label(&self, database: u8) -> String {
+        self.0.lock().get(&database).cloned().unwrap_or_else(|| database.to_string())
+    }
 }
 
 pub type SharedAudience = Arc<OnceLock<Box<dyn Audience>>>;
@@ -166,6 +189,8 @@ impl Default for Config {
             notify_flags: Arc::default(),
             scan_cursors: Arc::default(),
             audience: Arc::default(),
+            database_names: Arc::default(),
+            remembered_reads: 1 << 20,
         }
     }
 }

@@ -3,12 +3,14 @@
 //! A [`Txn`] reads the `published` state, writes to an `overlay`, and charges its work to a `budget` from the `config`.
 //! [`records`] stores whole keys. [`strings`] and [`collection`] store the values that need further rows, and [`reclaim`]
 //! deletes rows in the background. [`clients`] is what a group remembers between requests, and [`verify`] checks the rows.
+//! `policies` enforces the size limits of databases.
 
 mod budget;
 pub mod clients;
 pub mod collection;
 mod config;
 mod overlay;
+mod policies;
 mod published;
 pub mod reclaim;
 mod records;
@@ -18,7 +20,9 @@ pub mod verify;
 pub use budget::Budget;
 pub use clients::deletions::DeletionHistory;
 pub use clients::scan_cursors::ScanCursors;
-pub use config::{Audience, Config, Limits, ScriptConfig, ScriptHandler, ScriptScope, SharedAudience};
+pub use config::{
+    Audience, Config, DatabaseNames, Limits, ScriptConfig, ScriptHandler, ScriptScope, SharedAudience,
+};
 pub use overlay::Overlay;
 pub use published::{Published, head};
 pub use records::{KeyEntry, is_expired, store_plain};

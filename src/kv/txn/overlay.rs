@@ -7,11 +7,11 @@
 //! Consecutive transactions tend to change the same pages of a tree, so pages are kept apart, and only their final
 //! images are appended to the entry.
 
-use crate::api::slots::HASH_SLOT_COUNT;
+use crate::api::slots::{HASH_SLOT_COUNT, database_of_slot};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
-use crate::kv::model::{KeyCount, Notification};
+use crate::kv::model::{DatabaseCounts, KeyCount, Notification};
 use crate::kv::tree::Page;
 use crate::store::keys::RowKey;
 use foldhash::HashMap;
@@ -133,6 +133,9 @@ pub struct Overlay {
     transactions: usize,
     /// Changes to the key counts of slots, which are added up when the batch is closed.
     pub count_deltas: Vec<(u16, KeyCount)>,
+    /// The sum of the first `summed_deltas` of them. It is kept only if a database has a limit.
+    delta_sums: DatabaseCounts,
+    summed_deltas: usize,
     pub instructions: Vec<Instruction>,
     /// The pub/sub messages of the current transaction.
     pub messages: Vec<crate::kv::model::Message>,
@@ -166,6 +169,26 @@ impl Overlay {
             }
         }
         Ok(payload)
+    }
+
+    /// Returns the changes that the current transaction has made to the key counts, each with its database.
+    pub fn pending_deltas(&self) -> impl Iterator<Item = (u8, KeyCount)> {
+        self.count_deltas[self.committed.count_deltas..]
+            .iter()
+            .map(|(slot, delta)| (database_of_slot(*slot), *delta))
+    }
+
+    /// Returns how the batch has changed the count of `database`, including the current transaction.
+    pub fn delta_of(&mut self, database: u8) -> KeyCount {
+        for (slot, delta) in &self.count_deltas[self.summed_deltas..self.committed.count_deltas] {
+            self.delta_sums.add(database_of_slot(*slot), *delta);
+        }
+        self.summed_deltas = self.committed.count_deltas;
+        let mut sum = self.delta_sums.get(database);
+        for (_, delta) in self.pending_deltas().filter(|(other, _)| *other == database) {
+            sum += delta;
+        }
+        sum
     }
 
     /// Returns the change of each key count row that the batch has touched, sorted by slot.
@@ -383,11 +406,12 @@ impl Overlay {
             self.writes.push(moved);
         }
         self.sizes.superseded_bytes = 0;
-        let mut deltas = BTreeMap::<u16, KeyCount>::new();
+        // Size limits need to know whether anything has shrunk.
+        let mut deltas = BTreeMap::<(u16, bool), KeyCount>::new();
         for (slot, delta) in self.count_deltas.drain(self.committed.count_deltas..) {
-            *deltas.entry(slot).or_default() += delta;
+            *deltas.entry((slot, delta.bytes < 0)).or_default() += delta;
         }
-        self.count_deltas.extend(deltas);
+        self.count_deltas.extend(deltas.into_iter().map(|((slot, _), delta)| (slot, delta)));
     }
 
     /// Discards the current transaction.

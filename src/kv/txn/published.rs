@@ -1,11 +1,14 @@
 //! The part of the state that is kept in memory, and that readers see together with the rows.
 
 use super::config::Config;
+use super::reclaim::eviction::Evictor;
 use super::strings::chunks::ChunkPins;
+use crate::api::DatabaseReport;
 use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::model::migrations::migrated_to;
-use crate::kv::model::{ControlState, Counters, DatabaseCounts, Head, migrating, not_owner};
+use crate::kv::model::{ControlState, Counters, DatabaseCounts, Head, migrating, not_owner, owns_part_of};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -18,11 +21,12 @@ pub struct Published {
     pub databases: DatabaseCounts,
     /// The slots that the group owns.
     pub slots: Arc<SlotTable>,
-    /// The group's migrations, locks and archive hold.
+    /// The group's migrations, policies, locks and archive hold.
     pub control: Arc<ControlState>,
     /// The replica's settings.
     pub config: Arc<Config>,
     pub pins: Arc<ChunkPins>,
+    pub evictor: Arc<Evictor>,
     /// The number of calls to [`super::Txn::random`] on this replica.
     pub random_draws: Arc<AtomicU64>,
     /// The number of rows that reads from snapshots have visited on this replica.
@@ -30,6 +34,24 @@ pub struct Published {
 }
 
 impl Published {
+    /// Describes the databases that have data or a policy in the group's slots, sorted by number.
+    pub fn database_reports(&self) -> Vec<DatabaseReport> {
+        let counts = self.control.with_evictions(self.databases.clone(), &self.slots);
+        let mut numbers: BTreeSet<u8> = counts.iter().map(|(number, _)| number).collect();
+        numbers.extend(self.control.databases.keys().filter(|number| owns_part_of(&self.slots, **number)));
+        let describe = |number| {
+            let count = counts.get(number);
+            DatabaseReport {
+                number,
+                keys: count.keys.unsigned_abs(),
+                bytes: count.bytes.unsigned_abs(),
+                evicted_keys: count.evicted.unsigned_abs(),
+                revision: self.control.policy(number).revision,
+            }
+        };
+        numbers.into_iter().map(describe).collect()
+    }
+
     /// Whether the group was promoted and has not adopted its slots yet. It does not serve clients until it has.
     pub fn awaits_slots(&self) -> bool {
         self.control.migrations.awaits_slots(self.config.promoted_incarnation)

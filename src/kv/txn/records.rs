@@ -9,7 +9,7 @@ use crate::api::Condition;
 use crate::api::slots::{slot, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
-use crate::kv::model::entry::Change;
+use crate::kv::model::entry::{Change, Removal};
 use crate::kv::model::{
     ChunkedValue, CommandError, Failure, Key, KeyCount, NotifyFlags, Outcome, Pin, Reply, Value, ValueData,
     check_value_size, first_slot,
@@ -158,6 +158,9 @@ impl Txn<'_> {
             && std::mem::replace(last, key.as_ptr().addr()) != key.as_ptr().addr()
         {
             self.budget.count_lookup(stored.is_some() && !expired);
+            if self.environment.applied.evictor.is_active() && stored.is_some() {
+                self.remember_read(key);
+            }
         }
         Ok(KeyEntry { key, row, stored, expired })
     }
@@ -500,6 +503,8 @@ impl Txn<'_> {
             self.notify_expiry(key, &stored.meta)?;
         } else if change == Change::Delete {
             self.notify(NotifyFlags::GENERIC, "del", key)?;
+        } else if change == Change::Evicted {
+            self.notify(NotifyFlags::EVICTED, "evicted", key)?;
         }
         self.remove_record(key, &stored.meta, Some(change))
     }
@@ -523,8 +528,12 @@ impl Txn<'_> {
         // A rename within a slot allocates its version afterwards.
         let value_type = meta.value_type;
         let version = self.counters().version.max(meta.version + 1);
-        let change =
-            change.map(|change| Change::Removed { expired: change == Change::Expired, value_type, version });
+        let cause = change.map(|change| match change {
+            Change::Expired => Removal::Expired,
+            Change::Evicted => Removal::Evicted,
+            _ => Removal::Deleted,
+        });
+        let change = cause.map(|cause| Change::Removed { cause, value_type, version });
         self.write(&keys::record(key), Contents::Deleted, change)
     }
 

@@ -104,7 +104,7 @@ impl KeyspaceCommand {
 
 /// Returns the number of keys in each database, or zero if the caller may not read all of them.
 pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
-    let counts = txn.database_counts();
+    let counts = txn.control().with_evictions(txn.database_counts(), txn.slots());
     counts.iter().filter(|(database, _)| txn.caller().check_all_keys(Some(*database)).is_ok()).collect()
 }
 

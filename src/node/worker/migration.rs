@@ -159,6 +159,7 @@ impl<'a> MigrationDriver<'a> {
             incoming_task: self.view.migrations.iter().find(|task| task.to == group),
             next_migration_id: self.view.next_migration_id,
             slots: view_is_current.then_some(&self.view.slots),
+            databases: &self.view.databases,
             rate: self.view.move_rate,
         }
     }
@@ -187,7 +188,12 @@ impl<'a> MigrationDriver<'a> {
 
     fn propose(&self, step: Step) -> Result<()> {
         let adopts_slots = matches!(step, Step::Adopt(_));
+        let sets_policies = matches!(step, Step::SetPolicies(_));
         self.replica.submit_blocking(step_request(step), Instant::now() + STEP_TIMEOUT)?.into_reply()?;
+        if sets_policies {
+            // An operator is waiting for the report.
+            self.worker.heartbeat.wake();
+        }
         if adopts_slots {
             self.worker.apply_view();
         }

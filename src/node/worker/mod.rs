@@ -74,6 +74,7 @@ pub struct Worker {
     /// The running or most recent verification.
     verification: Mutex<Option<Arc<VerificationRun>>>,
     migration: MigrationState,
+    database_names: Arc<kv::DatabaseNames>,
     assignment: OnceLock<Assignment>,
     /// The group incarnation recorded in the data directory. It remains available while the store is closed, and is
     /// 0 before startup.
@@ -92,6 +93,7 @@ impl Worker {
             reserve: options.reserve,
             history: HistoryLimits { millis: options.watch_history.as_millis() as u64, ..Default::default() },
         };
+        let database_names = Arc::clone(&keyspace.database_names);
         let config = move |dir: &DataDir| kv::Config {
             promoted_incarnation: dir.identity().promoted_incarnation.unwrap_or_default(),
             ..keyspace.clone()
@@ -104,6 +106,7 @@ impl Worker {
             heartbeat: Heartbeat::default(),
             verification: Mutex::default(),
             migration: MigrationState::default(),
+            database_names,
             assignment: OnceLock::new(),
             incarnation: AtomicU64::new(0),
             set_aside: Mutex::default(),
@@ -140,6 +143,7 @@ impl Worker {
     /// replica.
     pub fn apply_view(&self) {
         let (Some(assignment), view) = (self.assignment(), self.shared.view()) else { return };
+        self.database_names.update(&view.databases);
         let Some(group) = view.group(assignment.group) else { return };
         let known = || group.members.iter().chain(&group.drained);
         let addresses = known().map(|member| (raft_id(member.index), member.address.clone()));
@@ -297,7 +301,7 @@ impl Worker {
             term: stats.term,
             keys: has_replica.then_some(keys),
             bytes: has_replica.then_some(bytes),
-            databases: Vec::new(),
+            databases: published.map(kv::Published::database_reports).unwrap_or_default(),
             unreferenced_bytes,
             version,
             applied: stats.applied,

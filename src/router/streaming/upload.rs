@@ -195,7 +195,13 @@ impl Router {
         // Keep the upload after any other error: either the value may still be committed, or the group is
         // unavailable and could not discard it anyway.
         if result.as_ref().is_err_and(|error| {
-            matches!(error.code(), ErrorCode::ValueTooLarge | ErrorCode::Conflict | ErrorCode::Overloaded)
+            matches!(
+                error.code(),
+                ErrorCode::ValueTooLarge
+                    | ErrorCode::Conflict
+                    | ErrorCode::Overloaded
+                    | ErrorCode::DatabaseFull
+            )
         }) {
             self.discard_upload(caller, key, upload, options).await;
         }

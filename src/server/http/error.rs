@@ -33,7 +33,7 @@ fn status(code: ErrorCode) -> StatusCode {
         ErrorCode::Forbidden => StatusCode::FORBIDDEN,
         ErrorCode::CursorExpired => StatusCode::GONE,
         ErrorCode::Conflict | ErrorCode::Locked => StatusCode::CONFLICT,
-        ErrorCode::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        ErrorCode::DiskFull | ErrorCode::DatabaseFull => StatusCode::INSUFFICIENT_STORAGE,
         ErrorCode::UnknownOutcome => StatusCode::GATEWAY_TIMEOUT,
         // A possibly transient failure of this node or its group.
         _ => StatusCode::SERVICE_UNAVAILABLE,

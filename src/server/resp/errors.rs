@@ -14,7 +14,7 @@ pub(super) const WRONG_PASSWORD: CommandError =
 pub(super) fn from_error(error: &Error) -> CommandError {
     let (prefix, kind) = match error.code() {
         ErrorCode::CrossSlot => ("CROSSSLOT", CommandErrorKind::Other),
-        ErrorCode::DiskFull => ("OOM", CommandErrorKind::DiskFull),
+        ErrorCode::DiskFull | ErrorCode::DatabaseFull => ("OOM", CommandErrorKind::Full),
         ErrorCode::Forbidden => ("NOPERM", CommandErrorKind::Forbidden),
         ErrorCode::Locked => ("READONLY", CommandErrorKind::Other),
         ErrorCode::NoWorkers => ("CLUSTERDOWN", CommandErrorKind::Unavailable),
@@ -55,7 +55,7 @@ pub(super) fn status_of(error: &CommandError) -> u16 {
         CommandErrorKind::Limit | CommandErrorKind::AbortingLimit => 413,
         CommandErrorKind::Overloaded | CommandErrorKind::Unavailable => 503,
         CommandErrorKind::UnknownOutcome => 504,
-        CommandErrorKind::DiskFull => 507,
+        CommandErrorKind::Full => 507,
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn cause_of(error: &CommandError) -> Option<Cause> {
         CommandErrorKind::Limit
         | CommandErrorKind::AbortingLimit
         | CommandErrorKind::Overloaded
-        | CommandErrorKind::DiskFull => Some(Cause::Limit),
+        | CommandErrorKind::Full => Some(Cause::Limit),
         CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome => Some(Cause::Unavailable),
         CommandErrorKind::Other
         | CommandErrorKind::WrongType

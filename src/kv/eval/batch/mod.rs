@@ -2,6 +2,7 @@
 
 mod parking;
 mod receipt;
+mod sizes;
 
 use self::receipt::Receipt;
 use super::machine::{Hints, Keyspace};
@@ -17,7 +18,9 @@ use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
 use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome};
-use crate::kv::txn::{Budget, Environment, GroupState, Limits, Overlay, Published, Throttling, Txn};
+use crate::kv::txn::{
+    Budget, Environment, GroupState, Limits, Overlay, Published, StateChanges, Throttling, Txn,
+};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
@@ -60,6 +63,8 @@ pub struct Batch<'a> {
     memory: Option<Reservation>,
     /// The number of waiters that were re-evaluated but still could not be served.
     misses: usize,
+    /// The databases that need eviction after the current transaction.
+    overfull: Vec<u8>,
 }
 
 impl<'a> Batch<'a> {
@@ -91,6 +96,7 @@ impl<'a> Batch<'a> {
             messages: Vec::new(),
             memory: None,
             misses: 0,
+            overfull: Vec::new(),
         }
     }
 
@@ -120,7 +126,7 @@ impl<'a> Batch<'a> {
             Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
         let has_disk_space = || { self.space }.admit(0, true).is_ok();
         let result = execute::catch_panic(|| {
-            let mut outcome = run(&mut txn, transaction, entry_capacity, body)?;
+            let mut outcome = run(&mut txn, transaction, entry_capacity, &mut self.overfull, body)?;
             let is_waiting = transaction.wait.is_some() && blocking::is_unserved(&outcome);
             if let Some(receipt) = receipt
                 && !is_waiting
@@ -144,6 +150,9 @@ impl<'a> Batch<'a> {
             || changes.control.is_some();
         if !has_effects || !matches!(result, Ok(_) | Err(Failure::AbortAfterCleanup(_))) {
             self.overlay.abort();
+            if !self.overfull.is_empty() {
+                self.evict();
+            }
             return result;
         }
         let may_get_space = self.space.must_wait(true);
@@ -153,10 +162,22 @@ impl<'a> Batch<'a> {
         }
         if let Err(error) = self.space.admit(self.overlay.pending_bytes(), changes.grows) {
             self.overlay.abort();
-            return Err(if may_get_space { Failure::Throttled } else { Failure::Abort(error) });
+            if may_get_space {
+                return Err(Failure::Throttled);
+            }
+            return Err(Failure::Abort(self.name_largest_databases(error, &request.caller)));
         }
 
-        // Make the changes part of the entry, where later transactions and waiters see them.
+        self.commit(changes)?;
+        if !self.overfull.is_empty() {
+            self.evict();
+        }
+        result
+    }
+
+    /// Makes the current transaction part of the entry, where later transactions and waiters see it.
+    #[inline(always)]
+    fn commit(&mut self, changes: StateChanges) -> Result<(), Failure> {
         if !self.hints.waiters.is_empty() {
             self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
         }
@@ -169,7 +190,7 @@ impl<'a> Batch<'a> {
             self.state.control = Cow::Owned(control);
         }
         self.has_effects = true;
-        result
+        Ok(())
     }
 
     /// Completes the receipt of `request`. Its effects are in the entry already, so this fails only with the store.
@@ -287,6 +308,7 @@ fn run(
     txn: &mut Txn<'_>,
     transaction: &Transaction,
     entry_capacity: u64,
+    overfull: &mut Vec<u8>,
     body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
 ) -> Result<Outcome, Failure> {
     execute::admit(txn, transaction)?;
@@ -303,6 +325,10 @@ fn run(
         txn.throttling = if transaction.is_read_only() { Throttling::Exempt } else { Throttling::Unchecked };
     }
     let mut result = body(txn);
+    if !txn.control().databases.is_empty() && result.is_ok() && !execute::is_internal(transaction) {
+        let caller = txn.caller();
+        txn.check_sizes(|| sizes::is_exempt(caller, transaction), overfull)?;
+    }
     // The bookkeeping is not charged to the client.
     txn.max_written_bytes = entry_capacity;
     txn.throttling = Throttling::Exempt;

@@ -97,6 +97,7 @@ fn late_steps_change_nothing() {
         rows: Vec::new(),
         clock: 1 << 40,
         last,
+        databases: Vec::new(),
     };
     let late = [
         Step::Import(import(TransferPosition::default(), None)),

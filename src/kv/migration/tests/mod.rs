@@ -166,6 +166,7 @@ impl Pair {
             incoming_task: None,
             next_migration_id: 100,
             slots: Some(&slots),
+            databases: &Default::default(),
             rate: None,
         };
         let step = match self.migrator.next(&inputs) {
@@ -556,6 +557,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
             incoming_task: None,
             next_migration_id: 2,
             slots: None,
+            databases: &Default::default(),
             rate: None,
         };
         match migrator.next(&inputs) {

@@ -139,6 +139,7 @@ impl World {
             incoming_task: view.migrations.values().find(|task| task.to == number),
             next_migration_id: view.next_migration_id.max(1),
             slots: is_view_current.then_some(&view.slots),
+            databases: &Default::default(),
             rate: None,
         };
         let action = self.migrators[group].next(&inputs);

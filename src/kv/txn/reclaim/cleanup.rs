@@ -7,7 +7,7 @@
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
 use super::garbage::{Dropped, Garbage, ROWS_PER_LOOKUP};
-use crate::api::slots::{slot, split_database};
+use crate::api::slots::{database_of_slot, slot, split_database};
 use crate::error::ErrorCode;
 use crate::kv::model::entry::{Change, Instruction};
 use crate::kv::model::{CommandError, Failure, Key, MAX_CLOCK_STEP_MS};
@@ -25,7 +25,9 @@ const MAX_SLICES: u32 = 4;
 
 /// Executes [`crate::kv::types::internal::InternalCommand::Cleanup`].
 pub fn run(txn: &mut Txn<'_>) -> Result<(), Failure> {
-    let mut more = txn.expire_keys()?;
+    // This step is first because it is bounded by time, whereas the others always do a fixed amount of work.
+    let mut more = txn.shrink_databases()?;
+    more |= txn.expire_keys()?;
     more |= sessions::expire(txn)?;
     if txn.counters().unreferenced > 0 {
         expire_uploads(txn)?;
@@ -141,7 +143,8 @@ fn expire_uploads(txn: &mut Txn<'_>) -> Result<(), Failure> {
     for row in next_rows(txn, keys::UPLOADS)? {
         let Some((slot, id)) = keys::decode_slot(&row).zip(keys::upload_name(&row)) else { continue };
         let Some(state) = txn.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else { continue };
-        if txn.serves(slot) && state.expires <= txn.now() {
+        let is_due = state.expires <= txn.now() || txn.control().policy(database_of_slot(slot)).dropping;
+        if txn.serves(slot) && is_due {
             discard_upload(txn, slot, UploadId(*id), &state)?;
         }
     }

@@ -1,4 +1,6 @@
-//! Deletes expired and unreferenced rows, a bounded number at a time.
+//! Deletes expired, evicted and unreferenced rows, a bounded number at a time.
 
 pub mod cleanup;
+pub mod eviction;
 pub mod garbage;
+mod recent_reads;

@@ -1,0 +1,84 @@
+//! Keeps databases within their size limits while a batch is evaluated.
+//!
+//! Eviction directly follows the write that needs it, as a transaction of its own in the same entry. The queue charges
+//! its time to the writer, so a cache that is written quickly slows down its own clients.
+
+use super::Batch;
+use crate::access::Caller;
+use crate::encoding::text::format_bytes;
+use crate::error::Error;
+use crate::kv::eval::execute;
+use crate::kv::eval::request::{Atomicity, Transaction};
+use crate::kv::migration;
+use crate::kv::model::{Failure, entry, is_staging_key};
+use crate::kv::txn::{Budget, Txn};
+use crate::kv::types::command::Command;
+use std::cmp::Reverse;
+
+/// The number of databases that the error for a full disk names.
+const NAMED_DATABASES: usize = 3;
+
+/// Returns whether `transaction` is a part of a restore or an import, which no size limit refuses. Any client can send
+/// such a transaction, so that is believed only of a caller that may write everywhere anyway.
+pub(super) fn is_exempt(caller: &Caller, transaction: &Transaction) -> bool {
+    let is_load = match &transaction.commands[..] {
+        [Command::Upload(upload)] => upload.keys().iter().all(|key| is_staging_key(key)),
+        _ => transaction.atomicity == Atomicity::AllOrNothing,
+    };
+    is_load && caller.has_all_keys()
+}
+
+impl Batch<'_> {
+    /// Takes one step of eviction in each database that the last transaction has found above its limit. Cleanup, or
+    /// the next writer, does what remains.
+    #[inline(never)]
+    pub(super) fn evict(&mut self) {
+        let caller = Caller::admin();
+        let budget = Budget::internal(self.elapsed_us);
+        while let Some(database) = self.overfull.pop() {
+            let capacity = entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes());
+            let deletions = Some(&mut self.hints.deletions);
+            let mut txn =
+                Txn::new(&self.environment, &caller, &budget, &self.state, &mut self.overlay, deletions);
+            txn.max_written_bytes = capacity as u64;
+            let result = execute::catch_panic(|| {
+                let has_more = txn.make_room(database)?;
+                migration::record_changes(&mut txn)?;
+                Ok(has_more)
+            });
+            let changes = txn.into_changes();
+            let result = result.and_then(|has_more| {
+                if self.overlay.has_pending() {
+                    self.space.admit(self.overlay.pending_bytes(), false)?;
+                    self.commit(changes)?;
+                }
+                Ok(has_more)
+            });
+            self.overlay.abort();
+            match result {
+                Ok(false) => {}
+                Err(Failure::Storage(error)) => self.fail(error),
+                Ok(true) | Err(_) => self.hints.request_cleanup(),
+            }
+        }
+    }
+
+    /// Adds the group's largest databases to the error for a full disk, if `caller` may know all of them.
+    #[cold]
+    pub(super) fn name_largest_databases(&self, error: Error, caller: &Caller) -> Error {
+        let applied = self.environment.applied;
+        let mut counts: Vec<_> = applied.databases.iter().collect();
+        if counts.is_empty() || !caller.has_all_keys() {
+            return error;
+        }
+        counts.sort_by_key(|(_, count)| Reverse(count.bytes));
+        let mut largest = Vec::new();
+        for (database, count) in counts.into_iter().take(NAMED_DATABASES) {
+            let name = applied.config.database_names.label(database);
+            largest.push(format!("{name} ({})", format_bytes(count.bytes.unsigned_abs())));
+        }
+        let advice = error.hint_text().unwrap_or("free some disk space");
+        let hint = format!("{advice}; largest databases in this group: {}", largest.join(", "));
+        error.hint(hint)
+    }
+}

@@ -1,0 +1,141 @@
+//! Sets the policies of databases, and enforces their size limits.
+//!
+//! A transaction is judged by its net effect on each database, after its last command. One that does not grow a
+//! database is always admitted.
+
+use super::Txn;
+use crate::api::DatabasePolicy;
+use crate::api::slots::{HASH_SLOT_COUNT, split_database};
+use crate::encoding::text::format_bytes;
+use crate::error::{Error, ErrorCode, ErrorOutcome};
+use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount};
+use crate::store::keys;
+
+impl Txn<'_> {
+    /// Replaces the policy of `database`, unless the group has a newer one.
+    pub fn set_policy(&mut self, database: u8, policy: DatabasePolicy) {
+        if policy.revision <= self.control().policy(database).revision {
+            return;
+        }
+        let count = self.count_of(database);
+        let state = self.control_mut().databases.entry(database).or_default();
+        state.policy = policy;
+        state.excess = state.overshoot(count);
+        if policy.dropping {
+            state.evicted_keys = 0;
+        }
+        self.prepare_for_eviction(database);
+    }
+
+    /// Takes over the state of a database that has migrated here. The newer of the two groups' policies wins.
+    pub fn import_database(&mut self, database: u8, state: DatabaseState) {
+        let known = self.control().policy(database);
+        self.control_mut().databases.insert(database, state);
+        self.set_policy(database, known);
+    }
+
+    /// Returns the count of `database`, including this transaction's changes.
+    pub(super) fn count_of(&mut self, database: u8) -> KeyCount {
+        let mut count = self.environment.applied.databases.get(database);
+        count += self.overlay.delta_of(database);
+        count
+    }
+
+    /// Returns the state of `database` if this group has to keep it from growing. The limit of database 0 applies
+    /// only once it has been gathered.
+    pub(super) fn limited(&self, database: u8) -> Option<DatabaseState> {
+        let state = self.control().databases.get(&database)?;
+        let is_whole = || {
+            let first = self.slots().ranges().first();
+            database > 0 || first.is_some_and(|range| range.first == 0 && range.last >= HASH_SLOT_COUNT - 1)
+        };
+        (state.policy.dropping || state.policy.max_size.is_some() && is_whole()).then_some(*state)
+    }
+
+    /// Checks the writes so far against the policies of their databases, and adds the databases that need eviction to
+    /// `overfull`. `is_exempt` tells whether the transaction may exceed a limit.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::DatabaseFull`], [`ErrorCode::Locked`] if a database is being dropped, and [`Failure::Throttled`] if
+    /// eviction has yet to make room for an earlier write.
+    pub fn check_sizes(
+        &mut self,
+        is_exempt: impl Fn() -> bool,
+        overfull: &mut Vec<u8>,
+    ) -> Result<(), Failure> {
+        let deltas = self.overlay.pending_deltas();
+        let changes: DatabaseCounts =
+            deltas.filter(|(database, _)| self.limited(*database).is_some()).collect();
+        for (database, change) in changes.iter() {
+            let Some(state) = self.limited(database) else { continue };
+            if change.bytes <= 0 && state.charged_bytes(change) <= 0 {
+                continue;
+            }
+            if state.policy.dropping {
+                let detail =
+                    format!("database {} is being dropped", self.config().database_names.label(database));
+                return Err(Error::new(ErrorCode::Locked, detail)
+                    .outcome(ErrorOutcome::NothingWritten)
+                    .into());
+            }
+            let count = self.count_of(database);
+            if count.bytes.unsigned_abs() <= state.limit() {
+                continue;
+            }
+
+            let overshoot = state.overshoot(count);
+            if is_exempt() {
+                self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
+            } else if !state.policy.evict {
+                if overshoot > state.headroom() || !self.consumes(database, change) {
+                    return Err(self.database_full(database, "the data", "delete keys"));
+                }
+            } else if change.uploading > 0 {
+                if count.uploading.unsigned_abs() > state.limit() {
+                    return Err(self.database_full(database, "the values being uploaded", "upload less"));
+                }
+            } else if self.has_written_more_than(database, state.limit())? {
+                return Err(self.database_full(database, "the value alone", "store a smaller one"));
+            } else if overshoot > state.excess {
+                overfull.push(database);
+                if state.overshoot(count - change) > state.excess {
+                    return Err(Failure::Throttled);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the transaction takes something out of a key of `database`, or only keeps the books of a key,
+    /// as `XREADGROUP` does.
+    fn consumes(&self, database: u8, change: KeyCount) -> bool {
+        let has_removed =
+            self.overlay.pending_deltas().any(|(other, delta)| other == database && delta.bytes < 0);
+        has_removed || !self.grows && change.keys == 0
+    }
+
+    /// Returns whether the transaction has written a key of `database` that takes more than `bytes`.
+    fn has_written_more_than(&self, database: u8, bytes: u64) -> Result<bool, Failure> {
+        for row in self.overlay.pending_rows() {
+            if let Some(key) = keys::record_key(row)
+                && split_database(key).0 == database
+                && let Some(stored) = self.load(row)?
+                && key.len() as u64 + stored.meta.stored_size() > bytes
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn database_full(&self, database: u8, subject: &str, advice: &str) -> Failure {
+        let name = self.config().database_names.label(database);
+        let limit = format_bytes(self.control().policy(database).max_size.unwrap_or_default());
+        let detail = format!("{subject} would exceed the limit of database {name}, which is {limit}");
+        Error::new(ErrorCode::DatabaseFull, detail)
+            .outcome(ErrorOutcome::NothingWritten)
+            .hint(format!("{advice}, or raise the limit with `catstore database set {name} --max-size SIZE`"))
+            .into()
+    }
+}
