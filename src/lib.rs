@@ -11,6 +11,8 @@
 //! - `internals`: exposes the modules to the simulator, the fuzz targets and the integration tests, and checks expensive
 //!   invariants.
 
+// The pattern `..DATABASE_COUNT` leaves out `u8::MAX` on purpose.
+#![allow(non_contiguous_range_endpoints)]
 // Some items are exported only for `internals`.
 #![cfg_attr(not(feature = "internals"), allow(unused_imports))]
 

@@ -70,6 +70,8 @@
 //! - Once connected, every request carries the cluster ID, so a node of another cluster never executes it.
 //! - Reading a value never completes successfully if the data does not match its checksum.
 
+// The pattern `..DATABASE_COUNT` leaves out `u8::MAX` on purpose.
+#![allow(non_contiguous_range_endpoints)]
 #![warn(missing_docs)]
 
 mod address;
