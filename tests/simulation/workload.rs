@@ -149,10 +149,6 @@ impl<'a> Generator<'a> {
         transaction
             .preconditions
             .extend(expected.map(|expected| Precondition { key: key(number), expected }));
-        let can_split = |command: &Command| command.can_scatter() || command.keys().len() == 1;
-        if expected.is_none() && transaction.commands.iter().all(can_split) && self.sys.one_in(3) {
-            transaction.atomicity = Atomicity::PerGroup;
-        }
         transaction
     }
 

@@ -31,10 +31,6 @@ pub struct ClusterView {
     /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
     /// its time copying.
     pub move_rate: Option<u64>,
-    /// Whether a Redis `MULTI` that spans groups is executed per group, without atomicity, instead of being
-    /// rejected.
-    #[serde(default)]
-    pub split_transactions: bool,
     /// The Redis setting `notify-keyspace-events`, with one bit for each letter. 0 turns notifications off.
     #[serde(default)]
     pub notify_flags: u16,

@@ -96,9 +96,6 @@ pub struct Settings {
     /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
     /// its time copying.
     pub move_rate: Option<u64>,
-    /// Whether a Redis `MULTI` that spans groups is executed per group, without atomicity, instead of being
-    /// rejected.
-    pub split_transactions: bool,
     /// See [`ClusterView::notify_flags`].
     pub notify_flags: u16,
     /// See [`ClusterView::awaits_restore`].
@@ -112,7 +109,6 @@ impl Default for Settings {
             dead_after_ms: 600_000,
             rebalance: true,
             move_rate: None,
-            split_transactions: false,
             notify_flags: 0,
             awaits_restore: false,
         }
@@ -634,7 +630,6 @@ impl Topology {
             migrations: self.migrations.values().cloned().collect(),
             next_migration_id: self.next_migration_id.max(1),
             move_rate: self.settings.move_rate,
-            split_transactions: self.settings.split_transactions,
             notify_flags: self.settings.notify_flags,
             awaits_restore: self.settings.awaits_restore,
             forming: self.forming.is_some(),

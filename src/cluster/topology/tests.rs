@@ -584,7 +584,7 @@ fn topology_serialization_is_stable() {
         r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":{"replaced_by_master":2},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
-        r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"split_transactions":false,"notify_flags":0,"awaits_restore":false},"#,
+        r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"notify_flags":0,"awaits_restore":false},"#,
         r#""migrations":{"1":{"id":1,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":true,"switched":false}},"next_migration_id":2,"#,
         r#""requested_rebalance":{"accept_fewer_copies":true},"forming":null,"origin":null,"cluster_version":0,"supported_version":0}"#
     );
@@ -618,7 +618,7 @@ fn command_serialization_is_stable() {
         (TopologyCommand::SetMasterDead { index: 1, dead: true }, r#"{"SetMasterDead":{"index":1,"dead":true}}"#.into()),
         (
             TopologyCommand::UpdateSettings(Settings::default()),
-            r#"{"UpdateSettings":{"replicas":1,"dead_after_ms":600000,"rebalance":true,"move_rate":null,"split_transactions":false,"notify_flags":0,"awaits_restore":false}}"#.into(),
+            r#"{"UpdateSettings":{"replicas":1,"dead_after_ms":600000,"rebalance":true,"move_rate":null,"notify_flags":0,"awaits_restore":false}}"#.into(),
         ),
         (
             TopologyCommand::StartMigration {

@@ -130,11 +130,6 @@ struct SettingsArgs {
     /// of the achievable rate]
     #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
     move_rate: Option<usize>,
-    /// How to handle a Redis MULTI whose keys span groups: reject it with CROSSSLOT, or split it into one
-    /// transaction per group, which is not atomic. Applies to the whole cluster [default: reject]
-    #[arg(long, value_name = "reject|split", env = "CATSTORE_CROSS_GROUP_MULTI")]
-    #[arg(value_parser = ["reject", "split"], hide_possible_values = true)]
-    cross_group_multi: Option<String>,
     /// If this node creates the cluster, keep applications out of it until `catstore restore` has completed
     #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
     await_restore: bool,
@@ -268,7 +263,6 @@ impl SettingsArgs {
             dead_after: self.dead_after,
             rebalance: self.no_rebalance.then_some(false),
             move_rate: self.move_rate.map(|rate| rate as u64),
-            split_transactions: self.cross_group_multi.map(|mode| mode == "split"),
         };
         Ok(node.master.insert(master))
     }

@@ -127,7 +127,7 @@ pub enum Atomicity {
     /// All keys must belong to one group. As in Redis, a command that fails does not affect the others.
     #[default]
     Atomic,
-    /// Each group executes its part of the transaction atomically.
+    /// The transaction is one command that [can be scattered](Command::scatter), or one group's share of it.
     PerGroup,
     /// All keys must belong to one group, and a command that fails rolls back the whole transaction. The outcome has
     /// no replies, so it is always small enough to be remembered for a request ID.

@@ -126,8 +126,6 @@ pub struct MasterOptions {
     pub rebalance: Option<bool>,
     /// Maximum bandwidth of a migration, in bytes per second.
     pub move_rate: Option<u64>,
-    /// Whether a `MULTI` that spans groups is executed per group instead of being rejected.
-    pub split_transactions: Option<bool>,
 }
 
 /// The options of a worker.

@@ -241,14 +241,12 @@ impl ControlLoop {
     /// Writes the command-line settings to the topology, once per process.
     fn apply_settings(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
         let current = master.topology().settings;
-        let MasterOptions { replicas, dead_after, rebalance, move_rate, split_transactions, .. } =
-            master.options;
+        let MasterOptions { replicas, dead_after, rebalance, move_rate, .. } = master.options;
         let desired = Settings {
             replicas: replicas.unwrap_or(current.replicas),
             dead_after_ms: dead_after.map_or(current.dead_after_ms, |after| after.as_millis() as u64),
             rebalance: rebalance.unwrap_or(current.rebalance),
             move_rate: move_rate.or(current.move_rate),
-            split_transactions: split_transactions.unwrap_or(current.split_transactions),
             ..current
         };
         if !self.settings_applied && desired != current {

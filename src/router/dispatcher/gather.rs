@@ -1,15 +1,14 @@
-//! Reassembles the replies of a transaction that was scattered over several groups.
+//! Reassembles the replies of a command that was scattered over several groups.
 
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Command, CommandError, Gather, Outcome, Reply};
-use crate::router::errors::{cross_slot, unexpected_reply};
+use crate::kv::{Gather, Outcome, Reply};
+use crate::router::errors::unexpected_reply;
 
-/// The state of a scattered transaction.
+/// The state of a scattered command.
 #[derive(Debug)]
 pub(super) struct GatherState {
-    /// For each original command that was scattered, how to merge its replies and how many there are.
-    merges: Vec<Option<(Gather, usize)>>,
-    /// One reply for each command after scattering. Unused once there is an error.
+    gather: Gather,
+    /// One reply for each key. Unused once there is an error.
     replies: Vec<Reply>,
     bytes: usize,
     max_bytes: usize,
@@ -19,26 +18,11 @@ pub(super) struct GatherState {
 }
 
 impl GatherState {
-    /// Replaces each command that can be scattered with one command per key. Initially, all commands belong to a
-    /// single share.
-    pub(super) fn scatter(commands: &mut Vec<Command>, max_bytes: usize) -> GatherState {
-        let mut merges = Vec::with_capacity(commands.len());
-        for command in std::mem::take(commands) {
-            match command.scatter() {
-                Some((per_key, gather)) => {
-                    merges.push(Some((gather, per_key.len())));
-                    commands.extend(per_key);
-                }
-                None => {
-                    merges.push(None);
-                    commands.push(command);
-                }
-            }
-        }
-        let replies = vec![Reply::Nil; commands.len()];
+    /// Creates the state of a command with this many `keys`. Initially, they all belong to a single share.
+    pub(super) fn new(gather: Gather, keys: usize, max_bytes: usize) -> GatherState {
         GatherState {
-            merges,
-            replies,
+            gather,
+            replies: vec![Reply::Nil; keys],
             bytes: 0,
             max_bytes,
             unfinished_shares: 1,
@@ -50,13 +34,6 @@ impl GatherState {
     /// Records that one share was split into `count` shares.
     pub(super) fn split_share(&mut self, count: usize) {
         self.unfinished_shares = self.unfinished_shares + count - 1;
-    }
-
-    /// Fails one command whose keys span groups. Like any command error, this does not affect the others.
-    pub(super) fn reject_spanning(&mut self, reply_index: usize) {
-        if let Some(reply) = self.replies.get_mut(reply_index) {
-            *reply = Reply::Error(CommandError::from(format!("CROSSSLOT {}", cross_slot().detail())));
-        }
     }
 
     pub(super) fn finish_share(
@@ -109,14 +86,7 @@ impl GatherState {
             let is_partial = self.has_written && error.code() != ErrorCode::UnknownOutcome;
             return Err(if is_partial { partially_applied(&error) } else { error });
         }
-        let mut replies = self.replies.into_iter();
-        let merged = self.merges.into_iter().map(|merge| match merge {
-            // Collected first, because `merge` stops at an error and would leave replies for the next
-            // command.
-            Some((gather, count)) => gather.merge(replies.by_ref().take(count).collect::<Vec<_>>()),
-            None => replies.next().unwrap_or(Reply::Nil),
-        });
-        Ok(Outcome::Executed(merged.collect()))
+        Ok(Outcome::Executed([self.gather.merge(self.replies)].into()))
     }
 }
 

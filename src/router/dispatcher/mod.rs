@@ -600,32 +600,29 @@ impl Dispatcher {
         }
 
         // Remove the part. If it is itself a share, the state that gathers the replies exists already.
-        let Some(part) = self.parts.remove(index) else { return };
-        let Part { position, transaction, mut reply_indices, spans_groups, .. } = part;
-        let result_index = position - self.delivered;
-        let mut commands = transaction.commands.into_vec();
+        let result_index = self.parts[index].position - self.delivered;
         let mut gather_state = match std::mem::replace(&mut self.results[result_index], ResultState::Pending)
         {
             ResultState::Gathering(gather_state) => gather_state,
             _ => {
-                let gather_state = GatherState::scatter(&mut commands, self.options.gathered_bytes);
-                reply_indices = (0..commands.len()).collect();
-                Box::new(gather_state)
+                let part = &mut self.parts[index];
+                let Some((per_key, gather)) = part.transaction.commands.first().and_then(Command::scatter)
+                else {
+                    return self
+                        .finish(index, Err(Error::new(ErrorCode::Internal, "cannot split the command")));
+                };
+                part.reply_indices = (0..per_key.len()).collect();
+                part.transaction.commands = per_key.into();
+                Box::new(GatherState::new(gather, part.reply_indices.len(), self.options.gathered_bytes))
             }
         };
+        let Some(part) = self.parts.remove(index) else { return };
+        let Part { position, transaction, reply_indices, spans_groups, .. } = part;
 
-        // Sort the commands into one share per group.
+        // Sort the commands, which have one key each, into one share per group.
         let mut shares = BTreeMap::<Option<u32>, Part>::new();
-        for (command, reply_index) in commands.into_iter().zip(reply_indices) {
-            let (group, is_in_one_group) = {
-                let mut owners = command.slots().map(|slot| self.owner(slot, routes));
-                let group = owners.next().unwrap_or_else(|| routes.owner(0));
-                (group, owners.all(|owner| owner == group))
-            };
-            if !is_in_one_group {
-                gather_state.reject_spanning(reply_index);
-                continue;
-            }
+        for (command, reply_index) in transaction.commands.into_iter().zip(reply_indices) {
+            let group = command.slots().next().and_then(|slot| self.owner(slot, routes));
             let share = shares.entry(group).or_insert_with(|| {
                 let transaction = Transaction { atomicity: Atomicity::PerGroup, ..Transaction::default() };
                 Part { spans_groups, ..Part::new(position, transaction) }

@@ -26,9 +26,8 @@ fn delete(names: &[&str]) -> Transaction {
     Transaction::single(KeyCommand::Delete(names.iter().map(|name| key(name)).collect()))
 }
 
-fn multi(transactions: impl IntoIterator<Item = Transaction>, atomicity: Atomicity) -> Transaction {
-    let commands = transactions.into_iter().flat_map(|transaction| transaction.commands);
-    Transaction { atomicity, ..Transaction::atomic(commands) }
+fn multi(transactions: impl IntoIterator<Item = Transaction>) -> Transaction {
+    Transaction::atomic(transactions.into_iter().flat_map(|transaction| transaction.commands))
 }
 
 fn error(code: ErrorCode) -> Error {
@@ -364,30 +363,24 @@ fn member_uses_the_leader_reported_by_its_own_replica() {
 fn atomic_transaction_across_groups_is_rejected_before_it_is_sent() {
     let mut node = TestNode::new(&["b"]);
     let spanning = || [increment("a", 1), increment("b", 1)];
-    let with_id = multi(spanning(), Atomicity::PerGroup).with_id(Some("id".to_owned()));
-    let results =
-        node.run(vec![multi(spanning(), Atomicity::Atomic), with_id], |attempt, _| executed(attempt));
+    let with_id = delete(&["a", "b"]).with_id(Some("id".to_owned()));
+    let results = node.run(vec![multi(spanning()), with_id], |attempt, _| executed(attempt));
     assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot); 2]);
     assert!(results[0].as_ref().unwrap_err().to_string().contains("{hash tag}"));
     assert!(node.asked.is_empty());
 }
 
 #[test]
-fn scattered_transaction_is_gathered_in_order() {
+fn scattered_command_is_gathered_in_order() {
     let mut node = TestNode::new(&["b", "d"]);
-    let get_many = Transaction::single(StringCommand::GetMany(["a", "b", "c"].map(key).to_vec()));
-    let pairs = ["a", "b"].map(|name| (key(name), "value".into())).to_vec();
-    let unsplittable = Transaction::single(StringCommand::SetManyIfAbsent(pairs));
-    let transaction =
-        multi([get_many, unsplittable, delete(&["d", "a", "b"]), get("d")], Atomicity::PerGroup);
-    let mut results = node.run(vec![transaction], |attempt, _| {
+    let names = ["a", "b", "c", "d"];
+    let get_many = Transaction::single(StringCommand::GetMany(names.map(key).to_vec()));
+    let mut results = node.run(vec![get_many], |attempt, _| {
         assert_eq!(attempt.request.transactions.len(), 1, "each group's share is atomic");
         executed(attempt)
     });
-    let Ok(Outcome::Executed(replies)) = results.remove(0) else { panic!("the transaction failed") };
-    assert_eq!(replies[0], Reply::Array(["a", "b", "c"].map(|name| Reply::Bytes(name.into())).to_vec()));
-    assert!(matches!(&replies[1], Reply::Error(error) if error.text().starts_with("CROSSSLOT ")));
-    assert_eq!(replies[2..], [Reply::Integer(3), Reply::Bytes("d".into())]);
+    let expected = Reply::Array(names.map(|name| Reply::Bytes(name.into())).to_vec());
+    assert_eq!(results.remove(0).unwrap().into_reply(), expected);
 }
 
 #[test]
@@ -404,7 +397,7 @@ fn partial_failure_of_a_scattered_write_is_reported() {
 
 #[test]
 fn redirect_moves_a_whole_transaction_unless_it_now_spans_groups() {
-    let atomic = || multi([increment("a", 1), increment("b", 1)], Atomicity::Atomic);
+    let atomic = || multi([increment("a", 1), increment("b", 1)]);
     let mut node = TestNode::new(&[]);
     for transaction in [atomic(), delete(&["a", "b"])] {
         let results = node.run(vec![transaction], |attempt, _| executed_by_owner(attempt, |_| 3));
@@ -477,8 +470,9 @@ proptest! {
     ) {
         const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
         let transactions = pipeline.iter().enumerate().map(|(position, (keys, is_atomic))| {
-            let writes = keys.iter().map(|index| increment(NAMES[*index], position as i64));
-            multi(writes, if *is_atomic { Atomicity::Atomic } else { Atomicity::PerGroup })
+            let pairs = keys.iter().map(|index| (key(NAMES[*index]), vec![position as u8].into()));
+            let write = Transaction::single(StringCommand::SetMany(pairs.collect()));
+            if *is_atomic { multi([write]) } else { write }
         });
         let mut node = TestNode::new(&[]);
         node.options.limits.transactions = portion;
@@ -508,8 +502,10 @@ proptest! {
             }
             for transaction in &attempt.request.transactions[..response.results.len()] {
                 for command in &transaction.commands {
-                    let Command::String(StringCommand::Increment { key, by }) = command else { unreachable!() };
-                    applied[index_of(key)].push(*by as usize);
+                    let Command::String(StringCommand::SetMany(pairs)) = command else { unreachable!() };
+                    for (key, value) in pairs {
+                        applied[index_of(key)].push(value[0].into());
+                    }
                 }
             }
             receipts.insert((attempt.group, attempt.request.receipt.unwrap().number), response.results.clone());

@@ -12,7 +12,7 @@ use super::session::Session;
 use crate::access::{Caller, Role};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    Atomicity, Command, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
+    Command, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
 };
 use crate::limits::{MAX_INLINE_ARGUMENTS, Reservation, UNCHARGED_BYTES, pools};
 use bytes::Bytes;
@@ -64,24 +64,13 @@ pub(super) struct PlainBlock {
 pub(super) struct ExecReplies {
     /// One element per queued command. `None` stands for the next reply of the transaction.
     known: Vec<Option<Reply>>,
-    /// Whether the block would be split across groups if the cluster allowed it.
-    could_split: bool,
 }
 
 impl ExecReplies {
-    fn new(transaction: &Transaction, known: Vec<Option<Reply>>) -> ExecReplies {
-        let could_split = transaction.preconditions.is_empty() && transaction.atomicity == Atomicity::Atomic;
-        ExecReplies { known, could_split }
-    }
-
     pub(super) fn finish(self, result: Result<Outcome>) -> CommandResult {
         let mut executed = match result {
             Ok(Outcome::Executed(replies)) => replies.into_iter(),
             Ok(Outcome::PreconditionFailed { .. }) => return Ok(Reply::NilArray),
-            Err(error) if error.code() == ErrorCode::CrossSlot && self.could_split => {
-                let hint = "a MULTI can also run non-atomically if the masters use --cross-group-multi split";
-                return Err(format!("CROSSSLOT {error}; {hint}").into());
-            }
             Err(error) => return Err(exec_error(&error)),
         };
         let replies: Option<_> =
@@ -238,7 +227,6 @@ impl TransactionState {
     pub(super) fn take_plain(&mut self, session: &Session, control: Control) -> Option<PlainBlock> {
         let queue = self.queue.as_ref()?;
         let bytes = self.bytes();
-        let atomicity = self.atomicity(session);
         if control != Control::Exec
             || queue.commands.is_empty()
             || bytes > UNCHARGED_BYTES
@@ -253,8 +241,8 @@ impl TransactionState {
         let commands = queue.commands.iter().map(parse).collect::<Option<_>>()?;
         let known = vec![None; queue.commands.len()];
         let preconditions = preconditions_of(std::mem::take(self).watched);
-        let transaction = Transaction { preconditions, commands, atomicity, ..Transaction::default() };
-        Some(PlainBlock { replies: ExecReplies::new(&transaction, known), transaction, bytes })
+        let transaction = Transaction { preconditions, commands, ..Transaction::default() };
+        Some(PlainBlock { replies: ExecReplies { known }, transaction, bytes })
     }
 
     /// Returns whether a queued command may write.
@@ -285,11 +273,6 @@ impl TransactionState {
             }
         }
         commands
-    }
-
-    fn atomicity(&self, session: &Session) -> Atomicity {
-        let may_split = self.watched.is_empty() && session.node.view().split_transactions;
-        if may_split { Atomicity::PerGroup } else { Atomicity::Atomic }
     }
 
     /// Checks that the queued commands may be executed.
@@ -367,14 +350,10 @@ impl TransactionState {
     /// Executes the queued commands. If the transaction fails, commands such as `SELECT` have no effect either.
     async fn exec(self, session: &mut Session) -> CommandResult {
         self.check(session)?;
-        let atomicity = self.atomicity(session);
         let commands = self.queue.unwrap_or_default().commands;
         let mut updated = session.clone();
-        let transaction = Transaction {
-            preconditions: preconditions_of(self.watched),
-            atomicity,
-            ..Transaction::default()
-        };
+        let transaction =
+            Transaction { preconditions: preconditions_of(self.watched), ..Transaction::default() };
         let executed = execute_queued(&mut updated, commands, transaction).await;
         let (replies, result) = executed.map_err(|error| exec_error(&error))?;
         let reply = replies.finish(result)?;
@@ -398,7 +377,7 @@ async fn execute_queued(
     if queued.iter().any(|(spec, _)| is_keyspace(spec) || spec.has_subcommands && !is_data(spec))
         && let failed @ Outcome::PreconditionFailed { .. } = submit(session, transaction.clone()).await?
     {
-        return Ok((ExecReplies::new(&transaction, Vec::new()), Ok(failed)));
+        return Ok((ExecReplies { known: Vec::new() }, Ok(failed)));
     }
     let accesses = queued.iter().filter(|(spec, _)| is_keyspace(spec) || is_data(spec));
     if let Some((spec, _)) = queued.iter().find(|(spec, _)| is_keyspace(spec))
@@ -463,7 +442,7 @@ async fn execute_queued(
     }
 
     // Run the transaction, or the one command on the whole keyspace.
-    let replies = ExecReplies::new(&transaction, replies);
+    let replies = ExecReplies { known: replies };
     let result = match deferred {
         Some((mut session, spec, arguments)) => {
             let reply = commands::execute_locally(&mut session, spec, &arguments).await;

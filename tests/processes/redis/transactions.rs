@@ -120,8 +120,8 @@ fn metrics_count_failed_commands() {
 }
 
 /// Starts two groups that share the slots evenly. The key `b` belongs to the first, and `a` to the second.
-fn start_two_groups(env: &TestEnv, arguments: &[&str]) -> [Node; 2] {
-    let first = env.server(arguments);
+fn start_two_groups(env: &TestEnv) -> [Node; 2] {
+    let first = env.server(&[]);
     let second = env.join_new_group(&first, &[]);
     wait_until("both groups own slots", || {
         (slot_counts(first.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
@@ -130,14 +130,14 @@ fn start_two_groups(env: &TestEnv, arguments: &[&str]) -> [Node; 2] {
 }
 
 #[test]
-fn multi_across_groups_is_rejected_except_within_databases_1_to_15() {
+fn multi_across_groups_is_rejected_only_in_database_0() {
     let env = TestEnv::new();
-    let nodes = start_two_groups(&env, &[]);
+    let nodes = start_two_groups(&env);
     for node in &nodes[..2] {
         let mut client = Redis::connect(node.port).unwrap();
         let reply = client.transaction(&["SET a 1", "SET b 2"]);
         reply.assert_error("CROSSSLOT");
-        reply.assert_error("--cross-group-multi");
+        reply.assert_error("catstore database set 0 --whole");
         assert_eq!(client.query("EXISTS a b").unwrap(), Value::Integer(0));
         assert_eq!(client.pipeline(&["MSET a 1 b 2", "DEL a b"]), [Value::ok(), Value::Integer(2)]);
         for database in 1..=15 {
@@ -146,22 +146,6 @@ fn multi_across_groups_is_rejected_except_within_databases_1_to_15() {
             assert_eq!(replies, Value::Array(vec![Value::ok(), Value::ok()]));
         }
     }
-}
-
-#[test]
-fn multi_across_groups_can_be_split_per_group() {
-    let env = TestEnv::new();
-    let [first, mut second] = start_two_groups(&env, &["--cross-group-multi", "split"]);
-    let mut client = Redis::connect(first.port).unwrap();
-    let replies = client.transaction(&["SET a 1", "SET b 2", "MGET a b"]);
-    assert_eq!(
-        replies,
-        Value::Array(vec![Value::ok(), Value::ok(), Value::Array(vec![bulk("1"), bulk("2")])])
-    );
-    client.query("WATCH b").unwrap();
-    client.transaction(&["SET a 3"]).assert_error("CROSSSLOT");
-    second.kill();
-    client.transaction(&["SET a 1", "SET b 2"]).assert_error("ERR outcome");
 }
 
 #[test]
@@ -182,7 +166,7 @@ fn aborted_transaction_does_not_flush_the_database() {
 #[test]
 fn messages_of_pipelined_transactions_stay_in_order_across_groups() {
     let env = TestEnv::new();
-    let nodes = start_two_groups(&env, &[]);
+    let nodes = start_two_groups(&env);
     let [mut publisher, mut subscriber] = [(); 2].map(|()| Redis::connect(nodes[1].port).unwrap());
     subscriber.query("SUBSCRIBE news").unwrap();
     let block = |number| {
