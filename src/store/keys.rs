@@ -35,6 +35,7 @@
 //! Records sort by user key, so a key prefix maps to a contiguous range of rows. [`ROW_KINDS`] defines how
 //! each kind of row is treated. All ranges in this module are half-open: `from <= row < to`.
 
+use crate::api::SlotSet;
 use crate::api::slots::{self, DATABASE_COUNT, DATABASE_MARKER};
 
 /// The prefix of the state machine's metadata rows.
@@ -219,10 +220,30 @@ pub fn ranges(filter: KindFilter) -> Vec<RowRange> {
     ranges
 }
 
-/// Like [`ranges`], but without the rows before `from`. Used to resume a scan.
-pub fn ranges_from(filter: KindFilter, from: &[u8]) -> Vec<(&[u8], &'static [u8])> {
-    let clipped = ranges(filter).into_iter().map(|(start, end)| (from.max(start), end));
-    clipped.filter(|(start, end)| start < end).collect()
+/// Returns the ranges, in ascending order, in which the kinds that match `filter` can have rows of `slots`. The records of
+/// database 0 are not ordered by slot, so they are included together.
+pub fn slot_ranges(filter: KindFilter, slots: &SlotSet) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut ranges = Vec::new();
+    for kind in ROW_KINDS.iter().filter(|kind| filter(kind)) {
+        if kind.slot == SlotSource::RowKey {
+            let first_row = |slot: u16| [kind.range.0, &slot.to_be_bytes()].concat();
+            ranges.extend(slots.spans().iter().map(|span| (first_row(span.first), first_row(span.last + 1))));
+        } else if kind.range == RECORDS {
+            ranges.extend(slots::databases_of(slots).into_iter().flat_map(database_ranges));
+        } else {
+            ranges.push((kind.range.0.to_vec(), kind.range.1.to_vec()));
+        }
+    }
+    ranges.sort();
+    // Each range costs a seek, so adjacent ones are merged.
+    let mut merged: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+    for (from, to) in ranges {
+        match merged.last_mut() {
+            Some((_, end)) if *end == from => *end = to,
+            _ => merged.push((from, to)),
+        }
+    }
+    merged
 }
 
 /// Returns the slot of a row, if its key determines one.
@@ -634,7 +655,25 @@ mod tests {
             assert_eq!(slot_of(row), slot, "{}", kind.name);
         }
         assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[13], &[18])]);
-        assert_eq!(ranges_from(|kind| kind.migrates, &[7, 1]), [(&[7, 1][..], &[8][..]), (&[13], &[18])]);
+    }
+
+    #[test]
+    fn slot_ranges_hold_the_rows_of_one_database_only() {
+        let databases = [0, 1, 2, DATABASE_COUNT - 1];
+        for moved in databases {
+            let ranges = slot_ranges(|kind| kind.migrates, &slots::database_slots(moved));
+            let is_read = |row: &Vec<u8>| ranges.iter().any(|(from, to)| (from..to).contains(&row));
+            assert!(is_read(&session(&[7; 16])));
+            for database in databases {
+                for name in [&b""[..], b"a", b"\xff\xff"] {
+                    let key = slots::stored_key(database, name);
+                    let slot = slots::slot(&key);
+                    for row in [record(&key), chunk(slot, 1, 2), guard(Space::Index, slot, u64::MAX)] {
+                        assert_eq!(is_read(&row), database == moved, "{row:?}");
+                    }
+                }
+            }
+        }
     }
 
     #[test]

@@ -58,8 +58,23 @@ pub fn try_scan(
 ///
 /// Returns any error from [`View::scan`].
 pub fn scan_kinds(view: &dyn View, filter: KindFilter, from: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+    scan_ranges(view, &keys::ranges(filter), from, visit)
+}
+
+/// Scans the rows in `ranges`, which must be in ascending order, starting at `from`.
+///
+/// # Errors
+///
+/// Returns any error from [`View::scan`].
+pub fn scan_ranges<R: AsRef<[u8]>>(
+    view: &dyn View,
+    ranges: &[(R, R)],
+    from: &[u8],
+    visit: &mut Visitor<'_>,
+) -> Result<()> {
     let mut flow = ControlFlow::Continue(());
-    for (from, to) in keys::ranges_from(filter, from) {
+    let clipped = ranges.iter().map(|(start, end)| (from.max(start.as_ref()), end.as_ref()));
+    for (from, to) in clipped.filter(|(from, to)| from < to) {
         view.scan(from, to, &mut |row, value| {
             flow = visit(row, value);
             flow

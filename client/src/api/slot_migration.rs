@@ -78,6 +78,18 @@ impl SlotSet {
         SlotSet::from_spans(remaining.map(|slot| SlotSpan { first: slot, last: slot }))
     }
 
+    /// Returns the slots that are in both sets.
+    pub fn intersection(&self, other: &SlotSet) -> SlotSet {
+        let mut spans = Vec::new();
+        for span in &self.spans {
+            let start = other.spans.partition_point(|other| other.last < span.first);
+            for other in other.spans[start..].iter().take_while(|other| other.first <= span.last) {
+                spans.push(SlotSpan { first: span.first.max(other.first), last: span.last.min(other.last) });
+            }
+        }
+        SlotSet::from_spans(spans)
+    }
+
     /// Returns whether the sets have a slot in common.
     pub fn overlaps(&self, other: &SlotSet) -> bool {
         // Of two spans that overlap, one starts within the other.

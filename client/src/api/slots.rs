@@ -70,6 +70,15 @@ pub fn database_of_slot(slot: u16) -> u8 {
     slot.saturating_sub(HASH_SLOT_COUNT - 1) as u8
 }
 
+/// Returns the databases that any of `slots` belongs to, in ascending order.
+pub fn databases_of(slots: &SlotSet) -> Vec<u8> {
+    let spans = slots.spans().iter();
+    let mut databases: Vec<u8> =
+        spans.flat_map(|span| database_of_slot(span.first)..=database_of_slot(span.last)).collect();
+    databases.dedup();
+    databases
+}
+
 /// Returns the slot of a stored key, in `0..SLOT_COUNT`.
 pub fn slot(key: &[u8]) -> u16 {
     database_slot(split_database(key).0).unwrap_or_else(|| CRC.checksum(tag(key)) % HASH_SLOT_COUNT)

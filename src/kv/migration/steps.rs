@@ -15,7 +15,7 @@ use crate::kv::model::migrations::{
 use crate::kv::model::{ArchiveHold, DatabaseState, Failure, Reply};
 use crate::kv::txn::Txn;
 use crate::store::keys;
-use crate::store::state::scan_kinds;
+use crate::store::state::scan_ranges;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
@@ -24,6 +24,8 @@ use std::ops::ControlFlow;
 const SKIPPED_VERSIONS: u64 = 1 << 40;
 /// Maximum total length of the row keys that one purge examines. Row keys of collection members can be long.
 const MAX_PURGE_BYTES: usize = 8 << 20;
+/// A compaction reads every row, so a purge asks for one only if it has removed this fraction of what remains.
+const COMPACTED_FRACTION: u64 = 8;
 
 /// A change to a group's [`Migrations`]. An unnamed `u64` field is the migration ID. The [module](super)
 /// documentation describes the protocol.
@@ -403,7 +405,8 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let mut examined_bytes = 0;
     let from = resume_after(&migrations.purge_cursor);
     let max_rows = txn.config().step_rows;
-    scan_kinds(txn.view(), |kind| kind.purged, &from, &mut |row, _| {
+    let ranges = keys::slot_ranges(|kind| kind.purged, &migrations.purge);
+    scan_ranges(txn.view(), &ranges, &from, &mut |row, _| {
         if keys::slot_of(row).is_some_and(|slot| migrations.purge.contains(slot)) {
             obsolete.push(row.to_vec());
         }
@@ -415,6 +418,7 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
         stopped_at = Some(row.to_vec());
         ControlFlow::Break(())
     })?;
+    let bytes_before = txn.counters().bytes;
     for row in obsolete {
         txn.purge_row(&row)?;
         if txn.is_half_spent() {
@@ -422,13 +426,17 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
             break;
         }
     }
+    let bytes = txn.counters().bytes;
     let migrations = txn.migrations_mut();
+    migrations.purged_bytes += bytes_before.saturating_sub(bytes);
     match stopped_at {
         Some(row) => migrations.purge_cursor = row,
         None => {
             migrations.purge = SlotSet::default();
             migrations.purge_cursor = Vec::new();
-            txn.request_compaction();
+            if std::mem::take(&mut migrations.purged_bytes) > bytes / COMPACTED_FRACTION {
+                txn.request_compaction();
+            }
         }
     }
     Ok(())

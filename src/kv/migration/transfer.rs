@@ -6,7 +6,7 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Counters;
 use crate::kv::model::migrations::{Outgoing, TransferPosition};
-use crate::store::state::{View, scan_kinds, try_scan};
+use crate::store::state::{View, scan_ranges, try_scan};
 use crate::store::{keys, record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -81,7 +81,8 @@ impl TransferChunk {
             self.next = TransferPosition::Copy(row.to_vec());
             Ok(ControlFlow::Break(()))
         };
-        try_scan(|visit| scan_kinds(view, |kind| kind.migrates, &from, visit), visit)
+        let ranges = keys::slot_ranges(|kind| kind.migrates, &out.slots);
+        try_scan(|visit| scan_ranges(view, &ranges, &from, visit), visit)
     }
 
     fn read_changes(&mut self, view: &dyn View, first: u64, limit: usize) -> Result<()> {

@@ -26,6 +26,8 @@ pub struct Migrations {
     /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
     /// from this point.
     pub ownership_period: OwnershipPeriod,
+    /// The size of the keys and values that the current purge has removed.
+    pub purged_bytes: u64,
 }
 
 /// The source's view of a migration.
@@ -194,6 +196,7 @@ impl Migrations {
     pub fn mark_purged(&mut self) {
         self.purge = SlotSet::default();
         self.purge_cursor = Vec::new();
+        self.purged_bytes = 0;
         self.outbox_start = self.outbox_end;
     }
 
