@@ -49,7 +49,7 @@ pub use streaming::download::Download;
 pub use streaming::upload::Put;
 
 use crate::access::Caller;
-use crate::api::{ClusterView, FailingRequests};
+use crate::api::{ClusterView, FailingRequests, SlotSet};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
@@ -259,14 +259,14 @@ impl Router {
         replica.min_deadline()
     }
 
-    /// Returns the groups that own slots. The set is never empty.
+    /// Returns the groups that own any of `slots`. The set is never empty.
     ///
     /// # Errors
     ///
     /// Returns `NoWorkers`, or the replica's error if this worker's replica is unavailable.
-    pub fn groups_with_slots(&self) -> Result<BTreeSet<u32>> {
+    pub fn groups_owning(&self, slots: &SlotSet) -> Result<BTreeSet<u32>> {
         self.with_routes(&self.host.view(), |routes, unavailable| {
-            let groups = routes.groups_with_slots();
+            let groups = routes.groups_owning(slots);
             if groups.is_empty() {
                 return Err(unavailable.unwrap_or_else(|| self.host.no_workers()));
             }

@@ -80,8 +80,8 @@ pub async fn audited<T>(
 
 /// Adds to `what` the time that `catstore restore --at` needs to undo the deletion that follows, if there is a continuous
 /// backup.
-pub async fn with_restore_point(node: &Node, caller: &Caller, what: String) -> String {
-    match node.router.restore_point(caller).await {
+pub async fn with_restore_point(node: &Node, caller: &Caller, database: Option<u8>, what: String) -> String {
+    match node.router.restore_point(caller, database).await {
         Some(time) => {
             format!("{what}; the state before it is --at {}", crate::encoding::text::format_time(time))
         }

@@ -6,8 +6,8 @@
 use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, Origin, PartNumber};
 use super::gzip;
 use super::volume::{free_bytes, reserve_of_workers};
-use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot, split_database};
-use crate::api::{BackupView, CollectionPage, SlotSet, SlotSpan};
+use crate::api::slots::{DATABASE_COUNT, database_prefix, slot, slots_in, split_database};
+use crate::api::{BackupView, CollectionPage, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -228,9 +228,7 @@ impl Backup<'_> {
         let origin = Origin { cluster: self.client.cached_view().cluster.clone(), time: wall_clock_ms() };
         // Without the flush, the origin would be discarded together with the first group.
         to.format.begin(&mut to.out, &origin).and_then(|()| to.out.flush()).map_err(write_error)?;
-        let only_slot =
-            self.database.and_then(database_slot).map(|slot| SlotSpan { first: slot, last: slot });
-        let mut missing = only_slot.map_or_else(SlotSet::all, |span| SlotSet::from_spans([span]));
+        let mut missing = slots_in(self.database);
         let mut snapshots = 0;
         while !missing.is_empty() {
             let checkpoint = to.format.checkpoint();

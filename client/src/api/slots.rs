@@ -10,7 +10,7 @@
 use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of slots that the keys of database 0 hash to. They are the first ones.
 pub const HASH_SLOT_COUNT: u16 = 16384;
@@ -49,6 +49,16 @@ pub fn split_database(key: &[u8]) -> (u8, &[u8]) {
         Some([0]) => (0, &[]),
         _ => (0, key),
     }
+}
+
+/// Returns the database that a listing or a watch of this stored prefix covers, or `None` if it covers several.
+pub fn database_of_prefix(prefix: &[u8]) -> Option<u8> {
+    (prefix != DATABASE_MARKER).then(|| split_database(prefix).0)
+}
+
+/// Returns the slots of `database`, or all slots if it is `None`.
+pub fn slots_in(database: Option<u8>) -> SlotSet {
+    database.map_or_else(SlotSet::all, database_slots)
 }
 
 /// Returns the slot that holds all keys of `database`, or `None` for database 0, which is sharded by key.
@@ -143,6 +153,24 @@ impl SlotTable {
     #[inline]
     pub fn has_sole_owner(&self) -> bool {
         matches!(self.ranges[..], [SlotRange { first: 0, last, .. }] if last == SLOT_COUNT - 1)
+    }
+
+    /// Returns the groups that own any of `slots`.
+    pub fn groups_owning(&self, slots: &SlotSet) -> BTreeSet<u32> {
+        let is_wanted = |range: &&SlotRange| {
+            slots.spans().iter().any(|span| span.first <= range.last && range.first <= span.last)
+        };
+        self.ranges.iter().filter(is_wanted).map(|range| range.group).collect()
+    }
+
+    /// Returns whether one group owns all slots of `database`.
+    pub fn is_whole(&self, database: u8) -> bool {
+        match database_slot(database) {
+            Some(slot) => self.owner(slot).is_some(),
+            None => {
+                matches!(self.ranges[..], [SlotRange { first: 0, last, .. }, ..] if last >= HASH_SLOT_COUNT - 1)
+            }
+        }
     }
 
     /// Returns the slots that `group` owns.

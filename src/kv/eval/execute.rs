@@ -65,6 +65,14 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
     for command in &transaction.commands {
         let mut reply = match command.execute(txn) {
             Err(Failure::Command(error)) => Reply::Error(error),
+            Err(Failure::Abort(error)) if error.code() == ErrorCode::CrossSlot => {
+                // A key that was not declared may have moved together with the rest of the transaction.
+                let home = transaction.home_slot();
+                return Err(txn
+                    .slots()
+                    .owner(home)
+                    .map_or(Failure::NotOwner(home), |_| Failure::Abort(error)));
+            }
             result => result?,
         };
         if replies.len() >= MAX_SHARING_REPLIES {
@@ -110,8 +118,12 @@ impl Response {
                 self.results.push(Err(Error::new(ErrorCode::BadRequest, error.text())))
             }
             Err(Failure::NotOwner(slot)) => {
-                self.stop =
-                    Some(Stop::NotOwner { slot, new_owner: applied.control.migrations.new_owner_of(slot) });
+                let migrations = &applied.control.migrations;
+                self.stop = Some(Stop::NotOwner {
+                    slot,
+                    new_owner: migrations.new_owner_of(slot),
+                    is_whole: migrations.has_moved_database_of(slot),
+                });
             }
             Err(Failure::Throttled) => self.stop = Some(Stop::Throttled),
             Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),

@@ -1,6 +1,7 @@
 //! Requests and transactions.
 
 use crate::access::Caller;
+use crate::api::slots::database_slot;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{Key, Reply, RequestLimits, check_value_size};
 use crate::kv::script::Script;
@@ -88,6 +89,8 @@ pub struct Transaction {
     pub wait: Option<Wait>,
     /// Marks the changes in the change feed, so that the client can recognize its own.
     pub origin: Option<NonZeroU64>,
+    /// The database whose group runs the transaction if it has no [slots](Transaction::slots).
+    pub database: u8,
 }
 
 /// Serializes commands with the source of each script only once. A `MULTI` can call a script thousands of times.
@@ -207,6 +210,11 @@ impl Transaction {
     pub fn slots(&self) -> impl Iterator<Item = u16> {
         let guarded = self.preconditions.iter().map(|precondition| precondition.key.slot());
         guarded.chain(self.commands.iter().flat_map(Command::slots))
+    }
+
+    /// Returns a slot of the group that executes the transaction.
+    pub fn home_slot(&self) -> u16 {
+        self.slots().next().or_else(|| database_slot(self.database)).unwrap_or(0)
     }
 
     /// Returns whether all commands are read-only.

@@ -58,6 +58,8 @@ pub enum Stop {
         slot: u16,
         /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
         new_owner: Option<u32>,
+        /// Whether the slot's whole database has moved there.
+        is_whole: bool,
     },
     /// A slot is frozen, or a value is being repaired. Submit the rest again after a backoff.
     Retry(Error),

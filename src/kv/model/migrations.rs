@@ -1,6 +1,7 @@
 //! A group's replicated migration state.
 
 use crate::api::SlotSet;
+use crate::api::slots::{database_of_slot, database_slots};
 use serde::{Deserialize, Serialize};
 
 /// What a group knows about its migrations.
@@ -166,6 +167,17 @@ impl Migrations {
     /// Returns `true` if any slot is frozen.
     pub fn has_frozen_slots(&self) -> bool {
         self.outgoing_in(OutPhase::Frozen).is_some()
+    }
+
+    /// Returns the slots that are frozen.
+    pub fn frozen_slots(&self) -> SlotSet {
+        self.outgoing_in(OutPhase::Frozen).map(|out| out.slots.clone()).unwrap_or_default()
+    }
+
+    /// Returns `true` if the latest outgoing migration has moved all of the database that `slot` belongs to.
+    pub fn has_moved_database_of(&self, slot: u16) -> bool {
+        let slots = database_slots(database_of_slot(slot));
+        self.outgoing_in(OutPhase::Transferred).is_some_and(|out| out.slots.intersection(&slots) == slots)
     }
 
     /// Returns `true` if changes to `slot` are recorded in the outbox.

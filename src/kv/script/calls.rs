@@ -83,14 +83,6 @@ impl<'a, 't> Calls<'a, 't> {
     /// Returns the failure for an access to an undeclared key in another group. Redirecting the script would not
     /// help, because its declared keys and its database belong to this group.
     fn foreign_slot(&self, slot: u16) -> Failure {
-        // A script with no declared keys and no database slot runs in the group that owns slot 0, but the route for
-        // that slot may be stale.
-        let has_declared_slot = !self.script.keys.is_empty() || self.script.database_slot().is_some();
-        let has_moved =
-            self.txn.slots().ranges().is_empty() || self.txn.migrations().new_owner_of(0).is_some();
-        if !has_declared_slot && has_moved && self.txn.slots().owner(0).is_none() {
-            return Failure::NotOwner(0);
-        }
         let detail = format!("the script accessed a key in slot {slot}, which belongs to another group");
         let hint =
             "pass the keys in KEYS and give them a common {hash tag}, or select a database from 1 to 15";

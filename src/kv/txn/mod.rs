@@ -34,6 +34,7 @@ use super::model::{
     NotifyFlags, Pin, Reply, Selection, StreamedReply, migrating,
 };
 use crate::access::Caller;
+use crate::api::SlotSet;
 use crate::api::slots::{SlotTable, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
@@ -362,6 +363,12 @@ impl<'a> Txn<'a> {
     /// Returns whether the group owns `slot` and has not frozen it.
     pub fn serves(&self, slot: u16) -> bool {
         self.slots().owner(slot).is_some() && !self.migrations().is_slot_frozen(slot)
+    }
+
+    /// Checks that none of `slots` is frozen. The target of the migration may already accept writes to those.
+    pub fn check_unfrozen(&self, slots: &SlotSet) -> Result<(), Failure> {
+        let frozen = self.migrations().frozen_slots().intersection(slots);
+        frozen.spans().first().map_or(Ok(()), |span| Err(Failure::Retry(migrating(span.first))))
     }
 
     /// Checks that the caller may use `key` and that the group serves it.

@@ -1,11 +1,11 @@
 //! Commands on all keys of one group.
 //!
-//! The router sends them to every group. Slots may migrate between those requests, so each reply lists the slots
+//! The router sends them to the groups that hold the database. Slots may migrate between those requests, so each reply lists the slots
 //! that it covers.
 
 use super::archive::HoldCommand;
 use crate::api::SlotSet;
-use crate::api::slots::{DATABASE_MARKER, SLOT_COUNT, database_slot, slot};
+use crate::api::slots::{DATABASE_MARKER, database_of_prefix, slot, slots_in};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::migrations::migrated_to;
@@ -31,8 +31,8 @@ const MAX_SESSIONS_FOR_CLEAR: u64 = 50_000;
 pub enum KeyspaceCommand {
     /// Replies with [`Reply::Page`].
     List(ListQuery),
-    /// Replies with [`Reply::Counts`], without reading any rows. See [`visible_counts`].
-    Count,
+    /// Replies with [`Reply::Counts`], without reading any rows, once none of these slots is frozen. See [`visible_counts`].
+    Count(SlotSet),
     /// Empties a database if that is possible without visiting its keys. Replies with [`Reply::Flushed`].
     Flush {
         /// The database, or `None` for all of them.
@@ -64,14 +64,14 @@ pub struct ListQuery {
 impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
         match self {
-            Self::List(_) | Self::Count | Self::Head | Self::ArchiveTime => true,
+            Self::List(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
             Self::Flush { .. } | Self::Clear | Self::Hold(_) => false,
         }
     }
 
     pub(crate) fn is_exclusive(&self) -> bool {
         match self {
-            Self::List(_) | Self::Count | Self::Head | Self::ArchiveTime | Self::Hold(_) => false,
+            Self::List(_) | Self::Count(_) | Self::Head | Self::ArchiveTime | Self::Hold(_) => false,
             Self::Flush { .. } | Self::Clear => true,
         }
     }
@@ -79,7 +79,7 @@ impl KeyspaceCommand {
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let caller = txn.caller();
         match self {
-            Self::Head | Self::Count | Self::ArchiveTime | Self::Hold(_) => Ok(()),
+            Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Flush { database } => caller.check_all_keys(*database),
             Self::Clear => caller.check_all_keys(None),
@@ -87,11 +87,14 @@ impl KeyspaceCommand {
         match self {
             Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
             Self::List(query) => list(txn, query),
-            Self::Count => Ok(Reply::Counts(Box::new(GroupCounts {
-                databases: visible_counts(txn),
-                slots: txn.slots().assigned_slots(),
-                migrated_to: migrated_to(txn.migrations()),
-            }))),
+            Self::Count(slots) => {
+                txn.check_unfrozen(slots)?;
+                Ok(Reply::Counts(Box::new(GroupCounts {
+                    databases: visible_counts(txn),
+                    slots: txn.slots().assigned_slots(),
+                    migrated_to: migrated_to(txn.migrations()),
+                })))
+            }
             Self::Flush { database } => flush(txn, *database),
             Self::Clear => clear(txn),
             Self::ArchiveTime => {
@@ -109,11 +112,7 @@ pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
-    // The migration target may already be accepting writes to the frozen slots.
-    if txn.migrations().has_frozen_slots() {
-        let error = Error::new(ErrorCode::Migrating, "slots of this group are being migrated");
-        return Err(error.hint("retry in a moment").into());
-    }
+    txn.check_unfrozen(&slots_in(database_of_prefix(&query.prefix)))?;
     // Even a short scan may have to step over many deleted rows.
     txn.require_full_budget()?;
     let (mut from, to) = keys::records_with_prefix(&query.prefix);
@@ -206,14 +205,6 @@ pub(super) fn can_clear(txn: &Txn<'_>, count: i64, is_every_database: bool) -> R
         && (is_every_database || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty()))
 }
 
-pub(super) fn owns_database(txn: &Txn<'_>, database: u8) -> bool {
-    let slots = txn.slots();
-    match database_slot(database) {
-        Some(slot) => slots.owner(slot).is_some(),
-        None => (0..SLOT_COUNT).all(|slot| slots.owner(slot).is_some()),
-    }
-}
-
 /// Fails if `database`, or any database if it is `None`, is locked.
 fn check_unlocked(txn: &Txn<'_>, database: Option<u8>) -> Result<(), Error> {
     let control = txn.control();
@@ -230,8 +221,7 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
     if can_clear {
         txn.clear();
     }
-    // The target of a migration may already accept writes to slots that are frozen here.
-    let is_empty = can_clear || (to_remove == 0 && !txn.migrations().has_frozen_slots());
+    let is_empty = can_clear || (to_remove == 0 && txn.check_unfrozen(&slots_in(database)).is_ok());
     Ok(Reply::Flushed(if is_empty { txn.slots().assigned_slots() } else { SlotSet::default() }))
 }
 

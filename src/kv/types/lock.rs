@@ -1,6 +1,6 @@
 //! Commands on the [locks](Lock) of a group. They require the admin role, because a lock holds up migrations.
 
-use super::keyspace::{can_clear, owns_database};
+use super::keyspace::can_clear;
 use crate::access::{Databases, Role};
 use crate::api::slots::database_slot;
 use crate::encoding::codec::{self, Blob};
@@ -174,7 +174,7 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
             return Err(other.error().into());
         }
         let keys = counts.get(database).keys.unsigned_abs();
-        let problem = if !owns_database(txn, database) {
+        let problem = if !txn.slots().is_whole(database) {
             "the databases are spread over several groups".to_owned()
         } else if keys > 0 {
             format!("database {database} is not empty: it has {}", pluralize(keys, "key"))

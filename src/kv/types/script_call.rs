@@ -4,11 +4,11 @@ use super::args::{Args, wrong_arity};
 use super::command::Command;
 use super::export::key_type;
 use super::info::{REDIS_VERSION, format_section, selects_section};
-use super::keyspace::{KeyspaceCommand, ListQuery, owns_database, visible_counts};
+use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
 use super::scan::{KeyScan, parse_scan};
 use super::spec::arity_allows;
 use super::table;
-use crate::api::slots::{split_database, stored_key};
+use crate::api::slots::{database_slots, split_database, stored_key};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
@@ -157,8 +157,8 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
 
 /// Fails unless this group owns the whole database, which `command` needs.
 fn check_whole_database(txn: &Txn<'_>, database: u8, command: &str) -> Result<(), Failure> {
-    if owns_database(txn, database) {
-        return Ok(());
+    if txn.slots().is_whole(database) {
+        return txn.check_unfrozen(&database_slots(database));
     }
     let detail = format!("{command} in a script needs the whole database in one group");
     let hint = "select a database from 1 to 15 before running the script";
@@ -249,7 +249,7 @@ fn size(txn: &Txn<'_>, database: u8) -> Result<Reply, Failure> {
 fn describe_keyspace(txn: &Txn<'_>, text: &mut String) {
     let counts = visible_counts(txn);
     for (database, count) in
-        counts.iter().filter(|(database, count)| count.keys > 0 && owns_database(txn, *database))
+        counts.iter().filter(|(database, count)| count.keys > 0 && txn.slots().is_whole(*database))
     {
         *text += &format!("db{database}:keys={},expires={},avg_ttl=0\r\n", count.keys, count.expiring);
     }

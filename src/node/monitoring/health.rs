@@ -10,7 +10,7 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use crate::api::short_name;
+use crate::api::{SlotSet, short_name};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
@@ -173,7 +173,7 @@ fn probe_upstream(node: &Node) {
 /// Returns the upstream addresses, at least one of which must be healthy, or `None` if this node depends on no
 /// other node.
 fn upstream(node: &Node) -> Option<Vec<String>> {
-    let groups = node.router.groups_with_slots().ok()?;
+    let groups = node.router.groups_owning(&SlotSet::all()).ok()?;
     let view = node.view();
     if let Some(group) = node.group().filter(|group| groups.contains(group)) {
         let replica = node.replica().ok()?;

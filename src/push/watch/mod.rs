@@ -20,6 +20,7 @@ use self::feed::Feed;
 use self::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use super::Push;
 use crate::access::Caller;
+use crate::api::slots::slots_in;
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
@@ -134,7 +135,7 @@ impl Push {
 
     /// Returns the cluster ID and the key for new cursors.
     fn cursor_identity(&self) -> Result<(String, CursorKey)> {
-        self.router.groups_with_slots()?;
+        self.router.groups_owning(&slots_in(None))?;
         let cluster = self.host.view().cluster.clone();
         match self.host.cursor_key() {
             Some(key) if !cluster.is_empty() => Ok((cluster, key)),
@@ -148,7 +149,7 @@ impl Push {
         let mut new_owners = BTreeSet::new();
         let mut earlier = None;
         loop {
-            let groups = &self.router.groups_with_slots()? | &new_owners;
+            let groups = &self.router.groups_owning(&slots_in(None))? | &new_owners;
             let timeout = deadline.remaining();
             let heads =
                 try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;

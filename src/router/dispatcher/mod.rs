@@ -23,12 +23,14 @@
 
 mod gather;
 pub(super) mod lane;
+mod redirects;
 pub(super) mod routes;
 pub(super) mod sessions;
 mod wait;
 
 use self::gather::GatherState;
 use self::lane::{Choice, Lane};
+use self::redirects::Redirects;
 use self::sessions::Session;
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
@@ -260,7 +262,7 @@ pub struct Dispatcher {
     round: SmallVec<[InFlight; 1]>,
     lanes: SmallVec<[Lane; 1]>,
     /// New owners of slots, as reported by their previous owners since the view last changed.
-    redirects: BTreeMap<u16, u32>,
+    redirects: Redirects,
     view_version: (u64, u64),
     /// Cleared when a transaction finishes and set again by the next round, so that the time the caller spends
     /// between polls does not count toward the timeout.
@@ -290,7 +292,7 @@ impl Dispatcher {
             buffered_bytes: 0,
             round: SmallVec::new(),
             lanes: SmallVec::new(),
-            redirects: BTreeMap::new(),
+            redirects: Redirects::default(),
             view_version: (0, 0),
             deadline: None,
             lag_ms: Some(0),
@@ -446,7 +448,7 @@ impl Dispatcher {
         // A new view supersedes the redirects.
         if self.view_version != routes.view.version() {
             self.view_version = routes.view.version();
-            self.redirects.clear();
+            self.redirects = Redirects::default();
         }
 
         // Decide what goes to which group. Attempts with unknown outcomes are resolved before anything else is sent.
@@ -559,7 +561,7 @@ impl Dispatcher {
     }
 
     fn owner(&self, slot: u16, routes: &Routes<'_>) -> Option<u32> {
-        self.redirects.get(&slot).copied().or_else(|| routes.owner(slot))
+        self.redirects.get(slot).or_else(|| routes.owner(slot))
     }
 
     fn place(&self, part: &Part, routes: &Routes<'_>) -> Placement {
@@ -568,7 +570,7 @@ impl Dispatcher {
         }
         let slots = || part.transaction.slots();
         let mut owners = slots().map(|slot| self.owner(slot, routes));
-        let first = owners.next().unwrap_or_else(|| self.owner(0, routes));
+        let first = owners.next().unwrap_or_else(|| self.owner(part.transaction.home_slot(), routes));
         if owners.all(|owner| owner == first) {
             return first.map_or(Placement::Unowned, Placement::Group);
         }
@@ -577,7 +579,7 @@ impl Dispatcher {
         let mut previous_owners = slots().map(|slot| routes.owner(slot));
         let previous = previous_owners.next().flatten();
         let was_in_one_group = previous_owners.all(|owner| owner == previous);
-        let mut new_owners = slots().filter_map(|slot| self.redirects.get(&slot).copied());
+        let mut new_owners = slots().filter_map(|slot| self.redirects.get(slot));
         if let Some(group) = new_owners.find(|group| Some(*group) != previous)
             && was_in_one_group
             && !part.spans_groups
@@ -848,7 +850,7 @@ impl Dispatcher {
         // The group has just made progress, so the deadline of this round no longer applies to it.
         let made_progress = executed > 0;
         match stop {
-            Some(Stop::NotOwner { slot, new_owner }) => {
+            Some(Stop::NotOwner { slot, new_owner, is_whole }) => {
                 self.needs_route_refresh = true;
                 if self.options.group.is_some() {
                     return self.fail_portion(&attempt.portion[executed..], &moved());
@@ -856,12 +858,12 @@ impl Dispatcher {
                 if new_owner.is_none() && routes.view.slots.ranges().is_empty() {
                     return self.fail_portion(&attempt.portion[executed..], &unowned(routes));
                 }
-                let was_assumed = self.parts[next].is_assumed && self.redirects.get(&slot) != Some(&group);
+                let was_assumed = self.parts[next].is_assumed && self.redirects.get(slot) != Some(group);
                 self.parts[next].spans_groups |= was_assumed;
                 if let Some(owner) = new_owner {
-                    self.redirects.insert(slot, owner);
+                    self.redirects.insert(slot, owner, is_whole);
                 } else if !was_assumed {
-                    self.redirects.remove(&slot);
+                    self.redirects.remove(slot);
                 }
                 let stale = self.options.stale;
                 let lane = self.lane(group);

@@ -5,7 +5,7 @@
 //! never affects correctness.
 
 use super::sessions::Sessions;
-use crate::api::{ClusterView, GroupView, MemberView};
+use crate::api::{ClusterView, GroupView, MemberView, SlotSet};
 use crate::kv::Published;
 use crate::replica::Leader;
 use crate::router::WorkerIdentity;
@@ -112,11 +112,12 @@ impl<'a> Routes<'a> {
         new_owner.or_else(|| self.view.slots.owner(slot).filter(exists)).or(own_group)
     }
 
-    /// Returns the groups that own slots. On a worker, there is at least one.
-    pub(in crate::router) fn groups_with_slots(&self) -> BTreeSet<u32> {
-        let mut groups: BTreeSet<u32> = self.view.slots.ranges().iter().map(|range| range.group).collect();
+    /// Returns the groups that own any of `slots`. On a worker, there is at least one.
+    pub(in crate::router) fn groups_owning(&self, slots: &SlotSet) -> BTreeSet<u32> {
+        let mut groups = self.view.slots.groups_owning(slots);
         if let Some(local) = self.local
-            && (groups.is_empty() || local.published.is_some_and(|own| !own.slots.ranges().is_empty()))
+            && (groups.is_empty()
+                || local.published.is_some_and(|own| !own.slots.groups_owning(slots).is_empty()))
         {
             groups.insert(local.identity.group);
         }

@@ -84,7 +84,7 @@ fn executed_by_owner(attempt: &Attempt, owner: impl Fn(&Key) -> u32) -> AttemptR
     let Some((count, key)) = foreign else { return executed(attempt) };
     // Only group 0, the owner according to the view, has migrated slots to other groups.
     let new_owner = (attempt.group == 0).then(|| owner(key));
-    executed_prefix(attempt, count, Some(Stop::NotOwner { slot: key.slot(), new_owner }))
+    executed_prefix(attempt, count, Some(Stop::NotOwner { slot: key.slot(), new_owner, is_whole: false }))
 }
 
 fn codes(results: &[Result<Outcome>]) -> Vec<Option<ErrorCode>> {
@@ -313,7 +313,7 @@ fn retry_duration_depends_on_the_kind_of_failure() {
             |attempt| {
                 let slot = key("a").slot();
                 let new_owner = Some(3 - attempt.group);
-                executed_prefix(attempt, 0, Some(Stop::NotOwner { slot, new_owner }))
+                executed_prefix(attempt, 0, Some(Stop::NotOwner { slot, new_owner, is_whole: false }))
             },
             Moved,
             8,
@@ -410,6 +410,17 @@ fn redirect_moves_a_whole_transaction_unless_it_now_spans_groups() {
         assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot), None]);
         assert_eq!(results[1].as_ref().unwrap(), &Outcome::Executed(smallvec![Reply::Integer(2)]));
     }
+}
+
+#[test]
+fn pipeline_follows_a_whole_database_in_order() {
+    let pipeline = vec![increment("a", 1), increment("b", 2), increment("a", 3)];
+    let moved = Stop::NotOwner { slot: key("a").slot(), new_owner: Some(3), is_whole: true };
+    let results = TestNode::new(&[]).run(pipeline.clone(), |attempt, _| {
+        assert_eq!(attempt.request.transactions, pipeline);
+        if attempt.group == 0 { executed_prefix(attempt, 0, Some(moved.clone())) } else { executed(attempt) }
+    });
+    assert_eq!(codes(&results), [None; 3]);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Merges the pages that several groups return for a list request.
 
 use crate::api::SlotSet;
-use crate::api::slots::SLOT_COUNT;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{ListEntry, Page};
 use std::collections::BTreeSet;
@@ -10,7 +9,7 @@ use std::collections::BTreeSet;
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     covered: SlotSet,
-    has_overlap: bool,
+    repeated: SlotSet,
     /// Groups that recently received slots, and may be missing from the routes.
     pub new_owners: BTreeSet<u32>,
 }
@@ -20,15 +19,15 @@ impl Coverage {
         if slots.validate().is_err() {
             return Err(Error::new(ErrorCode::Unreachable, "a group reported invalid slots"));
         }
-        self.has_overlap |= self.covered.overlaps(slots);
+        self.repeated = self.repeated.union(&self.covered.intersection(slots));
         self.covered = self.covered.union(slots);
         self.new_owners.extend(migrated_to);
         Ok(())
     }
 
-    /// Returns whether every slot is covered exactly once.
-    pub(super) fn is_exact(&self) -> bool {
-        !self.has_overlap && self.covered.count() == SLOT_COUNT
+    /// Returns whether each of `slots` is covered exactly once.
+    pub(super) fn is_exact(&self, slots: &SlotSet) -> bool {
+        !self.repeated.overlaps(slots) && self.covered.intersection(slots) == *slots
     }
 }
 
@@ -65,6 +64,7 @@ pub(super) fn merge_pages(left: Page, right: Page, max_keys: usize, max_bytes: u
 mod tests {
     use super::*;
     use crate::api::SlotSpan;
+    use crate::api::slots::SLOT_COUNT;
     use crate::encoding::codec::Blob;
     use proptest::prelude::*;
 
@@ -100,7 +100,7 @@ mod tests {
             for &(first, last) in spans {
                 coverage.add(&SlotSet::from_spans([SlotSpan { first, last }]), None).unwrap();
             }
-            coverage.is_exact()
+            coverage.is_exact(&SlotSet::all())
         };
         let last = SLOT_COUNT - 1;
         assert!(is_exact(&[(10, last), (0, 9)]));

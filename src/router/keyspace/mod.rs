@@ -1,7 +1,7 @@
-//! Operations on the keys of all groups: listing, counting and flushing.
+//! Operations on all keys of a database: listing, counting and flushing. Only the groups that hold it take part.
 //!
 //! Groups reply at different times, and slots may migrate in between. Every reply therefore lists the slots that it
-//! covers, and the groups are queried again until every slot is covered exactly once.
+//! covers, and the groups are queried again until each slot of the database is covered exactly once.
 
 mod cursors;
 pub(super) mod delete_prefix;
@@ -9,8 +9,8 @@ mod merge;
 
 use super::dispatcher::REPLY_MARGIN;
 use super::{Options, Router};
-use crate::access::Caller;
-use crate::api::slots::{DATABASE_COUNT, SLOT_COUNT, database_prefix};
+use crate::access::{Caller, Databases};
+use crate::api::slots::{DATABASE_MARKER, database_of_prefix, database_prefix, database_slots, slots_in};
 use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
@@ -36,7 +36,7 @@ const FLUSH_BATCH_KEYS: usize = 1000;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Router {
-    /// Returns one page of the keys of all groups, along with its maximum staleness in milliseconds, if known.
+    /// Returns one page of keys, along with its maximum staleness in milliseconds, if known.
     ///
     /// # Errors
     ///
@@ -64,22 +64,31 @@ impl Router {
         })
     }
 
-    /// Returns the number of keys in each database.
+    /// Counts the keys of `database`, or of all databases of `caller`.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Router::list`].
-    pub async fn count(&self, caller: &Caller, options: Options) -> Result<DatabaseCounts> {
+    pub async fn count(
+        &self,
+        caller: &Caller,
+        database: Option<u8>,
+        options: Options,
+    ) -> Result<DatabaseCounts> {
+        let databases = database.map_or_else(|| caller.databases(), Databases::only);
+        let slots = SlotSet::from_spans(
+            databases.iter().flat_map(|database| database_slots(database).spans().to_vec()),
+        );
         let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
             Reply::Counts(counts) => {
-                totals.extend(counts.databases.iter());
+                totals.extend(counts.databases.iter().filter(|(database, _)| databases.contains(*database)));
                 coverage.add(&counts.slots, counts.migrated_to)
             }
             reply => Err(reply.unexpected()),
         };
-        let moving = "slots migrated while their keys were being counted";
-        let counted =
-            self.read_all_groups(caller, KeyspaceCommand::Count, options, usize::MAX, moving, add).await;
+        let counted = self
+            .read_owners(caller, KeyspaceCommand::Count(slots.clone()), &slots, options, usize::MAX, add)
+            .await;
         counted.map(|(totals, _)| totals)
     }
 
@@ -100,12 +109,13 @@ impl Router {
     }
 
     /// Returns a time, in Unix milliseconds, that separates the writes before this call from those after it in a continuous
-    /// backup. It is read from the leaders' clocks. Returns `None` if the cluster is not archived.
-    pub async fn restore_point(&self, caller: &Caller) -> Option<u64> {
+    /// backup of `database`, or of all databases. It is read from the leaders' clocks. Returns `None` if the cluster is not
+    /// archived.
+    pub async fn restore_point(&self, caller: &Caller, database: Option<u8>) -> Option<u64> {
         /// A read and a write can see clocks that differ by a millisecond.
         const MARGIN_MS: u64 = 2;
         const MAX_WAIT: Duration = Duration::from_secs(1);
-        let reads = self.groups_with_slots().ok()?.into_iter().map(|group| {
+        let reads = self.groups_owning(&slots_in(database)).ok()?.into_iter().map(|group| {
             self.execute_on(
                 caller,
                 group,
@@ -164,31 +174,32 @@ impl Router {
             }
             reply => Err(reply.unexpected()),
         };
-        let moving = "slot ownership changed during the listing";
-        self.read_all_groups(caller, KeyspaceCommand::List(query), options, CONCURRENT_PAGES, moving, add)
-            .await
+        let slots = slots_in(database_of_prefix(&query.prefix));
+        self.read_owners(caller, KeyspaceCommand::List(query), &slots, options, CONCURRENT_PAGES, add).await
     }
 
-    /// Sends a read to every group and folds the replies with `add`, until they cover every slot exactly once. Also
-    /// returns the maximum lag among the replies. `moving` is the error message to use if the slots are not covered
-    /// before the timeout.
-    async fn read_all_groups<T: Default>(
+    /// Sends a read to the owners of `slots` and folds the replies with `add`, until they cover each of them exactly once.
+    /// Also returns the maximum lag among the replies.
+    async fn read_owners<T: Default>(
         &self,
         caller: &Caller,
         command: KeyspaceCommand,
+        slots: &SlotSet,
         mut options: Options,
         concurrency: usize,
-        moving: &str,
         mut add: impl FnMut(&mut T, &mut Coverage, Reply) -> Result<()>,
     ) -> Result<(T, Option<u64>)> {
         let deadline = Instant::now() + options.timeout;
         let is_late = || Instant::now() + RETRY_BACKOFF + REPLY_MARGIN >= deadline;
-        let timed_out = || Error::new(ErrorCode::Migrating, moving).hint("retry in a moment");
+        let timed_out = || {
+            Error::new(ErrorCode::Migrating, "slots kept migrating while their keys were being read")
+                .hint("retry in a moment")
+        };
         let mut new_owners = BTreeSet::new();
         let mut is_retry = false;
         loop {
             // Ask the groups in the view, and those that the previous replies named as new owners.
-            let groups = &self.groups_with_slots()? | &new_owners;
+            let groups = &self.groups_owning(slots)? | &new_owners;
             let reads = stream::iter(groups).map(|group| {
                 let options = Options { timeout: deadline.remaining(), ..options };
                 self.execute_on(caller, group, Transaction::single(command.clone()), options)
@@ -212,7 +223,7 @@ impl Router {
             }
 
             // A migration between two replies can leave a slot out, or count it twice. In that case, start over.
-            if coverage.is_exact() {
+            if coverage.is_exact(slots) {
                 return Ok((folded, max_lag_ms));
             }
             if self.host.view().slots.ranges().is_empty() {
@@ -241,20 +252,26 @@ impl Router {
     ) -> Result<()> {
         let began = Instant::now();
         let mut emptied = SlotSet::default();
-        for group in self.groups_with_slots()? {
+        let wanted = slots_in(database);
+        for group in self.groups_owning(&wanted)? {
             let flush = Transaction::single(KeyspaceCommand::Flush { database });
             match self.execute_on(caller, group, flush, options).await?.0.into_reply() {
-                Reply::Flushed(slots) => emptied = emptied.union(&slots),
+                Reply::Flushed(slots) => emptied = emptied.union(&slots.intersection(&wanted)),
                 reply => return Err(reply.unexpected()),
             }
             *has_progressed = !emptied.is_empty();
         }
-        if emptied.count() == SLOT_COUNT {
+        if emptied == wanted {
             return Ok(());
         }
-        for database in database.map_or(0..DATABASE_COUNT, |database| database..database + 1) {
-            let prefix = database_prefix(database).to_vec().into();
-            let mut query = ListQuery { prefix, after: None, limit: FLUSH_PAGE_KEYS, values: false };
+        // One listing covers all databases other than 0.
+        let prefixes = match database {
+            Some(database) => vec![database_prefix(database)],
+            None => vec![database_prefix(0), DATABASE_MARKER.to_vec()],
+        };
+        for prefix in prefixes {
+            let mut query =
+                ListQuery { prefix: prefix.into(), after: None, limit: FLUSH_PAGE_KEYS, values: false };
             loop {
                 let (page, _) = self.list_page(caller, query.clone(), options).await?;
                 let keys = page.entries.into_iter().filter_map(|entry| Key::from_stored(entry.key).ok());

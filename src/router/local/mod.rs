@@ -353,7 +353,8 @@ pub(super) fn owns_all_keys(replica: &Replica<Keyspace>, request: &Request) -> b
     let slots = &snapshot.published.slots;
     let is_owned = |transaction: &Transaction| {
         let mut needed = transaction.slots();
-        slots.owner(needed.next().unwrap_or(0)).is_some() && needed.all(|slot| slots.owner(slot).is_some())
+        slots.owner(needed.next().unwrap_or_else(|| transaction.home_slot())).is_some()
+            && needed.all(|slot| slots.owner(slot).is_some())
     };
     slots.has_sole_owner() || request.transactions.iter().all(is_owned)
 }

@@ -119,7 +119,7 @@ impl Router {
 
     /// Returns the group that `transaction` would be sent to now.
     pub fn group_of(&self, transaction: &Transaction) -> Option<u32> {
-        self.with_routes(&self.host.view(), |routes, _| routes.owner(transaction.slots().next().unwrap_or(0)))
+        self.with_routes(&self.host.view(), |routes, _| routes.owner(transaction.home_slot()))
     }
 
     /// Performs the leader's checks that do not depend on stored data, so that an invalid transaction is rejected

@@ -134,7 +134,7 @@ pub async fn databases(call: Call<'_>) -> HttpResponse {
     let counts = if caller.is_restricted() {
         None
     } else {
-        call.node.router.count(caller, Options::new(COUNT_TIMEOUT)).await.ok()
+        call.node.router.count(caller, None, Options::new(COUNT_TIMEOUT)).await.ok()
     };
     let describe = |db: u8| json!({ "db": db, "keys": counts.as_ref().map(|counts| counts.get(db).keys) });
     let databases: Value = caller.databases().iter().map(describe).collect();

@@ -3,7 +3,7 @@
 use super::call::Call;
 use super::params::bad_request;
 use super::respond;
-use crate::api::slots::split_database;
+use crate::api::slots::{database_of_prefix, split_database};
 use crate::encoding::codec::Blob;
 use crate::encoding::text::excerpt;
 use crate::error::Result;
@@ -40,7 +40,15 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     match start {
         // Only the time before the first page undoes the deletion.
         Some(start) => what += &format!(" after {}", excerpt(start)),
-        None => what = crate::server::auth::with_restore_point(call.node, call.caller, what).await,
+        None => {
+            what = crate::server::auth::with_restore_point(
+                call.node,
+                call.caller,
+                database_of_prefix(&prefix),
+                what,
+            )
+            .await
+        }
     }
     let deletion = PrefixDeletion { prefix, after, limit };
     let delete = call.node.router.delete_prefix(call.caller, deletion, call.options()?);

@@ -87,7 +87,8 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
     call.node.check_open()?;
     check_group(call.node, group)?;
     let what =
-        crate::server::auth::with_restore_point(call.node, call.caller, format!("clear group {group}")).await;
+        crate::server::auth::with_restore_point(call.node, call.caller, None, format!("clear group {group}"))
+            .await;
     let clear = call.node.router.clear(call.caller, group, id, call.options()?);
     match call.audited(what, clear).await? {
         Reply::Integer(keys) => {

@@ -241,7 +241,8 @@ impl TransactionState {
         let commands = queue.commands.iter().map(parse).collect::<Option<_>>()?;
         let known = vec![None; queue.commands.len()];
         let preconditions = preconditions_of(std::mem::take(self).watched);
-        let transaction = Transaction { preconditions, commands, ..Transaction::default() };
+        let transaction =
+            Transaction { preconditions, commands, database: session.database, ..Transaction::default() };
         Some(PlainBlock { replies: ExecReplies { known }, transaction, bytes })
     }
 
@@ -443,6 +444,10 @@ async fn execute_queued(
 
     // Run the transaction, or the one command on the whole keyspace.
     let replies = ExecReplies { known: replies };
+    // A script in database 0 has no slot of its own either, and must run there.
+    if !transaction.has_script() {
+        transaction.database = session.database;
+    }
     let result = match deferred {
         Some((mut session, spec, arguments)) => {
             let reply = commands::execute_locally(&mut session, spec, &arguments).await;

@@ -1,4 +1,4 @@
-//! Commands that involve every group: `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `KEYS`, `RANDOMKEY` and `SCAN`.
+//! Commands on a whole database: `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `KEYS`, `RANDOMKEY` and `SCAN`.
 
 use super::{CommandResult, Handler, Spec, bulk, row};
 use crate::access::Caller;
@@ -52,7 +52,8 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 async fn size(session: &Session) -> CommandResult {
     let caller = session.caller()?;
     caller.check_all_keys(Some(session.database)).map_err(|error| from_error(&error))?;
-    let counts = session.node.router.count(caller, Options::new(DEFAULT_TIMEOUT)).await;
+    let counts =
+        session.node.router.count(caller, Some(session.database), Options::new(DEFAULT_TIMEOUT)).await;
     Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?.get(session.database).keys))
 }
 
@@ -64,7 +65,7 @@ async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> Comm
         return Err(SYNTAX);
     }
     let what = database.map_or("FLUSHALL".to_owned(), |database| format!("FLUSHDB of database {database}"));
-    let what = with_restore_point(&session.node, caller, what).await;
+    let what = with_restore_point(&session.node, caller, database, what).await;
     let flush = session.node.router.flush(caller, database, Options::new(DEFAULT_TIMEOUT));
     let flushed = audited(&session.node, &session.connection, what, flush).await;
     flushed.map(|()| Reply::Ok).map_err(|error| from_error(&error))

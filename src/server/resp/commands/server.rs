@@ -280,7 +280,10 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
         "Keyspace" => {
             // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
             let caller = session.caller.as_ref().filter(|caller| !caller.is_restricted())?;
-            let counts = node.router.count(caller, Options::new(INFO_TIMEOUT)).await.ok()?;
+            // If another group is down, the selected database is still described.
+            let count = |database| node.router.count(caller, database, Options::new(INFO_TIMEOUT));
+            let (all, selected) = tokio::join!(count(None), count(Some(session.database)));
+            let counts = all.or(selected).ok()?;
             let used = counts.iter().filter(|(_, count)| count.keys > 0);
             // redis_exporter ignores a line without `avg_ttl`. As in Redis, 0 means that there is no estimate.
             used.map(|(index, count)| {

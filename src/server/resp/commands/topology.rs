@@ -10,6 +10,7 @@
 //! | `CONFIG GET replica-read-only` | One of the nodes that the client connects to is its master (`node/affinity.rs`). The others are read-only replicas. |
 
 use super::{CommandResult, Spec, bulk, session};
+use crate::api::slots::database_slots;
 use crate::api::{ClusterView, MemberView};
 use crate::kv::types::args::Args;
 use crate::kv::{CommandError, Reply};
@@ -166,11 +167,15 @@ pub(super) fn replication_info(session: &Session) -> String {
 }
 
 /// Returns the number of followers that are guaranteed to have each acknowledged write on disk, which is the quorum size of
-/// the smallest group minus one for the leader.
+/// the database's smallest group minus one for the leader.
 fn durable_copies(session: &Session) -> CommandResult {
     session.node.check_routes().map_err(|error| from_error(&error))?;
     let view = session.node.current_view();
-    let owners = view.groups.iter().filter(|group| view.slots.count(group.group) > 0);
+    let owners = view
+        .slots
+        .groups_owning(&database_slots(session.database))
+        .into_iter()
+        .filter_map(|group| view.group(group));
     let followers = owners.map(|group| group.members.iter().filter(|member| member.voter).count() / 2);
     Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
 }
