@@ -121,7 +121,7 @@ impl Push {
                 let _ = clock::timeout(TICK, self.notifier.wake.notified()).await;
                 continue;
             }
-            let started = self.watch_everything(CUT_TIMEOUT).await;
+            let started = self.watch_everything(None, CUT_TIMEOUT).await;
             self.tracking.flush();
             if has_gap && started.is_ok() && self.notify_flags().has_channels() {
                 self.pubsub.disconnect_listeners();

@@ -21,6 +21,7 @@ use catstore::internals::kv::changes::{
 };
 use catstore::internals::kv::{Head, KeyspaceCommand, ListQuery, Page, Reply};
 use catstore::internals::store::doubles::SeededRng;
+use catstore_client::api::slots::database_slots;
 use catstore_client::error::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -282,11 +283,12 @@ impl Watcher {
     /// Returns a cut, and the changes that it includes.
     fn collect_cut(&mut self, feed: &mut Feed<'_>) -> Checked<Option<(Cut, Offsets)>> {
         let Some(gather) = self.gather(feed, KeyspaceCommand::Head)? else { return Ok(None) };
-        let owns_slots = |reply: &Reply| matches!(reply, Reply::Head(head) if !head.slots.is_empty());
+        let owns_slots =
+            |reply: &Reply| matches!(reply, Reply::Head(head) if head.slots.overlaps(&database_slots(0)));
         let owners = gather.replies.iter().filter(|(_, (reply, _))| owns_slots(reply));
         let indexes = owners.map(|(group, (_, index))| (*group, *index)).collect();
         let heads = gather.replies.into_iter().map(|(group, (reply, _))| (group, into_head(reply))).collect();
-        let Some(cut) = Cut::new(heads) else {
+        let Some(cut) = Cut::new(Some(0), heads) else {
             feed.sys.count("watch cut invalidated by a migration");
             return Ok(None);
         };

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 /// The first byte of the encoding.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 /// The MAC is truncated to this many bytes, because every event carries a cursor.
 const MAC_LEN: usize = 16;
 /// Maximum length of the text form, which is enough for hundreds of groups.
@@ -26,6 +26,8 @@ const MAX_TEXT_LEN: usize = 16 << 10;
 pub struct WatchCursor {
     /// A hash of the cluster ID.
     pub(super) cluster: u32,
+    /// The database whose groups are followed, or `None` for all of them. Only its slots and migrations count.
+    pub(super) database: Option<u8>,
     /// The reason why the feed cannot be resumed from this cursor, if any.
     pub(super) reset_reason: Option<ResetReason>,
     /// The progress in each group, sorted by group.

@@ -7,7 +7,7 @@
 
 use super::{ChangeKind, Filter, KeyChange};
 use crate::api::SlotSet;
-use crate::api::slots::{SLOT_COUNT, slot};
+use crate::api::slots::{slot, slots_in};
 use crate::encoding::codec::Blob;
 use crate::kv::model::{Head, Page};
 use crate::kv::types::keyspace::ListQuery;
@@ -16,22 +16,31 @@ use std::sync::Arc;
 
 const PAGE_KEYS: usize = 1000;
 
-/// The heads of groups that together own every slot exactly once.
+/// The heads of groups that together own each slot of a database exactly once.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cut(pub(super) BTreeMap<u32, Head>);
+pub struct Cut {
+    /// `None` stands for all databases.
+    pub(super) database: Option<u8>,
+    pub(super) heads: BTreeMap<u32, Head>,
+}
 
 impl Cut {
-    /// Combines the heads of groups. Returns `None` if slots are frozen, missing or claimed twice.
-    pub fn new(mut heads: BTreeMap<u32, Head>) -> Option<Cut> {
+    /// Combines the heads of groups. Returns `None` if slots of `database` are frozen, missing or claimed twice.
+    pub fn new(database: Option<u8>, mut heads: BTreeMap<u32, Head>) -> Option<Cut> {
+        let wanted = slots_in(database);
+        for head in heads.values_mut() {
+            head.slots.validate().ok()?;
+            head.slots = head.slots.intersection(&wanted);
+        }
         heads.retain(|_, head| !head.slots.is_empty());
         let mut covered = SlotSet::default();
         for head in heads.values() {
-            if head.is_frozen || head.slots.validate().is_err() || covered.overlaps(&head.slots) {
+            if head.frozen.overlaps(&wanted) || covered.overlaps(&head.slots) {
                 return None;
             }
             covered = covered.union(&head.slots);
         }
-        (covered.count() == SLOT_COUNT).then_some(Cut(heads))
+        (covered == wanted).then_some(Cut { database, heads })
     }
 
     /// Returns true if no slot has moved since `earlier` was taken. Heads are read at different moments, so a
@@ -41,17 +50,18 @@ impl Cut {
             (now.incarnation, now.migrations, &now.slots)
                 == (before.incarnation, before.migrations, &before.slots)
         };
-        self.0.keys().eq(earlier.0.keys()) && self.0.values().zip(earlier.0.values()).all(is_unchanged)
+        self.heads.keys().eq(earlier.heads.keys())
+            && self.heads.values().zip(earlier.heads.values()).all(is_unchanged)
     }
 
     /// Returns true if one group owns all slots, in which case the cut needs no confirmation.
     pub fn is_atomic(&self) -> bool {
-        self.0.len() == 1
+        self.heads.len() == 1
     }
 
     fn includes(&self, key: &[u8], version: u64) -> bool {
         let slot = slot(key);
-        self.0.values().any(|head| head.slots.contains(slot) && version <= head.version)
+        self.heads.values().any(|head| head.slots.contains(slot) && version <= head.version)
     }
 }
 

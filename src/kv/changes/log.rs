@@ -2,6 +2,7 @@
 
 use super::{ChangeKind, FeedPosition, Filter, KeyChange, ResetReason};
 use crate::access::Caller;
+use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv;
@@ -78,6 +79,8 @@ pub enum FeedRecord {
     Acquired {
         /// The migration ID.
         migration: u64,
+        /// The slots that have moved.
+        slots: SlotSet,
         /// The last entry in the previous owner's log that may have changed these slots.
         source: Source,
     },
@@ -85,10 +88,12 @@ pub enum FeedRecord {
     Released {
         /// The migration ID.
         migration: u64,
+        /// The slots that have moved.
+        slots: SlotSet,
         /// The new owner of the slots.
         to: u32,
-        /// Whether the group has no slots left.
-        is_empty: bool,
+        /// The slots that the group has left.
+        kept: SlotSet,
     },
     /// Keys have changed in a way that is not described by individual records.
     Reset(ResetReason),
@@ -135,9 +140,9 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     for (index, payload) in entries {
         let body = if payload.is_empty() { &[][..] } else { parse_payload(payload, entry::FORMAT)?.1 };
         let mut next = FeedPosition { index: *index, offset: 0 };
-        let mut origin = None;
+        let mut notes = Notes::default();
         for item in entry::items(body) {
-            let Some(found) = find_record(item?, &mut origin) else { continue };
+            let Some(found) = find_record(item?, &mut notes) else { continue };
             let position = next;
             next = next.successor();
             if position < query.from {
@@ -155,7 +160,7 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
                 }
                 Found::Write { key, mutation, change } => {
                     let change = decode_change(snapshot, key, mutation, change, query.max_value)?;
-                    FeedRecord::Change(Arc::new(KeyChange { origin, ..change }))
+                    FeedRecord::Change(Arc::new(KeyChange { origin: notes.origin, ..change }))
                 }
             };
             weight += record.weight();
@@ -175,8 +180,16 @@ enum Found<'a> {
     Other(FeedRecord),
 }
 
-/// Also keeps `origin` up to date with the transaction that the item belongs to.
-fn find_record<'a>(item: EntryItem<'a>, origin: &mut Option<NonZeroU64>) -> Option<Found<'a>> {
+/// What earlier instructions of a transaction say about its records.
+#[derive(Default)]
+struct Notes {
+    origin: Option<NonZeroU64>,
+    moved: SlotSet,
+    owned: SlotSet,
+}
+
+/// Also keeps `notes` up to date with the transaction that the item belongs to.
+fn find_record<'a>(item: EntryItem<'a>, notes: &mut Notes) -> Option<Found<'a>> {
     Some(Found::Other(match item {
         EntryItem::Write { row, mutation, change } => {
             return Some(Found::Write { change: change?, key: keys::record_key(row)?, mutation });
@@ -184,20 +197,25 @@ fn find_record<'a>(item: EntryItem<'a>, origin: &mut Option<NonZeroU64>) -> Opti
         EntryItem::Instruction(Instruction::Clear) => FeedRecord::Reset(ResetReason::Cleared),
         EntryItem::Instruction(Instruction::Adopted) => FeedRecord::Reset(ResetReason::Promoted),
         EntryItem::Instruction(Instruction::Acquired { migration, source }) => {
-            FeedRecord::Acquired { migration, source }
+            FeedRecord::Acquired { migration, slots: notes.moved.clone(), source }
         }
-        EntryItem::Instruction(Instruction::Released { migration, to, is_empty }) => {
-            FeedRecord::Released { migration, to, is_empty }
+        EntryItem::Instruction(Instruction::Released { migration, to, .. }) => {
+            FeedRecord::Released { migration, slots: notes.moved.clone(), to, kept: notes.owned.clone() }
+        }
+        EntryItem::Instruction(Instruction::Handover { moved, owned }) => {
+            notes.moved = moved;
+            notes.owned = owned;
+            return None;
         }
         EntryItem::Instruction(Instruction::Notify(notification)) => {
             FeedRecord::Notification(Arc::new(notification))
         }
         EntryItem::Instruction(Instruction::Origin(number)) => {
-            *origin = Some(number);
+            notes.origin = Some(number);
             return None;
         }
         EntryItem::Transaction => {
-            *origin = None;
+            notes.origin = None;
             return None;
         }
         EntryItem::Instruction(_) => return None,

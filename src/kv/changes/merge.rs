@@ -1,9 +1,10 @@
-//! Merges the records of all groups into the feed of one watcher.
+//! Merges the records of the groups that hold a database into the feed of one watcher.
 
 use super::cursor::{GroupProgress, WatchCursor, hash};
 use super::listing::Cut;
 use super::log::{FeedRecord, RecordPage};
 use super::{Event, EventKind, FeedPosition, ResetReason};
+use crate::api::slots::slots_in;
 use crate::error::Result;
 use crate::kv::model::Head;
 use crate::kv::model::migrations::Source;
@@ -40,7 +41,7 @@ impl Merge {
     /// Starts a merge after a confirmed `cut`. If `initial` is true, the feed cannot be resumed from any cursor
     /// issued before [`EventKind::Synced`].
     pub fn start(cluster: &str, cut: &Cut, initial: bool) -> Merge {
-        let groups = cut.0.iter().map(|(group, head)| GroupProgress {
+        let groups = cut.heads.iter().map(|(group, head)| GroupProgress {
             group: *group,
             incarnation: head.incarnation,
             position: FeedPosition::after_entry(head.index),
@@ -48,7 +49,7 @@ impl Merge {
         });
         let cluster = hash(cluster);
         let reset_reason = initial.then_some(ResetReason::Unsynced);
-        Merge::at(WatchCursor { cluster, reset_reason, groups: groups.collect() })
+        Merge::at(WatchCursor { cluster, database: cut.database, reset_reason, groups: groups.collect() })
     }
 
     /// Resumes a merge after the event that `cursor` belongs to.
@@ -74,6 +75,16 @@ impl Merge {
     /// announce a new group. [`Merge::sync_at`] reveals that, because it then never completes.
     pub fn outlive_clears(&mut self) {
         self.outlives_clears = true;
+    }
+
+    /// Returns the database whose groups are followed, or `None` for all of them.
+    pub fn database(&self) -> Option<u8> {
+        self.cursor.database
+    }
+
+    /// Returns whether changes can be missed while `group` is out of reach. That ends when the database has left it.
+    pub fn depends_on(&self, group: u32) -> bool {
+        !self.progress(group).is_some_and(GroupProgress::is_exhausted) || self.awaited_index(group).is_some()
     }
 
     /// Returns why the feed has ended, if it has.
@@ -155,14 +166,15 @@ impl Merge {
         let Some(progress) = self.progress(group).filter(|progress| progress.incarnation == 0) else {
             return;
         };
-        if head.ownership_period.migration > progress.first_migration {
+        let period = head.period_of(self.database());
+        if period.migration > progress.first_migration {
             // The group has since released all of its slots and acquired new ones.
             return self.reset(ResetReason::TooOld, events);
         }
         let progress = self.progress_mut(group);
         progress.incarnation = head.incarnation;
-        progress.first_migration = head.ownership_period.migration;
-        progress.position = FeedPosition { index: head.ownership_period.index, offset: 0 };
+        progress.first_migration = period.migration;
+        progress.position = FeedPosition { index: period.index, offset: 0 };
     }
 
     /// Records that `group` has been dissolved, and that none of its former members responds.
@@ -189,7 +201,7 @@ impl Merge {
     /// Schedules [`EventKind::Synced`]. `cut` must be taken after the last page of the listing, so that it includes
     /// the changes of all keys that the listing has left out.
     pub fn sync_at(&mut self, cut: &Cut, events: &mut Vec<Event>) {
-        let entries = cut.0.iter().map(|(&group, head)| Source {
+        let entries = cut.heads.iter().map(|(&group, head)| Source {
             group,
             incarnation: head.incarnation,
             index: head.index,
@@ -207,7 +219,9 @@ impl Merge {
                 return Ok(Some(EventKind::Cleared));
             }
             FeedRecord::Reset(reason) => return Err(reason),
-            FeedRecord::Acquired { migration, source } => {
+            FeedRecord::Acquired { slots, .. } | FeedRecord::Released { slots, .. }
+                if !slots.overlaps(&slots_in(self.database())) => {}
+            FeedRecord::Acquired { migration, source, .. } => {
                 let from = *self.follow(source.group, migration)?;
                 if ![0, source.incarnation].contains(&from.incarnation) {
                     return Err(ResetReason::Promoted);
@@ -220,13 +234,13 @@ impl Merge {
                 progress.acquired = migration;
                 progress.is_empty = false;
             }
-            FeedRecord::Released { migration, to, is_empty } => {
+            FeedRecord::Released { migration, to, kept, .. } => {
                 let target = self.follow(to, migration)?;
                 target.promised = target.promised.max(migration);
                 if target.is_removed && !target.is_exhausted() {
                     return Err(ResetReason::GroupRemoved);
                 }
-                self.progress_mut(group).is_empty = is_empty;
+                self.progress_mut(group).is_empty = !kept.overlaps(&slots_in(self.database()));
             }
         }
         // Emit a new cursor, because earlier ones depend on the source group, which may soon be removed.

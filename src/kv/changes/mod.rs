@@ -16,6 +16,8 @@
 //! - [`FeedRecord::Released`], in the source's log, names the target. This is how a merge learns of new groups, so it
 //!   does not depend on the routing table being up to date.
 //!
+//! A merge follows one database, and skips the migrations of the others, so it needs only the groups that hold it.
+//!
 //! These dependencies cannot form a cycle, because each refers to an entry that was committed earlier.
 
 mod cursor;
@@ -69,7 +71,7 @@ pub struct Filter {
     pub prefix: Blob,
     /// Whether `prefix` is the whole key.
     pub exact: bool,
-    /// Whether the keys of all databases are selected, and notifications too. The prefix is then empty.
+    /// Whether notifications are selected too, and an empty prefix selects the keys of all databases.
     pub is_complete: bool,
 }
 

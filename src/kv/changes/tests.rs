@@ -1,7 +1,7 @@
 use super::*;
 use crate::access::Caller;
 use crate::api::SlotSet;
-use crate::api::slots::SlotTable;
+use crate::api::slots::{SlotTable, database_slots};
 use crate::cluster::topology::Secret;
 use crate::kv::eval::{Keyspace, Request, Snapshot, Transaction, initial_rows};
 use crate::kv::migration::{Adopt, Import, Step, read_chunk};
@@ -96,8 +96,12 @@ impl Group {
 
 /// Migrates all slots from one group to another.
 fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
+    migrate_slots(groups, id, from, to, SlotSet::all());
+}
+
+fn migrate_slots(groups: &mut [Group], id: u64, from: u32, to: u32, slots: SlotSet) {
     let [source, target] = groups.get_disjoint_mut([from as usize, to as usize]).unwrap();
-    source.step(Step::Begin { id, slots: SlotSet::all(), to });
+    source.step(Step::Begin { id, slots: slots.clone(), to });
     source.step(Step::Freeze(id));
     let snapshot = source.snapshot();
     let at = TransferPosition::default();
@@ -111,7 +115,7 @@ fn migrate(groups: &mut [Group], id: u64, from: u32, to: u32) {
     target.step(Step::Import(Import {
         is_archived: false,
         id,
-        slots: SlotSet::all(),
+        slots,
         to,
         at,
         next: chunk.next,
@@ -138,7 +142,7 @@ fn delete(name: &str) -> Command {
 }
 
 fn cut(groups: &[Group]) -> Cut {
-    Cut::new(groups.iter().map(|group| (group.id, group.head())).collect()).unwrap()
+    Cut::new(Some(0), groups.iter().map(|group| (group.id, group.head())).collect()).unwrap()
 }
 
 /// Gives `merge` at most `limit` records of `group`.
@@ -258,6 +262,23 @@ fn a_new_group_that_was_emptied_and_refilled_is_not_skipped() {
     migrate(&mut groups, 2, 1, 0);
     migrate(&mut groups, 3, 0, 1);
     assert_eq!(drain(&mut merge, &groups, Vec::new()), ["too_old"]);
+}
+
+#[test]
+fn a_feed_depends_only_on_the_groups_that_hold_its_database() {
+    let mut groups = [0, 1, 2].map(Group::new);
+    migrate_slots(&mut groups, 1, 0, 1, database_slots(1));
+    // The feed would end here if it read the earlier history of group 1.
+    groups[1].run(KeyspaceCommand::Clear);
+    let mut merge = Merge::start("c", &cut(&groups[..1]), false);
+    groups[0].run(set("a", "1"));
+    migrate_slots(&mut groups, 2, 0, 2, database_slots(2));
+    migrate_slots(&mut groups, 3, 0, 1, database_slots(0));
+    migrate_slots(&mut groups, 4, 2, 1, database_slots(2));
+    groups[1].run(set("a", "2"));
+    assert_eq!(drain(&mut merge, &groups[..2], Vec::new()), ["put a=1", "put a=2"]);
+    let needed = merge.groups().map(|(group, _)| group).filter(|group| merge.depends_on(*group));
+    assert_eq!(Vec::from_iter(needed), [1]);
 }
 
 fn cursor_key(secret: &str) -> CursorKey {

@@ -192,6 +192,7 @@ impl StateMachine for Keyspace {
                 | EntryItem::Instruction(
                     Instruction::Acquired { .. }
                     | Instruction::Released { .. }
+                    | Instruction::Handover { .. }
                     | Instruction::Adopted
                     | Instruction::Notify(_)
                     | Instruction::Origin(_),

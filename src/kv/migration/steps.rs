@@ -205,6 +205,7 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     let to = out.to;
     schedule_purge(migrations, &slots);
     update_slots(txn, |table| table.unassign(&slots))?;
+    txn.push_instruction(Instruction::Handover { moved: slots, owned: txn.slots().assigned_slots() });
     txn.push_instruction(Instruction::Released {
         migration: id,
         to,
@@ -266,13 +267,13 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     }
     let Some(version) = *last else { return Ok(()) };
     txn.counters_mut().version = txn.counters().version.max(version);
-    if txn.slots().ranges().is_empty() {
-        txn.migrations_mut().ownership_period =
-            OwnershipPeriod { migration: *id, index: txn.counters().index + 1 };
-    }
     for (database, state) in databases {
         txn.import_database(*database, *state);
     }
+    let period = OwnershipPeriod { migration: *id, index: txn.counters().index + 1 };
+    let owned = txn.slots().assigned_slots();
+    txn.migrations_mut().start_period(period, &owned, slots);
+    txn.push_instruction(Instruction::Handover { moved: slots.clone(), owned: owned.union(slots) });
     txn.push_instruction(Instruction::Acquired { migration: *id, source: *source });
     update_slots(txn, |table| table.assign(slots, *to))
 }

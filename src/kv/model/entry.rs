@@ -6,6 +6,7 @@
 
 use super::migrations::Source;
 use super::notification::Notification;
+use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::record::ValueType;
@@ -72,6 +73,8 @@ pub enum Instruction {
     Notify(Notification),
     /// Identifies the client whose transaction this is, so that it is not told about its own changes.
     Origin(NonZeroU64),
+    /// Precedes `Acquired` and `Released`, and tells watchers which slots have `moved`, and which are `owned` afterwards.
+    Handover { moved: SlotSet, owned: SlotSet },
 }
 
 /// An element of a log entry.

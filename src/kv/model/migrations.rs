@@ -1,7 +1,7 @@
 //! A group's replicated migration state.
 
 use crate::api::SlotSet;
-use crate::api::slots::{database_of_slot, database_slots};
+use crate::api::slots::{database_of_slot, database_slots, databases_of};
 use serde::{Deserialize, Serialize};
 
 /// What a group knows about its migrations.
@@ -27,6 +27,8 @@ pub struct Migrations {
     /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
     /// from this point.
     pub ownership_period: OwnershipPeriod,
+    /// The same for each database, which is named by all of its slots. Databases that arrived together share an element.
+    pub database_periods: Vec<(SlotSet, OwnershipPeriod)>,
     /// The size of the keys and values that the current purge has removed.
     pub purged_bytes: u64,
 }
@@ -223,6 +225,22 @@ impl Migrations {
     /// started, or 0.
     pub fn awaits_slots(&self, promoted_incarnation: u64) -> bool {
         self.adopted < promoted_incarnation
+    }
+
+    /// Starts `period` for the databases that are new to a group which has `owned` slots, and gets the `acquired` ones.
+    pub fn start_period(&mut self, period: OwnershipPeriod, owned: &SlotSet, acquired: &SlotSet) {
+        if owned.is_empty() {
+            self.ownership_period = period;
+        }
+        let databases = databases_of(acquired).into_iter().map(database_slots);
+        let new = databases
+            .filter(|slots| !slots.overlaps(owned))
+            .fold(SlotSet::default(), |all, slots| all.union(&slots));
+        for (slots, _) in &mut self.database_periods {
+            *slots = slots.difference(&new);
+        }
+        self.database_periods.push((new, period));
+        self.database_periods.retain(|(slots, _)| !slots.is_empty());
     }
 
     /// Returns the incarnation that the group's keys belong to.

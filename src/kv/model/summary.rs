@@ -3,6 +3,7 @@
 use super::counters::DatabaseCounts;
 use super::migrations::OwnershipPeriod;
 use crate::api::SlotSet;
+use crate::api::slots::database_slots;
 use crate::encoding::codec::Blob;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -71,12 +72,23 @@ pub struct Head {
     pub version: u64,
     /// The slots that the group owns.
     pub slots: SlotSet,
-    /// Whether any of these slots are frozen, in which case another group may already be serving them.
-    pub is_frozen: bool,
+    /// Those of them that are frozen, and that another group may already be serving.
+    pub frozen: SlotSet,
     /// The target of the group's last migration, which may not be in the routing table yet.
     pub migrated_to: Option<u32>,
     /// The IDs of the group's latest outgoing and incoming migrations.
     pub migrations: (u64, u64),
     /// The start of the group's current period of slot ownership.
     pub ownership_period: OwnershipPeriod,
+    /// See [`Migrations::database_periods`](super::migrations::Migrations::database_periods).
+    pub database_periods: Vec<(SlotSet, OwnershipPeriod)>,
+}
+
+impl Head {
+    /// Returns the latest period during which the group has owned slots of `database`, or of any database.
+    pub fn period_of(&self, database: Option<u8>) -> OwnershipPeriod {
+        let Some(wanted) = database.map(database_slots) else { return self.ownership_period };
+        let found = self.database_periods.iter().find(|(slots, _)| slots.overlaps(&wanted));
+        found.map_or(self.ownership_period, |(_, period)| *period)
+    }
 }

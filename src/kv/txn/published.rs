@@ -96,9 +96,10 @@ pub fn head(applied: &Published) -> Head {
         index: applied.counters.index,
         version: applied.counters.version,
         slots: applied.slots.assigned_slots(),
-        is_frozen: migrations.has_frozen_slots(),
+        frozen: migrations.frozen_slots(),
         migrated_to: migrated_to(migrations),
         migrations: (outgoing, migrations.incoming.as_ref().map_or(0, |incoming| incoming.id)),
         ownership_period: migrations.ownership_period,
+        database_periods: migrations.database_periods.clone(),
     }
 }

@@ -1,4 +1,4 @@
-//! Serves watches: follows the logs of all groups, and passes their changes to the watchers on this node.
+//! Serves watches: follows the logs of the groups, and passes their changes to the watchers on this node.
 //!
 //! ```text
 //! leader's log -> feed (one long poll per group) -> ring -+-> Watcher: merge -> events
@@ -20,7 +20,7 @@ use self::feed::Feed;
 use self::fetch::{ChangesRequest, Fetched, MEMBER_TIMEOUT};
 use super::Push;
 use crate::access::Caller;
-use crate::api::slots::slots_in;
+use crate::api::slots::{database_of_prefix, database_prefix, slots_in};
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
@@ -99,10 +99,18 @@ impl Push {
             admission.map_err(|error| error.hint("watch a common prefix, or use another node"))?;
         let (cluster, key) = self.cursor_identity()?;
         let key = key.for_caller(caller);
+        let database = database_of_prefix(&filter.prefix);
         let is_resumed = since.is_some();
         let start = match since {
             Some(text) => {
                 let merge = Merge::resume(&cluster, WatchCursor::decode(&text, &cluster, &key)?)?;
+                if merge.database().is_some() && merge.database() != database {
+                    let error = Error::new(
+                        ErrorCode::BadRequest,
+                        "the cursor belongs to a watch of another database",
+                    );
+                    return Err(error.hint("watch again with initial=true and no cursor"));
+                }
                 self.check_groups(&merge).await?;
                 let needs = merge.needs().into_iter();
                 let checks =
@@ -114,7 +122,7 @@ impl Push {
                 (merge, None)
             }
             None => {
-                let cut = self.take_cut(caller, timeout).await?;
+                let cut = self.take_cut(caller, database, timeout).await?;
                 let merge = Merge::start(&cluster, &cut, initial);
                 (merge, initial.then(|| Box::new(InitialListing::new(cut, filter.clone(), values))))
             }
@@ -122,13 +130,19 @@ impl Push {
         Ok(Watcher::new(self, caller, (filter, values), start, key, is_resumed, admission))
     }
 
-    /// Starts a watch of every key and notification, which continues when a group is cleared or out of reach.
-    pub(super) async fn watch_everything(self: &Arc<Self>, timeout: Duration) -> Result<Watcher> {
+    /// Starts a watch of every key and notification in `database`, or in all databases, which continues when a group is
+    /// cleared or out of reach. It may include events of other databases.
+    pub(super) async fn watch_everything(
+        self: &Arc<Self>,
+        database: Option<u8>,
+        timeout: Duration,
+    ) -> Result<Watcher> {
         let (cluster, key) = self.cursor_identity()?;
         let caller = Caller::admin();
-        let mut merge = Merge::start(&cluster, &self.take_cut(&caller, timeout).await?, false);
+        let mut merge = Merge::start(&cluster, &self.take_cut(&caller, database, timeout).await?, false);
         merge.outlive_clears();
-        let filter = Filter { is_complete: true, ..Filter::default() };
+        let filter =
+            Filter { is_complete: true, ..Filter::prefix(database.map(database_prefix).unwrap_or_default()) };
         let admission = pools::WATCHERS.empty(caller.tenant());
         Ok(Watcher::new(self, &caller, (filter, false), (merge, None), key, true, admission))
     }
@@ -143,18 +157,18 @@ impl Push {
         }
     }
 
-    /// Reads the log heads of all groups, retrying until no slot migrates between the reads.
-    async fn take_cut(&self, caller: &Caller, timeout: Duration) -> Result<Cut> {
+    /// Reads the log heads of the groups that hold `database`, retrying until no slot migrates between the reads.
+    async fn take_cut(&self, caller: &Caller, database: Option<u8>, timeout: Duration) -> Result<Cut> {
         let deadline = Instant::now() + timeout;
         let mut new_owners = BTreeSet::new();
         let mut earlier = None;
         loop {
-            let groups = &self.router.groups_owning(&slots_in(None))? | &new_owners;
+            let groups = &self.router.groups_owning(&slots_in(database))? | &new_owners;
             let timeout = deadline.remaining();
             let heads =
                 try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;
             let targets: Vec<u32> = heads.iter().filter_map(|head| head.migrated_to).collect();
-            match (Cut::new(groups.into_iter().zip(heads).collect()), earlier.take()) {
+            match (Cut::new(database, groups.into_iter().zip(heads).collect()), earlier.take()) {
                 (Some(cut), _) if cut.is_atomic() => return Ok(cut),
                 (Some(cut), Some(earlier)) if cut.confirms(&earlier) => return Ok(cut),
                 (Some(cut), _) => earlier = Some(cut),

@@ -186,17 +186,21 @@ impl Watcher {
         }
     }
 
+    fn needed_groups(&self) -> impl Iterator<Item = &WatchedGroup> {
+        self.watched.iter().filter(|watched| self.merge.depends_on(watched.group))
+    }
+
     /// Returns whether this node would have learned of a recent change in any group.
     fn is_in_contact(&self) -> bool {
         let is_recent = |at: Instant| at.elapsed() <= CONTACT_LIFETIME;
         self.listing_failed_at.is_none()
-            && self.watched.iter().all(|watched| watched.subscription.feed.heard_at().is_some_and(is_recent))
+            && self.needed_groups().all(|watched| watched.subscription.feed.heard_at().is_some_and(is_recent))
     }
 
     /// Asks for [`EventKind::Synced`] after all changes that have been committed by now. That event is among the
     /// returned ones if there are no such changes.
     pub(in crate::push) async fn sync(&mut self, timeout: Duration) -> Result<Vec<Event>> {
-        let cut = self.push.take_cut(&self.caller, timeout).await?;
+        let cut = self.push.take_cut(&self.caller, self.merge.database(), timeout).await?;
         let mut events = Vec::new();
         self.merge.sync_at(&cut, &mut events);
         Ok(events)
@@ -204,7 +208,7 @@ impl Watcher {
 
     /// Returns the longest time for which a group has been out of reach during this watch.
     pub(in crate::push) fn silence(&self) -> Duration {
-        let silent_since = self.watched.iter().map(|watched| {
+        let silent_since = self.needed_groups().map(|watched| {
             watched
                 .subscription
                 .feed
@@ -232,11 +236,13 @@ impl Watcher {
                     self.push.router.list_page(&self.caller, query, Options::new(DEFAULT_TIMEOUT)).await;
                 page.map(|(page, _)| self.deliver_page(page, events))
             }
-            None => self.push.take_cut(&self.caller, DEFAULT_TIMEOUT).await.map(|cut| {
-                self.listing = None;
-                self.merge.sync_at(&cut, events);
-                Next::Continue
-            }),
+            None => {
+                self.push.take_cut(&self.caller, self.merge.database(), DEFAULT_TIMEOUT).await.map(|cut| {
+                    self.listing = None;
+                    self.merge.sync_at(&cut, events);
+                    Next::Continue
+                })
+            }
         };
         let is_cut_off = result.as_ref().is_err_and(|error| error.code() != ErrorCode::Overloaded);
         self.listing_failed_at = is_cut_off.then(|| self.listing_failed_at.unwrap_or(start));
