@@ -18,6 +18,8 @@ pub use watch::{WatchOptions, Watcher};
 
 use crate::router::{Host, Router};
 use crate::rpc;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The watchers, subscribers and tracking clients of a node. All of its threads share it.
@@ -27,8 +29,7 @@ pub struct Push {
     client: rpc::Client,
     pubsub: Arc<PubSub>,
     watches: watch::Watches,
-    notifier: Arc<notifier::Notifier>,
-    tracking: Arc<tracking::Tracking>,
+    notifiers: Mutex<BTreeMap<Option<u8>, Arc<notifier::Notifier>>>,
 }
 
 impl Push {
@@ -40,8 +41,7 @@ impl Push {
             client: pubsub.client.clone(),
             pubsub,
             watches: watch::Watches::new(),
-            notifier: Arc::default(),
-            tracking: Arc::default(),
+            notifiers: Mutex::default(),
         })
     }
 

@@ -4,6 +4,7 @@
 
 use super::key::Key;
 use super::message::Message;
+use crate::api::slots::DATABASE_COUNT;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
@@ -20,6 +21,13 @@ pub struct Notification {
 }
 
 impl Notification {
+    /// Returns the database that a channel or a pattern such as `__keyevent@3__:*` names.
+    pub fn database_of_channel(channel: &[u8]) -> Option<u8> {
+        let number =
+            channel.strip_prefix(NOTIFICATION_CHANNELS)?.split(|byte| b"@_".contains(byte)).nth(1)?;
+        str::from_utf8(number).ok()?.parse().ok().filter(|database| *database < DATABASE_COUNT)
+    }
+
     /// Returns the approximate memory usage in bytes.
     pub fn weight(&self) -> usize {
         const OVERHEAD: usize = 128;

@@ -6,9 +6,9 @@ use crate::access::{Caller, DatabaseId, Tenant};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
-use crate::kv::{Message, NOTIFICATION_CHANNELS, check_channel};
+use crate::kv::{Message, NOTIFICATION_CHANNELS, Notification, check_channel};
 use crate::limits::{Reservation, pools};
-use crate::push::notifier::{Interest, Purpose};
+use crate::push::notifier::{Interest, Purpose, sole_database};
 use crate::push::{INVALIDATION_CHANNEL, Push};
 use crate::system::scale_to_memory;
 use parking_lot::{Mutex, RwLock};
@@ -338,7 +338,7 @@ pub struct Subscriber {
     /// Indexed by [`Topic`].
     subscriptions: [BTreeMap<Blob, Reservation>; Topic::ALL.len()],
     /// Set once the client has subscribed to notifications.
-    interest: Option<Interest>,
+    interests: BTreeMap<Option<u8>, Interest>,
     /// Set if the subscriber is a monitor.
     monitor: Option<Reservation>,
 }
@@ -354,7 +354,7 @@ impl Subscriber {
             caller,
             mailbox,
             subscriptions: Default::default(),
-            interest: None,
+            interests: BTreeMap::new(),
             monitor: None,
         }
     }
@@ -403,11 +403,24 @@ impl Subscriber {
     /// Must be awaited before subscribing to `name`, so that exactly the notifications of later writes are delivered.
     /// It must be called within a Tokio `LocalSet`.
     pub async fn prepare(&mut self, push: &Arc<Push>, topic: Topic, name: &[u8]) {
-        if self.interest.is_none() && topic.covers_notifications(name) {
-            self.interest = Some(push.register_interest(Purpose::Notifications));
-            push.await_notifier().await;
-            self.hub.add_listener(self.id, &self.mailbox);
+        if !topic.covers_notifications(name) {
+            return;
         }
+        let own = sole_database(&self.caller);
+        self.keep_notifier(push, own).await;
+        if own.is_none() && !push.notifier(None).is_following() {
+            self.keep_notifier(push, Notification::database_of_channel(name)).await;
+        }
+        self.hub.add_listener(self.id, &self.mailbox);
+    }
+
+    async fn keep_notifier(&mut self, push: &Arc<Push>, database: Option<u8>) {
+        if self.interests.contains_key(&database) {
+            return;
+        }
+        let notifier = push.notifier(database);
+        self.interests.insert(database, push.register_interest(&notifier, Purpose::Notifications));
+        notifier.catch_up().await;
     }
 
     /// Returns the subscribed channels or patterns.

@@ -84,13 +84,13 @@ impl PubSub {
     }
 
     /// See [`Hub::notify`].
-    pub(super) fn notify(&self, messages: &[Message]) {
-        self.hub.notify(messages);
+    pub(super) fn notify(&self, messages: &[Message], selects: &dyn Fn(&Caller) -> bool) {
+        self.hub.notify(messages, selects);
     }
 
     /// See [`Hub::disconnect_listeners`].
-    pub(super) fn disconnect_listeners(&self) {
-        self.hub.disconnect_listeners();
+    pub(super) fn disconnect_listeners(&self, selects: &dyn Fn(&Caller) -> bool) {
+        self.hub.disconnect_listeners(selects);
     }
 
     fn link(&self, address: &str) -> Arc<Link> {

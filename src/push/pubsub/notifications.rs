@@ -4,7 +4,7 @@
 
 use super::hub::{Hub, MAX_BACKLOG_BYTES, Recipients, SubscriberId};
 use super::{MAX_BATCH_CHANNEL_BYTES, MAX_INLINE_STEPS, Mailbox};
-use crate::access::Tenant;
+use crate::access::{Caller, Tenant};
 use crate::kv::Message;
 use crate::limits::{Reservation, blocking, pools};
 use crate::system::scale_to_memory;
@@ -61,22 +61,22 @@ impl Hub {
         }
     }
 
-    /// Closes the mailboxes that can receive notifications, because some may have been missed.
-    pub(super) fn disconnect_listeners(&self) {
+    /// Closes the selected mailboxes that can receive notifications, because some may have been missed.
+    pub(super) fn disconnect_listeners(&self, selects: &dyn Fn(&Caller) -> bool) {
         for listeners in self.listeners.lock().values() {
-            for mailbox in listeners.mailboxes.values() {
+            for mailbox in listeners.mailboxes.values().filter(|mailbox| selects(&mailbox.caller)) {
                 mailbox.close();
             }
         }
     }
 
-    /// Delivers notifications without waiting. Only one task may call this, within a Tokio `LocalSet`.
-    pub(super) fn notify(self: &Arc<Self>, messages: &[Message]) {
+    /// Delivers notifications to the selected tenants, without waiting. It must be called within a Tokio `LocalSet`.
+    pub(super) fn notify(self: &Arc<Self>, messages: &[Message], selects: &dyn Fn(&Caller) -> bool) {
         let describe = |listeners: &Listeners| {
             Some((listeners.mailboxes.values().next()?.caller.clone(), listeners.is_draining))
         };
         let tenants: Vec<_> = self.listeners.lock().values().filter_map(describe).collect();
-        for (caller, is_draining) in tenants {
+        for (caller, is_draining) in tenants.into_iter().filter(|(caller, _)| selects(caller)) {
             let readable = messages.iter().filter(|message| message.is_readable_by(&caller));
             let mut messages: Vec<_> = readable.map(|message| message.clone().among(&caller)).collect();
             if !is_draining {

@@ -195,7 +195,7 @@ impl Push {
             self.host.request_route_refresh();
             tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
         }
-        let _ = clock::timeout_at(deadline, self.await_notifier()).await;
+        let _ = clock::timeout_at(deadline, self.await_notifiers()).await;
     }
 
     /// Fails rather than answer late, because the sender would then leave out this node's names.

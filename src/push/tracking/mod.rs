@@ -15,7 +15,7 @@ use inbox::KeyList;
 pub use inbox::{Inbox, Invalidation};
 
 use super::Push;
-use super::notifier::{Interest, Purpose};
+use super::notifier::{Interest, Purpose, sole_database};
 use crate::access::{Caller, Tenant};
 use crate::api::slots::split_database;
 use crate::encoding::codec::Blob;
@@ -337,15 +337,16 @@ impl Drop for Tracker {
 
 impl Push {
     /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
-    pub async fn await_invalidations(&self) {
-        self.await_notifier().await;
+    pub async fn await_invalidations(&self, caller: &Caller) {
+        self.notifier(sole_database(caller)).catch_up().await;
     }
 
     /// Creates a tracker, which does nothing until it is [configured](Tracker::configure). It must be called within a
     /// Tokio `LocalSet`.
     pub async fn tracker(self: &Arc<Self>, id: ClientId, caller: Caller) -> Tracker {
-        let interest = self.register_interest(Purpose::Tracking);
-        self.await_invalidations().await;
-        Tracker { tracking: Arc::clone(&self.tracking), id, caller, _interest: Some(interest) }
+        let notifier = self.notifier(sole_database(&caller));
+        let interest = self.register_interest(&notifier, Purpose::Tracking);
+        notifier.catch_up().await;
+        Tracker { tracking: Arc::clone(&notifier.tracking), id, caller, _interest: Some(interest) }
     }
 }

@@ -598,8 +598,11 @@ impl Client {
                     self.transport.pending_request_bytes = 0;
                     return Ok(());
                 }
-                if spec.has(Behavior::AwaitsInvalidations) && self.tracking.is_some() {
-                    self.session.node.push.await_invalidations().await;
+                if spec.has(Behavior::AwaitsInvalidations)
+                    && self.tracking.is_some()
+                    && let Some(caller) = &self.session.caller
+                {
+                    self.session.node.push.await_invalidations(caller).await;
                     self.deliver_invalidations().await?;
                 }
                 let changes_tracking = spec.is_exec() && self.transaction.changes_tracking();
