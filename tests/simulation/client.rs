@@ -502,6 +502,10 @@ impl Client {
             Destination::Remote(index) => raft_id(index),
         };
         let caller = Caller::Client { client, attempt, origin, relay: None };
+        // A mark would end the splitting of database 0 within the first requests of every run.
+        for transaction in &mut request.transactions {
+            transaction.leaves_no_mark = true;
+        }
         let tagged = TaggedRequest { pipeline: Some(pipeline.id), request };
         if let Some(delay) = sys.send(origin, Endpoint::Worker(to)).first() {
             let incoming = Incoming::new(caller, tagged, relay, timeout / MS);

@@ -134,7 +134,11 @@ impl TaggedRequest {
             let pipeline = self.pipeline?;
             let mut outcome = result.clone().ok()?;
             outcome.for_each_pin(&mut |pin, _| *pin = kv::Pin::default());
-            Some((pipeline, Transaction { wait: None, ..transaction.clone() }, outcome))
+            Some((
+                pipeline,
+                Transaction { wait: None, leaves_no_mark: false, ..transaction.clone() },
+                outcome,
+            ))
         };
         self.request.transactions.iter().zip(&response.results).filter_map(executed).collect()
     }

@@ -63,6 +63,7 @@ fn input<'a>(
         incarnation: 1,
         promoted_incarnation: 0,
         control: &process.live.published.control,
+        is_whole: process.live.published.slots.is_whole(0),
         version: process.live.published.counters.version,
         bytes: process.live.published.counters.bytes,
         outgoing_task: assignments.outgoing.as_ref(),

@@ -114,6 +114,7 @@ fn migrate_slots(groups: &mut [Group], id: u64, from: u32, to: u32, slots: SlotS
     .unwrap();
     target.step(Step::Import(Import {
         is_archived: false,
+        whole_uses: Vec::new(),
         id,
         slots,
         to,

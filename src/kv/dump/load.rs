@@ -87,7 +87,8 @@ fn count_strings(load: &[u8]) -> usize {
 ///
 /// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
 pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transaction)> {
-    let transaction = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::default() };
+    let transaction =
+        Transaction { atomicity: Atomicity::AllOrNothing, leaves_no_mark: true, ..Transaction::default() };
     let mut builder = Builder { transaction, target: None, rejects_repeats: false };
     let mut steps = 0;
     let mut field_bytes = 0usize;

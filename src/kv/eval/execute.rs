@@ -3,11 +3,14 @@
 use super::request::{Atomicity, Expected, Precondition, Transaction};
 use super::response::{Response, Stop};
 use crate::access::Role;
+use crate::api::slots::database_of_slot;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
-use crate::kv::model::{Failure, Outcome, Reply};
+use crate::kv::model::{Failure, Outcome, Reply, UseKind};
 use crate::kv::txn::{Published, Txn};
 use crate::kv::types::command::Command;
+use crate::kv::types::key::KeyCommand;
+use crate::kv::types::string::StringCommand;
 use smallvec::SmallVec;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -37,6 +40,36 @@ pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
     }
     txn.caller().check_role(if transaction.is_read_only() { Role::Read } else { Role::Write })?;
     Ok(txn.environment.applied.check_adopted()?)
+}
+
+/// Makes `txn` notice if `transaction` uses database 0 as a whole; see [`Txn::take_whole_use`].
+#[inline]
+pub fn observe(txn: &mut Txn<'_>, transaction: &Transaction) {
+    match (&transaction.commands[..], &transaction.preconditions[..]) {
+        ([Command::String(StringCommand::Get(_) | StringCommand::Set(_))], []) => {}
+        _ => observe_any(txn, transaction),
+    }
+}
+
+#[inline(never)]
+fn observe_any(txn: &mut Txn<'_>, transaction: &Transaction) {
+    let kind = match (&transaction.commands[..], &transaction.preconditions[..]) {
+        // These two access keys that they do not declare.
+        ([Command::Script(_)], []) => UseKind::Script,
+        ([Command::Key(KeyCommand::Sort(_))], []) => UseKind::Command,
+        ([command], []) if command.keys().len() < 2 => return,
+        ([_], []) if transaction.wait.is_some() => UseKind::BlockingCommand,
+        (_, []) if transaction.atomicity.allows_split() => UseKind::ScatteredCommand,
+        ([command], []) if !command.can_scatter() => UseKind::Command,
+        _ => UseKind::Transaction,
+    };
+    if transaction.leaves_no_mark || !txn.wants_whole_use(kind) {
+        return;
+    }
+    let home_slot = transaction.home_slot();
+    if database_of_slot(home_slot) == 0 {
+        txn.observe_slots(kind, home_slot, transaction.keys());
+    }
 }
 
 pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Failure> {

@@ -42,7 +42,7 @@ pub enum ReadProgress {
     /// The next transaction needs another call, with [`ReadBudget::escalated`].
     OutOfBudget,
     /// The next transaction must be submitted to the leader's log: it writes, has a request ID, watches an absent
-    /// key, or found a key whose expiry has not been logged yet.
+    /// key, found a key whose expiry has not been logged yet, or has set [`Response::missing_mark`].
     NeedsLog,
 }
 
@@ -107,6 +107,8 @@ fn run_reads(
     let mut is_late = false;
     // Only large reads are timed, because reading the clock would be a large part of a small one.
     let mut finished_us = small.started_us();
+    // A stale read must not need the leader, and further examples are not worth a log entry.
+    let may_mark = !request.stale && applied.control.whole_uses.is_empty();
     for transaction in request.transactions.iter().skip(response.results.len()) {
         // Stop if the response is full, or if the transaction needs the log or another budget.
         if reply_bytes > reply_target || work_bytes > config.strict_read.work_bytes || is_late {
@@ -131,8 +133,17 @@ fn run_reads(
         txn.may_stream = large.is_some() && !has_run_script && !request.caller.is_restricted();
         let result = execute::catch_panic(|| {
             execute::admit(&txn, transaction)?;
+            if may_mark {
+                execute::observe(&mut txn, transaction);
+            }
             execute::run(&mut txn, transaction)
         });
+        if let Some(example) = txn.take_whole_use()
+            && result.is_ok()
+        {
+            response.missing_mark = Some(Box::new(example));
+            return Ok(ReadProgress::NeedsLog);
+        }
 
         // A client may see that a key has expired only once that time is in the log.
         let is_repeated = matches!(result, Err(Failure::Storage(_) | Failure::NeedsFullBudget));

@@ -91,6 +91,8 @@ pub struct Transaction {
     pub origin: Option<NonZeroU64>,
     /// The database whose group runs the transaction if it has no [slots](Transaction::slots).
     pub database: u8,
+    /// Whether no application relies on its keys being in one group, so that it does not mark database 0.
+    pub leaves_no_mark: bool,
 }
 
 /// Serializes commands with the source of each script only once. A `MULTI` can call a script thousands of times.
@@ -193,6 +195,11 @@ impl Transaction {
     #[cfg(feature = "internals")]
     pub fn atomic(commands: impl IntoIterator<Item = Command>) -> Transaction {
         Transaction { commands: commands.into_iter().collect(), ..Transaction::default() }
+    }
+
+    /// Sets [`Transaction::leaves_no_mark`], for a flush or a tool.
+    pub fn without_mark(self) -> Transaction {
+        Transaction { leaves_no_mark: true, ..self }
     }
 
     /// Sets the request ID.

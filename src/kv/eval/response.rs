@@ -3,7 +3,7 @@
 use super::request::Transaction;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{Cost, Message, Outcome, Pin, Reply, not_owner};
+use crate::kv::model::{Cost, Message, Outcome, Pin, Reply, WholeUse, not_owner};
 use crate::kv::txn::SharedAudience;
 use crate::kv::types::command::Command;
 use crate::limits::Reservation;
@@ -27,6 +27,9 @@ pub struct Response {
     /// Pays for the replies and the messages, unless they are small.
     #[serde(skip)]
     pub memory: Option<Reservation>,
+    /// The mark that must be logged before the next transaction is answered from a snapshot.
+    #[serde(skip)]
+    pub missing_mark: Option<Box<WholeUse>>,
 }
 
 impl Response {

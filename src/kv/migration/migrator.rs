@@ -52,6 +52,8 @@ pub struct Inputs<'a> {
     pub promoted_incarnation: u64,
     /// The group's applied control state.
     pub control: &'a ControlState,
+    /// Whether the group owns all of database 0 at the same applied index.
+    pub is_whole: bool,
     /// The group's version counter at the same applied index.
     pub version: u64,
     /// The approximate size of the group's data, in bytes.
@@ -208,7 +210,21 @@ impl Migrator {
         let source =
             Source { group: inputs.group, incarnation: inputs.control.migrations.incarnation(), index };
         let is_archived = inputs.control.archive.is_some();
-        Step::Import(Import { id, slots, to, at, next, rows, clock, last, databases, source, is_archived })
+        let whole_uses = inputs.control.whole_uses.clone();
+        Step::Import(Import {
+            id,
+            slots,
+            to,
+            at,
+            next,
+            rows,
+            clock,
+            last,
+            databases,
+            source,
+            is_archived,
+            whole_uses,
+        })
     }
 
     /// Records the target's reply.
@@ -406,6 +422,7 @@ impl Migrator {
 
 fn is_cancelled(inputs: &Inputs<'_>, out: &Outgoing) -> bool {
     inputs.outgoing_task.is_some_and(|task| task.id == out.id && task.cancelled)
+        || inputs.control.forbids_split(&out.slots, inputs.is_whole)
 }
 
 fn policies(inputs: &Inputs<'_>) -> impl Iterator<Item = (u8, DatabasePolicy)> {
@@ -444,7 +461,9 @@ fn adopt(inputs: &Inputs<'_>) -> MigratorAction {
 fn begin(inputs: &Inputs<'_>) -> MigratorAction {
     let last_id = inputs.control.migrations.outgoing.as_ref().map_or(0, |out| out.id);
     match (inputs.outgoing_task.filter(|task| task.id > last_id), abandoned_import(inputs)) {
-        (Some(task), _) if task.cancelled => MigratorAction::Propose(Step::Cancel(task.id)),
+        (Some(task), _) if task.cancelled || inputs.control.forbids_split(&task.slots, inputs.is_whole) => {
+            MigratorAction::Propose(Step::Cancel(task.id))
+        }
         (Some(task), _) if inputs.control.is_any_locked(&task.slots) => {
             MigratorAction::WaitUntil(inputs.now + IDLE_MS)
         }

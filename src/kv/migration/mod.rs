@@ -34,6 +34,11 @@
 //! a change of ownership from the heartbeats of either group. Until then, the source redirects requests to the new
 //! owner.
 //!
+//! # Database 0
+//!
+//! The source cancels a migration that would split database 0 while it must stay whole, and ignores its `Freeze`. If all of
+//! the database moves, the last `Import` carries its mark.
+//!
 //! # Corrupt values
 //!
 //! A value that fails its checksum is never sent. The migration waits until it has been repaired from another

@@ -5,14 +5,14 @@
 use super::outbox::record_changes;
 use super::rows;
 use super::transfer::{MigratedRow, resume_after};
-use crate::api::slots::SlotTable;
+use crate::api::slots::{SlotTable, database_slots};
 use crate::api::{DatabasePolicy, MigrationTask, SlotSet};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
     InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
 };
-use crate::kv::model::{ArchiveHold, DatabaseState, Failure, Reply};
+use crate::kv::model::{ArchiveHold, DatabaseState, Failure, Reply, WholeUse};
 use crate::kv::txn::Txn;
 use crate::store::keys;
 use crate::store::state::scan_ranges;
@@ -91,6 +91,8 @@ pub struct Import {
     pub source: Source,
     /// Whether the source is being archived.
     pub is_archived: bool,
+    /// The source's mark of database 0.
+    pub whole_uses: Vec<WholeUse>,
 }
 
 /// The masters' slot assignment for a promoted group.
@@ -183,6 +185,11 @@ fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
 /// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear,
 /// so its deletion must be in the outbox before the outbox becomes final.
 fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
+    // The mark may have arrived since the migrator decided on this step.
+    let is_forbidden = |out: &Outgoing| txn.control().forbids_split(&out.slots, txn.slots().is_whole(0));
+    if txn.migrations().active_outgoing().is_some_and(is_forbidden) {
+        return Ok(());
+    }
     if !is_in_phase(txn, id, OutPhase::Transferring) || txn.expire_keys()? {
         return Ok(());
     }
@@ -228,7 +235,8 @@ fn cancel(migrations: &mut Migrations, id: u64) {
 }
 
 fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
-    let Import { id, slots, to, at, next, rows, clock, last, databases, source, is_archived } = import;
+    let Import { id, slots, to, at, next, rows, clock, last, databases, source, is_archived, whole_uses } =
+        import;
     // The last import may use the reserved disk space, because requests are waiting for it.
     if last.is_none() {
         txn.require_disk_space();
@@ -269,6 +277,9 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     txn.counters_mut().version = txn.counters().version.max(version);
     for (database, state) in databases {
         txn.import_database(*database, *state);
+    }
+    if slots.intersection(&database_slots(0)) == database_slots(0) {
+        txn.control_mut().whole_uses.clone_from(whole_uses);
     }
     let period = OwnershipPeriod { migration: *id, index: txn.counters().index + 1 };
     let owned = txn.slots().assigned_slots();
@@ -373,6 +384,9 @@ fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
 
 fn update_slots(txn: &mut Txn<'_>, update: impl FnOnce(&mut SlotTable)) -> Result<(), Failure> {
     update(txn.slots_mut());
+    if !txn.slots().is_whole(0) {
+        txn.control_mut().whole_uses.clear();
+    }
     Ok(txn.slots().validate().map_err(|reason| Error::new(ErrorCode::Internal, reason))?)
 }
 

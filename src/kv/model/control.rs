@@ -1,9 +1,9 @@
 //! The replicated state of the operations that concern a whole group. It is stored in one row.
 
 use super::migrations::{Migrations, OutPhase};
-use super::{ArchiveHold, DatabaseCounts, DatabaseState, KeyCount, Lock, first_slot};
-use crate::api::slots::{SlotTable, database_slots};
-use crate::api::{DatabasePolicy, SlotSet};
+use super::{ArchiveHold, DatabaseCounts, DatabaseState, KeyCount, Lock, WholeUse, first_slot};
+use crate::api::slots::{HASH_SLOT_COUNT, SlotTable, database_slots};
+use crate::api::{DatabasePolicy, Layout, SlotSet};
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,8 @@ pub struct ControlState {
     pub archive: Option<ArchiveHold>,
     /// The databases whose policy the group has learned, whether or not it owns them.
     pub databases: BTreeMap<u8, DatabaseState>,
+    /// The *mark* of database 0. It is empty unless the group owns all of that database.
+    pub whole_uses: Vec<WholeUse>,
 }
 
 impl ControlState {
@@ -86,6 +88,19 @@ impl ControlState {
 
     pub fn lock_of(&self, database: u8) -> Option<&Lock> {
         self.locks.iter().find(|lock| lock.databases.contains(database))
+    }
+
+    /// Returns whether giving `slots` away would split database 0 although it must stay whole. `is_whole` says whether
+    /// the group owns all of it.
+    pub fn forbids_split(&self, slots: &SlotSet, is_whole: bool) -> bool {
+        let must_stay_whole = match self.policy(0).layout {
+            Layout::Auto => !self.whole_uses.is_empty(),
+            Layout::Whole => true,
+            Layout::Spread => false,
+        };
+        must_stay_whole
+            && is_whole
+            && (1..HASH_SLOT_COUNT).contains(&slots.intersection(&database_slots(0)).count())
     }
 
     /// Returns whether a lock keeps any of `slots` from migrating.

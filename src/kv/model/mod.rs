@@ -19,6 +19,7 @@ pub mod number;
 mod reply;
 mod selection;
 mod summary;
+mod whole_use;
 
 pub use archive::ArchiveHold;
 pub use command_error::{CommandError, CommandErrorKind};
@@ -37,3 +38,4 @@ pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};
 pub use reply::{ChunkedValue, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
 pub use selection::{Order, Selection, StreamedReply};
 pub use summary::{GroupCounts, Head, ListEntry, Page};
+pub use whole_use::{UseKind, WholeUse};

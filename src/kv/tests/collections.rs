@@ -332,6 +332,7 @@ fn collections_migrate_with_their_garbage() {
         databases: Vec::new(),
         source: Default::default(),
         is_archived: false,
+        whole_uses: Vec::new(),
     };
     target.run(migrate(migration::Step::Import(import)));
     assert_eq!(garbage(&target), 1);

@@ -16,6 +16,7 @@ pub mod reclaim;
 mod records;
 pub mod strings;
 pub mod verify;
+mod whole;
 
 pub use budget::Budget;
 pub use clients::deletions::DeletionHistory;
@@ -138,6 +139,8 @@ pub struct Txn<'a> {
     notify_flags: NotifyFlags,
     /// The ID of the [lock](crate::kv::model::Lock) that the transaction has claimed.
     pub held_lock: Option<u64>,
+    /// Set if the transaction could mark database 0.
+    footprint: Option<Box<whole::Footprint>>,
 }
 
 impl<'a> Txn<'a> {
@@ -170,6 +173,7 @@ impl<'a> Txn<'a> {
             grows: false,
             last_counted: None,
             held_lock: None,
+            footprint: None,
             notify_flags: NotifyFlags(environment.applied.config.notify_flags.load(Ordering::Relaxed)),
         }
     }
@@ -374,6 +378,9 @@ impl<'a> Txn<'a> {
     /// Checks that the caller may use `key` and that the group serves it.
     pub fn check_access(&mut self, key: &Key) -> Result<(), Failure> {
         self.caller.check_key(key)?;
+        if let Some(footprint) = &mut self.footprint {
+            footprint.add(key);
+        }
         if self.slots().has_sole_owner() && !self.migrations().is_giving_up_slots() {
             return Ok(());
         }

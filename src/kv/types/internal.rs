@@ -2,7 +2,7 @@
 
 use crate::kv::migration;
 use crate::kv::model::entry::Instruction;
-use crate::kv::model::{Failure, Reply};
+use crate::kv::model::{Failure, Reply, WholeUse};
 use crate::kv::txn::Txn;
 use crate::kv::txn::reclaim::cleanup;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,8 @@ pub enum InternalCommand {
     },
     /// A step of a slot migration.
     Migration(Box<migration::Step>),
+    /// Marks database 0 on behalf of a read. Replies `OK`.
+    MarkWhole(Box<WholeUse>),
 }
 
 impl InternalCommand {
@@ -30,6 +32,7 @@ impl InternalCommand {
             InternalCommand::Digest { id, members } => {
                 txn.push_instruction(Instruction::Digest { id: *id, members: members.clone() });
             }
+            InternalCommand::MarkWhole(example) => txn.mark_whole(WholeUse::clone(example))?,
             InternalCommand::Migration(step) => return migration::execute(step, txn),
         }
         Ok(Reply::Ok)

@@ -156,7 +156,10 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
 }
 
 /// Fails unless this group owns the whole database, which `command` needs.
-fn check_whole_database(txn: &Txn<'_>, database: u8, command: &str) -> Result<(), Failure> {
+fn check_whole_database(txn: &mut Txn<'_>, database: u8, command: &str) -> Result<(), Failure> {
+    if database == 0 {
+        txn.need_all_slots(command);
+    }
     if txn.slots().is_whole(database) {
         return txn.check_unfrozen(&database_slots(database));
     }
@@ -239,7 +242,7 @@ fn random_key(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
     Ok(found.into_iter().nth(index).unwrap_or(Reply::Nil))
 }
 
-fn size(txn: &Txn<'_>, database: u8) -> Result<Reply, Failure> {
+fn size(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "DBSIZE")?;
     txn.caller().check_all_keys(Some(database))?;
     Ok(Reply::Integer(txn.database_counts().get(database).keys))

@@ -1,7 +1,7 @@
 //! Operations on a node or on the cluster, as opposed to data requests.
 
 use crate::access::{Caller, Role};
-use crate::api::{BackupView, ClusterView, WorkerReport};
+use crate::api::{BackupView, ClusterView, MasterStatus, WorkerReport};
 use crate::backoff::Backoff;
 use crate::clock::Instant;
 use crate::cluster::messages::RecoveryReport;
@@ -176,8 +176,13 @@ async fn execute(
     match request {
         AdminRequest::WorkerStatus { index } => worker_status(node, administrator, index).await,
         AdminRequest::MasterStatus { reopen } => {
+            let is_admin = administrator.is_some();
             let reopener = if reopen { administrator } else { None };
-            master_status(node, reopener).await
+            let mut status = master_status(node, reopener).await?;
+            if !is_admin {
+                hide_key_names(&mut status);
+            }
+            pretty_json(&status)
         }
         AdminRequest::Close { index } => close(node, index).await,
         AdminRequest::Cluster => json(&describe_cluster(node)?),
@@ -284,19 +289,39 @@ async fn worker_status(
 ) -> Result<AdminResponse> {
     let worker = expect_worker(node, index)?;
     worker.assignment().ok_or_else(starting_error)?;
+    let is_admin = administrator.is_some();
     if let Some(who) = administrator {
         let worker = Arc::clone(worker);
         reopen(worker.store.clone(), who, move || worker.heartbeat.wake()).await?;
     }
+    let mut report = worker.report(&node.router);
+    if !is_admin {
+        hide_examples(&mut report.whole_uses);
+    }
     pretty_json(&WorkerDocument {
-        report: worker.report(&node.router),
+        report,
         error: health::check(node).err().map(|error| error.to_string()),
         masters: worker.configured_masters(),
         heartbeat: worker.heartbeat.describe(),
     })
 }
 
-async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Result<AdminResponse> {
+/// Removes the examples of how database 0 is used, because a token with a prefix may read the status.
+fn hide_key_names(status: &mut MasterStatus) {
+    for report in status.workers.iter_mut().filter_map(|worker| worker.report.as_mut()) {
+        hide_examples(&mut report.whole_uses);
+    }
+    for database in &mut status.databases {
+        hide_examples(&mut database.whole_uses);
+    }
+}
+
+fn hide_examples(examples: &mut Vec<String>) {
+    examples.truncate(1);
+    examples.fill("commands on several keys".to_owned());
+}
+
+async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Result<MasterStatus> {
     let master = node.master()?;
     master.check_started()?;
     if let Some(who) = administrator {
@@ -307,7 +332,7 @@ async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Resul
         })
         .await?;
     }
-    pretty_json(&node.cluster_status(&master))
+    Ok(node.cluster_status(&master))
 }
 
 /// Reopens a closed store for the administrator `who`, and then calls `resume`. A store that is starting or has failed is

@@ -153,6 +153,7 @@ impl<'a> MigrationDriver<'a> {
             incarnation,
             promoted_incarnation: self.replica.promoted_incarnation(),
             control,
+            is_whole: self.snapshot.published.slots.is_whole(0),
             version: counters.version,
             bytes: counters.bytes,
             outgoing_task: self.view.migrations.iter().find(|task| task.from == group),

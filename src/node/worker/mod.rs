@@ -325,7 +325,11 @@ impl Worker {
                 .and_then(|state| state.control.migrations.received())
                 .filter(|id| is_pending(*id)),
             awaiting_slots: published.is_some_and(|state| state.awaits_slots()),
-            whole_uses: Vec::new(),
+            whole_uses: published
+                .iter()
+                .flat_map(|state| &state.control.whole_uses)
+                .map(ToString::to_string)
+                .collect(),
             repaired_values: stats.repaired,
             unrecoverable_values: stats.unrecoverable,
             keeping_up: stats.keeping_up,

@@ -626,7 +626,11 @@ impl Dispatcher {
         for (command, reply_index) in transaction.commands.into_iter().zip(reply_indices) {
             let group = command.slots().next().and_then(|slot| self.owner(slot, routes));
             let share = shares.entry(group).or_insert_with(|| {
-                let transaction = Transaction { atomicity: Atomicity::PerGroup, ..Transaction::default() };
+                let transaction = Transaction {
+                    atomicity: Atomicity::PerGroup,
+                    leaves_no_mark: transaction.leaves_no_mark,
+                    ..Transaction::default()
+                };
                 Part { spans_groups, ..Part::new(position, transaction) }
             });
             share.transaction.commands.push(command);

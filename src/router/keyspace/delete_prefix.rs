@@ -70,7 +70,7 @@ impl Router {
             reservation.grow(keys.iter().map(|key| size_of::<Key>() + key.len()).sum())?;
             for batch in keys.chunks(BATCH_KEYS) {
                 self.check_deletion_may_continue(began)?;
-                let delete = Transaction::single(KeyCommand::Delete(batch.to_vec()));
+                let delete = Transaction::single(KeyCommand::Delete(batch.to_vec())).without_mark();
                 match self.execute(caller, delete, options).await?.into_reply() {
                     Reply::Integer(count) => *deleted += count.unsigned_abs(),
                     reply => return Err(reply.unexpected()),

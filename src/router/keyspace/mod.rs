@@ -277,7 +277,7 @@ impl Router {
                 let keys = page.entries.into_iter().filter_map(|entry| Key::from_stored(entry.key).ok());
                 let remaining: Vec<Key> = keys.filter(|key| !emptied.contains(key.slot())).collect();
                 for batch in remaining.chunks(FLUSH_BATCH_KEYS) {
-                    let delete = Transaction::single(KeyCommand::Discard(batch.to_vec()));
+                    let delete = Transaction::single(KeyCommand::Discard(batch.to_vec())).without_mark();
                     let result = self.execute(caller, delete, options).await;
                     *has_progressed |=
                         result.as_ref().err().is_none_or(|error| error.code() == ErrorCode::UnknownOutcome);

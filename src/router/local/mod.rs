@@ -157,18 +157,36 @@ impl Router {
         deadline: Instant,
     ) -> Result<(Response, ReadProgress)> {
         let mut clock = Clock::Current;
+        let mut request = Arc::clone(request);
         loop {
             let mut response = Response::default();
             let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
             let mut progress =
-                read(replica, &snapshot, request, &mut response, ReadBudget::Small, clock, None)?;
+                read(replica, &snapshot, &request, &mut response, ReadBudget::Small, clock, None)?;
             drop(snapshot);
             let is_large = progress == ReadProgress::OutOfBudget && response.results.is_empty();
             if is_large {
                 let (large_response, large_progress) =
-                    self.read_large(replica, Arc::clone(request), clock, deadline).await?;
+                    self.read_large(replica, Arc::clone(&request), clock, deadline).await?;
                 response = large_response;
                 progress = large_progress;
+            }
+            // The mark is logged without the read, which may be too large for the replica thread.
+            if let Some(example) = response.missing_mark.take() {
+                let marked =
+                    replica.submit(Request::internal(InternalCommand::MarkWhole(example)), deadline).await;
+                match marked {
+                    Ok(Response { stop: stop @ Some(_), .. }) => {
+                        return Ok((Response { stop, ..Response::default() }, ReadProgress::Done));
+                    }
+                    // A read does not fail for lack of disk space.
+                    Err(error) if error.code() != ErrorCode::DiskFull => return Err(error),
+                    Ok(_) | Err(_) => {}
+                }
+                for transaction in &mut Arc::make_mut(&mut request).transactions {
+                    transaction.leaves_no_mark = true;
+                }
+                continue;
             }
             let next = request.transactions.get(response.results.len());
             let is_read_stopped =

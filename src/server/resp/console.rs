@@ -68,7 +68,7 @@ async fn execute(session: &mut Session, spec: &'static Spec, arguments: &[Bytes]
     }
     let outcome = session.node.router.execute(
         caller,
-        Transaction::single(parse(&args)?),
+        Transaction::single(parse(&args)?).without_mark(),
         Options::new(DEFAULT_TIMEOUT),
     );
     match outcome.await.map(Outcome::into_reply).map_err(|error| from_error(&error))? {

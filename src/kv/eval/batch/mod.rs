@@ -127,6 +127,12 @@ impl<'a> Batch<'a> {
         let has_disk_space = || { self.space }.admit(0, true).is_ok();
         let result = execute::catch_panic(|| {
             let mut outcome = run(&mut txn, transaction, entry_capacity, &mut self.overfull, body)?;
+            // Reads keep working when not even deletions are admitted. No migration makes progress then either.
+            if let Some(example) = txn.take_whole_use()
+                && { self.space }.admit(0, false).is_ok()
+            {
+                txn.mark_whole(example)?;
+            }
             let is_waiting = transaction.wait.is_some() && blocking::is_unserved(&outcome);
             if let Some(receipt) = receipt
                 && !is_waiting
@@ -324,6 +330,7 @@ fn run(
         txn.max_written_bytes = txn.max_written_bytes.min(entry_capacity);
         txn.throttling = if transaction.is_read_only() { Throttling::Exempt } else { Throttling::Unchecked };
     }
+    execute::observe(txn, transaction);
     let mut result = body(txn);
     if !txn.control().databases.is_empty() && result.is_ok() && !execute::is_internal(transaction) {
         let caller = txn.caller();

@@ -88,6 +88,7 @@ fn late_steps_change_nothing() {
     let slots = half();
     let import = |at: TransferPosition, last| Import {
         is_archived: false,
+        whole_uses: Vec::new(),
         source: Default::default(),
         id: 1,
         slots: slots.clone(),

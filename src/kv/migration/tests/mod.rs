@@ -3,6 +3,7 @@
 mod group;
 mod late;
 mod promoted;
+mod whole;
 
 use super::migrator::{FREEZE_TIMEOUT_MS, MIN_BACKLOG_TO_THROTTLE_COPY};
 use super::*;
@@ -160,6 +161,7 @@ impl Pair {
             incarnation: self.incarnation,
             promoted_incarnation: promoted_incarnation(self.incarnation),
             control: &published.control,
+            is_whole: published.slots.is_whole(0),
             version: published.counters.version,
             bytes: published.counters.bytes,
             outgoing_task: task.as_ref(),
@@ -546,6 +548,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
     let mut limits = Vec::new();
     for second in 0..40 {
         let inputs = Inputs {
+            is_whole: false,
             now: second * 1000,
             group: 0,
             incarnation: 1,

@@ -128,6 +128,7 @@ impl World {
         let is_view_current = view.group(number).incarnation >= self.incarnations[group];
         self.now += 1 + self.random.next_u64() % 100;
         let inputs = Inputs {
+            is_whole: false,
             now: self.now,
             group: number,
             incarnation: self.incarnations[group],

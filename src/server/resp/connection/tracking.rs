@@ -136,7 +136,7 @@ impl Client {
 
     fn check_versions(&mut self, check: VersionCheck) {
         if !check.keys.is_empty() {
-            let transaction = Transaction::single(KeyCommand::Versions(check.keys.clone()));
+            let transaction = Transaction::single(KeyCommand::Versions(check.keys.clone())).without_mark();
             self.pipeline.push_transaction(transaction, PendingReply::Versions(Box::new(check)));
         }
     }
