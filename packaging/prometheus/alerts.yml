@@ -138,6 +138,14 @@ groups:
           summary: Node {{ $labels.instance }} has repaired corrupt values in the last hour.
           runbook_url: docs/operations/alerts.md#corrupt-values
 
+      # One error is enough: the workers of some job queues exit at the first.
+      - alert: CatstoreCrossSlotErrors
+        expr: sum by (cluster, namespace, job) (increase(catstore_cross_slot_errors_total[10m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Commands on {{ $labels.job }} have failed because their keys are in different groups.
+          runbook_url: docs/operations/alerts.md#crossslot-errors
+
       - alert: CatstoreBackupStale
         expr: max by (cluster, namespace, job) (catstore_backup_age_seconds) > 300
         labels: {severity: warning}

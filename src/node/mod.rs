@@ -317,7 +317,9 @@ impl Node {
     fn cluster_status(&self, master: &Master) -> MasterStatus {
         // A worker reports the failures of its node itself.
         let failures = if self.is_worker() { Vec::new() } else { self.router.failing_requests() };
-        master.status(&failures)
+        let mut status = master.status(&failures);
+        status.cross_slot_error = self.router.cross_slot_error().or(status.cross_slot_error);
+        status
     }
 
     fn store(&self) -> &dyn Lifecycle {

@@ -1,6 +1,8 @@
 //! Errors that several parts of the router report.
 
+use crate::api::slots::database_of_slot;
 use crate::error::{Error, ErrorCode};
+use crate::kv::{self, Transaction};
 
 /// The hint for errors that are caused by unreachable workers.
 pub const NO_QUORUM_HINT: &str = "run `catstore status` to see which nodes are down and how to restart them; \
@@ -17,12 +19,11 @@ pub fn moved() -> Error {
         .hint("refresh your routes from /cluster")
 }
 
-pub(super) fn cross_slot() -> Error {
-    Error::new(
-        ErrorCode::CrossSlot,
-        "Keys in request don't hash to the same slot and belong to different groups",
-    )
-    .hint("give the keys a common {hash tag}, or keep them in one of the databases 1 to 15")
+pub(super) fn cross_slot(transaction: &Transaction) -> Error {
+    let first = database_of_slot(transaction.home_slot());
+    let second = transaction.slots().map(database_of_slot).find(|database| *database != first);
+    let detail = "Keys in request don't hash to the same slot and belong to different groups";
+    kv::cross_slot(detail, [first, second.unwrap_or(first)])
 }
 
 /// Returns the error for a reply that does not match its command, which may have been applied.

@@ -10,6 +10,8 @@ use std::time::Duration;
 const MIN_DURATION: Duration = Duration::from_secs(1);
 /// The time that a client may take to send its next request.
 const CLIENT_DELAY: Duration = Duration::from_secs(1);
+/// How long a `CROSSSLOT` error is reported. Unlike other failures, a single one counts, because no retry can succeed.
+const CROSS_SLOT_PERIOD: Duration = Duration::from_secs(10);
 
 /// The latest series of failures of each group.
 #[derive(Debug, Default)]
@@ -51,6 +53,25 @@ impl Failures {
             }
         }
         failing
+    }
+}
+
+/// The `CROSSSLOT` errors that the clients of this node have received.
+#[derive(Debug, Default)]
+pub(super) struct CrossSlotErrors {
+    pub count: u64,
+    last: Option<(Duration, String)>,
+}
+
+impl CrossSlotErrors {
+    pub(super) fn record(&mut self, now: Duration, text: &str) {
+        self.count += 1;
+        self.last = Some((now, text.to_owned()));
+    }
+
+    /// Returns the last error if it is recent.
+    pub(super) fn report(&self, now: Duration) -> Option<String> {
+        self.last.as_ref().filter(|(at, _)| now <= *at + CROSS_SLOT_PERIOD).map(|(_, text)| text.clone())
     }
 }
 

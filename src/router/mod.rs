@@ -58,6 +58,7 @@ use crate::limits::pools;
 use crate::replica::{BUSY_GRACE_MS, Leader, Replica};
 use crate::rpc;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -143,6 +144,8 @@ impl Options {
 pub struct Stats {
     /// Requests sent to other nodes so far.
     pub forwards: u64,
+    /// `CROSSSLOT` errors so far.
+    pub cross_slot_errors: u64,
     /// Requests so far that had to wait while their keys were prefetched from the disk.
     pub disk_waits: u64,
     /// Requests that are waiting for the local replica to commit them.
@@ -161,6 +164,7 @@ pub struct Router {
     started: Instant,
     pub hints: PeerHints,
     failures: failures::Failures,
+    cross_slot_errors: Mutex<failures::CrossSlotErrors>,
     script_threads: scripts::threads::ScriptThreads,
     cursors: Arc<ScanCursors>,
     sessions: Sessions,
@@ -192,6 +196,7 @@ impl Router {
             started: Instant::now(),
             hints: PeerHints::default(),
             failures: failures::Failures::default(),
+            cross_slot_errors: Mutex::default(),
             max_value,
             limits,
             slow_operations: AtomicU64::new(0),
@@ -213,6 +218,7 @@ impl Router {
     pub fn stats(&self) -> Stats {
         Stats {
             forwards: self.forwards.load(Ordering::Relaxed),
+            cross_slot_errors: self.cross_slot_errors.lock().count,
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
             submitting: self.submitting.load(Ordering::Relaxed),
         }
@@ -221,6 +227,16 @@ impl Router {
     /// Returns the groups that keep failing the requests of this node.
     pub fn failing_requests(&self) -> Vec<FailingRequests> {
         self.failures.report(self.now())
+    }
+
+    /// Records that a Redis client has received this `CROSSSLOT` error.
+    pub fn record_cross_slot(&self, text: &str) {
+        self.cross_slot_errors.lock().record(self.now(), text);
+    }
+
+    /// Returns the last `CROSSSLOT` error, if it is recent.
+    pub fn cross_slot_error(&self) -> Option<String> {
+        self.cross_slot_errors.lock().report(self.now())
     }
 
     /// Acts on what `dispatcher` has learned in its last poll.

@@ -185,6 +185,17 @@ tests:
           - {labels: '{alertname="CatstoreValuesUnrecoverable", instance="a"}', value: 1}
           - {labels: '{alertname="CatstoreValuesRepaired", instance="b"}', value: 1}
 
+  - name: keys in different groups
+    interval: 1m
+    input_series:
+      - {series: 'catstore_cross_slot_errors_total{job="spread"}', values: 0 1}
+      - {series: 'catstore_cross_slot_errors_total{job="gathered"}', values: 7 7}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="CatstoreCrossSlotErrors", job="spread"}', value: 1}
+
   - name: continuous backup
     interval: 1m
     input_series:

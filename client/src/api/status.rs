@@ -101,6 +101,8 @@ pub struct WorkerReport {
     pub is_slow_leader: bool,
     /// The groups that keep failing the requests of its clients.
     pub failing_requests: Vec<FailingRequests>,
+    /// The last `CROSSSLOT` error that one of its clients has received, if that was within ten seconds.
+    pub cross_slot_error: Option<String>,
     /// The number of `--peers` of a server.
     pub peers: usize,
     /// The epoch of the worker's topology.
@@ -304,6 +306,9 @@ pub struct MasterStatus {
     /// Database 0, and the databases that have data, settings or tokens, sorted by number.
     #[serde(default)]
     pub databases: Vec<DatabaseStatus>,
+    /// A `CROSSSLOT` error that a client of this master or of a worker has received within about ten seconds.
+    #[serde(default)]
+    pub cross_slot_error: Option<String>,
     /// Slot ranges and their owners.
     pub slots: SlotTable,
     /// The index of this master, once it is known.

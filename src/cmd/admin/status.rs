@@ -107,7 +107,7 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     Err(Error::new(ErrorCode::NoQuorum, detail))
 }
 
-/// Fails unless every voter of a group and of the masters replicates.
+/// Fails unless every voter of a group and of the masters replicates, and requests succeed.
 fn check_redundancy(status: &MasterStatus) -> Result<()> {
     let degraded =
         status.groups.iter().filter(|group| group.slots > 0 && group.state == GroupState::Degraded);
@@ -120,6 +120,7 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
             problems.extend(slowness.map(|slowness| format!("{} {slowness}", worker.label())));
         }
     }
+    problems.extend(cross_slot_note(status));
     // The masters notice that a server has stopped only when its heartbeats expire.
     let votes_in_group = |master: &MasterStatusEntry| {
         server_of(status, master).is_some_and(|server| {
@@ -151,6 +152,10 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
+}
+
+fn cross_slot_note(status: &MasterStatus) -> Option<String> {
+    status.cross_slot_error.as_ref().map(|error| format!("commands are failing with {error}"))
 }
 
 /// Returns why `group` is in its state, without repeating the state.
@@ -213,6 +218,8 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
                 .hint("restart each server or master with its original command, such as: catstore master PORT")
         }));
     };
+    // Only a master itself knows what its own clients have received.
+    status.cross_slot_error = replies.iter().flatten().find_map(|reply| reply.cross_slot_error.clone());
     for master in &mut status.masters {
         let reply = addresses.iter().zip(&replies).find(|(address, _)| **address == master.address);
         let state = match reply.map(|(_, reply)| reply) {
@@ -288,6 +295,7 @@ pub fn render(status: &MasterStatus) -> String {
         out.extend(workers.iter().map(|worker| worker_notes(worker)));
     }
     out.extend(upgrade_note(status));
+    out.extend(cross_slot_note(status).map(|note| note + "\n"));
     for worker in removed.iter().filter(|worker| !worker.entry.server) {
         out += &format!(
             "removed: worker {} ({})\n",

@@ -29,6 +29,8 @@ pub enum CommandErrorKind {
     Unavailable,
     /// The command may or may not have been applied.
     UnknownOutcome,
+    /// The keys of the command are in several groups.
+    CrossSlot,
 }
 
 /// An error from a single command, with the same message as in Redis.

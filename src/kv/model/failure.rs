@@ -67,6 +67,17 @@ pub fn malformed() -> Failure {
     Failure::Abort(error.hint("this is a bug in catstore; please report it, and delete the key"))
 }
 
+/// Returns the error for a transaction that needs keys of two groups. They are in these `databases`, which may be the same.
+pub fn cross_slot(detail: impl Into<String>, databases: [u8; 2]) -> Error {
+    let hint = match databases {
+        [0, 0] => "run `catstore database set 0 --whole`, or give the keys a common {hash tag}".to_owned(),
+        [first, second] => format!(
+            "run `catstore database set {first} --group GROUP` and `catstore database set {second} --group GROUP` with the same group"
+        ),
+    };
+    Error::new(ErrorCode::CrossSlot, detail).hint(hint)
+}
+
 pub fn not_owner(slot: u16) -> Error {
     Error::new(ErrorCode::Moved, format!("this group does not own slot {slot}"))
 }

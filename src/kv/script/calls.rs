@@ -3,9 +3,9 @@
 use super::library::Context;
 use super::meter::Stopped;
 use super::{ScriptCommand, convert, scalars};
-use crate::error::{Error, ErrorCode};
+use crate::api::slots::database_of_slot;
 use crate::kv::model::number::format_double;
-use crate::kv::model::{CommandError, CommandErrorKind, Failure, Reply, RequestLimits};
+use crate::kv::model::{CommandError, CommandErrorKind, Failure, Reply, RequestLimits, cross_slot};
 use crate::kv::txn::{ScriptHandler, ScriptScope, Txn};
 use bytes::Bytes;
 use mlua::{Lua, MultiValue, Value};
@@ -84,9 +84,7 @@ impl<'a, 't> Calls<'a, 't> {
     /// help, because its declared keys and its database belong to this group.
     fn foreign_slot(&self, slot: u16) -> Failure {
         let detail = format!("the script accessed a key in slot {slot}, which belongs to another group");
-        let hint =
-            "pass the keys in KEYS and give them a common {hash tag}, or select a database from 1 to 15";
-        Failure::Abort(Error::new(ErrorCode::CrossSlot, detail).hint(hint))
+        Failure::Abort(cross_slot(detail, [self.script.database, database_of_slot(slot)]))
     }
 }
 

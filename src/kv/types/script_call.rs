@@ -8,11 +8,10 @@ use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
 use super::scan::{KeyScan, parse_scan};
 use super::spec::arity_allows;
 use super::table;
-use crate::api::slots::{database_slots, split_database, stored_key};
+use crate::api::slots::{database_slot, database_slots, split_database, stored_key};
 use crate::encoding::codec::Blob;
-use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
-use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size, malformed};
+use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size, cross_slot, malformed};
 use crate::kv::txn::{ScriptScope, Txn};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -163,9 +162,12 @@ fn check_whole_database(txn: &mut Txn<'_>, database: u8, command: &str) -> Resul
     if txn.slots().is_whole(database) {
         return txn.check_unfrozen(&database_slots(database));
     }
-    let detail = format!("{command} in a script needs the whole database in one group");
-    let hint = "select a database from 1 to 15 before running the script";
-    Err(Error::new(ErrorCode::CrossSlot, detail).hint(hint).into())
+    if database == 0 && txn.slots().assigned_slots().overlaps(&database_slots(0)) {
+        let detail = format!("{command} in a script needs the whole database in one group");
+        return Err(cross_slot(detail, [0, 0]).into());
+    }
+    // The script has selected a database of another group.
+    Err(Failure::NotOwner(database_slot(database).unwrap_or(0)))
 }
 
 /// Lists one page of the keys after `after`. Returns the names that `scan` selects, and the stored key at which to

@@ -5,9 +5,8 @@ use super::list::{self, List};
 use super::sorted_set::SortedSet;
 use crate::api::Item;
 use crate::encoding::codec::Blob;
-use crate::error::{Error, ErrorCode};
 use crate::kv::model::number::parse_sort_weight;
-use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, malformed};
+use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, cross_slot, malformed};
 use crate::kv::txn::Txn;
 use crate::kv::txn::collection::dictionary::Dictionary;
 use crate::store::record::ValueType;
@@ -191,11 +190,7 @@ impl Sort {
         let entry = txn.lookup(&key).map_err(|failure| match failure {
             // Redirecting the command would not help, because the sorted key is here.
             Failure::NotOwner(_) => {
-                let error =
-                    Error::new(ErrorCode::CrossSlot, "a pattern of SORT names a key in another group");
-                Failure::Abort(
-                    error.hint("give the keys a common {hash tag}, or select a database from 1 to 15"),
-                )
+                cross_slot("a pattern of SORT names a key in another group", [0, 0]).into()
             }
             failure => failure,
         })?;

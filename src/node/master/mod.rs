@@ -478,6 +478,9 @@ impl Master {
         let mut groups = group_statuses(&topology, &workers, &placement.waiting_groups);
         add_outcomes(&mut groups, &workers, own_failures);
         MasterStatus {
+            cross_slot_error: workers
+                .iter()
+                .find_map(|worker| worker.live_report()?.cross_slot_error.clone()),
             critical_domains: critical_domains(locations.collect(), stats.voters.len()),
             forming: topology.forming.is_some(),
             cluster_version: topology.cluster_version,

@@ -75,6 +75,7 @@ struct Scrape {
     requests_in_flight: u64,
     open_connections: u64,
     forwarded_requests: u64,
+    cross_slot_errors: u64,
     disk_waits: u64,
     rows_read: u64,
     request_body_bytes: u64,
@@ -112,6 +113,7 @@ impl Scrape {
             requests_in_flight: node.metrics.http_in_flight.load(Relaxed),
             open_connections: node.metrics.connections.load(Relaxed),
             forwarded_requests: router.forwards,
+            cross_slot_errors: router.cross_slot_errors,
             disk_waits: router.disk_waits,
             rows_read: snapshot.map_or(0, |snapshot| snapshot.published.rows_read.load(Relaxed)),
             request_body_bytes: node.metrics.request_body_bytes.load(Relaxed),
@@ -236,6 +238,11 @@ impl Collector for Scrape {
         release.encode_family(&[("version", crate::node::SOFTWARE_VERSION)])?.encode_gauge(&1_u64)?;
         let counters = [
             ("catstore_forwarded_requests", "Requests forwarded to other nodes.", self.forwarded_requests),
+            (
+                "catstore_cross_slot_errors",
+                "Commands that have failed with CROSSSLOT.",
+                self.cross_slot_errors,
+            ),
             ("catstore_disk_waits", "Requests whose keys were prefetched from the disk.", self.disk_waits),
             ("catstore_rows_read", "Rows that read-only requests have visited.", self.rows_read),
             (

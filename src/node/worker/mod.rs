@@ -342,6 +342,7 @@ impl Worker {
             cpu_wait_percent: stats.health.cpu.waiting,
             is_slow_leader: stats.role == "leader" && stats.health.bottleneck.is_some(),
             failing_requests: router.failing_requests(),
+            cross_slot_error: router.cross_slot_error(),
             peers: self.shared.founding.peers.len(),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),

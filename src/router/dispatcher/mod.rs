@@ -598,7 +598,7 @@ impl Dispatcher {
         // Shares cannot inherit a request ID, because a retry may split the transaction differently.
         if !atomicity.allows_split() || !preconditions.is_empty() || id.is_some() {
             self.needs_route_refresh |= !self.redirects.is_empty();
-            return self.finish(index, Err(cross_slot()));
+            return self.finish(index, Err(cross_slot(&self.parts[index].transaction)));
         }
 
         // Remove the part. If it is itself a share, the state that gathers the replies exists already.

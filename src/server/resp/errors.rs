@@ -13,7 +13,7 @@ pub(super) const WRONG_PASSWORD: CommandError =
 /// Converts a store error into an error reply.
 pub(super) fn from_error(error: &Error) -> CommandError {
     let (prefix, kind) = match error.code() {
-        ErrorCode::CrossSlot => ("CROSSSLOT", CommandErrorKind::Other),
+        ErrorCode::CrossSlot => ("CROSSSLOT", CommandErrorKind::CrossSlot),
         ErrorCode::DiskFull | ErrorCode::DatabaseFull => ("OOM", CommandErrorKind::Full),
         ErrorCode::Forbidden => ("NOPERM", CommandErrorKind::Forbidden),
         ErrorCode::Locked => ("READONLY", CommandErrorKind::Other),
@@ -49,7 +49,10 @@ fn error_among(replies: &[Reply]) -> Option<&CommandError> {
 /// Maps an error reply to an HTTP status code, for the metrics.
 pub(super) fn status_of(error: &CommandError) -> u16 {
     match error.kind() {
-        CommandErrorKind::Other | CommandErrorKind::WrongType | CommandErrorKind::ScriptsDisabled => 400,
+        CommandErrorKind::Other
+        | CommandErrorKind::WrongType
+        | CommandErrorKind::ScriptsDisabled
+        | CommandErrorKind::CrossSlot => 400,
         CommandErrorKind::Unauthorized => 401,
         CommandErrorKind::Forbidden => 403,
         CommandErrorKind::Limit | CommandErrorKind::AbortingLimit => 413,
@@ -70,6 +73,7 @@ pub(super) fn cause_of(error: &CommandError) -> Option<Cause> {
         CommandErrorKind::Other
         | CommandErrorKind::WrongType
         | CommandErrorKind::ScriptsDisabled
+        | CommandErrorKind::CrossSlot
         | CommandErrorKind::Unauthorized
         | CommandErrorKind::Forbidden => None,
     }

@@ -11,7 +11,7 @@ use crate::access::{Caller, Role};
 use crate::activity::{Audience, Commands, Execution, Summary, shorten};
 use crate::api::slots::stored_key;
 use crate::api::{Cause, Sender};
-use crate::kv::{Command, CommandError, Cost, KeyCommand, MAX_KEY_LEN};
+use crate::kv::{Command, CommandError, CommandErrorKind, Cost, KeyCommand, MAX_KEY_LEN};
 use crate::telemetry::latency::micros;
 use bytes::Bytes;
 use std::fmt::Write as _;
@@ -90,6 +90,9 @@ impl Journal {
         }
         for (index, error) in failures {
             statistics.add_failure(name(&lines[*index]), status_of(error), &error.text());
+            if error.kind() == CommandErrorKind::CrossSlot {
+                session.node.router.record_cross_slot(&error.text());
+            }
         }
         drop(statistics);
 
