@@ -25,7 +25,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 .PHONY: help setup demo test check deny fix build build-checked install uninstall dist \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report redis-tests clients \
     test-dist test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
-    test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
+    test-growth test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
 	@echo 'Development:'
@@ -53,6 +53,7 @@ help:
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
 	@echo '  make clients            Test with Redis client libraries and applications'
 	@echo '  make test-dist          Run the archives in a minimal Debian root, and install the package (needs root)'
+	@echo '  make test-growth        Run job queues while a group is added and another is drained'
 	@echo '  make test-job-loss      Count the jobs that catstore and Redis lose while leaders are killed'
 	@echo '  make test-huge-collections'
 	@echo '                          Run huge transactions, and commands on collections of MEMBERS=$(MEMBERS) members'
@@ -216,6 +217,9 @@ test-huge-collections: setup
 	CATSTORE_TEST_MEMBERS='$(MEMBERS)' \
 	    $(CHECKED_TEST) --test processes -- huge_collections:: extreme_shapes:: \
 	    --ignored --nocapture --test-threads 1
+
+test-growth:
+	@scripts/test-clients growth
 
 test-job-loss: build-checked
 	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients job-loss

@@ -25,7 +25,7 @@ import time
 import urllib.request
 from pathlib import Path
 
-DATABASE_1_SLOT = 546
+DATABASE_1_SLOT = 16384
 
 
 def wait_until(description, condition, timeout=60):
@@ -125,18 +125,19 @@ class Cluster(Servers):
             return json.load(response)
 
     def run(self, *arguments):
-        """Runs a client command of the catstore binary."""
+        """Runs a client command of the catstore binary, and returns its output."""
         command = [os.environ["CATSTORE_BIN"], *map(str, arguments), "--master", str(self.entry.port)]
         result = subprocess.run(command, capture_output=True, text=True, timeout=120)
         if result.returncode != 0:
             raise RuntimeError(f"catstore {arguments[0]} failed: {result.stderr}")
+        return result.stdout
 
     def owner(self, slot):
         ranges = self.status()["slots"]
         return next(entry["group"] for entry in ranges if entry["first"] <= slot <= entry["last"])
 
     def move_database_1(self):
-        """Adds a group and moves all slots to it, because there is no command to move a specific slot."""
+        """Adds a group and drains the previous one."""
         source = self.owner(DATABASE_1_SLOT)
         target = self.add("server", "--peers", self.entry.port, "--group", f"after-{source}").index
         has_leader = lambda group: group["group"] == target and group["leader"] is not None
