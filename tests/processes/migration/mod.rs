@@ -5,3 +5,4 @@ mod expiry;
 mod failover;
 mod scaling;
 mod under_load;
+mod whole;
