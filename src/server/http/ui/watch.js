@@ -18,7 +18,7 @@ export function watch(signal, db, prefix, update) {
   poll(signal, MIN_INTERVAL_MS, async () => {
     const source = current = new EventSource(`${location.origin}/watch?db=${db}&prefix=${percentEncode(prefix)}`);
     const event = (...names) => new Promise(resolve => names.forEach(name => source.addEventListener(name, resolve)));
-    const ended = event('put', 'delete', 'expire', 'reset', 'error').then(() => source.close());
+    const ended = event('put', 'delete', 'expire', 'evict', 'reset', 'error').then(() => source.close());
     const opened = await Promise.race([event('open'), ended, sleep(OPEN_TIMEOUT_MS)]);
     if (!signal.aborted && await update() && opened) await Promise.race([ended, sleep(MAX_INTERVAL_MS)]);
     source.close();
