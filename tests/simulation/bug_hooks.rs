@@ -134,6 +134,7 @@ pub fn tamper_with_import(bug: Bug, sent: &mut BTreeMap<u64, Vec<MigratedRow>>, 
         Bug::MemberChangesNotMigrated if catching_up => {
             import.rows.retain(|migrated| !is_part_of_collection(&migrated.row))
         }
+        Bug::PolicyNotMigrated => import.databases.clear(),
         Bug::VersionRestarts => import.last = import.last.map(|_| 0),
         Bug::LateChunk if catching_up => import.rows.extend(sent.iter().cloned()),
         Bug::LateChunk => sent.extend(import.rows.iter().cloned()),

@@ -5,7 +5,7 @@
 
 use crate::watch_feed::RetentionGuarantee;
 use catstore::internals::kv::Published;
-use catstore::internals::kv::changes::{ChangeKind, KeyChange};
+use catstore::internals::kv::changes::{ChangeKind, Filter, KeyChange};
 use catstore::internals::replica::Effect;
 use catstore::internals::store::keys::record_key;
 use catstore::internals::store::record::{Meta, ValueType, checksum, decode_meta};
@@ -121,7 +121,7 @@ impl ChangeHistory {
 
 /// A watcher's copy of the keys with a prefix.
 pub struct Mirror {
-    prefix: Vec<u8>,
+    filter: Filter,
     /// The changes that precede the watch or have been delivered.
     seen: Offsets,
     /// The version of the last event of each key, and whether the key exists.
@@ -130,7 +130,7 @@ pub struct Mirror {
 
 impl Mirror {
     pub fn new(prefix: &[u8], start: Offsets) -> Mirror {
-        Mirror { prefix: prefix.to_vec(), seen: start, latest: BTreeMap::new() }
+        Mirror { filter: Filter::prefix(prefix.to_vec()), seen: start, latest: BTreeMap::new() }
     }
 
     /// Applies an event from the initial listing, which must match the key's state when the watch started.
@@ -168,7 +168,7 @@ impl Mirror {
             Some(Outcome::Removed) => !exists,
             Some(Outcome::Cleared) | None => false,
         };
-        if !matches || !event.key.starts_with(&self.prefix) {
+        if !matches || !self.filter.matches(&event.key) {
             return Err(format!("received {event:?}, but the committed change is {expected:?}"));
         }
         match self.latest.insert(event.key.to_vec(), (event.version, exists)) {
@@ -185,7 +185,7 @@ impl Mirror {
 
     /// Checks that the changes up to `offsets` have been delivered, and that the listing missed no key.
     pub fn check_reached(&self, history: &ChangeHistory, offsets: &Offsets) -> Result<(), String> {
-        for (key, count) in offsets.iter().filter(|(key, _)| key.starts_with(&self.prefix)) {
+        for (key, count) in offsets.iter().filter(|(key, _)| self.filter.matches(key)) {
             let seen = self.seen(key);
             // A listing leaves out keys that have expired but have not been removed yet.
             let is_permanent =
@@ -207,7 +207,7 @@ impl Mirror {
     /// Checks the copy against the records in the store.
     pub fn check_contents(&self, records: &BTreeMap<Vec<u8>, Meta>) -> Result<(), String> {
         let is_expected = |(key, meta): &(&Vec<u8>, &Meta)| {
-            key.starts_with(&self.prefix) && (meta.expires.is_none() || self.latest.contains_key(*key))
+            self.filter.matches(key) && (meta.expires.is_none() || self.latest.contains_key(*key))
         };
         let stored: Vec<_> =
             records.iter().filter(is_expected).map(|(key, meta)| (key, meta.version)).collect();

@@ -1,10 +1,10 @@
 //! Checks that run after the recovery period: the cluster is available, memberships match the topology, no
 //! acknowledged write is lost, and migrations and uploads left nothing behind.
 
-use crate::collection_rows;
 use crate::instrumented::Instrumented;
 use crate::node::{Nodes, Process, SimMachine};
 use crate::world::World;
+use crate::{collection_rows, databases};
 use catstore::internals::cluster::membership::{
     DesiredMembership, desired_master_membership, desired_membership,
 };
@@ -111,6 +111,7 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
     if published.control.migrations.active_id().is_some() || published.control.migrations.needs_purge() {
         return Err(format!("a migration is not finished: {:?}", published.control));
     }
+    databases::check_sizes(&*process.live.view, &process.live.published)?;
     let mut records = 0;
     let mut bytes = 0;
     let mut expiring = 0;

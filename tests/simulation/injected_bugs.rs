@@ -107,10 +107,14 @@ pub enum Bug {
     StaleCount,
     /// The pages that a tree no longer refers to are not deleted.
     PageLeaked,
+    /// A leader takes the policies of its view even if its group has newer ones.
+    StalePolicyWins,
+    /// A database migrates without its policy and its count of evicted keys.
+    PolicyNotMigrated,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 50] = [
+const BUGS: [(Bug, &str); 52] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -161,6 +165,8 @@ const BUGS: [(Bug, &str); 50] = [
     (Bug::WatchDiscardedParts, ""),
     (Bug::StaleCount, ""),
     (Bug::PageLeaked, ""),
+    (Bug::StalePolicyWins, ""),
+    (Bug::PolicyNotMigrated, "migrations"),
 ];
 
 /// Maximum number of seeds to try per bug.

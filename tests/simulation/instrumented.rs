@@ -4,6 +4,7 @@
 use crate::bug_hooks;
 use crate::change_history::ChangeHistory;
 use crate::collection_rows;
+use crate::databases::Database;
 use crate::injected_bugs::Bug;
 use bytes::Bytes;
 use catstore::internals::kv::{
@@ -61,6 +62,7 @@ pub struct Journal {
     pub violation: Option<String>,
     /// The changes that watchers must receive.
     pub changes: ChangeHistory,
+    pub databases: BTreeMap<u8, Database>,
 }
 
 impl Journal {
@@ -100,6 +102,17 @@ impl Journal {
     pub fn expose_all(&mut self) {
         while let Some((&(group, index), _)) = self.committed.first_key_value() {
             self.expose(group, index);
+        }
+    }
+
+    fn check_databases(&mut self, before: &Published, after: &Published, effect: &Effect) {
+        for (number, database) in &mut self.databases {
+            match database.check_entry(*number, (before, after), effect) {
+                Ok(event) => self.events.extend(event),
+                Err(reason) => {
+                    self.violation.get_or_insert(reason);
+                }
+            }
         }
     }
 
@@ -261,6 +274,9 @@ impl StateMachine for Instrumented {
             }
             journal.events.extend(earlier_rows.changes.first().map(|_| "transaction spans entries"));
             all.changes.splice(..0, earlier_rows.changes);
+        }
+        if at.index > journal.changes.group(*group).applied {
+            journal.check_databases(&before, &self.keyspace.publish(), &effect);
         }
         journal.changes.record(*group, at.index, &before, &effect);
         // Known only to the first member that applies the entry.

@@ -15,6 +15,7 @@
 //! - `client` sends the transactions of `workload` through the production dispatcher.
 //! - `collection_workload`, `collection_model`, `collection_rows` and `scripts` cover the other data types,
 //!   blocking commands and Lua.
+//! - `databases` covers size limits, eviction and the moves of databases.
 //! - `faults` injects failures according to the seed's entry in `profiles`. `rollback` restores old disks.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
 //! - `watcher` follows changes through `watch_feed`, and `change_history` checks the delivered events.
@@ -29,6 +30,7 @@ mod client;
 mod collection_model;
 mod collection_rows;
 mod collection_workload;
+mod databases;
 mod faults;
 mod final_checks;
 mod history;

@@ -320,12 +320,10 @@ impl World {
         let desired = desired_membership(&view, group);
         let outgoing = view.migrations.iter().find(|task| task.from == group).cloned();
         let incoming = view.migrations.iter().find(|task| task.to == group).cloned();
-        let assignments = Assignments {
-            outgoing,
-            incoming,
-            next_migration: view.next_migration_id,
-            databases: view.databases.clone(),
-        };
+        let mut databases = view.databases.clone();
+        databases.extend(self.database_settings());
+        let assignments =
+            Assignments { outgoing, incoming, next_migration: view.next_migration_id, databases };
         for delay in self.sys.send(Endpoint::Master(master), Endpoint::Worker(worker)) {
             // Occasionally delay a view so that it arrives out of order.
             let extra_delay = if self.sys.faults_enabled && self.sys.one_in(6) {
@@ -334,8 +332,9 @@ impl World {
                 0
             };
             let desired = desired.clone();
-            let assignments = assignments.clone();
+            let mut assignments = assignments.clone();
             self.sys.after(delay + extra_delay, move |world| {
+                world.tamper_with_policies(&mut assignments.databases);
                 world.drivers.entry(worker).or_default().assignments = assignments;
                 if let Some(node) = world.workers.0.get_mut(&worker) {
                     node.job(&mut world.sys, move |process, _| {

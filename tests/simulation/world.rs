@@ -125,6 +125,7 @@ pub fn simulate(seed: u64, bug: Bug) -> System {
     };
     world.bootstrap();
     world.start_watchers(seed);
+    world.start_databases();
     while !world.finished && world.sys.failure.is_none() {
         match world.sys.next() {
             Some(event) => event(&mut world),
