@@ -2,6 +2,7 @@ mod bounded_work;
 mod collections;
 mod disk_format;
 mod scripts;
+mod size_limits;
 
 use super::txn::{Budget, Environment, GroupState, Overlay};
 use super::*;

@@ -4,6 +4,7 @@ mod blocked_log_output;
 mod cgroup_memory_limit;
 mod client_isolation;
 mod connection_limits;
+mod database_sizes;
 mod extreme_requests;
 mod huge_collections;
 mod memory_bounds;

@@ -1,0 +1,210 @@
+use super::*;
+use crate::access::Databases;
+use crate::api::DatabasePolicy;
+use crate::api::slots::database_slots;
+use crate::kv::migration::{Adopt, Step};
+use crate::kv::types::lock::{LockAction, LockCommand};
+use bytes::Bytes;
+
+const DATABASE: u8 = 200;
+
+/// Parses commands for [`DATABASE`] that are separated by semicolons. `#` stands for 100 bytes.
+fn commands(lines: &str) -> Vec<Command> {
+    let parse = |line: &str| {
+        let arguments: Vec<_> =
+            line.split(' ').map(|word| Bytes::from(word.replace('#', &"v".repeat(100)))).collect();
+        let Ok(ScriptCall::Command(command)) = parse_script_call(DATABASE, &arguments) else {
+            panic!("{line}")
+        };
+        command
+    };
+    lines.split(';').map(parse).collect()
+}
+
+fn limit(revision: u64, bytes: u64, evict: bool) -> DatabasePolicy {
+    DatabasePolicy { revision: (1, revision), max_size: Some(bytes), evict, ..DatabasePolicy::default() }
+}
+
+fn chunk(number: u32) -> Transaction {
+    let key = Key::new(DATABASE, "file".into()).unwrap();
+    Transaction::single(UploadCommand::put_chunk(key, UploadId::default(), number, vec![0; 600].into()))
+}
+
+impl Group {
+    fn set_policy(&mut self, policy: DatabasePolicy) {
+        self.run(migrate(Step::SetPolicies(vec![(DATABASE, policy)])));
+    }
+
+    fn attempt(&mut self, lines: &str) -> Result<(), ErrorCode> {
+        self.multi(commands(lines)).map(drop).map_err(|error| error.code())
+    }
+
+    fn fill(&mut self, prefix: &str, count: usize) {
+        for number in 0..count {
+            self.attempt(&format!("SET {prefix}{number:04} #")).unwrap();
+        }
+    }
+
+    fn report(&self) -> crate::api::DatabaseReport {
+        self.check_counts();
+        self.machine.publish().database_reports().pop().unwrap()
+    }
+}
+
+#[test]
+fn full_queue_can_be_drained_but_not_filled() {
+    let mut group = Group::new();
+    group
+        .attempt("RPUSH wait # # # # # # # # # #;XADD events 1-1 f v;XGROUP CREATE events g 0;SET a 1")
+        .unwrap();
+    group.set_policy(limit(1, 800, false));
+    let rows = group.rows();
+    for lines in ["RPUSH wait x", "SET a 2;SET b 1", "COPY a b", "DEL a;SET b ####"] {
+        assert_eq!(group.attempt(lines), Err(ErrorCode::DatabaseFull), "{lines}");
+    }
+    assert_eq!(group.transact(chunk(0)).unwrap_err().code(), ErrorCode::DatabaseFull);
+    assert_eq!(group.rows(), rows);
+    group.run(set("in another database", "1"));
+    for lines in ["SET a 2", "XREADGROUP GROUP g c STREAMS events >", "MOVE a 3"] {
+        group.attempt(lines).unwrap();
+    }
+    for _ in 0..10 {
+        group.attempt("RPOPLPUSH wait active;SET lock token").unwrap();
+        group.attempt("DEL active lock").unwrap();
+        group.clean_up_after(1000);
+    }
+    group.attempt("RPUSH wait x").unwrap();
+    group.check_counts();
+}
+
+#[test]
+fn only_a_caller_for_all_keys_can_restore_beyond_the_limit() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 50, false));
+    let load = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::atomic(commands("SET a #")) };
+    let caller = Caller::in_databases(Role::Write, Blob::default(), Databases::only(DATABASE));
+    let refused = group.submit(&Request::single(caller, load.clone())).into_reply();
+    assert_eq!(refused.unwrap_err().code(), ErrorCode::DatabaseFull);
+    group.transact(load).unwrap();
+}
+
+#[test]
+fn cache_keeps_the_keys_that_are_read() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 10_000, true));
+    group.fill("hot", 30);
+    for round in 0..20 {
+        for number in 0..30 {
+            let get = commands(&format!("GET hot{number:04}")).remove(0);
+            assert_ne!(group.read(get, ReadBudget::Small).1.into_reply().unwrap(), Reply::Nil);
+        }
+        group.fill(&format!("cold{round}:"), 20);
+        assert!((..=10_000).contains(&group.report().bytes));
+    }
+    let report = group.report();
+    assert!(report.bytes > 9800 && report.keys + report.evicted_keys == 430, "{report:?}");
+}
+
+#[test]
+fn value_above_the_limit_evicts_nothing() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 1000, true));
+    group.attempt("SET a #;SET b ########").unwrap();
+    assert_eq!(group.attempt("APPEND b ###"), Err(ErrorCode::DatabaseFull));
+    group.transact(chunk(0)).unwrap();
+    assert_eq!(group.transact(chunk(1)).unwrap_err().code(), ErrorCode::DatabaseFull);
+    group.clean_up_after(1000);
+    assert_eq!(group.report().keys, 2);
+}
+
+#[test]
+fn writer_waits_for_its_own_eviction_but_not_for_a_lowered_limit() {
+    let mut group = Group::with_config(Config { step_rows: 5, ..Config::default() });
+    group.fill("a", 100);
+    group.set_policy(limit(1, 3000, true));
+    group.fill("b", 5);
+    group.clean_up_after(0);
+    assert!(group.report().bytes <= 3000);
+    group.attempt(&format!("SET large {}", "#".repeat(20))).unwrap();
+    let response = group.submit(&pipeline([Transaction::atomic(commands("SET c 1"))]));
+    assert!(matches!(response.stop, Some(Stop::Throttled)));
+    group.run(set("in another database", "1"));
+    group.clean_up_after(0);
+    group.attempt("SET c 1").unwrap();
+}
+
+#[test]
+fn newest_policy_survives_a_stale_view_and_a_clear() {
+    let mut group = Group::new();
+    group.set_policy(limit(2, 150, false));
+    group.set_policy(limit(1, 150, true));
+    group.run(KeyspaceCommand::Clear);
+    group.attempt("SET a #").unwrap();
+    assert_eq!(group.attempt("SET b #"), Err(ErrorCode::DatabaseFull));
+}
+
+#[test]
+fn frozen_or_promoted_group_does_not_evict_under_its_old_policy() {
+    let mut group = Group::new();
+    group.fill("a", 5);
+    group.set_policy(limit(1, 150, true));
+    group.run(migrate(Step::Begin { id: 1, slots: database_slots(DATABASE), to: 1 }));
+    group.run(migrate(Step::Freeze(1)));
+    group.set_policy(limit(2, 150, false));
+    group.clean_up_after(1000);
+    assert_eq!(group.report().revision, (1, 1), "the target may be serving under the old policy");
+
+    let slots = SlotTable::with_single_owner(0);
+    let policies = vec![(DATABASE, limit(2, 150, false))];
+    group.run(migrate(Step::Adopt(Adopt { group: 0, incarnation: 2, slots, task: None, policies })));
+    group.clean_up_after(1000);
+    assert_eq!(group.report().keys, 5);
+}
+
+#[test]
+fn nothing_is_evicted_under_a_lock() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 150, true));
+    let lock = |action| Command::Lock(Box::new(LockCommand { databases: Databases::only(DATABASE), action }));
+    let claim = LockClaim { id: 1, progress: Blob::default() };
+    group.run(lock(LockAction::Acquire { claim: claim.clone(), purpose: String::new(), replaces: None }));
+    let mut load = commands("SET a #;SET b #");
+    load.insert(0, lock(LockAction::Claim { claim, next: None, is_divisible: false }));
+    group.transact(Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::atomic(load) }).unwrap();
+    group.clean_up_after(1000);
+    assert_eq!(group.report().keys, 2);
+    group.run(lock(LockAction::Release { id: 1, closer: None }));
+    group.clean_up_after(1000);
+    assert_eq!(group.report().keys, 1);
+}
+
+#[test]
+fn dropped_database_refuses_data_and_is_emptied() {
+    let mut group = Group::new();
+    group.run(set("in another database", "1"));
+    group.set_policy(limit(1, 1000, true));
+    group.fill("a", 20);
+    group.transact(chunk(0)).unwrap();
+    group.set_policy(DatabasePolicy { revision: (1, 2), dropping: true, ..DatabasePolicy::default() });
+    assert_eq!(group.attempt("SET b 1"), Err(ErrorCode::Locked));
+    assert_eq!(group.transact(chunk(1)).unwrap_err().code(), ErrorCode::Locked);
+    group.clean_up_after(0);
+    let report = group.report();
+    assert_eq!((report.keys, report.bytes, report.evicted_keys), (0, 0, 0));
+    assert!(group.value("in another database").is_some());
+}
+
+#[test]
+fn full_disk_names_the_largest_databases_only_to_who_may_see_them() {
+    let mut group = Group::new();
+    group.fill("a", 1);
+    group.space = DiskAdmission::new(Some(FreeSpace { bytes: 100 << 20, inodes: 1000 }), 1 << 30);
+    for (databases, is_named) in [(Databases::ALL, true), (Databases::only(0), false)] {
+        let caller = Caller::in_databases(Role::Write, Blob::default(), databases);
+        let error = group
+            .submit(&Request::single(caller, Transaction::single(set("a", "1"))))
+            .into_reply()
+            .unwrap_err();
+        assert_eq!(error.to_string().contains("in this group: 200 ("), is_named, "{error}");
+    }
+}
