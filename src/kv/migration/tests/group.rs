@@ -220,7 +220,8 @@ impl Group {
         }
         let Published { counters, databases, .. } = self.published();
         assert_eq!((counters.keys, counters.bytes, counters.expiring), (count, bytes, expiring));
-        assert_eq!((databases[0].keys as u64, databases[0].expiring as u64), (count, expiring));
+        let total = databases.total();
+        assert_eq!((total.keys as u64, total.bytes as u64, total.expiring as u64), (count, bytes, expiring));
         let rows = self.rows.0.lock();
         let rows_like = |example: &[u8]| rows.keys().filter(|row| row[0] == example[0]).count() as u64;
         assert_eq!(rows_like(&keys::outbox(0)), 0);
