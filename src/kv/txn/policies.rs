@@ -5,7 +5,7 @@
 
 use super::Txn;
 use crate::api::DatabasePolicy;
-use crate::api::slots::{HASH_SLOT_COUNT, split_database};
+use crate::api::slots::split_database;
 use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount};
@@ -45,11 +45,8 @@ impl Txn<'_> {
     /// only once it has been gathered.
     pub(super) fn limited(&self, database: u8) -> Option<DatabaseState> {
         let state = self.control().databases.get(&database)?;
-        let is_whole = || {
-            let first = self.slots().ranges().first();
-            database > 0 || first.is_some_and(|range| range.first == 0 && range.last >= HASH_SLOT_COUNT - 1)
-        };
-        (state.policy.dropping || state.policy.max_size.is_some() && is_whole()).then_some(*state)
+        (state.policy.dropping || state.policy.max_size.is_some() && self.slots().is_whole(database))
+            .then_some(*state)
     }
 
     /// Checks the writes so far against the policies of their databases, and adds the databases that need eviction to
