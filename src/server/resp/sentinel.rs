@@ -4,7 +4,7 @@
 //! channels. The port reveals only addresses, so it needs no token; applications rarely configure one for Sentinel.
 //!
 //! Any node can serve a client, so a change of leader alone is no reason to reconnect. `+switch-master` is published
-//! only when a former leader has become unusable.
+//! only when a former leader has become unusable, also if the database has moved to another group since.
 //!
 //! Some clients believe the first Sentinel that answers. So a node names the last leader during an election, and closes
 //! the connection if it has none to name or is cut off.
@@ -12,7 +12,7 @@
 use super::encoder::{Encoder, Step, copy_bulk, write_number};
 use super::errors::login_error;
 use super::parser::{Arguments, Parser};
-use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::api::slots::{DATABASE_COUNT, database_slot};
 use crate::api::{ClusterView, MemberView};
 use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
@@ -38,6 +38,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A former leader that answers may be unhealthy for this long, as every member is during an election.
 const UNHEALTHY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The databases of a default Redis are always listed as services, and the others once a client has asked for them.
+const LISTED_DATABASES: u8 = 16;
 /// Limits on the service names that are remembered because a client has asked for them.
 const MAX_NAMES: usize = 64;
 const MAX_NAME_BYTES: usize = 128;
@@ -56,18 +58,25 @@ pub struct Sentinel {
     view: RwLock<Arc<ClusterView>>,
     /// The address of the last known leader of each group.
     last_leaders: Mutex<BTreeMap<u32, String>>,
-    /// The nodes that clients may have been sent to, by group and address, and when each was last healthy.
-    named: Mutex<BTreeMap<(u32, String), Instant>>,
-    /// Each element holds the messages for all services of one group.
+    /// The nodes that clients may have been sent to, by address.
+    named: Mutex<BTreeMap<String, NamedNode>>,
+    /// Each element holds the messages for all services of one former leader.
     switches: broadcast::Sender<Arc<Vec<String>>>,
     /// See [`Sentinel::rest_after`].
     owed_rest: Mutex<Duration>,
 }
 
+/// A node that has been the leader of some databases.
+#[derive(Clone)]
+struct NamedNode {
+    databases: BTreeSet<u8>,
+    healthy_at: Instant,
+}
+
 impl Sentinel {
     /// Starts tracking the leaders until the node stops.
     pub fn start(node: &Arc<Node>, options: &SentinelOptions) -> Result<Arc<Sentinel>> {
-        let databases = (1..DATABASE_COUNT).map(|database| format!("db{database}"));
+        let databases = (1..LISTED_DATABASES).map(|database| format!("db{database}"));
         let sentinel = Arc::new(Sentinel {
             node: Arc::clone(node),
             names: Mutex::new(options.names.iter().cloned().chain(databases).collect()),
@@ -95,38 +104,53 @@ impl Sentinel {
     fn refresh(&self) {
         let view = self.node.current_view();
         let leaders = view.groups.iter().filter_map(|group| Some((group.group, leader(&view, group.group)?)));
-        self.last_leaders.lock().extend(leaders.clone().map(|(group, address)| (group, address.to_owned())));
-        self.named
-            .lock()
-            .extend(leaders.map(|(group, address)| ((group, address.to_owned()), Instant::now())));
+        self.last_leaders.lock().extend(leaders.map(|(group, address)| (group, address.to_owned())));
+        let databases: BTreeSet<u8> = self.names.lock().iter().map(|name| database_of(name)).collect();
+        let healthy_at = Instant::now();
+        for database in databases {
+            let Some(address) = leader_of_database(&view, database) else { continue };
+            let mut named = self.named.lock();
+            let node = named
+                .entry(address.to_owned())
+                .or_insert(NamedNode { databases: BTreeSet::new(), healthy_at });
+            node.databases.insert(database);
+            node.healthy_at = healthy_at;
+        }
         *self.view.write() = Arc::new(view);
     }
 
     fn probe_former_leaders(&self) {
         let view = self.view();
-        let has_successor =
-            |(group, address): &(u32, String)| leader(&view, *group).is_some_and(|now| now != address);
-        let former: Vec<_> =
-            self.named.lock().clone().into_iter().filter(|(key, _)| has_successor(key)).collect();
-        let probes = parallel_map(&former, |((_, address), _)| self.node.probe(address, PROBE_TIMEOUT));
-        for ((key, healthy_at), probe) in former.into_iter().zip(probes) {
+        let mut former: Vec<(String, NamedNode)> = self.named.lock().clone().into_iter().collect();
+        for (address, node) in &mut former {
+            node.databases
+                .retain(|database| leader_of_database(&view, *database).is_some_and(|now| now != address));
+        }
+        former.retain(|(_, node)| !node.databases.is_empty());
+        let probes = parallel_map(&former, |(address, _)| self.node.probe(address, PROBE_TIMEOUT));
+        for ((address, succeeded), probe) in former.into_iter().zip(probes) {
+            let mut named = self.named.lock();
+            let Some(node) = named.get_mut(&address) else { continue };
             match probe.map_err(|error| error.code()) {
-                Ok(()) => drop(self.named.lock().insert(key, Instant::now())),
-                Err(ErrorCode::NoQuorum) if healthy_at.elapsed() < UNHEALTHY_TIMEOUT => {}
+                Ok(()) => node.healthy_at = Instant::now(),
+                Err(ErrorCode::NoQuorum) if node.healthy_at.elapsed() < UNHEALTHY_TIMEOUT => {}
                 Err(_) => {
-                    self.named.lock().remove(&key);
-                    self.publish_switch(&view, key.0, &key.1);
+                    node.databases.retain(|database| !succeeded.databases.contains(database));
+                    named.retain(|_, node| !node.databases.is_empty());
+                    drop(named);
+                    self.publish_switch(&view, &succeeded.databases, &address);
                 }
             }
         }
     }
 
-    fn publish_switch(&self, view: &ClusterView, group: u32, old: &str) {
+    fn publish_switch(&self, view: &ClusterView, databases: &BTreeSet<u8>, old: &str) {
         let (old_host, old_port) = split(old);
-        let (host, port) = split(leader(view, group).unwrap_or_default());
         let names = self.names.lock();
-        let services = names.iter().filter(|name| group_of(view, name) == Some(group));
-        let messages = services.map(|name| format!("{name} {old_host} {old_port} {host} {port}"));
+        let messages = names.iter().filter(|name| databases.contains(&database_of(name))).map(|name| {
+            let (host, port) = split(leader_of_database(view, database_of(name)).unwrap_or_default());
+            format!("{name} {old_host} {old_port} {host} {port}")
+        });
         // Sending fails if there are no subscribers.
         let _ = self.switches.send(Arc::new(messages.collect()));
     }
@@ -153,8 +177,7 @@ impl Sentinel {
     }
 
     fn has_leader(&self, name: &str) -> bool {
-        let view = self.view();
-        group_of(&view, name).and_then(|group| leader(&view, group)).is_some()
+        leader_of_database(&self.view(), database_of(name)).is_some()
     }
 
     /// Blocks the thread of the Sentinel clients, so that they use at most a quarter of a CPU together.
@@ -284,12 +307,23 @@ impl Sentinel {
     }
 }
 
-/// Returns the group of the service `name`: the one that stores the database of that name, or else the first slot.
+/// Returns the database of the service `name`: 7 for `db7`, and 0 for any other kind of name.
+fn database_of(name: &str) -> u8 {
+    let number = name.strip_prefix("db").and_then(|number| number.parse().ok());
+    number.filter(|number| *number < DATABASE_COUNT).unwrap_or(0)
+}
+
+/// Returns the group that owns the first slot of `database`.
+fn owner(view: &ClusterView, database: u8) -> Option<u32> {
+    view.slots.owner(database_slot(database).unwrap_or(0))
+}
+
 fn group_of(view: &ClusterView, name: &str) -> Option<u32> {
-    match name.strip_prefix("db").and_then(|number| number.parse().ok()) {
-        Some(database @ 1..DATABASE_COUNT) => Some(view.group_of_key(&database_prefix(database))?.group),
-        _ => view.slots.owner(0),
-    }
+    owner(view, database_of(name))
+}
+
+fn leader_of_database(view: &ClusterView, database: u8) -> Option<&str> {
+    leader(view, owner(view, database)?)
 }
 
 fn leader(view: &ClusterView, group: u32) -> Option<&str> {
