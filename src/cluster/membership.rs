@@ -43,6 +43,8 @@ pub struct DesiredMembership {
     pub locations: BTreeMap<u64, Location>,
     /// The limit on the number of voters, if there is one.
     pub max_voters: Option<usize>,
+    /// See [`better_leaders`](super::leaders::better_leaders).
+    pub better_leaders: Vec<u64>,
 }
 
 /// Converts a worker or master index to its Raft ID.

@@ -6,7 +6,8 @@
 //!
 //! Workers report their state in heartbeats. [`overview`] combines these reports with the topology for
 //! operators, [`planning`] uses them to schedule slot migrations, and [`membership`] tells a group's leader
-//! which Raft configuration change to propose next. [`founding`] decides when servers create a cluster.
+//! which Raft configuration change to propose next. [`founding`] decides when servers create a cluster, and
+//! [`leaders`] which groups should be led from another host.
 //!
 //! # Invariants
 //!
@@ -19,6 +20,7 @@
 //! `client`.
 
 pub mod founding;
+pub mod leaders;
 pub mod membership;
 pub mod messages;
 pub mod overview;

@@ -17,10 +17,11 @@ use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::bootstrap::promote_worker;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{ArchiveStatus, ClusterView, MigrationPhase, Quarantine, WorkerReport};
+use crate::cluster::leaders::better_leaders;
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Keyspace};
-use crate::replica::{HistoryLimits, Replica, ReplicaOptions, ReplicaStats};
+use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::Router;
 use crate::store::data_dir::{DataDir, aside_path};
 use crate::store::identity::NodeKind;
@@ -164,7 +165,12 @@ impl Worker {
         if let Ok(replica) = self.store.replica()
             && awaits_slots(&replica).is_ok_and(|awaits| !awaits)
         {
-            replica.set_desired_membership(desired_membership(&view, assignment.group));
+            let mut desired = desired_membership(&view, assignment.group);
+            if replica.leader() == Leader::Local {
+                let better = better_leaders(&self.view(), assignment.group);
+                desired.better_leaders = better.into_iter().map(raft_id).collect();
+            }
+            replica.set_desired_membership(desired);
         }
     }
 

@@ -1,8 +1,10 @@
-//! Decides when a leader with a full disk, a slow disk or too little CPU transfers leadership. No I/O.
+//! Decides when a leader with a full disk, a slow disk or too little CPU transfers leadership, and when a
+//! healthy one may do so to spread the leaders over the hosts. No I/O.
 
 use super::space::Space;
 use crate::system::CpuHealth;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The typical duration of a sync is the median of this many.
 const SYNC_SAMPLES: usize = 9;
@@ -25,6 +27,12 @@ const SLOW_PERIOD_MS: u64 = 5000;
 const RETRY_MS: u64 = 10_000;
 /// After a handover that did not help, the new leader makes none until it has not been slow for this long.
 const FUTILE_PERIOD_MS: u64 = 60_000;
+/// How long a member on a less busy host must have been healthy before it is made the leader.
+const SPREAD_DELAY_MS: u64 = 20_000;
+/// The time between two such attempts of a member.
+const SPREAD_RETRY_MS: u64 = 600_000;
+/// For how long they pass over a member that was a slow leader. As a follower, it may look healthy.
+const DISTRUST_MS: u64 = 24 * 3_600_000;
 
 /// The condition of a member's disk and CPU.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +90,8 @@ struct Term {
     /// Until this time, a handover is known not to help.
     futile_until: u64,
     attempts: u32,
+    /// The healthy member on a less busy host, and since when it has been that.
+    relief: Option<(u64, u64)>,
 }
 
 /// A member's own health, and its attempts to hand over.
@@ -93,6 +103,9 @@ pub struct Handover {
     leader_bottleneck: Option<Bottleneck>,
     term: Term,
     last_attempt: Option<u64>,
+    last_spread: Option<u64>,
+    /// When each member was last seen to be a slow leader.
+    slow_leaders: BTreeMap<u64, u64>,
 }
 
 impl Handover {
@@ -124,7 +137,10 @@ impl Handover {
     }
 
     /// Records the health of the leader that this member follows.
-    pub fn follow(&mut self, leader: &Health) {
+    pub fn follow(&mut self, now: u64, id: u64, leader: &Health) {
+        if leader.bottleneck.is_some() {
+            self.slow_leaders.insert(id, now);
+        }
         self.leader_bottleneck = leader.bottleneck;
         self.health.bottleneck = None;
     }
@@ -167,6 +183,31 @@ impl Handover {
         self.last_attempt = Some(now);
         self.term.attempts += 1;
         Some((*successor, reason))
+    }
+
+    /// Returns the first of `preferred` that is fit to lead, once it has been so for some time. Call this whenever
+    /// [`Handover::successor`] has returned none, with the same `others`.
+    pub fn spread(&mut self, now: u64, preferred: &[u64], others: &[(u64, Health)]) -> Option<u64> {
+        self.slow_leaders.retain(|_, seen| now < *seen + DISTRUST_MS);
+        let is_well = |other: &Health| {
+            other.space == Space::Ample
+                && !other.cpu.is_starved_beside(&self.health.cpu)
+                && !other.is_slower_than(&self.health, Bottleneck::Disk)
+        };
+        let is_fit = |id: &u64| {
+            !self.slow_leaders.contains_key(id)
+                && others.iter().any(|(other, health)| other == id && is_well(health))
+        };
+        let candidate = preferred.iter().copied().find(is_fit);
+        if self.term.relief.map(|(id, _)| id) != candidate {
+            self.term.relief = candidate.map(|id| (id, now));
+        }
+        let (successor, since) = self.term.relief?;
+        if now < since + SPREAD_DELAY_MS || self.last_spread.is_some_and(|at| now < at + SPREAD_RETRY_MS) {
+            return None;
+        }
+        self.last_spread = Some(now);
+        Some(successor)
     }
 
     /// Updates [`Health::bottleneck`] of this leader.
@@ -247,11 +288,27 @@ mod tests {
         assert_eq!(failed, [(5000, 1), (15_000, 1), (35_000, 1), (75_000, 1)]);
 
         let mut successor = Handover::default();
-        successor.follow(&Health { bottleneck: Some(Bottleneck::Disk), ..slow[0] });
+        successor.follow(0, 1, &Health { bottleneck: Some(Bottleneck::Disk), ..slow[0] });
         assert_eq!(attempts(&mut successor, slow, 0..500_000), []);
         assert_eq!(successor.health.bottleneck, Some(Bottleneck::Disk), "the status must tell");
         assert_eq!(attempts(&mut successor, well, 500_000..600_000), []);
         assert_eq!(attempts(&mut successor, slow, 600_000..610_000), [(605_000, 1)]);
+    }
+
+    #[test]
+    fn leaders_spread_rarely_and_only_to_healthy_members() {
+        let spreads = |mut handover: Handover, first: Health| -> Vec<(u64, u64)> {
+            let others = [(1, first), (2, disk(Ample, 3))];
+            let times = (0..SPREAD_RETRY_MS).step_by(1000);
+            times.filter_map(|now| Some((now, handover.spread(now, &[1, 2], &others)?))).collect()
+        };
+        assert_eq!(spreads(Handover::default(), disk(Ample, 3)), [(SPREAD_DELAY_MS, 1)]);
+        for sick in [disk(Low, 3), disk(Ample, 300), cpu(80, 3, 3)] {
+            assert_eq!(spreads(Handover::default(), sick), [(SPREAD_DELAY_MS, 2)]);
+        }
+        let mut successor = Handover::default();
+        successor.follow(0, 1, &Health { bottleneck: Some(Bottleneck::Cpu), ..Health::default() });
+        assert_eq!(spreads(successor, disk(Ample, 3)), [(SPREAD_DELAY_MS, 2)], "member 1 has handed over");
     }
 
     #[test]

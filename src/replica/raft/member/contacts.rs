@@ -112,7 +112,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         if header.leads_quorum {
             self.observe_commit(now, from, header.commit.index);
-            self.handover.follow(&header.health);
+            self.handover.follow(now, from, &header.health);
         }
     }
 
@@ -333,16 +333,22 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         spaces.into_iter().rev().take(voters.len() / 2).min().unwrap_or_default()
     }
 
-    /// Returns a transfer of leadership if this leader holds its group back.
+    /// Returns a transfer of leadership if this leader holds its group back, or if its host leads too many groups.
     pub(super) fn hand_over(&mut self, now: u64, current: &CurrentMembership) -> Option<MembershipChange> {
         let is_ready = |id: &u64| {
             current.voters.contains(id) && current.peers.get(id).is_some_and(|peer| peer.caught_up)
         };
         let others = self.keeping_up(now).into_iter().filter(is_ready);
-        let others = others.map(|id| (id, self.contacts.heard[&id].header.health)).collect();
-        let (successor, reason) =
-            self.handover.successor(now, self.core.term(), others, current.voters.len() / 2 + 1)?;
-        log::warn!("this node hands over the leadership, because {reason}");
+        let others: Vec<_> = others.map(|id| (id, self.contacts.heard[&id].header.health)).collect();
+        let quorum = current.voters.len() / 2 + 1;
+        if let Some((successor, reason)) =
+            self.handover.successor(now, self.core.term(), others.clone(), quorum)
+        {
+            log::warn!("this node hands over the leadership, because {reason}");
+            return Some(MembershipChange::TransferLeader(successor));
+        }
+        let successor = self.handover.spread(now, &self.desired.as_ref()?.better_leaders, &others)?;
+        log::info!("this node hands over the leadership, because its host leads more groups than another");
         Some(MembershipChange::TransferLeader(successor))
     }
 }
