@@ -3,8 +3,8 @@
 use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries};
 use super::topology::round_down_to_odd;
 use crate::api::{
-    FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, WorkerReport,
-    WorkerStatus,
+    FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, SlotSet,
+    WorkerReport, WorkerStatus,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub fn count_groups(status: &MasterStatus) -> [(&'static str, u64); 4] {
     use GroupState::{Degraded, Healthy, Unavailable, Unknown};
     let count =
-        |state| status.groups.iter().filter(|group| group.slots > 0 && group.state == state).count() as u64;
+        |state| status.groups.iter().filter(|group| group.has_slots() && group.state == state).count() as u64;
     [("healthy", Healthy), ("degraded", Degraded), ("unavailable", Unavailable), ("unknown", Unknown)]
         .map(|(name, state)| (name, count(state)))
 }
@@ -27,11 +27,11 @@ pub fn is_settled(status: &MasterStatus) -> bool {
         && status.voters.iter().all(is_current)
 }
 
-/// Builds the status of `group`, which owns `slots` slots. `workers` must be sorted by index. `settled_epoch` is the
+/// Builds the status of `group`, which owns `slots`. `workers` must be sorted by index. `settled_epoch` is the
 /// epoch of the topology, unless the group takes part in a migration.
 pub fn group_status(
     group: &GroupView,
-    slots: u16,
+    slots: &SlotSet,
     settled_epoch: Option<u64>,
     workers: &[WorkerStatus],
 ) -> GroupStatus {
@@ -66,7 +66,7 @@ pub fn group_status(
     };
     let critical_domains = assessment.critical_domains();
     let has_other_slots = leader_report.is_some_and(|report| {
-        Some(report.epoch) == settled_epoch && !report.awaiting_slots && report.slots.count() != slots
+        Some(report.epoch) == settled_epoch && !report.awaiting_slots && report.slots != *slots
     });
     let (mut state, mut fault_tolerance) = assessment.verdict();
     if has_other_slots {
@@ -74,12 +74,13 @@ pub fn group_status(
         fault_tolerance =
             "unavailable: its data and the topology are from either side of a migration; restore a backup"
                 .to_owned();
-    } else if slots == 0 {
+    } else if slots.is_empty() {
         fault_tolerance = "no slots assigned".to_owned();
     }
     GroupStatus {
         group: group.group,
-        slots,
+        slots: slots.hash_count(),
+        databases: slots.databases().count() as u8,
         keys: size_report.and_then(|report| report.keys),
         bytes: size_report.and_then(|report| report.bytes),
         leader,
@@ -93,7 +94,7 @@ pub fn group_status(
         voters,
         members: members.iter().map(|member| member.index).collect(),
         draining: group.draining,
-        waiting_reason: None,
+        obstacles: Vec::new(),
         migration: None,
         archive: size_report.and_then(|report| report.archive),
     }
@@ -469,7 +470,7 @@ mod tests {
                 report.voters = vec![0, 1, 2];
                 report.leader = leader;
             }
-            let status = group_status(&group, 1, None, &workers);
+            let status = group_status(&group, &SlotSet::all(), None, &workers);
             (status.state, status.advice.is_empty())
         };
         assert_eq!(
@@ -575,27 +576,32 @@ mod tests {
         workers[3].report.as_mut().unwrap().incarnation = 7;
         let view = |index| MemberView { index, ..MemberView::default() };
         let group = GroupView::new(0, None, (0..4).map(view).collect());
-        let status = group_status(&group, 16384, None, &workers);
+        let status = group_status(&group, &SlotSet::all(), None, &workers);
         assert_eq!((status.leader, status.keys), (Some(1), Some(9)));
         assert_eq!((status.voters.as_slice(), status.learners.as_slice()), (&[0, 1, 2][..], &[3][..]));
         assert_eq!(status.fault_tolerance, "tolerates 1 failure among 3 voters");
         let mut crowded = workers.clone();
         crowded[2].entry.location.host = "h0".into();
-        let describe = |workers: &[WorkerStatus]| group_status(&group, 16384, None, workers).fault_tolerance;
+        let describe =
+            |workers: &[WorkerStatus]| group_status(&group, &SlotSet::all(), None, workers).fault_tolerance;
         assert_eq!(describe(&crowded), "tolerates 1 failure among 3 voters, but not the loss of host h0");
         crowded.iter_mut().for_each(|worker| worker.entry.location.zone = Some("a".into()));
         assert!(describe(&crowded).ends_with("but not the loss of zone a"));
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
-        assert!(group_status(&group, 16384, None, &workers).fault_tolerance.starts_with("membership change"));
+        assert!(
+            group_status(&group, &SlotSet::all(), None, &workers)
+                .fault_tolerance
+                .starts_with("membership change")
+        );
         workers[1].report.as_mut().unwrap().outgoing_voters.clear();
         // After the leader fails, a follower still reports it as the leader, and the last configuration that the
         // failed leader reported is still the most recent one.
         workers[1].alive = Some(false);
-        let status = group_status(&group, 16384, None, &workers);
+        let status = group_status(&group, &SlotSet::all(), None, &workers);
         assert_eq!((status.leader, status.voters.len(), status.keys), (None, 3, Some(8)));
         assert!(status.fault_tolerance.starts_with("unavailable: no leader"));
         workers.iter_mut().for_each(|worker| worker.alive = Some(false));
-        assert_eq!(group_status(&group, 16384, None, &workers).keys, None);
+        assert_eq!(group_status(&group, &SlotSet::all(), None, &workers).keys, None);
     }
 
     #[test]

@@ -1,141 +1,49 @@
-//! Slot placement and migration scheduling for the master leader.
+//! Placement and migration scheduling for the master leader.
 //!
 //! [`next_commands`] derives topology commands from the topology and the latest heartbeats: it records
 //! migrations as switched or done, starts new ones, and removes the members of drained groups. [`plan`]
 //! previews the migrations without starting them.
 //!
-//! Each group gets an equal share of the slots, to within one slot, and only surplus slots move. By default,
-//! a group receives no slots while it has fewer voters than any group that owns slots, because the moved slots
-//! would have fewer replicas. Such a group keeps the slots that it has, up to an equal share, and waits for more
-//! members.
+//! Both fill in a `draft` of the cluster, first with the operator's `orders`, which always apply, and then with the moves
+//! that `balance` the groups. Those need an occasion: a new group, `catstore rebalance`, or a disk that is 75% full.
+//!
+//! # Invariants
+//!
+//! - A move fits on every member of its target (`capacity`).
+//! - A database is never split, except for database 0 if it may spread.
+//! - A group gets no share while it has fewer voters than any group that owns slots, unless the operator accepts that.
+//! - While the sizes stay the same, the moves come to an end.
 //!
 //! All functions are pure. Groups run migrations independently of the masters, so a master that was offline can
 //! catch up using only the latest heartbeats.
 
+mod balance;
+mod capacity;
+mod draft;
+mod explain;
+mod orders;
+
+pub use capacity::{Disk, migration_floor};
+pub use explain::describe_slots;
+
 use super::reports::{latest_config_report, reported_leader};
 use super::topology::round_down_to_odd;
 use super::topology::{RebalanceOptions, Topology, TopologyCommand};
-use crate::api::slots::SlotTable;
+use crate::api::slots::database_slots;
 use crate::api::{
-    MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, Plan, PlannedMigration, SlotSet,
-    SlotSpan, WorkerReport,
+    DatabaseSettings, MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, Obstacle, Plan,
+    PlannedMigration, SlotSet, WorkerReport,
 };
+use crate::error::Result;
+use balance::Scope;
+use draft::{Draft, Goal, NEGLIGIBLE_BYTES, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The state of a group, as passed to [`balance_slots`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
-    /// The group ID.
-    pub group: u32,
-    /// The number of voters. If it is unknown, the group keeps its current slots.
-    pub voters: Option<usize>,
-    /// The number of members.
-    pub members: usize,
-    /// Whether the group has a leader that can send or receive slots now.
-    pub ready: bool,
-    /// Whether the group has an active migration. A busy group is still assigned a share of the slots, but cannot
-    /// start another migration.
-    pub busy: bool,
-    /// Whether the group must give up all of its slots.
-    pub draining: bool,
-}
+/// The options of a rebalance that no operator has requested.
+const AUTOMATIC: RebalanceOptions = RebalanceOptions { accept_fewer_copies: false };
 
-/// Computes each group's target slot count and the migrations that can start now.
-///
-/// The algorithm is greedy: it repeatedly moves one slot from the group with the most slots to the eligible
-/// group with the fewest. Slots of groups that are not in `candidates` stay in place.
-pub fn balance_slots(table: &SlotTable, candidates: &[Candidate], accept_fewer_copies: bool) -> Plan {
-    // A group that is down still gets a share, so that an outage does not move slots back and forth. The exception
-    // is during a drain, when such groups are skipped so that they do not block it.
-    let any_draining = candidates.iter().any(|candidate| candidate.draining);
-    let participates = |candidate: &&Candidate| {
-        candidate.voters.is_some()
-            && (candidate.ready || candidate.busy || candidate.draining || !any_draining)
-    };
-    let participants: Vec<&Candidate> = candidates.iter().filter(participates).collect();
-    let counts = table.counts();
-    let owners =
-        participants.iter().filter(|candidate| counts.contains_key(&candidate.group) && !accept_fewer_copies);
-    let required_voters = owners.filter_map(|candidate| candidate.voters).max().unwrap_or_default();
-    let can_receive =
-        |candidate: &Candidate| !candidate.draining && candidate.voters >= Some(required_voters);
-    let owned = |candidate: &Candidate| counts.get(&candidate.group).copied().unwrap_or_default();
-    let mut shares: BTreeMap<u32, u16> =
-        candidates.iter().map(|candidate| (candidate.group, owned(candidate))).collect();
-    // `sources` and `targets` identify each participant by its index in `participants`, which also breaks ties.
-    let source_rank =
-        |position: usize, share: u16| (participants[position].draining && share > 0, share, position);
-    let mut sources = BTreeSet::new();
-    let mut targets = BTreeSet::new();
-    for (position, candidate) in participants.iter().enumerate() {
-        sources.insert(source_rank(position, owned(candidate)));
-        targets.extend(can_receive(candidate).then_some((owned(candidate), position)));
-    }
-    while let (Some(&(must_give, most, from)), Some(&(fewest, to))) = (sources.last(), targets.first())
-        && (must_give || most > fewest + 1)
-    {
-        for (position, before, after) in [(from, most, most - 1), (to, fewest, fewest + 1)] {
-            shares.insert(participants[position].group, after);
-            sources.remove(&source_rank(position, before));
-            sources.insert(source_rank(position, after));
-            if targets.remove(&(before, position)) {
-                targets.insert((after, position));
-            }
-        }
-    }
-    let fair_share = participants.iter().map(|candidate| shares[&candidate.group]).max().unwrap_or_default();
-    let is_underfilled = |candidate: &&&Candidate| {
-        !candidate.draining && !can_receive(candidate) && shares[&candidate.group] + 1 < fair_share
-    };
-    let waiting_groups =
-        participants.iter().filter(is_underfilled).map(|Candidate { group, members, .. }| {
-            let text = match required_voters.saturating_sub(*members) {
-                0 => format!("group {group} needs {required_voters} voters before it receives slots"),
-                1 => format!("group {group} needs 1 more member before it receives slots"),
-                missing => format!("group {group} needs {missing} more members before it receives slots"),
-            };
-            (*group, text)
-        });
-    let waiting_groups = waiting_groups.collect();
-    Plan {
-        migrations: plan_migrations(table, candidates, &shares),
-        waiting_groups,
-        target_slots: shares,
-        ..Plan::default()
-    }
-}
-
-/// Plans migrations among the idle groups, repeatedly pairing the largest surplus with the largest deficit.
-fn plan_migrations(
-    table: &SlotTable,
-    candidates: &[Candidate],
-    shares: &BTreeMap<u32, u16>,
-) -> Vec<PlannedMigration> {
-    let mut table = table.clone();
-    let counts = table.counts();
-    let surplus =
-        |group| i32::from(counts.get(&group).copied().unwrap_or_default()) - i32::from(shares[&group]);
-    let idle = candidates.iter().filter(|candidate| candidate.ready && !candidate.busy);
-    let mut surplus: Vec<(i32, u32)> =
-        idle.map(|candidate| (surplus(candidate.group), candidate.group)).collect();
-    let mut migrations = Vec::new();
-    loop {
-        surplus.sort_unstable();
-        let [(to_surplus, to), .., (from_surplus, from)] = surplus.as_mut_slice() else { return migrations };
-        let count = (*from_surplus).min(-*to_surplus);
-        if count <= 0 {
-            return migrations;
-        }
-        *from_surplus -= count;
-        *to_surplus += count;
-        // Take the highest slots to limit fragmentation.
-        let owned = table.slots_of(*from);
-        let last = owned.iter().skip(usize::from(owned.count()) - count as usize);
-        let slots = SlotSet::from_spans(last.map(|slot| SlotSpan { first: slot, last: slot }));
-        table.assign(&slots, *to);
-        migrations.push(PlannedMigration { from: *from, to: *to, slots, keys: 0, bytes: 0 });
-    }
-}
+/// The reports of the groups, by ID.
+pub type Reports = BTreeMap<u32, GroupReports>;
 
 /// The relevant reports from a group's current incarnation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -144,6 +52,19 @@ pub struct GroupReports {
     pub leader: Option<WorkerReport>,
     /// The report with the latest Raft configuration, even if its sender is now down.
     pub latest_config: Option<WorkerReport>,
+    /// The disks of the members, unless they have been down for longer than `--dead-after`.
+    pub disks: Vec<Disk>,
+}
+
+impl GroupReports {
+    /// Returns the report that knows the most about the group's data.
+    fn latest(&self) -> Option<&WorkerReport> {
+        self.leader.as_ref().or(self.latest_config.as_ref())
+    }
+
+    fn refuses_migrations(&self) -> bool {
+        self.disks.iter().any(|disk| disk.refuses_migrations)
+    }
 }
 
 /// Groups worker reports by group ID. Groups without reports are omitted.
@@ -152,7 +73,7 @@ pub struct GroupReports {
 pub fn collect_reports<'a>(
     topology: &Topology,
     heartbeats: impl IntoIterator<Item = (&'a WorkerReport, bool)>,
-) -> BTreeMap<u32, GroupReports> {
+) -> Reports {
     let mut groups: BTreeMap<u32, Vec<(&WorkerReport, bool)>> = BTreeMap::new();
     for (report, alive) in heartbeats.into_iter().filter(|(report, _)| topology.is_member(report)) {
         groups.entry(report.group).or_default().push((report, alive));
@@ -162,30 +83,39 @@ pub fn collect_reports<'a>(
         let leader = reported_leader(live());
         let leader = live().find(|report| Some(report.index) == leader && report.role == "leader");
         let latest = latest_config_report(heartbeats.iter().map(|(report, _)| *report));
-        GroupReports { leader: leader.cloned(), latest_config: latest.cloned() }
+        let present =
+            heartbeats.iter().filter(|(report, alive)| *alive || !topology.workers[&report.index].dead);
+        let disks = present.map(|(report, _)| Disk::of(report)).collect();
+        GroupReports { leader: leader.cloned(), latest_config: latest.cloned(), disks }
     };
     groups.into_iter().map(|(group, heartbeats)| (group, summarize(heartbeats))).collect()
 }
 
-fn leader(reports: &BTreeMap<u32, GroupReports>, group: u32) -> Option<&WorkerReport> {
+fn leader(reports: &Reports, group: u32) -> Option<&WorkerReport> {
     reports.get(&group)?.leader.as_ref()
 }
 
+fn progress_of<'a>(task: &MigrationTask, reports: &'a Reports) -> Option<&'a MigrationProgress> {
+    leader(reports, task.from)?.migration.as_ref().filter(|progress| progress.id == task.id)
+}
+
+fn slots_of(databases: Vec<u8>) -> SlotSet {
+    SlotSet::from_spans(databases.into_iter().flat_map(|database| database_slots(database).spans().to_vec()))
+}
+
 /// Returns the commands that the master leader should propose now.
-pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
-    let mut commands: Vec<TopologyCommand> =
-        topology.migrations.values().filter_map(|task| migration_update(task, reports)).collect();
-    let starts = if topology.forming.is_some() { Vec::new() } else { start_commands(topology, reports) };
-    // A rebalance is not finished while a group has no leader: it may still have slots to send or receive.
-    let mut groups = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
-    let is_finished = starts.is_empty() && topology.migrations.is_empty();
-    if topology.requested_rebalance.is_some()
-        && is_finished
-        && groups.all(|group| leader(reports, group).is_some())
-    {
-        commands.push(TopologyCommand::Rebalance(None));
+pub fn next_commands(topology: &Topology, reports: &Reports) -> Vec<TopologyCommand> {
+    let mut commands = Vec::new();
+    for task in topology.migrations.values() {
+        if let Some(update) = migration_update(task, reports) {
+            commands.push(update);
+        } else if !task.switched && !task.cancelled && must_cancel(topology, reports, task) {
+            commands.push(TopologyCommand::CancelMigration { id: task.id });
+        }
     }
-    commands.extend(starts);
+    if topology.forming.is_none() {
+        commands.extend(start_commands(topology, reports));
+    }
     commands.extend(
         drained_members(topology, reports)
             .map(|index| TopologyCommand::DrainMember { index, accept_fewer_copies: true }),
@@ -195,7 +125,7 @@ pub fn next_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>)
 
 /// Returns whether all servers that created the cluster have joined it, and its groups have all their voters.
 /// `master_voters` is the number of masters that vote, outside a joint configuration.
-pub fn has_formed(topology: &Topology, reports: &BTreeMap<u32, GroupReports>, master_voters: usize) -> bool {
+pub fn has_formed(topology: &Topology, reports: &Reports, master_voters: usize) -> bool {
     let sizes = topology.group_sizes();
     let founders = topology.forming.unwrap_or_default();
     let is_complete = |(group, members): (&u32, &usize)| {
@@ -222,14 +152,11 @@ pub fn has_formed(topology: &Topology, reports: &BTreeMap<u32, GroupReports>, ma
 
 /// Returns the command that records a migration's progress, if the topology is behind. If the target reports that
 /// it owns the slots, this takes precedence over the source's report.
-pub(super) fn migration_update(
-    task: &MigrationTask,
-    reports: &BTreeMap<u32, GroupReports>,
-) -> Option<TopologyCommand> {
+pub(super) fn migration_update(task: &MigrationTask, reports: &Reports) -> Option<TopologyCommand> {
     let id = task.id;
     let source = leader(reports, task.from);
     let received = leader(reports, task.to).is_some_and(|target| target.last_incoming_migration == Some(id));
-    let progress = source.and_then(|source| source.migration.as_ref()).filter(|progress| progress.id == id);
+    let progress = progress_of(task, reports);
     let aborted = match (progress, source) {
         (Some(MigrationProgress { phase: MigrationPhase::Done, aborted, .. }), _) => *aborted,
         // The source no longer reports the migration, so infer the outcome from the slots that it owns.
@@ -245,62 +172,71 @@ pub(super) fn migration_update(
     Some(TopologyCommand::MigrationDone { id, aborted: aborted && !received })
 }
 
-/// Returns the migrations to start now. Both groups must be idle and know their slot assignment.
-fn start_commands(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<TopologyCommand> {
-    let mut busy = BTreeSet::new();
-    let mut starts = Vec::new();
-    for PlannedMigration { from, to, slots, .. } in placement(topology, reports).migrations {
-        let knows_slots = |group| leader(reports, group).is_some_and(|leader| !leader.awaiting_slots);
-        let owns = leader(reports, from).is_some_and(|leader| slots.difference(&leader.slots).is_empty());
-        if owns && knows_slots(from) && knows_slots(to) && !busy.contains(&from) && !busy.contains(&to) {
-            busy.extend([from, to]);
-            starts.push(TopologyCommand::StartMigration { from, to, slots });
+/// Returns whether a member of the target has run short of disk space, or the migration takes a database away from its pin.
+fn must_cancel(topology: &Topology, reports: &Reports, task: &MigrationTask) -> bool {
+    let must_stay = |(database, settings): (&u8, &DatabaseSettings)| {
+        settings.pinned_to == Some(task.from) && task.slots.overlaps(&database_slots(*database))
+    };
+    reports.get(&task.to).is_some_and(GroupReports::refuses_migrations)
+        || !topology.group(task.from).draining && topology.databases.iter().any(must_stay)
+}
+
+/// Returns the migrations to start now, and the command that begins or ends a rebalance.
+fn start_commands(topology: &Topology, reports: &Reports) -> Vec<TopologyCommand> {
+    let mut draft = Draft::new(topology, reports, accepts_fewer_copies(topology));
+    let has_new_group = draft.targets().iter().any(|group| draft.groups[group].slots.is_empty());
+    let is_requested = topology.requested_rebalance.is_some();
+    let scope = if is_requested || topology.settings.rebalance && has_new_group {
+        Scope::Everywhere
+    } else if topology.settings.rebalance {
+        Scope::OffFullDisks
+    } else {
+        Scope::Nowhere
+    };
+    draft.follow_orders();
+    draft.balance(scope);
+
+    // A group is new only until its first migration, so the topology has to remember the occasion.
+    let mut commands = Vec::new();
+    let mut idle: BTreeSet<u32> =
+        draft.groups.keys().copied().filter(|group| is_idle(topology, reports, *group)).collect();
+    let may_continue =
+        idle.len() < draft.groups.len() || reports.values().any(GroupReports::refuses_migrations);
+    if is_requested && draft.moves.is_empty() && !may_continue {
+        commands.push(TopologyCommand::Rebalance(None));
+    } else if !is_requested && scope == Scope::Everywhere && !draft.moves.is_empty() {
+        commands.push(TopologyCommand::Rebalance(Some(AUTOMATIC)));
+    }
+
+    for PlannedMigration { from, to, slots, .. } in draft.moves {
+        if idle.contains(&from)
+            && idle.contains(&to)
+            && slots.difference(&topology.slots.slots_of(from)).is_empty()
+        {
+            idle.remove(&from);
+            idle.remove(&to);
+            commands.push(TopologyCommand::StartMigration { from, to, slots });
         }
     }
-    starts
+    commands
 }
 
-/// Computes the target placement and the migrations that could start alongside the active ones. Unless
-/// rebalancing is enabled or was requested, only migrations from draining groups are included.
-pub fn placement(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Plan {
-    let accept_fewer_copies = topology.requested_rebalance.is_some_and(|options| options.accept_fewer_copies);
-    let mut plan =
-        balance_slots(&projected_table(topology), &candidates(topology, reports), accept_fewer_copies);
-    let is_rebalancing = topology.settings.rebalance || topology.requested_rebalance.is_some();
-    plan.migrations.retain(|planned| is_rebalancing || topology.group(planned.from).draining);
-    plan
+fn accepts_fewer_copies(topology: &Topology) -> bool {
+    topology.requested_rebalance.is_some_and(|options| options.accept_fewer_copies)
 }
 
-/// Returns the slot table as it will be once the active migrations complete.
-fn projected_table(topology: &Topology) -> SlotTable {
-    let mut table = topology.slots.clone();
-    for task in topology.migrations.values().filter(|task| !task.cancelled) {
-        table.assign(&task.slots, task.to);
-    }
-    table
-}
-
-/// Returns a candidate for each group that is not dissolved.
-fn candidates(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<Candidate> {
-    let ids = topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved);
-    let is_idle = |leader: &WorkerReport| {
-        leader.migration.as_ref().is_none_or(|progress| progress.phase == MigrationPhase::Done)
-    };
-    let sizes = topology.group_sizes();
-    let candidate = |group| Candidate {
-        group,
-        voters: reports.get(&group).and_then(|known| Some(known.latest_config.as_ref()?.voters.len())),
-        members: sizes.get(&group).copied().unwrap_or_default(),
-        ready: leader(reports, group).is_some_and(is_idle),
-        busy: topology.migration_of(group).is_some(),
-        draining: topology.group(group).draining,
-    };
-    ids.map(candidate).collect()
+/// Returns whether `group` can start a migration, and has reported its sizes since the last one.
+fn is_idle(topology: &Topology, reports: &Reports, group: u32) -> bool {
+    let Some(leader) = leader(reports, group) else { return false };
+    topology.migration_of(group).is_none()
+        && leader.migration.as_ref().is_none_or(|progress| progress.phase == MigrationPhase::Done)
+        && !leader.awaiting_slots
+        && leader.slots == topology.slots.slots_of(group)
 }
 
 /// Returns the members of draining groups that have no slots left. The group's leader must confirm that it has no
 /// slots, unless all members are dead.
-fn drained_members(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> impl Iterator<Item = u32> {
+fn drained_members(topology: &Topology, reports: &Reports) -> impl Iterator<Item = u32> {
     let is_empty = |group: u32| topology.slots.count(group) == 0 && topology.migration_of(group).is_none();
     let is_confirmed = |group: u32| match leader(reports, group) {
         Some(leader) => leader.slots.is_empty() && leader.has_replica(),
@@ -312,39 +248,115 @@ fn drained_members(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -
 }
 
 /// Returns the unfinished migrations with the progress reported by their sources.
-pub fn active_migrations(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Vec<MigrationStatus> {
-    let status = |task: &MigrationTask| {
-        let progress = leader(reports, task.from).and_then(|leader| leader.migration.clone());
-        MigrationStatus { task: task.clone(), progress: progress.filter(|progress| progress.id == task.id) }
+pub fn active_migrations(topology: &Topology, reports: &Reports) -> Vec<MigrationStatus> {
+    let status = |task: &MigrationTask| MigrationStatus {
+        task: task.clone(),
+        subject: describe_slots(topology, reports, &task.slots),
+        progress: progress_of(task, reports).cloned(),
     };
     topology.migrations.values().map(status).collect()
 }
 
-/// Previews a rebalance. If `rebalance` is `None`, only migrations from draining groups are planned.
-pub fn plan(
-    topology: &Topology,
-    reports: &BTreeMap<u32, GroupReports>,
-    rebalance: Option<RebalanceOptions>,
-) -> Plan {
-    let mut candidates = candidates(topology, reports);
-    candidates.iter_mut().for_each(|candidate| candidate.busy = false);
-    let accept_fewer_copies =
-        rebalance.or(topology.requested_rebalance).is_some_and(|options| options.accept_fewer_copies);
-    let mut plan = balance_slots(&projected_table(topology), &candidates, accept_fewer_copies);
-    plan.migrations.retain(|planned| rebalance.is_some() || topology.group(planned.from).draining);
-    for PlannedMigration { from, slots, keys, bytes, .. } in &mut plan.migrations {
-        let report =
-            reports.get(from).and_then(|group| group.leader.as_ref().or(group.latest_config.as_ref()));
-        let owned = topology.slots.count(*from).max(slots.count());
-        let fraction = f64::from(slots.count()) / f64::from(owned);
-        let share = |total: Option<u64>| (total.unwrap_or_default() as f64 * fraction) as u64;
-        *keys = share(report.and_then(|report| report.keys));
-        *bytes = share(report.and_then(|report| report.bytes));
+/// Previews a rebalance. If `rebalance` is `None`, only the operator's orders are planned.
+pub fn plan(topology: &Topology, reports: &Reports, rebalance: Option<RebalanceOptions>) -> Plan {
+    let options = rebalance.or(topology.requested_rebalance).unwrap_or(AUTOMATIC);
+    let mut draft = Draft::new(topology, reports, options.accept_fewer_copies);
+    draft.follow_orders();
+    draft.balance(if rebalance.is_some() { Scope::Everywhere } else { Scope::Nowhere });
+    let mut obstacles = draft.obstacles();
+    if rebalance.is_some() {
+        obstacles.extend(draft.empty_groups());
     }
-    plan.running = active_migrations(topology, reports);
-    let groups = candidates.iter().map(|candidate| candidate.group);
-    plan.leaderless_groups = groups.filter(|group| leader(reports, *group).is_none()).collect();
-    plan
+    for planned in &mut draft.moves {
+        planned.subject = describe_slots(topology, reports, &planned.slots);
+    }
+    Plan {
+        migrations: draft.moves,
+        running: active_migrations(topology, reports),
+        obstacles,
+        leaderless_groups: draft
+            .groups
+            .into_keys()
+            .filter(|group| leader(reports, *group).is_none())
+            .collect(),
+        is_rebalancing: topology.requested_rebalance.is_some(),
+    }
+}
+
+/// Explains, for the status, which orders are stuck and which groups lack their share.
+pub fn obstacles(topology: &Topology, reports: &Reports) -> Vec<Obstacle> {
+    let mut draft = Draft::new(topology, reports, accepts_fewer_copies(topology));
+    draft.follow_orders();
+    let mut empty = draft.targets();
+    empty.retain(|group| draft.groups[group].load < NEGLIGIBLE_BYTES);
+    draft.balance(Scope::Everywhere);
+    let mut obstacles = draft.obstacles();
+    obstacles.extend(draft.empty_groups());
+    for group in empty {
+        if topology.requested_rebalance.is_none() && draft.groups[&group].load >= 2 * NEGLIGIBLE_BYTES {
+            let detail = format!("group {group} is empty");
+            obstacles.push(Obstacle {
+                group,
+                detail,
+                advice: vec!["give it its share: catstore rebalance".into()],
+            });
+        }
+    }
+    obstacles
+}
+
+/// Checks that `database` can be pinned or gathered as `settings` say. An election or a promotion of learners only
+/// delays that.
+///
+/// # Errors
+///
+/// `Conflict` if the target is draining, or has too little disk space or too few members.
+pub fn check_placement(
+    topology: &Topology,
+    reports: &Reports,
+    database: u8,
+    settings: &DatabaseSettings,
+) -> Result<()> {
+    let mut topology = topology.clone();
+    topology.databases.insert(database, settings.clone());
+    let mut draft = Draft::new(&topology, reports, accepts_fewer_copies(&topology));
+    draft.follow_orders();
+    let goal = Goal::Place(database);
+    match draft.refusals.get(&goal).copied() {
+        None | Some(Refusal::NoLeader { .. }) => Ok(()),
+        Some(Refusal::Voters { target, required }) if topology.members(target).count() >= required => Ok(()),
+        Some(refusal) => Err(draft.error(goal, refusal)),
+    }
+}
+
+/// Checks that the other groups have room for the data of `group`, which `topology` marks as draining.
+///
+/// # Errors
+///
+/// `Conflict`, with the sizes, if they have not.
+pub fn check_drain(topology: &Topology, reports: &Reports, group: u32) -> Result<()> {
+    let mut draft = Draft::new(topology, reports, accepts_fewer_copies(topology));
+    draft.follow_orders();
+    // The new drain may also take the room that an earlier one is counting on.
+    let others = draft.groups.keys().copied().filter(|other| *other != group);
+    for goal in [group].into_iter().chain(others).map(Goal::Drain) {
+        if let Some(refusal @ Refusal::Room { .. }) = draft.refusals.get(&goal) {
+            return Err(draft.error(goal, *refusal));
+        }
+    }
+    Ok(())
+}
+
+/// Ranks the groups for a new database: by their free bytes, less the share of their capacity that they have filled, which
+/// tells groups on one volume apart. Groups that cannot receive data now are omitted.
+pub fn room_by_group(topology: &Topology, reports: &Reports) -> BTreeMap<u32, u64> {
+    let draft = Draft::new(topology, reports, false);
+    let room = |id: u32| {
+        let group = &draft.groups[&id];
+        let unused = group.capacity.saturating_sub(group.load);
+        (id, capacity::scale(draft.room(id).bytes.min(group.capacity), unused, group.capacity))
+    };
+    draft.targets().into_iter().map(room).collect()
 }
 
 #[cfg(test)]

@@ -114,7 +114,7 @@ pub enum CliCommand {
     /// Restarts its group from that replica, which may lose acknowledged writes. If the masters have lost their quorum
     /// too, the server replaces them. Without --accept-data-loss, only reports what may be lost.
     Promote(maintenance::PromoteArgs),
-    /// Distribute slots evenly across groups
+    /// Distribute the data evenly across groups
     Rebalance(rebalance::Args),
     /// Remove a server or worker from its group, or a group from the cluster
     Drain(rebalance::DrainArgs),

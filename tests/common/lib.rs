@@ -255,14 +255,15 @@ pub fn all_workers_alive(master: &Node) -> bool {
     status["workers"].as_array().expect("workers").iter().all(|worker| worker["alive"] == true)
 }
 
-/// Returns the `(group, slot count)` pairs and the number of active migrations, as seen by the node on
+/// Returns the `(group, number of hash slots)` pairs and the number of active migrations, as seen by the node on
 /// `port`.
 pub fn slot_counts(port: u16) -> (Vec<(u64, u64)>, usize) {
     let view = Session::new(port).request("GET", "/cluster", &[], None).assert_status(200).json();
     let mut counts = std::collections::BTreeMap::new();
     for range in view["slots"].as_array().expect("slots") {
         let number = |name: &str| range[name].as_u64().expect("a number");
-        *counts.entry(number("group")).or_default() += number("last") - number("first") + 1;
+        *counts.entry(number("group")).or_default() +=
+            (number("last") + 1).min(16384).saturating_sub(number("first"));
     }
     (counts.into_iter().collect(), view["migrations"].as_array().map_or(0, Vec::len))
 }

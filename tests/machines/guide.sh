@@ -85,7 +85,7 @@ on gamma 'catstore backup keys.tar; catstore restore keys.tar --into copy/'
 eventually run beta 'catstore status --check | grep "tolerates 1 failure among 3 voters"'
 on gamma 'catstore worker 3004 --host 0.0.0.0 --advertise gamma &'
 on gamma 'catstore status'
-eventually run gamma 'catstore rebalance --accept-fewer-copies | grep "slots are balanced"'
+eventually run gamma 'catstore rebalance --accept-fewer-copies | grep "groups are balanced"'
 echo "simulating a power failure on alpha"
 ip netns pids alpha | xargs kill -9
 on beta 'catstore put secret-after x; catstore get copy/secret-film | cmp - film'

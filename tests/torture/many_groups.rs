@@ -14,7 +14,7 @@ use catstore::internals::rpc::frame::{Frame, FrameDecoder, Kind};
 use catstore::internals::rpc::handshake::Hello;
 use catstore::internals::rpc::{Channel, Json, Method, PROTOCOL_VERSION};
 use catstore::internals::version::NEWEST_VERSION;
-use catstore_client::api::slots::SLOT_COUNT;
+use catstore_client::api::slots::HASH_SLOT_COUNT;
 use catstore_client::api::{ClusterView, WorkerReport};
 use catstore_client::error::Error;
 use catstore_harness::http_client::connect_with_timeout;
@@ -188,9 +188,10 @@ impl Simulation {
     fn is_balanced(&self, master: &Node, groups: u32) -> bool {
         let view: ClusterView =
             serde_json::from_slice(&master.get("/cluster").assert_status(200).body).expect("the routes");
-        let counts = view.slots.counts();
+        let counts = view.groups.iter().map(|group| view.slots.slots_of(group.group).hash_count());
+        let counts: Vec<u16> = counts.filter(|count| *count > 0).collect();
         let is_even =
-            counts.values().all(|count| u32::from(*count) <= u32::from(SLOT_COUNT).div_ceil(groups));
+            counts.iter().all(|count| u32::from(*count) <= u32::from(HASH_SLOT_COUNT).div_ceil(groups));
         let is_balanced = view.migrations.is_empty() && counts.len() == groups as usize && is_even;
         *self.view.write() = view;
         is_balanced

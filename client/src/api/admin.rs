@@ -2,7 +2,6 @@
 
 use super::slot_migration::{MigrationStatus, SlotSet};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// A migration that has been planned but not started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,24 +12,44 @@ pub struct PlannedMigration {
     pub to: u32,
     /// The slots to migrate. Never empty.
     pub slots: SlotSet,
-    /// The estimated number of keys, assuming that the source's keys are spread evenly over its slots.
+    /// See [`MigrationStatus::subject`].
+    pub subject: String,
+    /// The estimated number of keys, assuming that those of database 0 are spread evenly over the source's slots.
     pub keys: u64,
     /// The size of keys and values in bytes, estimated in the same way.
     pub bytes: u64,
 }
 
-/// The migrations needed to balance the slots.
+/// Why data does not move to or from a group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obstacle {
+    /// The ID of the group.
+    pub group: u32,
+    /// A sentence, such as `group 3 needs 2 more members before it receives slots`.
+    pub detail: String,
+    /// What the operator can do, one line each.
+    pub advice: Vec<String>,
+}
+
+impl std::fmt::Display for Obstacle {
+    /// Writes the sentence, and below it the indented advice.
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.detail)?;
+        self.advice.iter().try_for_each(|line| write!(formatter, "\n  {line}"))
+    }
+}
+
+/// The migrations that a rebalance or a drain needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// The planned migrations. Those that involve the same group run sequentially.
     pub migrations: Vec<PlannedMigration>,
     /// The migrations already in progress.
     pub running: Vec<MigrationStatus>,
-    /// The groups that get less than an equal share because they have too few voters, each with an
-    /// explanation for the operator.
-    pub waiting_groups: BTreeMap<u32, String>,
-    /// The number of slots that each group will own once the plan has been executed.
-    pub target_slots: BTreeMap<u32, u16>,
+    /// What cannot move.
+    pub obstacles: Vec<Obstacle>,
+    /// Whether a rebalance is under way.
+    pub is_rebalancing: bool,
     /// The groups that cannot take part because they have no known leader.
     pub leaderless_groups: Vec<u32>,
 }
@@ -58,7 +77,7 @@ pub struct DrainRequest {
     pub group: Option<u32>,
     /// Reports the effect without changing anything.
     pub dry_run: bool,
-    /// Stops draining the group, which keeps its remaining slots.
+    /// Stops draining the group, and cancels its migration. It keeps its remaining slots.
     pub undo: bool,
     /// Allows the group to be left with a single voter.
     pub accept_fewer_copies: bool,

@@ -1,6 +1,6 @@
 //! Slot sets and the types that describe a migration of slots between two groups.
 
-use super::slots::SLOT_COUNT;
+use super::slots::{HASH_SLOT_COUNT, SLOT_COUNT, database_of_slot};
 use serde::{Deserialize, Serialize};
 
 /// An inclusive range of slots.
@@ -10,6 +10,13 @@ pub struct SlotSpan {
     pub first: u16,
     /// The last slot.
     pub last: u16,
+}
+
+impl SlotSpan {
+    /// Returns the number of its slots that belong to database 0.
+    pub fn hash_count(&self) -> u16 {
+        (self.last.min(HASH_SLOT_COUNT - 1) + 1).saturating_sub(self.first)
+    }
 }
 
 /// A set of slots, stored as sorted, non-overlapping, non-adjacent spans.
@@ -52,6 +59,16 @@ impl SlotSet {
         self.spans.iter().map(|span| span.last - span.first + 1).sum()
     }
 
+    /// Returns the number of slots in the set that belong to database 0.
+    pub fn hash_count(&self) -> u16 {
+        self.spans.iter().map(SlotSpan::hash_count).sum()
+    }
+
+    /// Iterates over the databases other than 0 whose slots are in the set, in ascending order.
+    pub fn databases(&self) -> impl Iterator<Item = u8> + '_ {
+        self.spans.iter().flat_map(|span| span.first.max(HASH_SLOT_COUNT)..=span.last).map(database_of_slot)
+    }
+
     /// Returns whether the set contains no slots.
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
@@ -74,8 +91,20 @@ impl SlotSet {
 
     /// Returns the slots that are in this set but not in `other`.
     pub fn difference(&self, other: &SlotSet) -> SlotSet {
-        let remaining = self.iter().filter(|slot| !other.contains(*slot));
-        SlotSet::from_spans(remaining.map(|slot| SlotSpan { first: slot, last: slot }))
+        let mut remaining = Vec::new();
+        for span in &self.spans {
+            let mut first = span.first;
+            let holes = &other.spans[other.spans.partition_point(|hole| hole.last < span.first)..];
+            for hole in holes.iter().take_while(|hole| hole.first <= span.last) {
+                if hole.first > first {
+                    remaining.push(SlotSpan { first, last: hole.first - 1 });
+                }
+                first = hole.last.saturating_add(1);
+            }
+            remaining.push(SlotSpan { first, last: span.last });
+        }
+        // This drops the spans that have become empty.
+        SlotSet::from_spans(remaining)
     }
 
     /// Returns the slots that are in both sets.
@@ -173,6 +202,8 @@ pub struct MigrationStatus {
     /// The migration as scheduled by the masters.
     #[serde(flatten)]
     pub task: MigrationTask,
+    /// What the slots hold, such as `database shop` or `8192 slots of database 0`.
+    pub subject: String,
     /// The progress, if the source group's leader has reported any.
     pub progress: Option<MigrationProgress>,
 }
@@ -222,7 +253,7 @@ mod tests {
             bytes_per_second: 300,
         };
         let eta = |progress: Option<MigrationProgress>| {
-            MigrationStatus { task: task.clone(), progress }.eta_seconds()
+            MigrationStatus { task: task.clone(), subject: String::new(), progress }.eta_seconds()
         };
         assert_eq!(eta(Some(progress.clone())), Some(3));
         assert_eq!(eta(Some(MigrationProgress { bytes_per_second: 0, ..progress.clone() })), None);

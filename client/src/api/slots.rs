@@ -10,7 +10,7 @@
 use super::slot_migration::{SlotSet, SlotSpan};
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The number of slots that the keys of database 0 hash to. They are the first ones.
 pub const HASH_SLOT_COUNT: u16 = 16384;
@@ -91,7 +91,13 @@ pub fn databases_of(slots: &SlotSet) -> Vec<u8> {
 
 /// Returns the slot of a stored key, in `0..SLOT_COUNT`.
 pub fn slot(key: &[u8]) -> u16 {
-    database_slot(split_database(key).0).unwrap_or_else(|| CRC.checksum(tag(key)) % HASH_SLOT_COUNT)
+    database_slot(split_database(key).0).unwrap_or_else(|| hash_slot(key))
+}
+
+/// Returns the slot that Redis Cluster assigns to `key`, in `0..HASH_SLOT_COUNT`.
+#[inline]
+pub fn hash_slot(key: &[u8]) -> u16 {
+    CRC.checksum(tag(key)) % HASH_SLOT_COUNT
 }
 
 /// Returns the part of `key` to hash: the bytes between the first `{` and the next `}`, or the entire key if
@@ -219,15 +225,6 @@ impl SlotTable {
     /// Returns the number of slots that `group` owns.
     pub fn count(&self, group: u32) -> u16 {
         self.slots_of(group).count()
-    }
-
-    /// Returns the number of slots that each group owns. Groups without slots are omitted.
-    pub fn counts(&self) -> BTreeMap<u32, u16> {
-        let mut counts = BTreeMap::new();
-        for range in &self.ranges {
-            *counts.entry(range.group).or_default() += range.last - range.first + 1;
-        }
-        counts
     }
 
     /// Checks that the ranges are well formed and that no slot has two owners.

@@ -3,7 +3,7 @@
 use super::RemovalReason;
 use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
-use super::{DatabaseReport, DatabaseStatus, Location, Quarantine};
+use super::{DatabaseReport, DatabaseStatus, Location, Obstacle, Quarantine};
 use serde::{Deserialize, Serialize};
 
 /// A process that waits for a CPU for this share of the time, in percent, counts as starved.
@@ -87,6 +87,10 @@ pub struct WorkerReport {
     pub in_contact: Vec<u32>,
     /// The free space on the worker's disk in bytes, if it is known.
     pub free_bytes: Option<u64>,
+    /// The size of that disk in bytes, if it is known.
+    pub disk_bytes: Option<u64>,
+    /// Whether a migration has recently brought the disk near its reserve. Its group then receives no data.
+    pub refuses_migrations: bool,
     /// The free space in bytes below which it rejects new data (`--reserve`).
     pub reserve_bytes: u64,
     /// Identifies the machine and the file system of its data directory.
@@ -247,8 +251,10 @@ pub struct GroupStatus {
     pub group: u32,
     /// The indices of the members.
     pub members: Vec<u32>,
-    /// The number of slots that the group owns.
+    /// The number of hash slots that the group owns, which hold its part of database 0.
     pub slots: u16,
+    /// The number of other databases that it owns, including empty ones.
+    pub databases: u8,
     /// The number of keys, as reported by the leader or else by the most up-to-date member that is alive.
     pub keys: Option<u64>,
     /// The total size of keys and values in bytes, from the same report as `keys`.
@@ -273,15 +279,21 @@ pub struct GroupStatus {
     pub name: Option<String>,
     /// Whether the group is migrating its slots away in order to be dissolved.
     pub draining: bool,
-    /// The reason the group owns fewer slots than its share, such as
-    /// `group 3 needs 2 more members before it receives slots`.
-    pub waiting_reason: Option<String>,
+    /// Why the group lacks its share or a database that is pinned to it, or why its drain is stuck.
+    pub obstacles: Vec<Obstacle>,
     /// The ID of the group's active migration.
     #[serde(default)]
     pub migration: Option<u64>,
     /// The state of its continuous backup, from the same report as `keys`.
     #[serde(default)]
     pub archive: Option<ArchiveStatus>,
+}
+
+impl GroupStatus {
+    /// Returns whether the group serves any database, or a part of one.
+    pub fn has_slots(&self) -> bool {
+        self.slots > 0 || self.databases > 0
+    }
 }
 
 /// The response to `GET /master`.

@@ -2,16 +2,22 @@
 
 mod balance;
 use super::*;
-use crate::api::SlotSpan;
-use crate::api::slots::SLOT_COUNT;
+use crate::api::slots::{HASH_SLOT_COUNT, SLOT_COUNT};
+use crate::api::{DatabaseReport, Layout, SlotSpan};
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::{GroupHealth, Settings, TopologyReply};
 use proptest::prelude::*;
+
+const MIB: u64 = 1 << 20;
 
 /// A topology and the report of each group's leader.
 struct TestCluster {
     topology: Topology,
     leaders: BTreeMap<u32, WorkerReport>,
+    /// The bytes in each database.
+    sizes: BTreeMap<u8, u64>,
+    /// Whether database 0 has been used as a whole.
+    is_marked: bool,
 }
 
 impl TestCluster {
@@ -20,6 +26,8 @@ impl TestCluster {
         let mut cluster = TestCluster {
             topology: Topology { cluster: "c".into(), ..Topology::default() },
             leaders: BTreeMap::new(),
+            sizes: BTreeMap::new(),
+            is_marked: false,
         };
         (0..groups).for_each(|_| cluster.add_group());
         cluster
@@ -47,10 +55,58 @@ impl TestCluster {
             state: "open".into(),
             role: "leader".into(),
             voters: vec![index],
+            volume: Some(index.to_string()),
+            disk_bytes: Some(1000 * MIB),
             slots: self.topology.slots.slots_of(index),
             ..WorkerReport::default()
         };
         self.leaders.insert(index, report);
+        self.measure();
+    }
+
+    fn parts_in(&self, slots: &SlotSet) -> Vec<DatabaseReport> {
+        let part = |(number, bytes): (&u8, &u64)| {
+            let all = database_slots(*number);
+            let bytes = bytes * u64::from(all.intersection(slots).count()) / u64::from(all.count());
+            DatabaseReport { number: *number, bytes, keys: bytes >> 12, ..DatabaseReport::default() }
+        };
+        self.sizes.iter().map(part).filter(|part| part.bytes > 0).collect()
+    }
+
+    fn bytes_in(&self, slots: &SlotSet) -> u64 {
+        self.parts_in(slots).iter().map(|part| part.bytes).sum()
+    }
+
+    /// Updates the sizes and the free space in the reports.
+    fn measure(&mut self) {
+        for (group, mut report) in self.leaders.clone() {
+            let neighbors = self.leaders.values().filter(|other| other.volume == report.volume);
+            let used = neighbors.map(|other| self.bytes_in(&other.slots)).sum();
+            report.free_bytes = report.disk_bytes.map(|size| size.saturating_sub(used));
+            report.databases = self.parts_in(&report.slots);
+            let has_mark = self.is_marked && report.slots.hash_count() == HASH_SLOT_COUNT;
+            report.whole_uses = Vec::from_iter(has_mark.then(|| "EVAL".to_owned()));
+            self.leaders.insert(group, report);
+        }
+    }
+
+    /// Checks the guarantees for the migrations that `commands` start.
+    fn check_starts(&self, commands: &[TopologyCommand]) {
+        let mut written = BTreeMap::new();
+        for command in commands {
+            let TopologyCommand::StartMigration { from, to, slots } = command else { continue };
+            let source = &self.leaders[from];
+            let target = &self.leaders[to];
+            let written = written.entry(&target.volume).or_insert(0);
+            *written += self.bytes_in(slots);
+            assert!(Some(*written + migration_floor(0)) < target.free_bytes, "{command:?} does not fit");
+            assert!(target.voters.len() >= source.voters.len() || accepts_fewer_copies(&self.topology));
+            let layout =
+                self.topology.databases.get(&0).map(|settings| settings.policy.layout).unwrap_or_default();
+            if layout == Layout::Whole || layout == Layout::Auto && !source.whole_uses.is_empty() {
+                assert!([0, source.slots.hash_count()].contains(&slots.hash_count()), "{command:?} splits");
+            }
+        }
     }
 
     fn apply(&mut self, command: &TopologyCommand) -> TopologyReply {
@@ -71,6 +127,7 @@ impl TestCluster {
     /// Runs the planner once and applies its commands. Returns the number of commands.
     fn round(&mut self) -> usize {
         let commands = self.commands();
+        self.check_starts(&commands);
         commands.iter().for_each(|command| drop(self.apply(command)));
         commands.len()
     }
@@ -99,6 +156,7 @@ impl TestCluster {
             target.slots = target.slots.union(&slots);
             self.report_phase(from, id, MigrationPhase::Done, false);
         }
+        self.measure();
     }
 
     /// Runs until the planner is idle. Returns the number of migrations started.
@@ -117,15 +175,26 @@ impl TestCluster {
     }
 
     fn counts(&self) -> Vec<u16> {
-        self.topology.group_ids().into_iter().map(|group| self.topology.slots.count(group)).collect()
+        self.topology
+            .group_ids()
+            .into_iter()
+            .map(|group| self.topology.slots.slots_of(group).hash_count())
+            .collect()
     }
 }
 
 #[test]
 fn migration_is_started_switched_and_finished() {
     let mut cluster = TestCluster::new(2);
-    let slots = SlotSet::from_spans([SlotSpan { first: 8192, last: SLOT_COUNT - 1 }]);
-    assert_eq!(cluster.commands(), [TopologyCommand::StartMigration { from: 0, to: 1, slots }]);
+    let slots =
+        SlotSet::from_spans([SlotSpan { first: 8192, last: 16383 }]).union(&slots_of((136..=254).collect()));
+    assert_eq!(
+        cluster.commands(),
+        [
+            TopologyCommand::Rebalance(Some(AUTOMATIC)),
+            TopologyCommand::StartMigration { from: 0, to: 1, slots }
+        ]
+    );
     cluster.round();
     assert_eq!(cluster.round(), 0, "the migration is in progress");
     assert_eq!(active_migrations(&cluster.topology, &cluster.reports())[0].progress, None);
@@ -140,7 +209,7 @@ fn migration_is_started_switched_and_finished() {
     cluster.report_phase(0, 1, MigrationPhase::Release, false);
     assert_eq!(cluster.commands(), [TopologyCommand::MigrationSwitched { id: 1 }]);
     cluster.round();
-    assert_eq!(cluster.topology.slots.count(1), 8192);
+    assert_eq!(cluster.counts(), [8192, 8192]);
     assert_eq!(cluster.round(), 0);
     cluster.report_phase(0, 1, MigrationPhase::Done, false);
     assert_eq!(cluster.commands()[0], TopologyCommand::MigrationDone { id: 1, aborted: false });
@@ -192,7 +261,7 @@ fn migration_requires_both_leaders() {
     // No migration starts if the source does not report owning the slots.
     cluster.leaders.insert(1, report);
     cluster.leaders.get_mut(&0).unwrap().slots = SlotSet::default();
-    assert_eq!(cluster.commands(), []);
+    assert_eq!(cluster.commands(), [TopologyCommand::Rebalance(Some(AUTOMATIC))]);
 }
 
 #[test]
@@ -202,10 +271,7 @@ fn manual_rebalance_runs_once_when_auto_rebalance_is_disabled() {
     assert_eq!(cluster.settle(), 0);
     let options = RebalanceOptions { accept_fewer_copies: false };
     let plan = plan(&cluster.topology, &cluster.reports(), Some(options));
-    assert_eq!(
-        (plan.migrations.len(), plan.migrations[0].slots.count(), plan.target_slots[&1]),
-        (1, 8192, 8192)
-    );
+    assert_eq!((plan.migrations.len(), plan.migrations[0].slots.hash_count()), (1, 8192));
     cluster.apply(&TopologyCommand::Rebalance(Some(options)));
     assert_eq!((cluster.settle(), cluster.counts()), (1, vec![8192, 8192]));
     assert_eq!(cluster.topology.requested_rebalance, None, "the rebalance has finished");
@@ -220,18 +286,13 @@ fn manual_rebalance_runs_once_when_auto_rebalance_is_disabled() {
 fn reducing_replication_requires_accept_fewer_copies() {
     let mut cluster = TestCluster::new(2);
     cluster.leaders.get_mut(&0).unwrap().voters = vec![0, 5, 6];
-    let report = cluster.leaders.get_mut(&0).unwrap();
-    report.keys = Some(1000);
-    report.bytes = Some(4000);
+    cluster.sizes.insert(0, 4 * MIB);
     assert_eq!(cluster.settle(), 0);
-    let current = placement(&cluster.topology, &cluster.reports());
-    assert_eq!(current.waiting_groups[&1], "group 1 needs 2 more members before it receives slots");
+    let current = obstacles(&cluster.topology, &cluster.reports());
+    assert_eq!(current[0].detail, "group 1 needs 2 more members before it receives slots");
     let options = RebalanceOptions { accept_fewer_copies: true };
     let plan = plan(&cluster.topology, &cluster.reports(), Some(options));
-    assert_eq!(
-        (plan.migrations[0].keys, plan.migrations[0].bytes, plan.waiting_groups.len()),
-        (500, 2000, 0)
-    );
+    assert_eq!((plan.migrations[0].keys, plan.migrations[0].bytes, plan.obstacles.len()), (512, 2 * MIB, 0));
     cluster.apply(&TopologyCommand::Rebalance(Some(options)));
     assert_eq!((cluster.settle(), cluster.counts()), (1, vec![8192, 8192]));
 }
@@ -242,7 +303,7 @@ fn drained_group_is_dissolved() {
     cluster.settle();
     cluster.apply(&TopologyCommand::DrainGroup { group: 1, undo: false });
     let plan = plan(&cluster.topology, &cluster.reports(), None);
-    assert_eq!(plan.migrations.iter().map(|planned| planned.slots.count()).sum::<u16>(), 5461);
+    assert_eq!(plan.migrations.iter().map(|planned| planned.slots.hash_count()).sum::<u16>(), 5461);
     cluster.settle();
     assert_eq!(cluster.counts(), [8192, 0, 8192]);
     assert!(cluster.topology.group(1).dissolved);
@@ -285,7 +346,7 @@ proptest! {
         cluster.settle();
         let counts: Vec<u16> = cluster.topology.group_ids().into_iter()
             .filter(|group| !cluster.topology.group(*group).dissolved)
-            .map(|group| cluster.topology.slots.count(group)).collect();
+            .map(|group| cluster.topology.slots.slots_of(group).hash_count()).collect();
         prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1, "{counts:?}");
     }
 }
@@ -295,6 +356,7 @@ fn planner_skips_groups_awaiting_their_slots() {
     for group in [0, 1] {
         let mut cluster = TestCluster::new(2);
         cluster.leaders.get_mut(&group).unwrap().awaiting_slots = true;
+        cluster.apply(&TopologyCommand::Rebalance(Some(AUTOMATIC)));
         assert_eq!(cluster.commands(), []);
         cluster.leaders.get_mut(&group).unwrap().awaiting_slots = false;
         assert_eq!(cluster.commands().len(), 1);

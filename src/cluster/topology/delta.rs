@@ -235,7 +235,7 @@ mod tests {
         }
 
         let delta = source.delta_since(history[5].version()).unwrap();
-        assert_eq!(delta.slots, Changes::from([(100, Some((16383, 0))), (200, None), (300, None)]));
+        assert_eq!(delta.slots, Changes::from([(100, Some((16637, 0))), (200, None), (300, None)]));
         assert_eq!(delta.migrations, Changes::from([(2, None)]));
         assert_eq!(delta.apply(history[0].clone()), None, "the base lacks the first migration");
     }

@@ -4,7 +4,8 @@
 //! is therefore accepted no matter how late it arrives, and applying it twice has no effect.
 
 use super::{CommandResult, RebalanceOptions, SEE_STATUS, Topology, TopologyReply, format_ids, reject};
-use crate::api::{MigrationTask, RemovalReason, SlotSet};
+use crate::api::slots::database_slots;
+use crate::api::{Layout, MigrationTask, RemovalReason, SlotSet};
 use std::collections::BTreeSet;
 
 impl Topology {
@@ -16,6 +17,23 @@ impl Topology {
     /// Returns the unfinished migration that has `group` as its source or target.
     pub fn migration_of(&self, group: u32) -> Option<&MigrationTask> {
         self.migrations.values().find(|task| task.from == group || task.to == group)
+    }
+
+    /// Returns how messages and commands refer to `database`, such as `shop` or `7`.
+    pub fn database_label(&self, database: u8) -> String {
+        let name = self.databases.get(&database).and_then(|settings| settings.name.clone());
+        name.unwrap_or_else(|| database.to_string())
+    }
+
+    /// Returns whether `task` serves a drain, a pin or a layout, and so would start again if it were cancelled.
+    pub fn is_ordered(&self, task: &MigrationTask) -> bool {
+        let mut moving =
+            self.databases.iter().filter(|(database, _)| task.slots.overlaps(&database_slots(**database)));
+        self.group(task.from).draining
+            || moving.any(|(database, settings)| {
+                let is_partial = *database == 0 && !database_slots(0).difference(&task.slots).is_empty();
+                settings.pinned_to == Some(task.to) || is_partial && settings.policy.layout != Layout::Auto
+            })
     }
 
     /// Returns whether `group` may hold acknowledged writes.
@@ -97,11 +115,26 @@ impl Topology {
             );
         }
         let mut entry = self.group(group);
+        let pinned = self.databases.iter().find(|(_, settings)| settings.pinned_to == Some(group));
+        if !undo
+            && !entry.draining
+            && let Some((database, _)) = pinned
+        {
+            let label = self.database_label(*database);
+            return reject(
+                format!("database {label} is pinned to group {group}"),
+                format!("first run `catstore database set {label} --unpin`, or move it with --group"),
+            );
+        }
         if entry.draining == undo {
             entry.draining = !undo;
             self.groups.insert(group, entry);
             self.epoch += 1;
-            if !undo {
+            if undo {
+                for task in self.migrations.values_mut().filter(|task| task.from == group && !task.switched) {
+                    task.cancelled = true;
+                }
+            } else {
                 self.cancel_migrations_to(group);
             }
         }

@@ -91,7 +91,7 @@ pub struct Settings {
     pub replicas: u32,
     /// Milliseconds without contact after which a node becomes ineligible to vote.
     pub dead_after_ms: u64,
-    /// Whether slots are rebalanced automatically.
+    /// Whether data moves by itself to a new group, and off a disk that is filling up.
     pub rebalance: bool,
     /// Maximum bandwidth of a migration, in bytes per second. With `None`, a migration spends at most half of
     /// its time copying.
@@ -115,7 +115,7 @@ impl Default for Settings {
     }
 }
 
-/// Options of a manually requested rebalance, which ends when no slots are left to move.
+/// Options of a rebalance, which ends when nothing is left to move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebalanceOptions {
     /// Allows slots to move to groups with fewer voters.
@@ -329,7 +329,7 @@ pub struct Topology {
     pub migrations: BTreeMap<u64, MigrationTask>,
     /// The ID that the next migration will receive. IDs start at 1; 0 is treated as 1.
     pub next_migration_id: u64,
-    /// The manually requested rebalance, if one is in progress.
+    /// The rebalance that an operator or a new group has started, while it is in progress.
     pub requested_rebalance: Option<RebalanceOptions>,
     /// The number of servers that created the cluster, until they vote. Until then, the cluster serves no requests, so
     /// that no acknowledged write depends on a single disk.

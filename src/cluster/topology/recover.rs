@@ -26,7 +26,8 @@ use super::{Topology, TopologyReply};
 use crate::api::RemovalReason;
 use crate::api::WorkerReport;
 use crate::cluster::messages::RecoveryReport;
-use crate::cluster::planning::{GroupReports, collect_reports, migration_update};
+use crate::cluster::planning::{GroupReports, collect_reports, describe_slots, migration_update};
+use crate::encoding::text::pluralize;
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,8 +137,10 @@ fn check_slots(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Re
         let disputed = owned.difference(&leader.slots).union(&leader.slots.difference(&owned));
         let migrating =
             topology.migration_of(leader.group).map(|task| task.slots.clone()).unwrap_or_default();
-        if let Some(slot) = disputed.difference(&migrating).iter().next() {
-            return Err(format!("group {} disagrees with the topology about slot {slot}", leader.group));
+        let disputed = disputed.difference(&migrating);
+        if !disputed.is_empty() {
+            let subject = describe_slots(topology, reports, &disputed);
+            return Err(format!("group {} disagrees with the topology about {subject}", leader.group));
         }
     }
     Ok(())
@@ -172,7 +175,12 @@ fn recovery_notes(
             }
             None => "but its LEADER DID NOT RESPOND; if possible, start it first".into(),
         };
-        notes.push(format!("group {group} owns {} slots {status}", topology.slots.count(group)));
+        let slots = topology.slots.slots_of(group);
+        let others = pluralize(slots.databases().count() as u64, "other database");
+        notes.push(format!(
+            "group {group} owns {} slots of database 0 and {others} {status}",
+            slots.hash_count()
+        ));
     }
     if topology.master_nodes.values().all(|master| master.server) {
         return notes;

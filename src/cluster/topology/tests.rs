@@ -578,7 +578,7 @@ fn topology_serialization_is_stable() {
         r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
-        r#""slots":[{"first":0,"last":16383,"group":0}],"next_worker_index":4,"#,
+        r#""slots":[{"first":0,"last":16637,"group":0}],"next_worker_index":4,"#,
         r#""groups":{"0":{"incarnation":2,"promoted":1,"bootstrap_worker":null,"draining":false,"dissolved":false,"name":null},"#,
         r#""3":{"incarnation":1,"promoted":null,"bootstrap_worker":null,"draining":true,"dissolved":false,"name":null}},"#,
         r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,

@@ -1,4 +1,4 @@
-//! `catstore rebalance` distributes slots evenly across groups. `catstore drain` permanently removes a worker
+//! `catstore rebalance` distributes the data across the groups. `catstore drain` permanently removes a worker
 //! from its group, or moves a group's slots away and removes the group.
 
 use super::{member, status};
@@ -43,7 +43,7 @@ pub struct DrainArgs {
     /// Show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Cancel the drain of --group; the group keeps its remaining slots
+    /// Cancel the drain of --group and its running migration; the group keeps its remaining data
     #[arg(long, requires = "group", conflicts_with = "dry_run")]
     undo: bool,
     /// Return without waiting for the drain to finish
@@ -61,7 +61,7 @@ impl Args {
         let dry_run = self.dry_run;
         let accept_fewer_copies = self.accept_fewer_copies;
         let request = RebalanceRequest { dry_run, accept_fewer_copies, auto };
-        let plan = client.rebalance(request)?;
+        let mut plan = client.rebalance(request)?;
         if auto == Some(false) {
             return output::write(b"automatic rebalancing is disabled\n");
         }
@@ -71,11 +71,15 @@ impl Args {
         }
         let poll = RebalanceRequest { dry_run: true, auto: None, ..request };
         progress::poll_until_done(|| {
-            let plan = client.rebalance(poll)?;
-            let is_complete = is_complete(&plan) && plan.leaderless_groups.is_empty();
-            Ok((!is_complete).then(|| progress_lines(&plan)))
+            plan = client.rebalance(poll)?;
+            let has_ended = !plan.is_rebalancing && plan.running.is_empty();
+            let is_done = has_ended || is_complete(&plan) && plan.leaderless_groups.is_empty();
+            Ok((!is_done).then(|| progress_lines(&plan)))
         })?;
-        output::write(b"slots are balanced\n")
+        if is_complete(&plan) && plan.obstacles.is_empty() {
+            return output::write(b"the groups are balanced\n");
+        }
+        output::write(format!("the rebalance has ended, and this remains:\n{}", describe(&plan)).as_bytes())
     }
 }
 
@@ -91,7 +95,9 @@ impl DrainArgs {
         let reply = client.drain(request)?;
         let group = reply.group;
         if undo {
-            return output::write(format!("group {group} keeps its slots\n").as_bytes());
+            let running = reply.plan.running.iter().filter(|status| status.task.from == group);
+            let lines: String = running.map(|status| progress::format_migration(status) + "\n").collect();
+            return output::write(format!("{lines}group {group} keeps its slots\n").as_bytes());
         }
         let (intent, done) = match label {
             Some(label) => (
@@ -151,6 +157,7 @@ fn progress_lines(plan: &Plan) -> Vec<String> {
     if !plan.migrations.is_empty() {
         lines.push(format!("{} pending", text::pluralize(plan.migrations.len() as u64, "migration")));
     }
+    lines.extend(plan.obstacles.iter().map(|obstacle| obstacle.detail.clone()));
     lines.extend(plan.leaderless_groups.iter().map(leaderless_note));
     lines
 }
@@ -162,21 +169,16 @@ fn leaderless_note(group: &u32) -> String {
 /// Describes the running and planned migrations, and the groups that cannot take part in them.
 fn describe(plan: &Plan) -> String {
     let mut lines: Vec<String> = plan.running.iter().map(progress::format_migration).collect();
-    lines.extend(plan.migrations.iter().map(|PlannedMigration { from, to, slots, keys, bytes }| {
-        let slots = text::pluralize(slots.count().into(), "slot");
-        let keys = text::pluralize(*keys, "key");
-        format!("{slots} from group {from} to {to}: about {keys}, {}", text::format_bytes(*bytes))
-    }));
-    lines.extend(plan.waiting_groups.values().cloned());
-    if !plan.waiting_groups.is_empty() {
-        lines.push(
-            "(to move slots to groups with fewer voters, run `catstore rebalance --accept-fewer-copies`)"
-                .into(),
-        );
-    }
+    lines.extend(plan.migrations.iter().map(
+        |PlannedMigration { from, to, subject, keys, bytes, .. }| {
+            let keys = text::pluralize(*keys, "key");
+            format!("{subject} from group {from} to {to}: about {keys}, {}", text::format_bytes(*bytes))
+        },
+    ));
+    lines.extend(plan.obstacles.iter().map(ToString::to_string));
     lines.extend(plan.leaderless_groups.iter().map(leaderless_note));
     if lines.is_empty() {
-        lines.push("no slots need to move".to_owned());
+        lines.push("nothing needs to move".to_owned());
     }
     lines.join("\n") + "\n"
 }
@@ -184,15 +186,26 @@ fn describe(plan: &Plan) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{SlotSet, SlotSpan};
+    use crate::api::{Obstacle, SlotSet, SlotSpan};
 
     #[test]
     fn plan_lists_migrations_and_blocked_groups() {
         let mut plan = Plan::default();
-        assert_eq!(describe(&plan), "no slots need to move\n");
+        assert_eq!(describe(&plan), "nothing needs to move\n");
         let slots = SlotSet::from_spans([SlotSpan { first: 0, last: 8191 }]);
-        plan.migrations.push(PlannedMigration { from: 0, to: 1, slots, keys: 1000, bytes: 2048 });
-        plan.waiting_groups.insert(3, "group 3 needs 2 more members".into());
+        plan.migrations.push(PlannedMigration {
+            from: 0,
+            to: 1,
+            slots,
+            subject: "8192 slots".into(),
+            keys: 1000,
+            bytes: 2048,
+        });
+        plan.obstacles.push(Obstacle {
+            group: 3,
+            detail: "group 3 needs 2 more members".into(),
+            advice: Vec::new(),
+        });
         plan.leaderless_groups.push(5);
         let description = describe(&plan);
         assert!(description.starts_with(
@@ -204,7 +217,11 @@ mod tests {
         );
         assert_eq!(
             progress_lines(&plan),
-            ["1 migration pending", "group 5 has no leader: slots cannot move to or from it"]
+            [
+                "1 migration pending",
+                "group 3 needs 2 more members",
+                "group 5 has no leader: slots cannot move to or from it"
+            ]
         );
     }
 }

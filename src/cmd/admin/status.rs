@@ -82,7 +82,7 @@ fn check(status: &MasterStatus) -> Result<()> {
 
 /// Fails unless there is a group that owns slots and every such group is available.
 fn check_availability(status: &MasterStatus) -> Result<()> {
-    let owners: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.slots > 0).collect();
+    let owners: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.has_slots()).collect();
     if owners.is_empty() {
         return Err(match status.leader {
             Some(_) => Error::new(ErrorCode::NoWorkers, "the cluster has no workers"),
@@ -110,7 +110,7 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
 /// Fails unless every voter of a group and of the masters replicates, and requests succeed.
 fn check_redundancy(status: &MasterStatus) -> Result<()> {
     let degraded =
-        status.groups.iter().filter(|group| group.slots > 0 && group.state == GroupState::Degraded);
+        status.groups.iter().filter(|group| group.has_slots() && group.state == GroupState::Degraded);
     let mut problems: Vec<String> =
         degraded.map(|group| format!("group {} is degraded ({})", group.group, reason(group))).collect();
     // Slowness is the likely reason why a member lags, or seems to be out of reach.
@@ -124,7 +124,7 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
     // The masters notice that a server has stopped only when its heartbeats expire.
     let votes_in_group = |master: &MasterStatusEntry| {
         server_of(status, master).is_some_and(|server| {
-            status.groups.iter().any(|group| group.slots > 0 && group.voters.contains(&server.index))
+            status.groups.iter().any(|group| group.has_slots() && group.voters.contains(&server.index))
         })
     };
     for master in &status.masters {
@@ -318,24 +318,13 @@ pub fn render(status: &MasterStatus) -> String {
     if status.forming {
         out += "the cluster is new, and serves requests once all of its servers have joined it\n";
     }
-    for GroupStatus { group, members, draining, waiting_reason, name, .. } in &status.groups {
+    for GroupStatus { group, draining, obstacles, .. } in &status.groups {
         if *draining {
-            out += &format!("group {group} is draining: its slots are moving to other groups\n");
-        }
-        if let Some(reason) = waiting_reason {
-            let master = &status.address;
-            let member = members.first().unwrap_or(group);
-            let command = match name {
-                Some(name) => format!("catstore server --group {name}, with the same --peers"),
-                None => format!("catstore worker PORT --master {master} --clone {member}"),
-            };
             out += &format!(
-                "{reason}\n  \
-                 moving slots to a group with fewer voters would reduce their fault tolerance\n  \
-                 add a replica: {command}\n  \
-                 or move them anyway: catstore rebalance --accept-fewer-copies\n"
+                "group {group} is draining: it is removed once its data has moved to other groups\n"
             );
         }
+        out.extend(obstacles.iter().map(|obstacle| format!("{obstacle}\n")));
     }
     out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
     out
@@ -364,7 +353,7 @@ fn upgrade_note(status: &MasterStatus) -> Option<String> {
 fn backup_note(groups: &[GroupStatus]) -> Option<String> {
     const STALE_MS: u64 = 60_000;
     let archives =
-        || groups.iter().filter(|group| group.slots > 0 && group.keys.is_some()).map(|group| group.archive);
+        || groups.iter().filter(|group| group.has_slots() && group.keys.is_some()).map(|group| group.archive);
     let age_ms = archives().flatten().map(|archive| archive.age_ms).max()?;
     let age = text::format_seconds(age_ms / 1000);
     let mut line = if archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
@@ -654,6 +643,7 @@ mod tests {
             group: 0,
             members: vec![0, 1, 2],
             slots: 16384,
+            databases: 254,
             keys: Some(12),
             bytes: Some(2048),
             leader: Some(0),
@@ -666,7 +656,7 @@ mod tests {
             critical_domains: Vec::new(),
             name: None,
             draining: false,
-            waiting_reason: None,
+            obstacles: Vec::new(),
             migration: None,
         };
         let mut removed = worker(3, "", false);
@@ -708,17 +698,18 @@ mod tests {
     fn group_notes_and_migrations_are_shown_after_the_group_table() {
         let mut status = status();
         status.groups[0].draining = true;
-        status.groups[0].waiting_reason =
-            Some("group 0 needs 2 more members before it receives slots".into());
-        let task =
-            r#"{"id":7,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":false,"switched":false}"#;
+        let detail = "group 0 cannot be drained".to_owned();
+        status.groups[0].obstacles.push(crate::api::Obstacle {
+            group: 0,
+            detail,
+            advice: vec!["add a group".into()],
+        });
+        let task = r#"{"id":7,"slots":[{"first":0,"last":9}],"subject":"10 slots","from":0,"to":3,"cancelled":false,"switched":false}"#;
         status.migrations.push(serde_json::from_str(task).unwrap());
         assert!(render(&status).ends_with(
-            "group 0 is draining: its slots are moving to other groups\n\
-             group 0 needs 2 more members before it receives slots\n  \
-             moving slots to a group with fewer voters would reduce their fault tolerance\n  \
-             add a replica: catstore worker PORT --master 127.0.0.1:3000 --clone 0\n  \
-             or move them anyway: catstore rebalance --accept-fewer-copies\n\
+            "group 0 is draining: it is removed once its data has moved to other groups\n\
+             group 0 cannot be drained\n  \
+             add a group\n\
              migration 7: group 0 to 3, 10 slots: pending\n"
         ));
     }

@@ -123,7 +123,7 @@ struct SettingsArgs {
     /// cluster [default: 10m]
     #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
     dead_after: Option<Duration>,
-    /// Move slots only when you run `catstore rebalance` or `catstore drain`. Applies to the whole cluster
+    /// Move data only when a command such as `catstore rebalance` asks for it. Applies to the whole cluster
     #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
     no_rebalance: bool,
     /// Maximum migration bandwidth per group, in bytes per second. Applies to the whole cluster [default: half

@@ -33,7 +33,7 @@ fn styled_bar(template: &str) -> ProgressBar {
 
 /// Formats a migration and its progress as one line.
 pub fn format_migration(status: &MigrationStatus) -> String {
-    let MigrationTask { id, from, to, slots, cancelled, .. } = &status.task;
+    let MigrationTask { id, from, to, cancelled, .. } = &status.task;
     let progress = match &status.progress {
         None => "pending".to_owned(),
         Some(progress) => match progress.phase {
@@ -52,12 +52,8 @@ pub fn format_migration(status: &MigrationStatus) -> String {
             MigrationPhase::Done => "done".to_owned(),
         },
     };
-    let slots = slots.count();
     let suffix = if *cancelled { ", cancelled" } else { "" };
-    format!(
-        "migration {id}: group {from} to {to}, {}: {progress}{suffix}",
-        text::pluralize(slots.into(), "slot")
-    )
+    format!("migration {id}: group {from} to {to}, {}: {progress}{suffix}", status.subject)
 }
 
 /// Calls `poll` until it returns `None`, and displays the lines that it returns in the meantime.
@@ -95,6 +91,7 @@ mod tests {
         let slots = SlotSet::from_spans([SlotSpan { first: 8192, last: 16383 }]);
         MigrationStatus {
             task: MigrationTask { id: 3, slots, from: 0, to: 1, cancelled: false, switched: false },
+            subject: "8192 slots".into(),
             progress: Some(MigrationProgress {
                 id: 3,
                 phase,

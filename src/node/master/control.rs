@@ -10,7 +10,7 @@ use crate::api::NodeEntry;
 use crate::clock::Instant;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::is_settled;
-use crate::cluster::planning;
+use crate::cluster::planning::{self, Reports};
 use crate::cluster::topology::{Settings, Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::MasterOptions;
@@ -220,9 +220,10 @@ impl ControlLoop {
     fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) {
         let topology = master.topology();
         let mut commands = topology.complete_copy(|group| master.group_health(group));
+        let reports = master.group_reports();
         // A worker that has not reported yet is not necessarily down.
         if master.check_warmed_up().is_ok() {
-            commands.extend(planning::next_commands(&topology, &master.group_reports()));
+            commands.extend(planning::next_commands(&topology, &reports));
             let drain = |index| TopologyCommand::DrainMember { index, accept_fewer_copies: true };
             commands.extend(master.dispensable_workers().into_iter().map(drain));
         }
@@ -231,7 +232,7 @@ impl ControlLoop {
                 Ok(TopologyReply::Rejected { detail, .. }) => {
                     log::debug!("{command:?} no longer applies: {detail}")
                 }
-                Ok(_) => audit::record(audit::CLUSTER, describe(&topology, command)),
+                Ok(_) => audit::record(audit::CLUSTER, describe(&topology, &reports, command)),
                 // The next round plans the command again if it is still needed.
                 Err(error) => log::debug!("cannot apply {command:?}: {error}"),
             }
@@ -275,7 +276,7 @@ impl ControlLoop {
         let masters = masters.into_iter().map(|(index, dead)| TopologyCommand::SetMasterDead { index, dead });
         let commands: Vec<_> = workers.chain(masters).collect();
         for command in &commands {
-            audit::record(audit::CLUSTER, describe(&topology, command));
+            audit::record(audit::CLUSTER, describe(&topology, &Reports::new(), command));
         }
         for reply in self.submit_all(master, replica, &commands) {
             reply?;
@@ -329,11 +330,14 @@ fn liveness_changes(
 }
 
 /// Describes a topology change that the leader made on its own, for the log.
-fn describe(topology: &Topology, command: &TopologyCommand) -> String {
+fn describe(topology: &Topology, reports: &Reports, command: &TopologyCommand) -> String {
     let liveness = |dead| if dead { "has been down for longer than --dead-after" } else { "is back" };
     match command {
         TopologyCommand::StartMigration { from, to, slots } => {
-            format!("migrating {} slots from group {from} to group {to}", slots.count())
+            format!(
+                "migrating {} from group {from} to group {to}",
+                planning::describe_slots(topology, reports, slots)
+            )
         }
         TopologyCommand::MigrationSwitched { id } => format!("migration {id}: the target now owns the slots"),
         TopologyCommand::MigrationDone { id, aborted: false } => format!("migration {id} finished"),
@@ -344,6 +348,8 @@ fn describe(topology: &Topology, command: &TopologyCommand) -> String {
         TopologyCommand::Promote { index, .. } => {
             format!("continuing from the snapshot of {}", topology.label(*index))
         }
+        TopologyCommand::CancelMigration { id } => format!("cancelling migration {id}"),
+        TopologyCommand::Rebalance(Some(_)) => "rebalancing, because there is a new group".to_owned(),
         TopologyCommand::Rebalance(None) => "rebalancing finished".to_owned(),
         TopologyCommand::SetWorkerDead { index, dead } => {
             format!("{} {}", topology.label(*index), liveness(*dead))

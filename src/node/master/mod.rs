@@ -16,8 +16,8 @@ use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{
-    ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Quarantine,
-    RemovalReason, WorkerReport, WorkerStatus,
+    ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Obstacle,
+    Quarantine, RemovalReason, WorkerReport, WorkerStatus,
 };
 use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
@@ -461,7 +461,7 @@ impl Master {
             stats.leader = None;
         }
         let reports = self.group_reports();
-        let placement = planning::placement(&topology, &reports);
+        let obstacles = planning::obstacles(&topology, &reports);
         // In this order, so that a client that waits for the end of the warm-up learns which workers are down.
         let warming_up = self.check_warmed_up().is_err();
         let silent = self.liveness_of_silent_workers();
@@ -475,7 +475,7 @@ impl Master {
         let voting = stats.voters.iter().filter_map(|voter| topology.master_nodes.get(voter));
         let locations =
             voting.filter(|master| master.removal_reason.is_none()).map(|master| &master.location);
-        let mut groups = group_statuses(&topology, &workers, &placement.waiting_groups);
+        let mut groups = group_statuses(&topology, &workers, &obstacles);
         add_outcomes(&mut groups, &workers, own_failures);
         MasterStatus {
             cross_slot_error: workers
@@ -582,22 +582,17 @@ fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[Strin
     command
 }
 
-/// Returns the status of every group that has members. `waiting` explains why groups receive no slots.
-fn group_statuses(
-    topology: &Topology,
-    workers: &[WorkerStatus],
-    waiting: &BTreeMap<u32, String>,
-) -> Vec<GroupStatus> {
+/// Returns the status of every group that has members.
+fn group_statuses(topology: &Topology, workers: &[WorkerStatus], obstacles: &[Obstacle]) -> Vec<GroupStatus> {
     let view = topology.view();
-    let slots = topology.slots.counts();
     let non_empty = view.groups.iter().filter(|group| !group.members.is_empty());
     let status = non_empty.map(|group| GroupStatus {
         name: topology.group(group.group).name,
-        waiting_reason: waiting.get(&group.group).cloned(),
+        obstacles: obstacles.iter().filter(|obstacle| obstacle.group == group.group).cloned().collect(),
         migration: topology.migration_of(group.group).map(|task| task.id),
         ..group_status(
             group,
-            slots.get(&group.group).copied().unwrap_or_default(),
+            &topology.slots.slots_of(group.group),
             topology.migration_of(group.group).is_none().then_some(topology.epoch),
             workers,
         )
@@ -651,9 +646,8 @@ mod tests {
             .iter()
             .map(|(index, entry)| worker_status(*index, entry, None, None, &topology))
             .collect();
-        let waiting = BTreeMap::from([(1, "members".to_owned())]);
-        let groups = group_statuses(&topology, &workers, &waiting);
-        assert_eq!((groups[0].waiting_reason.as_deref(), groups[1].waiting_reason.is_some()), (None, true));
+        let groups = group_statuses(&topology, &workers, &[Obstacle { group: 1, ..Obstacle::default() }]);
+        assert_eq!((groups[0].obstacles.len(), groups[1].obstacles.len()), (0, 1));
         assert_eq!((groups[0].group, groups[0].slots, groups[1].slots), (0, 16384, 0));
     }
 }

@@ -369,13 +369,12 @@ pub async fn rebalance(master: &Master, request: RebalanceRequest, deadline: Ins
     Ok(leader.plan(is_rebalancing.then_some(options)))
 }
 
-/// Cancels the requested rebalance and every migration that has not yet switched slot ownership, except those of
-/// draining groups.
+/// Cancels the requested rebalance and every migration that has not yet switched slot ownership, except those that
+/// the operator has ordered.
 async fn cancel_rebalance(leader: &LeadingMaster<'_>) -> Result<()> {
     leader.change(TopologyCommand::Rebalance(None)).await?;
     let topology = leader.master.topology();
-    let is_cancelable = |from: u32| !topology.group(from).draining;
-    for task in topology.migrations.values().filter(|task| !task.switched && is_cancelable(task.from)) {
+    for task in topology.migrations.values().filter(|task| !task.switched && !topology.is_ordered(task)) {
         match leader.change(TopologyCommand::CancelMigration { id: task.id }).await {
             // The migration has switched or finished in the meantime.
             Err(error) if error.code() == ErrorCode::Conflict => {}
@@ -415,6 +414,15 @@ async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainReque
     }
     let command = TopologyCommand::DrainGroup { group, undo: request.undo };
     let after = simulate(&topology, &command)?;
+    let reports = leader.master.group_reports();
+    if !request.undo && !entry.draining {
+        planning::check_drain(&after, &reports, group)?;
+    } else if !request.undo && topology.migrations.is_empty() {
+        let hint = format!(
+            "the drain continues once there is room; to end it, run `catstore drain --group {group} --undo`"
+        );
+        planning::check_drain(&after, &reports, group).map_err(|error| error.hint(hint))?;
+    }
     if !request.dry_run {
         leader.change(command).await?;
         if entry.draining == request.undo {
@@ -422,8 +430,9 @@ async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainReque
             log::info!("group {group} {what}");
         }
     }
-    let mut plan = planning::plan(&after, &leader.master.group_reports(), None);
+    let mut plan = planning::plan(&after, &reports, None);
     plan.migrations.retain(|planned| planned.from == group);
+    plan.obstacles.retain(|obstacle| obstacle.group == group);
     let leaving = if request.undo { Vec::new() } else { topology.members(group).collect() };
     let keeps_slots = request.dry_run && !entry.draining;
     Ok(DrainReply { group, leaving, done: request.undo, keeps_slots, plan })

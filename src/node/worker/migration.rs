@@ -2,15 +2,20 @@
 //!
 //! On the leader of the source group, a thread performs the I/O that the [`Migrator`] decides on. The leader
 //! of the target group executes the steps that it receives in [`serve_step`].
+//!
+//! Every member of the target watches its disk. If the leader runs short, it aborts the migration. A follower tells the
+//! masters, which cancel it.
 
 use super::{Assignment, Wakeup, Worker};
-use crate::api::{ClusterView, MigrationPhase, MigrationProgress};
+use crate::api::{ClusterView, MigrationPhase, MigrationProgress, SlotSet};
 use crate::clock::Instant;
+use crate::cluster::planning::migration_floor;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::migration::{CHUNK_BYTES, Inputs, Migrator, MigratorAction, Step, read_chunk};
 use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};
 use crate::node::peers::endpoints::{Migrate, MigrateRequest};
 use crate::node::shared::{not_leader_error, spawn_thread, starting_error};
+use crate::node::storage::Lifecycle as _;
 use crate::replica::{Leader, Replica, Snapshot};
 use crate::router::Router;
 use parking_lot::Mutex;
@@ -28,6 +33,18 @@ const MAX_SILENCE: Duration = Duration::from_secs(2);
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
 /// How long a quorum may take to confirm this worker's leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// For how long a worker refuses migrations after one has nearly filled its disk. The masters may have underestimated its
+/// size, and would repeat it forever, so the time doubles until a migration succeeds.
+const MIN_REFUSAL: Duration = Duration::from_secs(15);
+const MAX_REFUSAL: Duration = Duration::from_secs(3600);
+
+/// The last incoming migration for which the disk was too small.
+#[derive(Clone, Copy)]
+struct Shortage {
+    migration: u64,
+    since: Instant,
+    refusal: Duration,
+}
 
 /// The state that the migration thread shares with the rest of the worker.
 #[derive(Default)]
@@ -35,6 +52,7 @@ pub struct MigrationState {
     /// Signalled when the topology changes.
     pub(super) wakeup: Wakeup,
     progress: Mutex<Option<MigrationProgress>>,
+    shortage: Mutex<Option<Shortage>>,
 }
 
 impl MigrationState {
@@ -46,6 +64,37 @@ impl MigrationState {
     pub fn progress(&self) -> Option<MigrationProgress> {
         self.progress.lock().clone()
     }
+
+    /// See [`WorkerReport::refuses_migrations`](crate::api::WorkerReport::refuses_migrations).
+    pub fn is_refusing(&self) -> bool {
+        self.shortage.lock().is_some_and(|shortage| shortage.since.elapsed() < shortage.refusal)
+    }
+}
+
+/// Returns the ID of the incoming migration if it must stop, because the disk is near its reserve.
+fn check_disk(worker: &Worker) -> Option<u64> {
+    let replica = worker.store.replica().ok()?;
+    let snapshot = replica.snapshot().ok()?;
+    let migrations = &snapshot.published.control.migrations;
+    if migrations.received().is_some() {
+        *worker.migration.shortage.lock() = None;
+    }
+    let migration = migrations.active_incoming()?.id;
+    let stats = replica.stats();
+    if !stats.is_disk_full && stats.free_bytes? >= migration_floor(worker.store.disk_reserve()) {
+        return None;
+    }
+    let mut shortage = worker.migration.shortage.lock();
+    let refusal = match *shortage {
+        Some(last) if last.migration == migration => last.refusal,
+        last => {
+            log::warn!("stopping migration {migration}, because the disk is near its reserve");
+            worker.heartbeat.wake();
+            last.map_or(MIN_REFUSAL, |last| MAX_REFUSAL.min(2 * last.refusal))
+        }
+    };
+    *shortage = Some(Shortage { migration, since: Instant::now(), refusal });
+    Some(migration)
 }
 
 fn run(worker: &Worker, router: &Router) {
@@ -55,6 +104,7 @@ fn run(worker: &Worker, router: &Router) {
     let mut term = 0;
     let mut is_failing = false;
     while !worker.shared.is_stopping() {
+        check_disk(worker);
         let pause = match MigrationDriver::new(router, worker, origin) {
             Some(driver) => {
                 // What the target reported in an earlier term may be outdated.
@@ -167,11 +217,10 @@ impl<'a> MigrationDriver<'a> {
 
     /// Publishes the progress, and sends a heartbeat early if the masters are waiting for the new phase.
     fn publish_progress(&self, migrator: &Migrator) {
-        let Published { counters, control, slots, .. } = &self.snapshot.published;
-        let moving = control.migrations.outgoing.as_ref().map_or(0, |out| u64::from(out.slots.count()));
-        let owned = u64::from(slots.assigned_slots().count());
-        let progress =
-            migrator.progress(&control.migrations, counters.bytes * moving / owned.max(moving).max(1));
+        let published = &self.snapshot.published;
+        let migrations = &published.control.migrations;
+        let total_bytes = migrations.active_outgoing().map_or(0, |out| bytes_in(published, &out.slots));
+        let progress = migrator.progress(migrations, total_bytes);
         let phase = |progress: &Option<MigrationProgress>| {
             progress.as_ref().map(|progress| (progress.id, progress.phase))
         };
@@ -240,6 +289,13 @@ impl<'a> MigrationDriver<'a> {
     }
 }
 
+/// Estimates the logical size of `slots`, which the group owns.
+fn bytes_in(published: &Published, slots: &SlotSet) -> u64 {
+    let bytes = |database| published.databases.get(database).bytes.unsigned_abs();
+    let owned = published.slots.assigned_slots().hash_count().max(1);
+    bytes(0) * u64::from(slots.hash_count()) / u64::from(owned) + slots.databases().map(bytes).sum::<u64>()
+}
+
 fn step_request(step: Step) -> Request {
     Request::internal(InternalCommand::Migration(Box::new(step)))
 }
@@ -266,6 +322,13 @@ pub async fn serve_step(worker: &Worker, request: MigrateRequest, deadline: Inst
     if replica.leader() != Leader::Local {
         return Err(not_leader_error());
     }
+    let step = match step {
+        // The last import is small, and requests are waiting for it.
+        Step::Import(import) if import.last.is_none() && check_disk(worker) == Some(import.id) => {
+            Step::Abort(import.id)
+        }
+        step => step,
+    };
     match replica.submit(step_request(step), deadline).await?.into_reply()? {
         Reply::Migration(state) => Ok(state),
         reply => {

@@ -25,6 +25,7 @@ use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStat
 use crate::router::Router;
 use crate::store::data_dir::{DataDir, aside_path};
 use crate::store::identity::NodeKind;
+use crate::store::volume_size;
 use crate::telemetry::audit;
 use heartbeat::Heartbeat;
 use migration::MigrationState;
@@ -341,6 +342,12 @@ impl Worker {
             keeping_up: stats.keeping_up,
             in_contact: stats.in_contact,
             free_bytes: stats.free_bytes,
+            disk_bytes: self
+                .store
+                .info()
+                .map(|info| volume_size(&info.data))
+                .filter(|size| *size != u64::MAX),
+            refuses_migrations: self.migration.is_refusing(),
             reserve_bytes: self.store.disk_reserve(),
             volume: self.store.info().and_then(|info| info.volume.clone()),
             disk_full: stats.is_disk_full,

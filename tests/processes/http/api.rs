@@ -37,7 +37,7 @@ fn check_status_endpoints(mixed: &MixedCluster) {
             let view = node.get("/cluster").assert_status(200).json();
             (view["groups"].as_array()?.len() == 2 && view["groups"][0]["leader"] == 0).then_some(view)
         });
-        assert_eq!(view["slots"], json!([{"first": 0, "last": 16383, "group": 0}]), "{name}");
+        assert_eq!(view["slots"], json!([{"first": 0, "last": 16637, "group": 0}]), "{name}");
     }
     for (index, node) in [&mixed.cluster.server, &mixed.clone, &mixed.slotless].into_iter().enumerate() {
         for path in ["/worker".to_owned(), format!("/worker/{index}/")] {

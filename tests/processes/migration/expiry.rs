@@ -1,7 +1,7 @@
 //! The target of a migration must not expire its copy of a key, because the TTL may have changed on the source
 //! since the key was copied.
 
-use catstore_client::api::slots::{SLOT_COUNT, slot};
+use catstore_client::api::slots::{HASH_SLOT_COUNT, slot};
 use catstore_harness::group::worker_status;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::{Rng, TestEnv, slot_counts, wait_until};
@@ -11,7 +11,7 @@ const TAGS: [&str; 2] = ["b", "a"];
 
 #[test]
 fn values_survive_ttl_changes_while_their_slots_are_copied() {
-    assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < SLOT_COUNT / 2), [true, false]);
+    assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < HASH_SLOT_COUNT / 2), [true, false]);
     let env = TestEnv::new();
     let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
     let target = env.join_new_group(&source, &[]);

@@ -3,6 +3,7 @@
 mod delayed;
 mod expiry;
 mod failover;
+mod placement;
 mod scaling;
 mod under_load;
 mod whole;

@@ -13,7 +13,10 @@ fn rebalance_and_drain_move_slots_between_groups() {
     let run = |args: &[&str]| env.run_at(&first, args);
     let slots = || [0, 1].map(|group| env.status(&first)["groups"][group]["slots"].as_u64());
     let output = run(&["rebalance", "--dry-run"]).assert_exit(0).text();
-    assert!(output.contains("8192 slots from group 0 to 1"), "{output}");
+    assert!(
+        output.contains("8192 slots of database 0 and 119 empty databases from group 0 to 1"),
+        "{output}"
+    );
     assert_eq!(slots(), [Some(16384), Some(0)], "a dry run moved slots");
     run(&["rebalance"]).assert_exit(0);
     assert_eq!(slots(), [Some(8192), Some(8192)]);

@@ -74,7 +74,8 @@ fn scripts_are_routed_by_their_keys_or_their_database() {
         redis.call(&["EVAL", spread, "1", "spread1"]).assert_error("common {hash tag}");
         redis.call(&["EVAL", "return redis.call('keys', '*')", "0"]).assert_error("CROSSSLOT");
         assert_eq!(redis.query("DBSIZE").unwrap(), Value::Integer(20));
-        for database in 1..16 {
+        // The last one is in the second group.
+        for database in [1, 15, 254] {
             redis.query(&format!("SELECT {database}")).unwrap();
             assert_eq!(redis.call(&["EVAL", spread, "0"]), Value::Integer(100));
         }

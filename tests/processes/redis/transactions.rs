@@ -140,7 +140,8 @@ fn multi_across_groups_is_rejected_only_in_database_0() {
         reply.assert_error("catstore database set 0 --whole");
         assert_eq!(client.query("EXISTS a b").unwrap(), Value::Integer(0));
         assert_eq!(client.pipeline(&["MSET a 1 b 2", "DEL a b"]), [Value::ok(), Value::Integer(2)]);
-        for database in 1..=15 {
+        // The last one is in the second group.
+        for database in [1, 15, 254] {
             client.query(&format!("SELECT {database}")).unwrap();
             let replies = client.transaction(&["SET a 1", "RENAME a b"]);
             assert_eq!(replies, Value::Array(vec![Value::ok(), Value::ok()]));

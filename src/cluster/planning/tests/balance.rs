@@ -1,218 +1,213 @@
-//! Tests of `balance_slots`: examples, invariants, and a comparison with the optimal assignment.
+//! Tests of what moves where.
 
-use crate::api::slots::{SLOT_COUNT, SlotRange};
-use crate::cluster::planning::*;
-use proptest::prelude::*;
-use std::cmp::Reverse;
+use super::*;
 
-fn candidate(group: u32, voters: usize) -> Candidate {
-    Candidate { group, voters: Some(voters), members: voters, ready: true, busy: false, draining: false }
+/// Returns one group with a disk of 1,000 MiB, and databases with these numbers and sizes in MiB.
+fn with_databases(sizes: &[(u8, u64)]) -> TestCluster {
+    let mut cluster = TestCluster::new(0);
+    cluster.sizes = sizes.iter().map(|(database, mib)| (*database, mib * MIB)).collect();
+    cluster.add_group();
+    cluster
 }
 
-fn candidates(voters: &[usize]) -> Vec<Candidate> {
-    (0..).zip(voters).map(|(group, voters)| candidate(group, *voters)).collect()
-}
-
-/// Builds a table from `(exclusive end, owner)` pairs. The remaining slots belong to group `last`.
-fn table(ends: &[(u16, u32)], last: u32) -> SlotTable {
-    let mut first = 0;
-    let mut ranges = Vec::new();
-    for (end, group) in ends.iter().chain(&[(SLOT_COUNT, last)]) {
-        if *end > first {
-            ranges.push(SlotRange { first, last: end - 1, group: *group });
-            first = *end;
-        }
+impl TestCluster {
+    fn add_group_on(&mut self, volume: &str, mib: u64) {
+        self.add_group();
+        let report = self.leaders.values_mut().next_back().unwrap();
+        report.volume = Some(volume.into());
+        report.disk_bytes = Some(mib * MIB);
+        self.measure();
     }
-    let initial = SlotTable::from_ranges(ranges).unwrap();
-    let mut merged = initial.clone();
-    merged.assign(&initial.slots_of(last), last);
-    merged
-}
 
-/// Applies the planned migrations, asserting that each source owns its slots and that no slot is lost.
-fn apply_plan(table: &SlotTable, plan: &Plan) -> SlotTable {
-    let mut table = table.clone();
-    for PlannedMigration { from, to, slots, .. } in &plan.migrations {
-        assert!(!slots.is_empty() && slots.iter().all(|slot| table.owner(slot) == Some(*from)));
-        assert_eq!(slots.validate(), Ok(()));
-        table.assign(slots, *to);
-        assert_eq!(table.validate(), Ok(()));
+    /// Returns the MiB in each group, once the planner is idle.
+    fn loads(&mut self) -> Vec<u64> {
+        self.settle();
+        self.leaders.values().map(|report| self.bytes_in(&report.slots) / MIB).collect()
     }
-    assert_eq!(
-        table.ranges().iter().map(|range| u32::from(range.last - range.first) + 1).sum::<u32>(),
-        16384
-    );
-    table
-}
 
-fn moved(plan: &Plan) -> u32 {
-    plan.migrations.iter().map(|planned| u32::from(planned.slots.count())).sum()
-}
+    fn settings(&mut self, database: u8) -> &mut DatabaseSettings {
+        self.topology.databases.entry(database).or_default()
+    }
 
-fn shares(plan: &Plan) -> Vec<u16> {
-    plan.target_slots.values().copied().collect()
-}
+    fn owner(&self, database: u8) -> Option<u32> {
+        self.topology.slots.owner(database_slots(database).spans()[0].first)
+    }
 
-#[test]
-fn second_group_receives_half_of_the_slots_as_one_range() {
-    let plan = balance_slots(&SlotTable::with_single_owner(0), &candidates(&[1, 1]), false);
-    let slots = SlotSet::from_spans([SlotSpan { first: 8192, last: 16383 }]);
-    let expected = PlannedMigration { from: 0, to: 1, slots, keys: 0, bytes: 0 };
-    assert_eq!((plan.migrations, plan.waiting_groups), (vec![expected], BTreeMap::new()));
-    let table = table(&[(8192, 0)], 1);
-    let plan = balance_slots(&table, &candidates(&[1, 1, 1]), false);
-    assert_eq!(shares(&plan), [5462, 5461, 5461]);
-    assert_eq!((plan.migrations.len(), moved(&plan)), (2, 5461));
-    assert_eq!(apply_plan(&table, &plan).ranges().len(), 4, "each source gives up one contiguous range");
-    assert_eq!(balance_slots(&table, &candidates(&[1, 1]), false).migrations, []);
+    #[track_caller]
+    fn assert_status_says(&self, expected: &str) {
+        let said = obstacles(&self.topology, &self.reports());
+        assert!(said.iter().any(|obstacle| obstacle.to_string().contains(expected)), "{said:?}");
+    }
 }
 
 #[test]
-fn slots_do_not_move_to_groups_with_fewer_voters() {
-    let initial = SlotTable::with_single_owner(0);
-    let plan = balance_slots(&initial, &candidates(&[3, 1]), false);
-    assert_eq!((plan.migrations.len(), shares(&plan)), (0, vec![16384, 0]));
-    assert_eq!(plan.waiting_groups[&1], "group 1 needs 2 more members before it receives slots");
-    let mut groups = candidates(&[3, 1]);
-    groups[1].members = 2;
-    assert_eq!(
-        balance_slots(&initial, &groups, false).waiting_groups[&1],
-        "group 1 needs 1 more member before it receives slots"
-    );
-    groups[1].members = 3;
-    assert_eq!(
-        balance_slots(&initial, &groups, false).waiting_groups[&1],
-        "group 1 needs 3 voters before it receives slots"
-    );
-    assert_eq!(shares(&balance_slots(&initial, &groups, true)), [8192, 8192]);
-    // An undersized group keeps its slots, and the eligible groups share the rest.
-    let table = table(&[(100, 1)], 0);
-    let plan = balance_slots(&table, &candidates(&[3, 1, 3]), false);
-    assert_eq!(shares(&plan), [8142, 100, 8142]);
-    assert_eq!(plan.waiting_groups.len(), 1);
-    // Slots may move to a group with more voters.
-    let plan = balance_slots(&table, &candidates(&[1, 1, 3]), false);
-    assert_eq!((shares(&plan), plan.waiting_groups), (vec![5462, 5461, 5461], BTreeMap::new()));
+fn new_groups_get_databases_by_size_in_one_migration_each() {
+    let mut cluster = with_databases(&[(1, 40), (2, 40), (3, 20), (4, 20)]);
+    cluster.sizes.insert(5, 1000);
+    cluster.add_group();
+    cluster.add_group();
+    assert_eq!((cluster.settle(), cluster.loads()), (2, vec![40, 40, 40]));
+    assert!((5..16).all(|database| cluster.owner(database) == Some(0)));
+    assert!(cluster.leaders.values().all(|report| report.slots.databases().count() > 50));
 }
 
 #[test]
-fn draining_group_is_emptied_if_a_target_is_eligible() {
-    let table = table(&[(8192, 0)], 1);
-    let mut groups = candidates(&[1, 1, 1]);
-    groups[1].draining = true;
-    let plan = balance_slots(&table, &groups, false);
-    assert_eq!((shares(&plan), moved(&plan)), (vec![8192, 0, 8192], 8192));
-    groups[1].voters = Some(3);
-    let plan = balance_slots(&table, &groups, false);
-    assert_eq!(plan.target_slots[&1], 8192, "no group has enough voters to take the slots");
-    assert_eq!(plan.waiting_groups.into_keys().collect::<Vec<_>>(), [2]);
-    assert_eq!(balance_slots(&table, &groups, true).target_slots[&1], 0);
-    // A drain does not wait for a group that is down.
-    groups[1].voters = Some(1);
-    groups[2].ready = false;
-    assert_eq!(shares(&balance_slots(&table, &groups, false)), [16384, 0, 0]);
-    groups[1].draining = false;
-    let plan = balance_slots(&table, &groups, false);
-    assert_eq!((plan.migrations.len(), plan.target_slots[&2]), (0, 5461), "the shares are unchanged");
+fn growth_moves_nothing_until_a_disk_is_three_quarters_full() {
+    let mut cluster = with_databases(&[]);
+    cluster.add_group();
+    cluster.settle();
+    cluster.sizes = [(1, 400 * MIB), (2, 300 * MIB)].into();
+    assert_eq!(cluster.loads(), [700, 0]);
+    cluster.assert_status_says("catstore rebalance");
+    cluster.sizes.insert(1, 460 * MIB);
+    assert_eq!(cluster.loads(), [460, 300]);
 }
 
 #[test]
-fn planner_skips_groups_with_an_active_migration() {
-    let table = table(&[(8192, 0)], 1);
-    let mut groups = candidates(&[1, 1, 1, 1]);
-    groups[0].busy = true;
-    groups[2].busy = true;
-    let plan = balance_slots(&table, &groups, false);
-    assert_eq!(shares(&plan), [4096; 4]);
-    assert_eq!(plan.migrations.len(), 1);
-    assert_eq!((plan.migrations[0].from, plan.migrations[0].to), (1, 3));
-    groups[3].voters = None;
-    assert_eq!(balance_slots(&table, &groups, false).target_slots[&3], 0, "group 3 has unknown voters");
+fn single_database_moves_only_to_a_bigger_disk() {
+    let mut cluster = with_databases(&[(0, 500)]);
+    cluster.is_marked = true;
+    cluster.add_group_on("similar", 1050);
+    assert_eq!(cluster.loads(), [500, 0]);
+    cluster.assert_status_says("group 1 stays empty: database 0 (500.00 MiB) is used as a whole");
+    cluster.add_group_on("big", 4000);
+    assert_eq!(cluster.loads(), [0, 0, 500]);
 }
 
 #[test]
-fn balances_two_hundred_groups() {
-    let groups = candidates(&[1; 200]);
-    let plan = balance_slots(&SlotTable::with_single_owner(0), &groups, false);
-    let table = apply_plan(&SlotTable::with_single_owner(0), &plan);
-    assert_eq!((plan.migrations.len(), table.ranges().len()), (199, 200));
-    assert_eq!((table.count(0), table.count(199)), (82, 81));
-    let extra = balance_slots(&table, &candidates(&[1; 201]), false);
-    assert_eq!(moved(&extra), 81);
+fn small_disk_gets_fewer_hash_slots() {
+    let mut cluster = with_databases(&[(0, 400)]);
+    cluster.add_group_on("small", 200);
+    assert!((90..105).contains(&cluster.loads()[1]), "{:?}", cluster.loads());
 }
 
-fn any_table(groups: u32) -> impl Strategy<Value = SlotTable> {
-    let ends = prop::collection::vec((0..=SLOT_COUNT, 0..groups), 0..30);
-    (ends, 0..groups).prop_map(|(mut ends, last)| {
-        ends.sort_unstable();
-        table(&ends, last)
-    })
+#[test]
+fn groups_on_one_volume_share_its_room() {
+    let mut cluster = with_databases(&[(1, 300), (2, 300)]);
+    cluster.add_group_on("shared", 500);
+    cluster.add_group_on("shared", 500);
+    cluster.apply(&TopologyCommand::DrainGroup { group: 0, undo: false });
+    assert!(check_drain(&cluster.topology, &cluster.reports(), 0).is_err());
+    assert_eq!(cluster.loads(), [600, 0, 0]);
+    cluster.assert_status_says("group 0 cannot be drained: 600.00 MiB of data needs");
+    cluster.add_group();
+    assert_eq!(cluster.loads()[0], 0);
+}
+
+#[test]
+fn follower_that_is_short_of_space_prevents_or_cancels_a_move() {
+    let mut cluster = with_databases(&[(1, 100)]);
+    cluster.topology.settings.rebalance = false;
+    cluster.add_group();
+    cluster.settings(1).pinned_to = Some(1);
+    let with_follower = |cluster: &TestCluster, follower: WorkerReport| {
+        let mut reports = cluster.reports();
+        reports.get_mut(&1).unwrap().disks.push(Disk::of(&WorkerReport { index: 7, ..follower }));
+        reports
+    };
+    let reports =
+        with_follower(&cluster, WorkerReport { free_bytes: Some(120 * MIB), ..WorkerReport::default() });
+    assert_eq!(next_commands(&cluster.topology, &reports), []);
+    let error = check_placement(&cluster.topology, &reports, 1, &cluster.topology.databases[&1]).unwrap_err();
+    assert!(error.detail().contains("worker 7 of group 1 can spare"), "{error}");
+    assert_eq!(cluster.round(), 1);
+    let reports =
+        with_follower(&cluster, WorkerReport { refuses_migrations: true, ..WorkerReport::default() });
+    assert_eq!(next_commands(&cluster.topology, &reports), [TopologyCommand::CancelMigration { id: 1 }]);
+}
+
+#[test]
+fn layouts_and_pins_apply_without_automatic_rebalancing() {
+    let mut cluster = with_databases(&[(0, 30)]);
+    cluster.topology.settings.rebalance = false;
+    cluster.is_marked = true;
+    cluster.add_group();
+    cluster.add_group();
+    cluster.settings(0).policy.layout = Layout::Spread;
+    assert_eq!((cluster.settle(), cluster.counts()), (2, vec![5462, 5461, 5461]));
+    cluster.settings(0).policy.layout = Layout::Whole;
+    assert_eq!((cluster.settle(), cluster.counts()), (2, vec![16384, 0, 0]));
+    for database in 0..16 {
+        cluster.settings(database).pinned_to = Some(2);
+    }
+    assert_eq!((cluster.settle(), cluster.owner(0), cluster.owner(15)), (1, Some(2), Some(2)));
+    let reply = cluster.topology.apply(&TopologyCommand::DrainGroup { group: 2, undo: false });
+    assert!(matches!(reply, TopologyReply::Rejected { .. }));
+}
+
+#[test]
+fn drain_does_not_wait_for_a_group_that_is_down_but_a_share_does() {
+    let mut cluster = TestCluster::new(3);
+    cluster.leaders.get_mut(&2).unwrap().role = "follower".into();
+    cluster.settle();
+    assert_eq!(cluster.counts(), [10923, 5461, 0]);
+    cluster.apply(&TopologyCommand::DrainGroup { group: 0, undo: false });
+    cluster.settle();
+    assert_eq!(cluster.counts(), [0, 16384, 0]);
+}
+
+#[test]
+fn each_of_many_groups_gets_one_range() {
+    let cluster = TestCluster::new(50);
+    let mut moves = plan(&cluster.topology, &cluster.reports(), Some(AUTOMATIC)).migrations;
+    assert_eq!(moves.len(), 49);
+    moves.retain(|planned| !(327..=328).contains(&planned.slots.spans()[0].hash_count()));
+    assert_eq!(moves, []);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
+    /// `TestCluster::round` checks that each migration fits, splits nothing and keeps the number of copies.
     #[test]
-    fn equal_groups_get_equal_shares_with_minimal_movement(
-        (table, draining) in (1..12u32).prop_flat_map(|groups| {
-            (any_table(groups), prop::collection::vec(prop::bool::weighted(0.2), groups as usize))
-        }),
+    fn planner_keeps_its_guarantees(
+        sizes in prop::collection::vec((0..10u8, 0..100u64), 0..10),
+        is_marked: bool,
+        steps in prop::collection::vec((0..10u8, 0..6u32, 0..10u8, 0..3u8), 1..14),
     ) {
-        let mut groups = candidates(&vec![3; draining.len()]);
-        groups.iter_mut().zip(&draining).for_each(|(candidate, draining)| candidate.draining = *draining);
-        let plan = balance_slots(&table, &groups, false);
-        let balanced = apply_plan(&table, &plan);
-        let remaining: Vec<u32> =
-            (0..).zip(&draining).filter(|(_, draining)| !**draining).map(|(group, _)| group).collect();
-        prop_assert_eq!(&plan, &balance_slots(&table, &groups, true));
-        if remaining.is_empty() {
-            prop_assert_eq!(moved(&plan), 0);
-            return Ok(());
+        let mut cluster = with_databases(&sizes);
+        cluster.is_marked = is_marked;
+        for (action, choice, database, rounds) in steps {
+            let group = choice % cluster.topology.next_worker_index;
+            match action {
+                0..3 => cluster.add_group_on(&format!("v{choice}"), 100 << choice),
+                3 | 4 => drop(cluster.topology.apply(&TopologyCommand::DrainGroup { group, undo: database == 0 })),
+                5 => cluster.settings(database.max(1)).pinned_to = Some(group),
+                6 => cluster.settings(0).policy.layout = [Layout::Whole, Layout::Spread][choice as usize % 2],
+                7 => cluster.leaders.get_mut(&group).unwrap().voters = vec![group, 98, 99],
+                _ => *cluster.sizes.entry(database).or_default() = (10 * MIB) << choice,
+            }
+            for _ in 0..rounds {
+                cluster.complete_migrations();
+                cluster.round();
+            }
         }
-        for (group, share) in &plan.target_slots {
-            prop_assert_eq!(balanced.count(*group), *share);
-            prop_assert!(!draining[*group as usize] || *share == 0);
-        }
-        let counts = || remaining.iter().map(|group| balanced.count(*group));
-        prop_assert!(counts().max().unwrap() - counts().min().unwrap() <= 1);
-        // The optimal assignment gives the leftover slots to the groups that already own the most.
-        let base = 16384 / remaining.len() as u32;
-        let mut extra = 16384 % remaining.len() as u32;
-        let mut owned: Vec<u32> = remaining.iter().map(|group| u32::from(table.count(*group))).collect();
-        owned.sort_unstable_by_key(|owned| Reverse(*owned));
-        let kept: u32 = owned.iter().map(|owned| {
-            let share = base + u32::from(extra > 0 && *owned > base);
-            extra -= share - base;
-            share.min(*owned)
-        }).sum();
-        prop_assert_eq!(moved(&plan), 16384 - kept);
-        prop_assert_eq!(balance_slots(&balanced, &groups, false).migrations.len(), 0, "the result is stable");
-        prop_assert!(plan.migrations.len() < draining.len());
-    }
+        cluster.apply(&TopologyCommand::Rebalance(Some(AUTOMATIC)));
+        cluster.settle();
+        prop_assert_eq!(cluster.topology.requested_rebalance, None);
+        prop_assert_eq!(plan(&cluster.topology, &cluster.reports(), Some(AUTOMATIC)).migrations, []);
 
-    #[test]
-    fn migrations_never_reduce_replication(
-        (table, specs) in (1..10u32).prop_flat_map(|groups| {
-            let spec = (prop::sample::select(vec![1usize, 3, 5]), prop::bool::weighted(0.2));
-            (any_table(groups), prop::collection::vec(spec, groups as usize))
-        }),
-    ) {
-        let mut groups = candidates(&specs.iter().map(|(voters, _)| *voters).collect::<Vec<_>>());
-        groups.iter_mut().zip(&specs).for_each(|(candidate, (_, draining))| candidate.draining = *draining);
-        let plan = balance_slots(&table, &groups, false);
-        for PlannedMigration { from, to, .. } in &plan.migrations {
-            prop_assert!(specs[*from as usize].0 <= specs[*to as usize].0);
-            prop_assert!(!specs[*to as usize].1, "a draining group receives no slots");
+        // Every order has been carried out, or the status says why not.
+        for group in cluster.topology.group_sizes().into_keys() {
+            if cluster.topology.group(group).draining {
+                cluster.assert_status_says(&format!("group {group} cannot be drained"));
+            }
+            for (database, settings) in &cluster.topology.databases {
+                if settings.pinned_to == Some(group) && cluster.owner(*database) != Some(group) {
+                    cluster.assert_status_says(&format!("database {database} cannot move"));
+                }
+            }
         }
-        let balanced = apply_plan(&table, &plan);
-        for group in 0..specs.len() as u32 {
-            prop_assert_eq!(balanced.count(group), plan.target_slots[&group]);
+
+        // Sizes that waver do not keep data moving.
+        let mut migrations = Vec::new();
+        let sizes = cluster.sizes.clone();
+        for turn in 0..8 {
+            let waver = |database: u8, bytes: u64| bytes + bytes / 100 * u64::from((database + turn) % 2);
+            cluster.sizes = sizes.iter().map(|(database, bytes)| (*database, waver(*database, *bytes))).collect();
+            cluster.apply(&TopologyCommand::Rebalance(Some(AUTOMATIC)));
+            migrations.push(cluster.settle());
         }
-        prop_assert_eq!(balance_slots(&balanced, &groups, false).migrations.len(), 0, "the result is stable");
-        // Groups that are not ready take part in no migration.
-        groups.iter_mut().step_by(2).for_each(|candidate| candidate.ready = false);
-        let plan = balance_slots(&table, &groups, false);
-        apply_plan(&table, &plan);
-        prop_assert!(plan.migrations.iter().all(|planned| planned.from % 2 == 1 && planned.to % 2 == 1));
+        prop_assert_eq!(&migrations[6..], [0, 0]);
     }
 }

@@ -106,10 +106,10 @@ fn only_current_leaders_are_checked_against_the_slot_table() {
     stale.report.role = "leader".into();
     assert_fails(
         &[stale.clone(), report_from(&before, 3)],
-        "group 0 disagrees with the topology about slot 8192",
+        "group 0 disagrees with the topology about 8192 slots of database 0 and 254 empty databases",
     );
     stale.report.slots = span(0, 8190);
-    assert_fails(&[stale.clone()], "about slot 8191");
+    assert_fails(&[stale.clone()], "about 1 slot of database 0");
     // Reports are ignored if the leader is awaiting its slots after a promotion, or has been fenced.
     stale.report.awaiting_slots = true;
     assert_eq!(recover(&[stale.clone()], 1).unwrap().topology.slots, before.slots);

@@ -269,7 +269,7 @@ impl Pair {
         let owned =
             [&self.source, &self.target].map(|group| group.published().slots.ranges().to_vec()).concat();
         let count: u32 = owned.iter().map(|range| u32::from(range.last - range.first) + 1).sum();
-        assert_eq!(count, 16384);
+        assert_eq!(count, SlotSet::all().count());
         SlotTable::from_ranges(owned).unwrap();
     }
 }
@@ -360,7 +360,7 @@ fn a_source_that_lost_its_migration_state_releases_the_migrated_slots() {
             task.cancelled = cancelled;
             task.switched = switched;
         }
-        pair.run(false, |pair| pair.source.published().slots.count(0) == 8192);
+        pair.run(false, |pair| pair.source.published().slots.slots_of(0).hash_count() == 8192);
         pair.finish();
         pair.check();
     }
@@ -402,7 +402,7 @@ fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
         pair.incarnation = 2;
         pair.finish();
         pair.check();
-        assert_eq!(pair.source.published().slots.count(0), 16384);
+        assert_eq!(pair.source.published().slots.count(0), SlotSet::all().count());
         pair.start_migration(2, half());
         pair.finish();
         pair.check();

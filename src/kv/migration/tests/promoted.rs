@@ -191,7 +191,10 @@ impl World {
                 awaiting_slots: self.awaits_slots(group),
                 ..WorkerReport::default()
             };
-            (group as u32, GroupReports { latest_config: Some(leader.clone()), leader: Some(leader) })
+            (
+                group as u32,
+                GroupReports { latest_config: Some(leader.clone()), leader: Some(leader), disks: Vec::new() },
+            )
         };
         let reports = (0..GROUPS as usize).map(report).collect();
         for command in next_commands(&self.topology, &reports) {

@@ -136,14 +136,14 @@ function groupCard(status, group) {
     const {bytes = 0, total_bytes: total = 0} = migration.progress ?? {};
     const percent = total ? Math.min(100, Math.floor(100 * bytes / total)) : 0;
     return html('p', {className: 'muted'},
-      `Migrating slots to group ${migration.to}: ${percent}%`, progressBar(percent));
+      `Migrating ${migration.subject} to group ${migration.to}: ${percent}%`, progressBar(percent));
   });
   const usage = group.keys == null ? '' : `${plural(group.keys, 'key')}, ${formatSize(group.bytes)}`;
   const name = group.name && group.name !== 'default' ? ` (${group.name})` : '';
   const share = 100 * group.slots / SLOT_COUNT;
   let slots = `${share.toFixed(share % 1 ? 1 : 0)}% of slots`;
   if (group.draining) slots += ', draining';
-  if (group.waiting_reason) slots += `; ${group.waiting_reason}`;
+  for (const {detail} of group.obstacles ?? []) slots += `; ${detail}`;
   return html('article', {className: 'card'},
     html('div', {className: 'card-header'},
       html('h3', {}, `Group ${group.group}${name}`), html('span', {className: 'muted'}, usage)),
@@ -189,7 +189,7 @@ function renderCluster(status) {
   const workers = status.workers.filter(worker => !worker.removal_reason);
   const noun = workers.every(worker => worker.server) ? 'server' : 'worker';
   // A group without slots holds no keys.
-  const owners = status.groups.filter(group => group.slots);
+  const owners = status.groups.filter(group => group.slots || group.databases);
   const total = field => owners.reduce((sum, group) => sum + group[field], 0);
   const usage = owners.every(group => group.keys != null)
     ? `${plural(total('keys'), 'key')}, ${formatSize(total('bytes'))}` : 'number of keys unknown';

@@ -2,7 +2,7 @@
 
 use super::topology::{host_and_port, offset, shard_members};
 use super::{CommandResult, Spec, bulk, fields, session};
-use crate::api::slots::{SLOT_COUNT, slot};
+use crate::api::slots::{HASH_SLOT_COUNT, hash_slot};
 use crate::api::{ClusterView, GroupView, MemberView};
 use crate::kv::types::args::{Args, excerpt};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
@@ -40,16 +40,16 @@ fn is_available(group: &GroupView) -> Option<bool> {
 fn cluster_info(view: &ClusterView) -> String {
     let slots = |available| -> u16 {
         let groups = view.groups.iter().filter(|group| is_available(group) == available);
-        groups.map(|group| view.slots.count(group.group)).sum()
+        groups.map(|group| view.slots.slots_of(group.group).hash_count()).sum()
     };
     let ok = slots(Some(true));
     let unknown = slots(None);
     let failed = slots(Some(false));
     let assigned = ok + unknown + failed;
     // Clients refuse to connect in the state `fail`, and the loss of the masters must not keep them out.
-    let state = if ok == SLOT_COUNT {
+    let state = if ok == HASH_SLOT_COUNT {
         "ok"
-    } else if ok + unknown == SLOT_COUNT {
+    } else if ok + unknown == HASH_SLOT_COUNT {
         "unknown"
     } else {
         "fail"
@@ -75,7 +75,7 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
     }
     let view = &node.current_view();
     let members = shard_members(view);
-    let last_slot = i64::from(SLOT_COUNT - 1);
+    let last_slot = i64::from(HASH_SLOT_COUNT - 1);
     let describe = |index: usize| {
         let member: &MemberView = members[index];
         let address = &member.address;
@@ -95,7 +95,7 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
         format!("{id} {address}@{port} {myself}{role}{fail} {primary} 0 0 {epoch} {link}{slots}")
     };
     Ok(match (&args.option(1).to_ascii_lowercase()[..], args.len()) {
-        ("keyslot", 3) => Reply::Integer(slot(args.get(2)).into()),
+        ("keyslot", 3) => Reply::Integer(hash_slot(args.get(2)).into()),
         ("myid", 2) => bulk(node_id(view, node.index().unwrap_or(u32::MAX))),
         ("info", 2) => bulk(cluster_info(view)),
         // A cluster client then asks another node.

@@ -95,13 +95,13 @@ pub(super) fn host_and_port(address: &str) -> (&str, i64) {
 ///
 /// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
 /// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
-/// live leader of a group that owns slots, so nodes that hear from a master agree on it.
+/// live leader of a group that owns hash slots, so nodes that hear from a master agree on it.
 pub(super) fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
     let workers =
         view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
     let mut workers: Vec<_> = workers.collect();
     workers.sort_by_cached_key(|(group, member)| {
-        let is_idle = view.slots.count(group.group) == 0;
+        let is_idle = view.slots.slots_of(group.group).hash_count() == 0;
         let is_follower = group.leader != Some(member.index);
         (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
     });
