@@ -115,7 +115,8 @@ impl Fleet {
         self.masters.iter().map(|master| master.spec.advertised()).collect::<Vec<_>>().join(",")
     }
 
-    fn spec(&self, role: &str, args: &[&str]) -> NodeSpec {
+    /// Returns the spec of a node that uses the links of this fleet.
+    pub fn spec(&self, role: &str, args: &[&str]) -> NodeSpec {
         let mut spec = self.env.node_spec(role, super::free_port(), args);
         if let Some(net) = &self.net {
             spec.args.extend(["--advertise".to_owned(), net.add_proxy(spec.port)]);

@@ -25,7 +25,7 @@ pub fn profile_dir() -> PathBuf {
 }
 
 /// The binary that a [`TestEnv`] runs: the absolute path in `CATSTORE_BIN`, or else [`binary`].
-static PROGRAM: LazyLock<String> =
+pub static PROGRAM: LazyLock<String> =
     LazyLock::new(|| std::env::var("CATSTORE_BIN").unwrap_or_else(|_| binary().into()));
 
 /// Makes the names of data directories unique.

@@ -379,6 +379,31 @@ class Fleet:
         self.start(*new)
 
     @step
+    def move_databases(self):
+        """Databases move to a second group and perhaps back, while a leader is killed. Database 0 then spreads again."""
+        while len(self.servers) in (4, 5):
+            self.drain()
+            self.settle()
+        if all(server.group != "second" for server in self.servers):
+            new = [Server(self.rig, "second") for _ in range(3)]
+            self.servers = self.servers + new
+            self.start(*new)
+            self.settle()
+        for database in self.shuffled(["0", "1"]):
+            for group in ["second", "default"][: self.random.randint(1, 2)]:
+                command = ["database", "set", database, "--group", group, "--yes"]
+                wait_until("the move is accepted", lambda: self.run(*command, "--no-wait")[0] == 0, 30)
+                time.sleep(self.random.uniform(0, 2))
+                leader, *_ = self.any_group()
+                leader.stop()
+                self.expect_writes()
+                self.start(leader)
+                wait_until(f"{leader} is ready", leader.is_ready, 30)
+                self.must(*command)
+            self.must("database", "set", database, "--unpin", "--yes")
+        self.must("database", "set", "0", "--spread", "--yes")
+
+    @step
     def drain(self):
         leaving = [server for server in self.servers if server.group == "second"]
         if leaving:

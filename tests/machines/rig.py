@@ -23,7 +23,7 @@ from network import ROOT, sh, wait_until
 DOMAIN = "fleet.test"
 BRIDGE = "10.9.0.1"
 # These sets are in different quarters of the slots, so that every group stores some of them.
-KEYS = ["a", "b", "c", "d"]
+KEYS = [(0, "a"), (0, "b"), (0, "c"), (0, "d"), (1, "a")]
 # The root of the cgroups that limit CPU time, in version 1 or 2.
 CGROUPS = next(path for path in map(Path, ["/sys/fs/cgroup/cpu", "/sys/fs/cgroup"]) if path.is_dir())
 
@@ -256,7 +256,16 @@ class Redis:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket = server.rig.tls.wrap_socket(plain)
         self.input = self.socket.makefile("rb")
+        self.database = 0
         self("AUTH", server.rig.token)
+
+    def on_key(self, command, key, *arguments):
+        """Runs a command on one of `KEYS`, each of which is a database and a name."""
+        database, name = key
+        if database != self.database:
+            self("SELECT", database)
+            self.database = database
+        return self(command, name, *arguments)
 
     def __call__(self, *words):
         self.send(*words)
@@ -284,7 +293,7 @@ def stored(server):
 
     def read():
         connection = Redis(server)
-        return [{int(number) for key in KEYS for number in connection("SMEMBERS", key)}]
+        return [{int(number) for key in KEYS for number in connection.on_key("SMEMBERS", key)}]
 
     return wait_until(f"{server} serves reads", read, 30)[0]
 
@@ -301,7 +310,7 @@ class Workload:
 
     def write(self, connection):
         number = next(self.numbers)
-        connection("SADD", KEYS[number % len(KEYS)], number)
+        connection.on_key("SADD", KEYS[number % len(KEYS)], number)
         self.acknowledged.add(number)
         return number
 
@@ -315,7 +324,7 @@ class Workload:
                     for server in {writer, reader} - connections.keys():
                         connections[server] = Redis(server, timeout=1)
                     number = self.write(connections[writer])
-                    if not connections[reader]("SISMEMBER", KEYS[number % len(KEYS)], number):
+                    if not connections[reader].on_key("SISMEMBER", KEYS[number % len(KEYS)], number):
                         self.missing.add(number)
                 except OSError:
                     connections.clear()

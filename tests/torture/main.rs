@@ -4,11 +4,13 @@
 //! HTTP and Redis clients use three servers for `TORTURE_MINUTES`, while the servers are
 //! killed, suspended, slowed down and partitioned at random. Each key's history must be linearizable, no acknowledged
 //! write may be lost, watchers must receive every change once and in order, no node may exit unexpectedly,
-//! and the cluster must recover when the faults stop. In between are phases with only [slow] faults.
+//! and the cluster must recover when the faults stop. Meanwhile, the databases [move](moves) between groups.
+//! In between are phases with only [slow] faults.
 
 mod faults;
 mod many_groups;
 mod measure;
+mod moves;
 mod overwrite;
 mod redis;
 mod slow;
@@ -35,6 +37,7 @@ fn history_is_linearizable_under_random_faults() {
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);
     let cgroups = (0..3).filter_map(|_| Cgroup::new("cpu")).collect();
     let mut fleet = Fleet::start_slowable(Links::Proxied, cgroups);
+    let mut mover = moves::Mover::start(&fleet);
     let config = WorkloadConfig {
         clients: 16,
         request_id_percent: 70,
@@ -42,7 +45,8 @@ fn history_is_linearizable_under_random_faults() {
         max_delay_ms: 20,
     };
     let clients = Workload::start(&fleet.ports(), config);
-    let redis_clients = redis::RedisWorkload::start(&fleet.ports());
+    let redis_clients =
+        moves::DATABASES.map(|database| redis::RedisWorkload::start(&fleet.ports(), database));
     let mut watched = WatchWorkload::start(&fleet.ports());
     clients.wait_for_progress(200);
     watched.add_watcher(&fleet.ports(), 200);
@@ -50,10 +54,15 @@ fn history_is_linearizable_under_random_faults() {
     let mut injector = FaultInjector::new(Rng::new(rng.next_u64()));
     while Instant::now() < end {
         let recovery = end.min(Instant::now() + RECOVERY_INTERVAL);
-        while Instant::now() < recovery {
-            injector.step(&mut fleet);
-        }
-        recover(&mut injector, &mut fleet, &clients);
+        let count = std::thread::scope(|scope| {
+            let moves = scope.spawn(|| mover.run_until(recovery, Rng::new(rng.next_u64())));
+            while Instant::now() < recovery {
+                injector.step(&mut fleet);
+            }
+            recover(&mut injector, &mut fleet, &clients);
+            moves.join().expect("the databases move")
+        });
+        *injector.counts.entry("databases moved".into()).or_default() += count;
         let count = slow::overlapping(&fleet, &mut rng, SLOW_PHASE);
         *injector.counts.entry("overlapping slow faults".into()).or_default() += count;
         recover(&mut injector, &mut fleet, &clients);
@@ -62,9 +71,12 @@ fn history_is_linearizable_under_random_faults() {
     }
     recover(&mut injector, &mut fleet, &clients);
     watched.finish_and_check(fleet.ports()[0]);
-    redis_clients.finish_and_check(fleet.ports()[0]);
+    for workload in redis_clients {
+        workload.finish_and_check(fleet.ports()[0]);
+    }
     clients.finish_and_check(&fleet.ports());
     fleet.assert_running();
+    mover.assert_running();
 }
 
 /// Heals all faults, then waits until every node has caught up and the clients make progress.

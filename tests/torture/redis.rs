@@ -27,6 +27,7 @@ struct Bounds {
 
 #[derive(Default)]
 struct Shared {
+    database: u8,
     pairs: [Bounds; CLIENTS],
     stop: AtomicBool,
 }
@@ -37,8 +38,8 @@ pub struct RedisWorkload {
 }
 
 impl RedisWorkload {
-    pub fn start(ports: &[u16]) -> RedisWorkload {
-        let shared = Arc::new(Shared::default());
+    pub fn start(ports: &[u16], database: u8) -> RedisWorkload {
+        let shared = Arc::new(Shared { database, ..Shared::default() });
         let spawn = |client| {
             let shared = Arc::clone(&shared);
             let ports = ports.to_vec();
@@ -51,13 +52,22 @@ impl RedisWorkload {
     pub fn finish_and_check(self, port: u16) {
         self.shared.stop.store(true, SeqCst);
         self.clients.into_iter().for_each(|client| client.join().expect("a Redis client found an anomaly"));
-        let mut redis = Redis::connect(port).unwrap();
+        let mut redis = connect(port, self.shared.database).unwrap();
         for (pair, bounds) in self.shared.pairs.iter().enumerate() {
             let floor = bounds.seen.load(SeqCst);
             let value = check(&redis.call(&["MGET", &key(pair, 0), &key(pair, 1)]), floor, bounds);
             assert!(value > Some(0), "pair {pair} has no increments");
             println!("Redis client {pair} committed {} transactions", value.unwrap());
         }
+    }
+}
+
+fn connect(port: u16, database: u8) -> io::Result<Redis> {
+    let mut redis = Redis::connect(port)?;
+    redis.0.get_ref().set_read_timeout(Some(TIMEOUT))?;
+    match redis.query(&format!("SELECT {database}"))? {
+        Value::Error(error) => Err(io::Error::other(error)),
+        _ => Ok(redis),
     }
 }
 
@@ -68,8 +78,7 @@ fn key(pair: usize, half: usize) -> String {
 fn run(client: usize, shared: &Shared, ports: &[u16]) {
     let mut rng = Rng::new(client as u64);
     while !shared.stop.load(SeqCst) {
-        if let Ok(mut redis) = Redis::connect(ports[rng.below(ports.len() as u64) as usize]) {
-            redis.0.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
+        if let Ok(mut redis) = connect(ports[rng.below(ports.len() as u64) as usize], shared.database) {
             // After an I/O error, or after a while, the client moves on to another node.
             let _ = (0..20)
                 .try_for_each(|_| step(&mut redis, client, rng.below(CLIENTS as u64) as usize, shared));
