@@ -389,6 +389,7 @@ class Fleet:
             self.servers = self.servers + new
             self.start(*new)
             self.settle()
+        self.must("database", "set", "0", "--whole", "--yes")
         for database in self.shuffled(["0", "1"]):
             for group in ["second", "default"][: self.random.randint(1, 2)]:
                 command = ["database", "set", database, "--group", group, "--yes"]

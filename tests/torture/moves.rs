@@ -23,6 +23,7 @@ pub struct Mover {
 impl Mover {
     /// Pins the databases to the group of `fleet`, and starts another group.
     pub fn start(fleet: &Fleet) -> Mover {
+        fleet.env.run_at(&fleet.members[0], &["database", "set", "0", "--whole", "--yes"]).assert_exit(0);
         for database in DATABASES {
             let args = ["database", "set", &database.to_string(), "--group", "0", "--yes"];
             fleet.env.run_at(&fleet.members[0], &args).assert_exit(0);

@@ -104,7 +104,11 @@ impl Draft<'_> {
                         format_bytes(room.bytes)
                     )
                 };
-                (target, reason, vec![format!("delete data, enlarge the disk of {worker}, or add a group")])
+                let advice = vec![
+                    format!("delete data, enlarge the disk of {worker}, or add a group"),
+                    "the space of deleted or moved data comes back within minutes".to_owned(),
+                ];
+                (target, reason, advice)
             }
             Refusal::Voters { target, required } => {
                 let needed = match required.saturating_sub(self.topology.members(target).count()) {
@@ -168,9 +172,10 @@ impl Draft<'_> {
             }
             let size = format_bytes(bytes);
             let detail = format!("group {group} stays empty: database {label} ({size}) {why}");
+            let whole = if largest == 0 { " --whole" } else { "" };
             let mut advice = vec![
                 format!("put another application there: catstore database create NAME --group {group}"),
-                format!("or move this one: catstore database set {label} --group {group}"),
+                format!("or move this one: catstore database set {label}{whole} --group {group}"),
             ];
             if largest == 0 {
                 advice
