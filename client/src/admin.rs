@@ -232,7 +232,11 @@ impl Client {
         let request =
             NodeRequest::write(Method::POST, path, definitive_errors).body("application/json", &json);
         let request = NodeRequest { is_write: !dry_run, is_idempotent: true, ..request };
-        self.execute(Target::Masters, &request, NodeResponse::json).map_err(|error| match error.code() {
+        self.ask_masters(&request)
+    }
+
+    pub(crate) fn ask_masters<T: DeserializeOwned>(&self, request: &NodeRequest<'_>) -> Result<T> {
+        self.execute(Target::Masters, request, NodeResponse::json).map_err(|error| match error.code() {
             code if code.is_misdirected() || code.is_unavailable() || code == ErrorCode::Unreachable => {
                 Error::new(ErrorCode::NoQuorum, error.detail())
                     .outcome(error.stated_outcome())

@@ -45,6 +45,11 @@ impl Client {
         })
     }
 
+    /// Returns the number of the database that this client uses.
+    pub fn database_number(&self) -> u8 {
+        self.database_prefix.last().copied().unwrap_or(0)
+    }
+
     /// Returns the stored form of a prefix, or of a bound of a scan.
     pub(crate) fn stored_prefix(&self, prefix: &[u8]) -> Vec<u8> {
         [&self.database_prefix, prefix].concat()

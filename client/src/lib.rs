@@ -22,6 +22,7 @@
 //! |---|---|
 //! | Authenticate, enable TLS or set a timeout | [`builder`](Client::builder) |
 //! | Use a Redis database other than 0 | [`database`](Client::database) |
+//! | Give an application a database and a token | [`create_database`](Client::create_database) |
 //! | Set a TTL, a content type or a precondition | [`put_with`](Client::put_with) |
 //! | Update a value without losing concurrent writes | [`compare_and_swap`](Client::compare_and_swap) |
 //! | Write several keys atomically | [`batch`](Client::batch) |
@@ -81,6 +82,7 @@ pub mod api;
 pub mod backoff;
 mod collection;
 mod database;
+mod database_admin;
 mod delete_prefix;
 mod download;
 pub mod error;

@@ -19,8 +19,7 @@ pub enum Layout {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DatabasePolicy {
-    /// The [version](super::ClusterView::version) of the topology that last changed the policy. A group ignores a
-    /// policy that is not newer than the one that it has.
+    /// Rises with every change of the policy or the name. A group ignores a policy that is not newer than its own.
     pub revision: (u64, u64),
     /// The limit on the logical size in bytes. In database 0, it requires [`Layout::Whole`].
     pub max_size: Option<u64>,

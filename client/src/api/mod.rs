@@ -5,6 +5,7 @@
 mod activity;
 mod admin;
 mod changed_key;
+mod database_admin;
 mod databases;
 mod deletion;
 mod items;
@@ -26,6 +27,10 @@ pub use admin::{
     RebalanceRequest, RecoverRequest,
 };
 pub use changed_key::{ChangedKey, WatchReset};
+pub use database_admin::{
+    DatabaseChange, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken, TokenList,
+    TokenStatus, check_name, find_database,
+};
 pub use databases::{DatabasePolicy, DatabaseReport, DatabaseSettings, DatabaseStatus, Layout};
 pub use deletion::DeletedKeys;
 pub use items::{CollectionPage, Item, KeyType};
@@ -43,6 +48,6 @@ pub use status::{
     ArchiveStatus, FailingRequests, GroupState, GroupStatus, MIN_STARVED_PERCENT, MasterStatus,
     MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
-pub use tokens::{DATABASE_TOKEN_PREFIX, database_of_token};
+pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, database_of_token};
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};

@@ -217,6 +217,11 @@ impl SlotTable {
         }
     }
 
+    /// Returns the groups that own slots of `database`.
+    pub fn owners_of(&self, database: u8) -> BTreeSet<u32> {
+        self.groups_owning(&database_slots(database))
+    }
+
     /// Returns the ranges in ascending order.
     pub fn ranges(&self) -> &[SlotRange] {
         &self.ranges
