@@ -25,5 +25,6 @@ pub mod membership;
 pub mod messages;
 pub mod overview;
 pub mod planning;
+pub mod provisioning;
 pub mod reports;
 pub mod topology;

@@ -18,6 +18,7 @@
 //! reports them in heartbeats.
 
 mod copy;
+mod database_commands;
 mod databases;
 mod delta;
 mod migrate;
@@ -29,6 +30,7 @@ mod register;
 mod tests;
 
 pub use copy::Origin;
+pub use database_commands::{DatabaseCommand, SavedDatabases, check_settings};
 pub use databases::DatabaseToken;
 pub use delta::{DeltaSource, TopologyDelta};
 pub use promote::GroupHealth;
@@ -214,6 +216,8 @@ pub enum TopologyCommand {
     FinishForming,
     /// Takes the next step toward a new [version](crate::version), if the nodes allow one.
     AdvanceVersion,
+    /// Changes the settings or the tokens of databases.
+    Database(DatabaseCommand),
 }
 
 /// The result of applying a [`TopologyCommand`].
@@ -364,6 +368,7 @@ impl Topology {
                 self.drain_member(*index, *accept_fewer_copies)
             }
             TopologyCommand::Rebalance(options) => self.rebalance(*options),
+            TopologyCommand::Database(command) => self.change_database(command),
             TopologyCommand::FinishForming => {
                 self.epoch += u64::from(self.forming.take().is_some());
                 Ok(TopologyReply::Done)
@@ -432,6 +437,10 @@ impl Topology {
                 let is_removed = node.is_some_and(|node| node.removal_reason.is_some());
                 assert!(is_removed || old.removal_reason.is_none(), "node {index} returns after its removal");
             }
+        }
+        for (number, old) in &before.databases {
+            let revision = self.settings_of(*number).policy.revision;
+            assert!(revision >= old.policy.revision, "the revision of database {number} goes back");
         }
         for (id, old) in &before.groups {
             let group = self.group(*id);
