@@ -140,11 +140,6 @@ pub fn new_token() -> Result<String> {
     Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Returns a new token for `database`, which needs no escaping in a URL. Fails like [`new_token`].
-pub fn new_database_token(database: u8) -> Result<String> {
-    Ok(format!("{DATABASE_TOKEN_PREFIX}{database}_{}", new_token()?))
-}
-
 /// Returns whether `token` claims to be that of a database. If it is not valid, no node accepts it.
 pub fn is_database_token(token: &[u8]) -> bool {
     token.starts_with(DATABASE_TOKEN_PREFIX.as_bytes())

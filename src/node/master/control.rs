@@ -11,7 +11,8 @@ use crate::clock::Instant;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::is_settled;
 use crate::cluster::planning::{self, Reports};
-use crate::cluster::topology::{Settings, Topology, TopologyCommand, TopologyReply};
+use crate::cluster::provisioning;
+use crate::cluster::topology::{DatabaseCommand, Settings, Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::MasterOptions;
 use crate::node::peers::endpoints::Identification;
@@ -216,11 +217,13 @@ impl ControlLoop {
         Ok(())
     }
 
-    /// Completes a copy of a cluster, starts migrations, records their progress, and removes displaced workers and the members of drained groups.
+    /// Completes a copy of a cluster and drops of databases, starts migrations, records their progress, and removes displaced workers and the members of drained groups.
     fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) {
         let topology = master.topology();
         let mut commands = topology.complete_copy(|group| master.group_health(group));
         let reports = master.group_reports();
+        let databases = provisioning::next_commands(&topology, &reports);
+        commands.extend(databases.into_iter().map(TopologyCommand::Database));
         // A worker that has not reported yet is not necessarily down.
         if master.check_warmed_up().is_ok() {
             commands.extend(planning::next_commands(&topology, &reports));
@@ -355,6 +358,13 @@ fn describe(topology: &Topology, reports: &Reports, command: &TopologyCommand) -
             format!("{} {}", topology.label(*index), liveness(*dead))
         }
         TopologyCommand::SetMasterDead { index, dead } => format!("master {index} {}", liveness(*dead)),
+        TopologyCommand::Database(DatabaseCommand::FinishDrop { number, .. }) => {
+            format!("database {} has been dropped", topology.database_label(*number))
+        }
+        TopologyCommand::Database(DatabaseCommand::Supersede { number, .. }) => format!(
+            "the latest settings of database {} were lost; it has earlier ones, without eviction",
+            topology.database_label(*number)
+        ),
         other => format!("topology change: {other:?}"),
     }
 }

@@ -6,6 +6,7 @@
 //! detects a stale one. A closed master still answers heartbeats and routes requests with its last topology.
 
 mod control;
+pub mod database_requests;
 pub mod recovery;
 pub mod requests;
 pub mod start;

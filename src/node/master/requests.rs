@@ -32,7 +32,7 @@ use std::time::Duration;
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle for changing the topology, available only while this master is the leader.
-struct LeadingMaster<'a> {
+pub(super) struct LeadingMaster<'a> {
     master: &'a Master,
     replica: Handle<TopologyMachine>,
     deadline: Instant,
@@ -40,7 +40,7 @@ struct LeadingMaster<'a> {
 
 impl<'a> LeadingMaster<'a> {
     /// Fails with `NotLeader` or `NoQuorum` unless this master is the leader, and with `Starting` during startup.
-    fn new(master: &'a Master, deadline: Instant) -> Result<LeadingMaster<'a>> {
+    pub(super) fn new(master: &'a Master, deadline: Instant) -> Result<LeadingMaster<'a>> {
         let replica = master.store.replica()?;
         match replica.leader() {
             Leader::Local => master.check_started().map(|()| LeadingMaster { master, replica, deadline }),
@@ -76,7 +76,7 @@ impl<'a> LeadingMaster<'a> {
     }
 
     /// Like [`Self::submit`], but turns a rejection into a `Conflict` error.
-    async fn change(&self, command: TopologyCommand) -> Result<()> {
+    pub(super) async fn change(&self, command: TopologyCommand) -> Result<()> {
         match self.submit(command).await? {
             TopologyReply::Done => Ok(()),
             reply => Err(rejection_error(&reply)),
@@ -476,7 +476,7 @@ async fn drain_member(leader: &LeadingMaster<'_>, index: u32, request: DrainRequ
 }
 
 /// Returns the topology that `command` would produce, or `Conflict` if it would be rejected.
-fn simulate(topology: &Topology, command: &TopologyCommand) -> Result<Topology> {
+pub(super) fn simulate(topology: &Topology, command: &TopologyCommand) -> Result<Topology> {
     let mut after = topology.clone();
     match after.apply(command) {
         TopologyReply::Done => Ok(after),

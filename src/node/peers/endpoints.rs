@@ -1,11 +1,15 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
 use crate::access::{Caller, Tenant};
-use crate::api::{ClusterView, DrainRequest, PromoteRequest, RebalanceRequest, RecoverRequest};
+use crate::api::{
+    ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, PromoteRequest, RebalanceRequest,
+    RecoverRequest,
+};
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
 };
+use crate::cluster::topology::SavedDatabases;
 use crate::encoding::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
@@ -233,6 +237,37 @@ pub enum AdminRequest {
     Archive(Blob),
     /// Clears [`ClusterView::awaits_restore`]. Must be sent to the master leader.
     FinishRestore,
+    /// Any node passes this on to the master leader.
+    Database(Box<DatabaseRequest>),
+    /// Returns the databases as a master sees them.
+    ListDatabases,
+    /// Returns the [`SavedDatabases`] of the newest topology that the node has.
+    SaveDatabases,
+    /// Succeeds once the node acts on this version of the topology.
+    AwaitTopology((u64, u64)),
+}
+
+/// A request about a database, which is given by its name or its number. Unless noted otherwise, the reply is a
+/// [`DatabaseProgress`](crate::api::DatabaseProgress).
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum DatabaseRequest {
+    /// It must have a secret, as must a [`NewToken`].
+    Create(NewDatabase),
+    Describe(String),
+    Set(String, DatabaseChange),
+    Drop {
+        database: String,
+        revision: (u64, u64),
+    },
+    /// Replies with a [`TokenList`](crate::api::TokenList).
+    ListTokens(String),
+    AddToken(String, NewToken),
+    RevokeToken {
+        database: String,
+        name: String,
+    },
+    /// Replies with the resulting [`SavedDatabases`].
+    Restore(SavedDatabases),
 }
 
 /// The result of an [`AdminRequest`]. JSON and text have no trailing newline.

@@ -1,5 +1,6 @@
 //! Operations on a node or on the cluster, as opposed to data requests.
 
+use super::databases;
 use crate::access::{Caller, Role};
 use crate::api::{BackupView, ClusterView, MasterStatus, WorkerReport};
 use crate::backoff::Backoff;
@@ -48,6 +49,7 @@ impl AdminRequest {
             | AdminRequest::Cluster
             | AdminRequest::Health
             | AdminRequest::Metrics
+            | AdminRequest::ListDatabases
             | AdminRequest::History { .. }
             | AdminRequest::VerificationStatus { .. } => Role::Read,
             _ => Role::Admin,
@@ -94,6 +96,9 @@ impl Node {
                 let mut document = describe_cluster(self)?;
                 hide_other_databases(&mut document.view, caller);
                 json(&document)
+            }
+            (_, AdminRequest::Database(request)) => {
+                databases::send_to_leader(self, *request, Instant::now() + client_timeout).await
             }
             (Some(target), request) => relay(self, target, administrator, request, deadline).await,
             (None, request) => execute(self, administrator, request, deadline).await,
@@ -142,7 +147,7 @@ pub async fn serve_relayed(
     execute(node, relayed.administrator, relayed.request, deadline).await
 }
 
-async fn relay(
+pub(super) async fn relay(
     node: &Node,
     target: &str,
     administrator: Option<String>,
@@ -233,6 +238,13 @@ async fn execute(
             )
             .await?;
             node.push.spread_settings(version).await;
+            Ok(AdminResponse::NoContent)
+        }
+        AdminRequest::Database(request) => databases::serve(node, *request, deadline).await,
+        AdminRequest::ListDatabases => json(&databases::list_of_master(node)?),
+        AdminRequest::SaveDatabases => json(&databases::save(node).await?),
+        AdminRequest::AwaitTopology(version) => {
+            databases::await_topology(node, version, deadline).await?;
             Ok(AdminResponse::NoContent)
         }
         AdminRequest::Archive(request) => {
@@ -461,7 +473,7 @@ fn expect_worker(node: &Node, index: Option<u32>) -> Result<&Arc<Worker>> {
     })
 }
 
-fn json(document: &impl Serialize) -> Result<AdminResponse> {
+pub(super) fn json(document: &impl Serialize) -> Result<AdminResponse> {
     serde_json::to_string(document).map(AdminResponse::Json).map_err(encoding_error)
 }
 

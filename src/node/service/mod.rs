@@ -2,6 +2,9 @@
 
 mod admin;
 mod archive;
+mod databases;
+
+pub use databases::FIRST_TOKEN_NAME;
 
 use super::Node;
 use super::master::requests;

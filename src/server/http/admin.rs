@@ -49,6 +49,7 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::Archive => {
             AdminRequest::Archive(Blob(body::read(&mut call, MAX_BACKUP_POSITION_BYTES).await?.0.into()))
         }
+        AdminOperation::SaveDatabases => AdminRequest::SaveDatabases,
         AdminOperation::FinishRestore => AdminRequest::FinishRestore,
         AdminOperation::EndBackup => AdminRequest::EndBackup { id: number(call.rest)? },
     };
@@ -75,6 +76,10 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         AdminRequest::BeginBackup { group } => Some(format!("back up group {group}")),
         AdminRequest::FinishRestore => Some("open the restored cluster to applications".to_owned()),
         AdminRequest::Archive(_)
+        | AdminRequest::Database(_)
+        | AdminRequest::ListDatabases
+        | AdminRequest::SaveDatabases
+        | AdminRequest::AwaitTopology(_)
         | AdminRequest::WorkerStatus { .. }
         | AdminRequest::MasterStatus { .. }
         | AdminRequest::Cluster

@@ -28,7 +28,7 @@ const UNCHARGED_REPLY_BYTES: usize = UNCHARGED_BYTES / JSON_EXPANSION;
 const ELEMENT_OVERHEAD: usize = 32;
 const DEFAULT_SLOW_REQUESTS: usize = 100;
 const MAX_SLOW_REQUESTS: usize = 1000;
-/// How long `/databases` waits for the numbers of keys.
+/// How long `/session` waits for the numbers of keys.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Executes a Redis command for a client, in a database. The listener supplies this, because only the Redis adapter knows
@@ -128,8 +128,8 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
     }
 }
 
-/// `GET /databases`
-pub async fn databases(call: Call<'_>) -> HttpResponse {
+/// `GET /session`
+pub async fn session(call: Call<'_>) -> HttpResponse {
     let caller = call.caller;
     let counts = if caller.is_restricted() {
         None

@@ -27,7 +27,7 @@ pub enum Operation {
     ShorthandDelete,
     Clear,
     Command,
-    Databases,
+    Session,
     SlowLog,
     Top,
     Events,
@@ -39,6 +39,7 @@ pub enum Operation {
     Health,
     OpenApi,
     Admin(AdminOperation),
+    Database(DatabaseOperation),
     /// `OPTIONS`, or a method that the path does not support.
     OtherMethod,
 }
@@ -63,6 +64,21 @@ pub enum AdminOperation {
     EndBackup,
     Archive,
     FinishRestore,
+    SaveDatabases,
+}
+
+/// An operation on databases or their tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DatabaseOperation {
+    List,
+    Create,
+    Describe,
+    Set,
+    Drop,
+    ListTokens,
+    AddToken,
+    RevokeToken,
+    Restore,
 }
 
 /// What an endpoint does. This determines its default role and the browser checks that apply.
@@ -258,7 +274,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     on("POST", "/command", &["db"], Write, "command", Op::Command)
         .doc("Run one Redis command", &[200], (Json("Command"), Json("Object")))
         .requires(Role::Read),
-    on("GET", "/databases", &[], Read, "report", Op::Databases).doc(
+    on("GET", "/session", &[], Read, "report", Op::Session).doc(
         "Get the role and the databases of the token, with their numbers of keys",
         &[200],
         OBJECT,
@@ -293,6 +309,54 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         OBJECT,
     ),
+    on("GET", "/databases", &[], Read, "report", Op::Database(DatabaseOperation::List)).doc(
+        "List the databases that are in use, with their settings and sizes",
+        &[200],
+        OBJECT,
+    ),
+    on("POST", "/databases", &[], Control, "other", Op::Database(DatabaseOperation::Create)).doc(
+        "Create a database, and get a URL with a new token",
+        &[200, 202],
+        (Json("NewDatabase"), Json("Object")),
+    ),
+    on("GET", "/databases/{database}", &[], Inspect, "other", Op::Database(DatabaseOperation::Describe))
+        .doc("Get a database, and how far its settings have taken effect", &[200, 404, 504], OBJECT)
+        .requires(Role::Admin),
+    on("PATCH", "/databases/{database}", &[], Control, "other", Op::Database(DatabaseOperation::Set)).doc(
+        "Change some settings of a database",
+        &[200, 202, 404],
+        (Json("DatabaseChange"), Json("Object")),
+    ),
+    on(
+        "DELETE",
+        "/databases/{database}",
+        &["revision"],
+        Control,
+        "other",
+        Op::Database(DatabaseOperation::Drop),
+    )
+    .doc(
+        "Revoke the tokens of a database, delete its keys, and free its number",
+        &[200, 202, 404],
+        OBJECT,
+    ),
+    on("GET", "/tokens/{database}", &[], Inspect, "other", Op::Database(DatabaseOperation::ListTokens))
+        .doc("List the tokens of a database, with their last uses", &[200, 404, 504], OBJECT)
+        .requires(Role::Admin),
+    on("POST", "/tokens/{database}", &[], Control, "other", Op::Database(DatabaseOperation::AddToken)).doc(
+        "Add a token to a database, and get its URL",
+        &[200, 202, 404],
+        (Json("NewToken"), Json("Object")),
+    ),
+    on(
+        "DELETE",
+        "/tokens/{database}/{name}",
+        &[],
+        Control,
+        "other",
+        Op::Database(DatabaseOperation::RevokeToken),
+    )
+    .doc("Revoke a token", &[200, 202, 404], OBJECT),
     // Endpoints used by the CLI.
     unstable("POST", "/admin/promote", &[], Control, AdminOperation::Promote),
     unstable("POST", "/admin/recover", &[], Control, AdminOperation::Recover),
@@ -303,6 +367,8 @@ pub static ENDPOINTS: &[Endpoint] = &[
     unstable("DELETE", "/admin/backups/{id}", &[], Control, AdminOperation::EndBackup),
     unstable("POST", "/admin/archive", &[], Inspect, AdminOperation::Archive),
     unstable("POST", "/admin/restored", &[], Control, AdminOperation::FinishRestore),
+    unstable("GET", "/admin/databases", &[], Inspect, AdminOperation::SaveDatabases),
+    on("POST", "/admin/databases", &[], Control, "internal", Op::Database(DatabaseOperation::Restore)),
     on("POST", "/admin/load", &["purpose"], Write, "load", Op::Load),
 ];
 

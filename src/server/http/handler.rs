@@ -5,7 +5,7 @@ use super::console::{self, CommandRunner};
 use super::endpoint::{self, Access, Endpoint, Operation};
 use super::guard::{Guard, check_browser, may_be_foreign_read, refuse_read};
 use super::observed::{Observed, cause_of};
-use super::{admin, batch, delete_prefix, error, openapi, respond, shorthand, values, watch};
+use super::{admin, batch, databases, delete_prefix, error, openapi, respond, shorthand, values, watch};
 use crate::access::{Caller, Role};
 use crate::activity::Execution;
 use crate::encoding::text::printable;
@@ -116,7 +116,7 @@ impl Handler {
                         .as_ref()
                         .and_then(|error| Some((0, cause_of(error, status)?, summary.as_str())));
                     let observed =
-                        Observed { request: &request, endpoint, rest, caller: &caller, connection };
+                        Observed { node, request: &request, endpoint, rest, caller: &caller, connection };
                     node.activity.observe(
                         Execution { count: 1, duration_us: micros(elapsed), cost: &cost },
                         failure,
@@ -194,7 +194,7 @@ impl Handler {
 
         // Until a restore has finished, only its own requests may touch keys.
         if let (Err(error), Access::Read | Access::Write) = (self.node.check_restored(), endpoint.access)
-            && endpoint.operation != Operation::Load
+            && !matches!(endpoint.operation, Operation::Load | Operation::Database(_))
             && !percent_encoding::percent_decode_str(rest).decode_utf8_lossy().contains(STAGING_INFIX)
         {
             return Err(error);
@@ -247,8 +247,8 @@ impl Handler {
             return Ok(refuse_read(request.headers()));
         }
         let mut query = endpoint.query(request.uri().query())?;
-        let call =
-            Call { node: &self.node, request, payload, caller, rest, database: query.namespace()?, query };
+        let database = query.namespace(&self.node, caller)?;
+        let call = Call { node: &self.node, request, payload, caller, rest, database, query };
         match endpoint.operation {
             Operation::Get => values::get(call).await,
             Operation::Put => Box::pin(values::put(call)).await,
@@ -268,7 +268,7 @@ impl Handler {
             Operation::ShorthandDelete => Box::pin(shorthand::delete(call)).await,
             Operation::Clear => Box::pin(shorthand::clear(call)).await,
             Operation::Command => Box::pin(console::command(call, self.run_command)).await,
-            Operation::Databases => Ok(Box::pin(console::databases(call)).await),
+            Operation::Session => Ok(Box::pin(console::session(call)).await),
             Operation::SlowLog => Box::pin(console::slow_log(call)).await,
             Operation::Events => Box::pin(console::report(call, ReportKind::Events)).await,
             Operation::Top => Box::pin(console::report(call, ReportKind::Top)).await,
@@ -280,6 +280,7 @@ impl Handler {
             Operation::Health => Box::pin(admin::health(call, connection)).await,
             Operation::OpenApi => Ok(openapi::document()),
             Operation::Admin(operation) => Box::pin(admin::execute(call, operation)).await,
+            Operation::Database(operation) => Box::pin(databases::execute(call, operation)).await,
             Operation::OtherMethod => Ok(other_method(request)),
         }
     }

@@ -14,6 +14,7 @@ mod body;
 mod call;
 mod collections;
 mod console;
+mod databases;
 mod delete_prefix;
 mod endpoint;
 mod error;

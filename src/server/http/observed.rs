@@ -7,6 +7,7 @@ use crate::api::{Cause, Sender};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode};
 use crate::kv::{Key, Transaction};
+use crate::node::Node;
 use crate::server::admission::OpenConnection;
 use actix_web::{HttpMessage as _, HttpRequest};
 
@@ -22,6 +23,7 @@ pub fn note_body(request: &HttpRequest, transaction: &Transaction) {
 
 /// A request for keys.
 pub struct Observed<'a> {
+    pub node: &'a Node,
     pub request: &'a HttpRequest,
     pub endpoint: &'static Endpoint,
     /// The raw path after the endpoint's prefix.
@@ -32,9 +34,9 @@ pub struct Observed<'a> {
 
 impl Commands for Observed<'_> {
     fn summarize(&self, _: usize) -> Summary {
-        let Observed { request, endpoint, rest, caller, connection } = *self;
+        let Observed { node, request, endpoint, rest, caller, connection } = *self;
         let mut query = endpoint.query(request.uri().query()).unwrap_or_default();
-        let database = query.namespace().unwrap_or_default();
+        let database = query.namespace(node, caller).unwrap_or_default();
         // The rest of a shorthand path is a value or a file.
         let encoded = if endpoint.template.starts_with("/kv/") { Some(rest) } else { rest.split('/').next() };
         let name = match encoded {

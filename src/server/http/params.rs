@@ -1,10 +1,12 @@
 //! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
 
-use crate::api::Condition;
-use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::access::Caller;
+use crate::api::slots::database_prefix;
+use crate::api::{Condition, check_name};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
+use crate::node::Node;
 use mime_guess::mime;
 use std::path::Path;
 
@@ -183,12 +185,17 @@ impl Query {
         number(&self.text(name)?.unwrap_or_default())
     }
 
-    /// Removes the parameter `db`.
-    pub fn namespace(&mut self) -> Result<Namespace> {
-        match self.number("db")?.unwrap_or(0) {
-            database @ ..DATABASE_COUNT => Ok(Namespace(database)),
-            _ => Err(bad_request(format!("db must be between 0 and {}", DATABASE_COUNT - 1))),
+    /// Removes the parameter `db`, which is a number or a name.
+    pub fn namespace(&mut self, node: &Node, caller: &Caller) -> Result<Namespace> {
+        let Some(text) = self.text("db")? else { return Ok(Namespace(caller.own_database().unwrap_or(0))) };
+        let found = node.view().find_database(&text);
+        let is_usable = found.as_ref().is_ok_and(|number| caller.databases().contains(*number));
+        if !is_usable && check_name(&text).is_ok() {
+            node.check_routes()?;
+            // A token for some databases must not learn which other names exist.
+            caller.check_database(None)?;
         }
+        found.map(Namespace)
     }
 
     /// Returns `true` if the request has `consistency=stale`.

@@ -69,7 +69,7 @@ fn other_databases_are_out_of_reach() {
             "mine"
         );
         assert_eq!(
-            request("GET", "/databases", None).json()["databases"],
+            request("GET", "/session", None).json()["databases"],
             serde_json::json!([{"db": 1, "keys": 1}])
         );
     }

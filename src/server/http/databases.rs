@@ -1,0 +1,150 @@
+//! The endpoints that manage databases and their tokens. Status 202 says that a change is saved, but not yet in effect.
+
+use super::call::Call;
+use super::endpoint::DatabaseOperation;
+use super::params::{bad_request, number};
+use super::{body, respond};
+use crate::api::{
+    DatabaseChange, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken, TokenSecret,
+    check_name,
+};
+use crate::encoding::{percent, text};
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::{AdminRequest, AdminResponse, DatabaseRequest, FIRST_TOKEN_NAME, address};
+use crate::server::auth;
+use actix_web::HttpResponse;
+use actix_web::http::StatusCode;
+use actix_web::http::header::HOST;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// This is enough for the settings and the tokens of all databases.
+const MAX_BODY_BYTES: usize = 512 << 10;
+
+pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result<HttpResponse> {
+    // Escaping changes no valid name, and makes an invalid one safe for the audit line.
+    let database = text::escape(&percent::decode(call.rest.trim_end_matches('/').as_bytes())?);
+    match operation {
+        DatabaseOperation::List => {
+            let databases = call.node.list_databases(call.caller).await?;
+            Ok(respond::json(&DatabaseList { databases }, false))
+        }
+        DatabaseOperation::Describe => {
+            Ok(respond::json(&send::<Value>(&call, DatabaseRequest::Describe(database)).await?, false))
+        }
+        DatabaseOperation::ListTokens => {
+            Ok(respond::json(&send::<Value>(&call, DatabaseRequest::ListTokens(database)).await?, false))
+        }
+        DatabaseOperation::Create => {
+            let mut new: NewDatabase = read_json(&mut call).await?;
+            check_name(&new.name)?;
+            let secret = new.secret.get_or_insert(TokenSecret::random()?).clone();
+            let what = format!("create database {}", json!(new.change()));
+            let progress = call.audited(what, send(&call, DatabaseRequest::Create(new))).await?;
+            Ok(issue(&call, progress, FIRST_TOKEN_NAME, &secret))
+        }
+        DatabaseOperation::Set => {
+            let change: DatabaseChange = read_json(&mut call).await?;
+            change.name.as_deref().map(check_name).transpose()?;
+            let what = format!("set database {database} {}", json!(change));
+            let progress: DatabaseProgress =
+                call.audited(what, send(&call, DatabaseRequest::Set(database, change))).await?;
+            Ok(report(&progress, progress.pending_groups.is_empty() && !progress.is_moving))
+        }
+        DatabaseOperation::Drop => {
+            let revision = parse_revision(&call.query.text("revision")?.unwrap_or_default())?;
+            let number = call.node.view().find_database(&database).ok();
+            let what =
+                auth::with_restore_point(call.node, call.caller, number, format!("drop database {database}"))
+                    .await;
+            let progress: DatabaseProgress =
+                call.audited(what, send(&call, DatabaseRequest::Drop { database, revision })).await?;
+            Ok(report(
+                &progress,
+                progress.pending_groups.is_empty() && !progress.database.settings.policy.dropping,
+            ))
+        }
+        DatabaseOperation::AddToken => {
+            let mut new: NewToken = read_json(&mut call).await?;
+            let name = new.name.clone();
+            check_name(&name)?;
+            let secret = new.secret.get_or_insert(TokenSecret::random()?).clone();
+            let role = if new.read_only { "read" } else { "write" };
+            let what = format!("add {role} token {name} to database {database}");
+            let progress = call.audited(what, send(&call, DatabaseRequest::AddToken(database, new))).await?;
+            Ok(issue(&call, progress, &name, &secret))
+        }
+        DatabaseOperation::RevokeToken => {
+            let (database, name) =
+                database.split_once('/').ok_or_else(|| bad_request("the path names no token"))?;
+            check_name(name)?;
+            let what = format!("revoke token {name} of database {database}");
+            let request =
+                DatabaseRequest::RevokeToken { database: database.to_owned(), name: name.to_owned() };
+            let progress: DatabaseProgress = call.audited(what, send(&call, request)).await?;
+            Ok(report(&progress, progress.unconfirmed.is_empty()))
+        }
+        DatabaseOperation::Restore => {
+            let request = DatabaseRequest::Restore(read_json(&mut call).await?);
+            let what = "restore the settings and the tokens of databases".to_owned();
+            Ok(respond::json(&call.audited(what, send::<Value>(&call, request)).await?, false))
+        }
+    }
+}
+
+fn parse_revision(text: &str) -> Result<(u64, u64)> {
+    let Some((incarnation, epoch)) = text.split_once(',') else {
+        return Err(bad_request(
+            "a drop needs the revision of the database, so that a late one cannot delete another",
+        )
+        .hint("GET this path, and send the revision as in ?revision=1,42"));
+    };
+    Ok((number(incarnation)?, number(epoch)?))
+}
+
+async fn read_json<T: DeserializeOwned>(call: &mut Call<'_>) -> Result<T> {
+    let (bytes, _reservation) = body::read(call, MAX_BODY_BYTES).await?;
+    serde_json::from_slice(&bytes).map_err(|error| bad_request("malformed request body").cause(error))
+}
+
+async fn send<T: DeserializeOwned>(call: &Call<'_>, request: DatabaseRequest) -> Result<T> {
+    let who = auth::describe_client(call.node, call.connection());
+    let request = AdminRequest::Database(Box::new(request));
+    let malformed = || Error::new(ErrorCode::UnknownOutcome, "the reply of the master is malformed");
+    match call.node.admin(call.caller, who, None, request, call.timeout()?).await? {
+        AdminResponse::Json(json) => serde_json::from_str(&json).map_err(|error| malformed().cause(error)),
+        _ => Err(malformed()),
+    }
+}
+
+fn report(progress: &DatabaseProgress, is_complete: bool) -> HttpResponse {
+    let mut response = respond::json(progress, false);
+    if !is_complete {
+        *response.status_mut() = StatusCode::ACCEPTED;
+    }
+    response
+}
+
+/// Hands out a token, unless an earlier policy could still apply to what it writes.
+fn issue(call: &Call<'_>, progress: DatabaseProgress, name: &str, secret: &TokenSecret) -> HttpResponse {
+    if !progress.pending_groups.is_empty() {
+        return report(&progress, false);
+    }
+    let options = call.node.options();
+    let number = progress.database.number;
+    let token = secret.token(number);
+    let scheme = if options.tls.is_some() { "rediss" } else { "redis" };
+    // Behind a mapped port, only the address that the client has used is reachable.
+    let host = call.header(HOST).and_then(|host| str::from_utf8(host).ok());
+    let address = host.filter(|host| address::split(host).1.is_some()).unwrap_or(call.node.address());
+    let issued = IssuedToken {
+        number,
+        name: progress.database.settings.name,
+        token_name: name.to_owned(),
+        url: format!("{scheme}://default:{token}@{address}/{number}"),
+        token,
+        has_token_file: options.tokens.is_some(),
+        unconfirmed: progress.unconfirmed,
+    };
+    respond::json(&issued, false)
+}
