@@ -24,7 +24,7 @@ pub use exit::main;
 
 use crate::error::{Error, ErrorCode};
 use crate::kv;
-use admin::{activity, maintenance, rebalance, status, token, verify};
+use admin::{activity, database, maintenance, rebalance, status, token, verify};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keys::{get, list, put, stat, watch};
@@ -90,6 +90,9 @@ pub enum CliCommand {
     /// change. If it cannot continue, for example after `catstore clear`, the command fails. With --initial, it
     /// prints `reset` and lists the keys again instead.
     Watch(watch::Args),
+    /// Give each application a database with a name, a size limit and tokens
+    #[command(subcommand)]
+    Database(database::Command),
     /// Delete every key in a group, or in all groups
     Clear(maintenance::ClearArgs),
     /// Close a node's store without stopping the process
@@ -165,8 +168,7 @@ impl Cli {
     ///
     /// Returns clap's error for invalid usage, and for `--help` and `--version`.
     pub fn parse_args() -> Result<Cli, clap::Error> {
-        let command = Cli::command().mut_subcommands(|command| command.mut_args(options::ignore_unset_env));
-        match command.try_get_matches() {
+        match ignore_unset_env(Cli::command()).try_get_matches() {
             Ok(matches) => Cli::from_arg_matches(&matches),
             // Parse again with the unmodified command, so that the help text also lists the environment variables
             // that were ignored above.
@@ -192,6 +194,7 @@ impl Cli {
             CliCommand::Delete(args) => args.run(),
             CliCommand::List(args) => args.run(),
             CliCommand::Watch(args) => args.run(),
+            CliCommand::Database(command) => command.run(),
             CliCommand::Clear(args) => args.run(),
             CliCommand::Close(args) => args.run(true),
             CliCommand::Open(args) => args.run(false),
@@ -244,9 +247,14 @@ impl Cli {
             CliCommand::Promote(args) => args.json,
             CliCommand::Verify(args) => args.json,
             CliCommand::Bench(args) => args.json,
+            CliCommand::Database(command) => command.common().json,
             _ => false,
         }
     }
+}
+
+fn ignore_unset_env(command: clap::Command) -> clap::Command {
+    command.mut_args(options::ignore_unset_env).mut_subcommands(ignore_unset_env)
 }
 
 /// If `error` reports an option that other tools use to select a server, adds a tip about `--master`.

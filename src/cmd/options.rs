@@ -2,7 +2,7 @@
 
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
-use crate::api::slots::DATABASE_COUNT;
+use crate::api::{check_name, find_database};
 use crate::client::{Client, ClientBuilder, parse_address};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -13,6 +13,7 @@ use crate::server::http;
 use crate::system::{default_row_cache_size, memory_limit};
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -50,11 +51,11 @@ pub struct ClientArgs {
 }
 
 /// Selects the Redis database of a command's keys.
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub struct DatabaseArgs {
-    /// Redis database, 0 to 15
-    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_database)]
-    pub db: u8,
+    /// Name or number of the database [default: that of a database's token, or 0]
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
+    pub db: Option<String>,
 }
 
 /// Options shared by servers, masters and workers.
@@ -162,8 +163,18 @@ impl ClientArgs {
     }
 
     /// Returns a client for the keys of `database`.
-    pub fn connect_to(&self, database: DatabaseArgs) -> Result<Client> {
-        self.connect()?.database(database.db)
+    pub fn connect_to(&self, database: &DatabaseArgs) -> Result<Client> {
+        let client = self.connect()?;
+        match &database.db {
+            Some(text) => client.database(client.cached_view().find_database(text)?),
+            None => Ok(client),
+        }
+    }
+
+    /// Returns the number of a `database` that has passed [`parse_database`]. Only a name needs the cluster.
+    pub fn find_database(&self, database: Option<&str>) -> Result<Option<u8>> {
+        let find = |text: &str| text.parse().or_else(|_| self.connect()?.cached_view().find_database(text));
+        database.map(find).transpose()
     }
 
     /// Like [`ClientArgs::connect`], but gives slow addresses more time to reveal a second cluster. For commands
@@ -313,10 +324,12 @@ fn parse_command_timeout(text: &str) -> Result<Duration, String> {
     (1..=60).contains(&timeout.as_secs()).then_some(timeout).ok_or_else(|| "expected 1s to 60s".to_owned())
 }
 
-/// Parses the number of a Redis database.
-pub fn parse_database(text: &str) -> Result<u8, String> {
-    let database = text.parse().ok().filter(|database| *database < DATABASE_COUNT);
-    database.ok_or_else(|| "the database must be 0 to 15".to_owned())
+/// Checks that `text` is the number of a database, or could be the name of one.
+pub fn parse_database(text: &str) -> Result<String> {
+    if check_name(text).is_err() {
+        find_database(&BTreeMap::new(), text)?;
+    }
+    Ok(text.to_owned())
 }
 
 /// Returns the raw bytes of an argument. Keys and values do not have to be UTF-8.

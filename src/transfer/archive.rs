@@ -5,10 +5,13 @@
 //!
 //! Metadata is stored in PAX records as extended attributes, which `tar` accepts without warnings: the
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
-//! [`INDEX_NAME`]. An archive without it is incomplete. The first entry is [`ORIGIN_NAME`], except in
-//! older archives.
+//! [`INDEX_NAME`]. An archive without it is incomplete. The first entries are [`ORIGIN_NAME`] and
+//! [`DATABASES_NAME`], except in older archives.
 
+use super::destination::Contents;
 use super::gzip;
+use crate::cluster::provisioning::REDIS_DATABASES;
+use crate::cluster::topology::SavedDatabases;
 use crate::encoding::percent::decode;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -26,6 +29,9 @@ use time::format_description::well_known::Rfc3339;
 const INDEX_NAME: &str = "%index.json";
 /// Name of the first entry, which holds the [`Origin`] as one block of JSON.
 const ORIGIN_NAME: &str = "%backup.json";
+/// Name of the second entry, which holds the [`ArchivedDatabases`] in JSON.
+const DATABASES_NAME: &str = "%databases.json";
+const MAX_DATABASES_BYTES: usize = 1 << 20;
 const BLOCK_LEN: usize = 512;
 /// Maximum length of a file name on common file systems, in bytes.
 const MAX_FILE_NAME_LEN: usize = 255;
@@ -86,6 +92,21 @@ pub struct Origin {
     pub cluster: String,
     /// The start of the backup, in milliseconds since the Unix epoch.
     pub time: u64,
+}
+
+/// The databases at the start of a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchivedDatabases {
+    pub saved: SavedDatabases,
+    pub contents: Contents,
+}
+
+#[derive(Serialize, Deserialize)]
+struct FirstEntry {
+    #[serde(flatten)]
+    origin: Origin,
+    /// The length and the CRC-32 of the second entry, which is used before the index has been read.
+    databases: Option<(usize, u32)>,
 }
 
 impl fmt::Display for Origin {
@@ -190,13 +211,16 @@ impl ArchiveIndex {
 }
 
 impl<W: Write> ArchiveWriter<W> {
-    /// Writes the first entry.
-    pub fn write_origin(&mut self, origin: &Origin) -> io::Result<()> {
-        let mut block = [b' '; BLOCK_LEN];
-        serde_json::to_writer(&mut block[..BLOCK_LEN - 1], origin)?;
-        block[BLOCK_LEN - 1] = b'\n';
-        self.write_header(ORIGIN_NAME, BLOCK_LEN as u64, origin.time / 1000)?;
-        self.write_all(&block)
+    /// Writes the entries before the keys.
+    pub fn write_origin(&mut self, origin: &Origin, databases: &ArchivedDatabases) -> io::Result<()> {
+        let second = to_blocks(databases)?;
+        let databases = Some((second.len(), crc32fast::hash(&second)));
+        let first = to_blocks(&FirstEntry { origin: origin.clone(), databases })?;
+        for (name, blocks) in [(ORIGIN_NAME, first), (DATABASES_NAME, second)] {
+            self.write_header(name, blocks.len() as u64, origin.time / 1000)?;
+            self.write_all(&blocks)?;
+        }
+        Ok(())
     }
 
     /// Writes the headers of an entry. `value_crc` is the CRC-32 of its value. The caller must then write the
@@ -257,6 +281,14 @@ impl<W: Write> ArchiveWriter<W> {
     }
 }
 
+/// Returns a line of JSON that is padded to whole blocks.
+fn to_blocks(document: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(document)?;
+    line.resize((line.len() + 1).next_multiple_of(BLOCK_LEN) - 1, b' ');
+    line.push(b'\n');
+    Ok(line)
+}
+
 /// An archive whose entries have not been read yet.
 pub struct ArchiveReader<'a> {
     /// The whole tar file.
@@ -266,6 +298,7 @@ pub struct ArchiveReader<'a> {
     is_compressed: bool,
     /// `None` for an older archive. Only the checksum in the index covers it.
     pub origin: Option<Origin>,
+    pub databases: ArchivedDatabases,
 }
 
 impl<'a> ArchiveReader<'a> {
@@ -275,27 +308,55 @@ impl<'a> ArchiveReader<'a> {
     ///
     /// [`ErrorCode::Usage`] for another known file format, and those of [`read_error`].
     pub fn open(reader: impl Read + 'a, length: Option<u64>) -> Result<ArchiveReader<'a>> {
-        let (head, reader) = peek(reader)?;
+        let (head, reader) = peek(reader, 2 * BLOCK_LEN)?;
         let is_compressed = head.starts_with(gzip::MAGIC);
         let (head, reader) = if is_compressed {
-            peek(BufReader::with_capacity(64 << 10, gzip::Decoder::new(reader)))?
+            peek(BufReader::with_capacity(64 << 10, gzip::Decoder::new(reader)), 2 * BLOCK_LEN)?
         } else {
             (head, reader)
         };
         check_format(&head)?;
         let json = if head.starts_with(ORIGIN_NAME.as_bytes()) { head.get(BLOCK_LEN..) } else { None };
-        let origin = json.map(serde_json::from_slice).transpose();
-        let origin =
-            origin.map_err(|_| corrupt_archive(&format!("{ORIGIN_NAME} is truncated or malformed")))?;
+        let first: Option<FirstEntry> =
+            json.map(serde_json::from_slice).transpose().map_err(|_| malformed(ORIGIN_NAME))?;
+        let (databases, reader) = read_databases(reader, first.as_ref().and_then(|first| first.databases))?;
         let length = if is_compressed { None } else { length };
-        Ok(ArchiveReader { reader, length, is_compressed, origin })
+        Ok(ArchiveReader {
+            reader,
+            length,
+            is_compressed,
+            origin: first.map(|first| first.origin),
+            databases,
+        })
     }
 }
 
-/// Returns up to two blocks from the start of `reader`, and a reader that still includes them.
-fn peek<'a>(mut reader: impl Read + 'a) -> Result<(Vec<u8>, Box<dyn Read + 'a>)> {
+/// Returns the second entry, which has the `expected` length and CRC-32, and a reader that still includes it.
+fn read_databases<'a>(
+    reader: Box<dyn Read + 'a>,
+    expected: Option<(usize, u32)>,
+) -> Result<(ArchivedDatabases, Box<dyn Read + 'a>)> {
+    const OFFSET: usize = 3 * BLOCK_LEN;
+    let Some((length, crc)) = expected else {
+        // An older archive does not say which of its databases have keys.
+        let mut databases = ArchivedDatabases::default();
+        databases.contents.sizes.extend((0..REDIS_DATABASES).map(|number| (number, 0)));
+        return Ok((databases, reader));
+    };
+    let (head, reader) = peek(reader, OFFSET + length.min(MAX_DATABASES_BYTES))?;
+    let json = head.get(OFFSET..).filter(|json| crc32fast::hash(json) == crc);
+    let databases = json.and_then(|json| serde_json::from_slice(json).ok());
+    Ok((databases.ok_or_else(|| malformed(DATABASES_NAME))?, reader))
+}
+
+fn malformed(name: &str) -> Error {
+    corrupt_archive(&format!("{name} is truncated or malformed"))
+}
+
+/// Returns up to `length` bytes from the start of `reader`, and a reader that still includes them.
+fn peek<'a>(mut reader: impl Read + 'a, length: usize) -> Result<(Vec<u8>, Box<dyn Read + 'a>)> {
     let mut head = Vec::new();
-    reader.by_ref().take(2 * BLOCK_LEN as u64).read_to_end(&mut head).map_err(read_error)?;
+    reader.by_ref().take(length as u64).read_to_end(&mut head).map_err(read_error)?;
     Ok((head.clone(), Box::new(io::Cursor::new(head).chain(reader))))
 }
 
@@ -347,6 +408,10 @@ pub fn read_entries(
             )));
         }
         if path == ORIGIN_NAME.as_bytes() && entry.raw_header_position() == 0 {
+            continue;
+        }
+        if path == DATABASES_NAME.as_bytes() && entry.raw_header_position() == 2 * BLOCK_LEN as u64 {
+            allowance.set(size.min(MAX_DATABASES_BYTES as u64) + MAX_HEADER_BYTES);
             continue;
         }
         if path == INDEX_NAME.as_bytes() {
@@ -524,7 +589,12 @@ mod tests {
 
     fn archive(entries: &[(ArchiveEntry, Vec<u8>)]) -> Vec<u8> {
         let mut archive = ArchiveWriter { writer: Vec::new(), index: ArchiveIndex::default() };
-        archive.write_origin(&Origin { cluster: "cats".to_owned(), time: 86_400_000 }).unwrap();
+        archive
+            .write_origin(
+                &Origin { cluster: "cats".to_owned(), time: 86_400_000 },
+                &ArchivedDatabases::default(),
+            )
+            .unwrap();
         for (entry, value) in entries {
             archive.begin_entry(entry, crc32fast::hash(value)).unwrap();
             archive.write_all(value).unwrap();

@@ -3,10 +3,11 @@
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times. A snapshot is
 //! lost with its leader. What was read from it is then discarded, so that the output never mixes two snapshots.
 
-use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, Origin, PartNumber};
+use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, ArchivedDatabases, Origin, PartNumber};
+use super::destination::Contents;
 use super::gzip;
 use super::volume::{free_bytes, reserve_of_workers};
-use crate::api::slots::{DATABASE_COUNT, database_prefix, slot, slots_in, split_database};
+use crate::api::slots::{DATABASE_COUNT, database_slots, slot, slots_in};
 use crate::api::{BackupView, CollectionPage, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -35,8 +36,13 @@ pub trait Format {
     /// The state of the writer between two keys.
     type Checkpoint;
 
-    /// Records the origin before the first key, if the format has a place for it.
-    fn begin(&mut self, _out: &mut dyn Write, _origin: &Origin) -> io::Result<()> {
+    /// Records the origin and the databases before the first key, if the format has a place for them.
+    fn begin(
+        &mut self,
+        _out: &mut dyn Write,
+        _origin: &Origin,
+        _databases: &ArchivedDatabases,
+    ) -> io::Result<()> {
         Ok(())
     }
     fn checkpoint(&self) -> Self::Checkpoint;
@@ -225,16 +231,16 @@ impl Backup<'_> {
             Output { target, can_truncate, compresses: self.compresses, group_start: 0, spool: None };
         let mut to =
             Destination { format, out: BufWriter::with_capacity(1 << 20, output), totals: Totals::default() };
-        let origin = Origin { cluster: self.client.cached_view().cluster.clone(), time: wall_clock_ms() };
-        // Without the flush, the origin would be discarded together with the first group.
-        to.format.begin(&mut to.out, &origin).and_then(|()| to.out.flush()).map_err(write_error)?;
         let mut missing = slots_in(self.database);
+        let (group, snapshot) = self.take_snapshot(&missing)?;
+        self.begin(&snapshot, &mut to).inspect_err(|_| self.client.end_backup(&snapshot))?;
+        let mut first = Some((group, snapshot));
         let mut snapshots = 0;
         while !missing.is_empty() {
             let checkpoint = to.format.checkpoint();
             let before = to.totals;
             to.out.get_mut().begin_group().map_err(write_error)?;
-            let (group, snapshot) = self.take_snapshot(&missing)?;
+            let (group, snapshot) = first.take().map_or_else(|| self.take_snapshot(&missing), Ok)?;
             snapshots += 1;
             let written = self.write_group(group, &snapshot, &missing, &mut to);
             self.client.end_backup(&snapshot);
@@ -267,6 +273,24 @@ impl Backup<'_> {
         let Destination { format, mut out, totals } = to;
         let file = format.finish(&mut out).and_then(|()| Ok(out.into_inner()?.target.file));
         Ok((file.map_err(write_error)?, totals))
+    }
+
+    /// Writes what precedes the keys. If database 0 is whole, it is in the `first` snapshot.
+    fn begin(&self, first: &BackupView, to: &mut Destination<impl Format>) -> Result<()> {
+        let origin = Origin { cluster: self.client.cached_view().cluster.clone(), time: wall_clock_ms() };
+        let mut contents = Contents { is_whole: first.is_used_whole, ..Contents::default() };
+        let listed = self.client.databases()?;
+        // A group that has not answered may have keys in any database.
+        if listed.iter().any(|database| database.keys.is_none()) {
+            contents.sizes.extend((0..DATABASE_COUNT).map(|number| (number, 0)));
+        }
+        for database in listed.iter().filter(|database| database.keys != Some(0)) {
+            contents.sizes.insert(database.number, database.bytes.unwrap_or(0));
+        }
+        let databases = ArchivedDatabases { saved: self.client.save_databases()?, contents };
+        // Without the flush, this would be discarded together with the first group.
+        let written = to.format.begin(&mut to.out, &origin, &databases).and_then(|()| to.out.flush());
+        written.map_err(|error| self.write_error(error))
     }
 
     /// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
@@ -302,20 +326,14 @@ impl Backup<'_> {
         let bar = (self.progress)(&format!("group {group}"), snapshot.bytes);
         let now = wall_clock_ms();
         let mut check = ValueCheck::default();
-        let databases = match self.database {
-            Some(database) => database..database + 1,
-            // Without a prefix, a single pass covers all databases.
-            None => 0..if self.prefix.is_empty() { 1 } else { DATABASE_COUNT },
-        };
-        for database in databases {
-            let mut next = Some(ExportPosition::start([&database_prefix(database), self.prefix].concat()));
+        for &database in snapshot.databases.iter().filter(|number| slots.overlaps(&database_slots(**number)))
+        {
+            let mut next = Some(ExportPosition::start(database, self.prefix));
             while let Some(position) = next {
                 let export = self.fetch(snapshot, &position)?;
                 for fragment in export.fragments {
                     let is_live = fragment.expires.is_none_or(|at| at > snapshot.clock);
-                    let is_selected =
-                        self.database.is_none_or(|only| only == split_database(&fragment.info.key).0);
-                    if is_live && is_selected && slots.contains(slot(&fragment.info.key)) {
+                    if is_live && slots.contains(slot(&fragment.info.key)) {
                         let size = fragment.fragment.content_bytes() as u64;
                         bar.inc(size);
                         check.add(&fragment)?;
@@ -396,9 +414,14 @@ pub struct Archive {
 impl Format for Archive {
     type Checkpoint = ArchiveIndex;
 
-    fn begin(&mut self, out: &mut dyn Write, origin: &Origin) -> io::Result<()> {
+    fn begin(
+        &mut self,
+        out: &mut dyn Write,
+        origin: &Origin,
+        databases: &ArchivedDatabases,
+    ) -> io::Result<()> {
         let mut archive = ArchiveWriter { writer: out, index: self.index };
-        archive.write_origin(origin)?;
+        archive.write_origin(origin, databases)?;
         self.index = archive.index;
         Ok(())
     }

@@ -247,7 +247,7 @@ impl<'a> Loader<'a> {
     /// Discards `value` and leaves its key as it was.
     pub fn abandon(&self, value: Incoming) {
         // Errors are ignored, because the staging key will expire anyway.
-        let _ = value.staging.map(|staging| self.client.delete(staging));
+        let _ = value.staging.map(|staging| self.client.database(0)?.delete(staging));
     }
 
     /// Writes all buffered keys.
@@ -286,7 +286,9 @@ impl<'a> Loader<'a> {
                 ttl: Some(STAGING_TTL),
                 ..PutOptions::default()
             };
-            value.omission = omission(self.client.put_file(staging, &mut value.string, options).map(drop))?;
+            // The key is in its stored form, even if the client has started in the database of its token.
+            value.omission =
+                omission(self.client.database(0)?.put_file(staging, &mut value.string, options).map(drop))?;
         }
         Ok(())
     }

@@ -13,6 +13,7 @@
 
 pub mod archive;
 pub mod backup;
+pub mod destination;
 mod gzip;
 pub mod loader;
 pub mod lock;

@@ -11,6 +11,7 @@ use crate::kv::dump::export::ExportedFragment;
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::rdb::{self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
 use crate::kv::types::items::Element;
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use tempfile::SpooledTempFile;
 
@@ -42,6 +43,8 @@ pub struct Selection<'a> {
     pub pattern: Option<&'a [u8]>,
     /// Whether keys that have expired are included, because later commands may change their TTL.
     pub with_expired: bool,
+    /// The databases that a live import has locked. It cannot write to others.
+    pub locked: Option<Databases>,
 }
 
 impl Selection<'_> {
@@ -51,10 +54,23 @@ impl Selection<'_> {
             .is_none_or(|only| database == u64::from(only))
             .then(|| self.into.map_or(database, u64::from))
     }
+
+    /// Returns the number of a [target](Selection::target), or why nothing can be stored there.
+    pub fn check_target(&self, database: u64) -> Result<u8, String> {
+        let Ok(database @ ..DATABASE_COUNT) = u8::try_from(database) else {
+            return Err(format!("only databases 0 to {} exist", DATABASE_COUNT - 1));
+        };
+        if self.locked.is_some_and(|locked| !locked.contains(database)) {
+            return Err(format!(
+                "database {database} is not locked, because it was empty when the import began"
+            ));
+        }
+        Ok(database)
+    }
 }
 
 /// What has become of the keys of a file.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Imported {
     pub keys: u64,
     /// The numbers of keys that were skipped because they had expired, and because they were not selected.
@@ -62,8 +78,10 @@ pub struct Imported {
     pub unselected: u64,
     /// The number of problems that were reported.
     pub problems: u64,
-    /// The databases that the selected keys belong in.
-    pub databases: Option<Databases>,
+    /// The databases that the selected keys belong in, with the approximate bytes for each.
+    pub sizes: BTreeMap<u8, u64>,
+    /// Whether the file says that it is from a node of a Redis Cluster.
+    pub is_shard: bool,
     /// Whether the file is the first of an `appendonlydir`.
     pub is_aof_base: bool,
     /// The database that is selected for the commands that follow in a replication stream.
@@ -109,8 +127,10 @@ pub fn import(
             }
             // Redis 8 comes with modules that write this even if they are not used.
             Some(Record::ModuleData(_)) => {}
+            Some(Record::SlotSizes) => imported.is_shard = true,
             Some(Record::Property(name, value)) => match &name[..] {
                 b"aof-base" => imported.is_aof_base = value == b"1",
+                b"slot-info" => imported.is_shard = true,
                 b"repl-stream-db" => {
                     imported.stream_database = String::from_utf8_lossy(&value).parse().unwrap_or(0)
                 }
@@ -124,21 +144,23 @@ pub fn import(
                     !selection.with_expired && header.expires_at_ms.is_some_and(|at| at <= wall_clock_ms());
                 imported.unselected += u64::from(target.is_none());
                 imported.expired += u64::from(target.is_some() && is_expired);
-                if let Some(database @ ..DATABASE_COUNT) =
-                    target.and_then(|database| database.try_into().ok())
-                    && imported.databases.is_none_or(|known| !known.contains(database))
-                {
-                    imported.databases = Databases::of(
-                        imported.databases.iter().flat_map(|known| known.iter()).chain([database]),
-                    );
-                }
+                let mut size = None;
                 if !is_expired && let Some(database) = target {
                     header.database = database;
-                    let is_kept =
-                        copy_value(&mut file, &header, &mut spool, loader.as_deref_mut(), &mut problems)?;
-                    imported.keys += u64::from(is_kept);
+                    size = copy_value(
+                        &mut file,
+                        &header,
+                        &selection,
+                        &mut spool,
+                        loader.as_deref_mut(),
+                        &mut problems,
+                    )?;
+                    imported.keys += u64::from(size.is_some());
                 } else {
                     file.read_value::<Error>(&header, &mut spool, &mut |_| Ok(()))?;
+                }
+                if let Some(Ok(database)) = target.map(|database| selection.check_target(database)) {
+                    *imported.sizes.entry(database).or_default() += size.unwrap_or(0);
                 }
             }
             None => {
@@ -160,20 +182,22 @@ fn describe(database: u64, name: &[u8]) -> String {
     format!("\"{}\" in database {database}", text::excerpt(name))
 }
 
-/// Passes the value that follows `header` to the loader. Returns `false` if it cannot be stored.
+/// Passes the value that follows `header` to the loader. Returns the bytes of the key and the value, or `None` if they
+/// cannot be stored.
 fn copy_value(
     file: &mut FileReader<impl Read>,
     header: &KeyHeader,
+    selection: &Selection<'_>,
     spool: &mut SpooledTempFile,
     mut loader: Option<&mut Loader<'_>>,
     problems: &mut Vec<String>,
-) -> Result<bool> {
+) -> Result<Option<u64>> {
     let subject = || describe(header.database, header.name.as_deref().unwrap_or(b"..."));
-    let mut key = match (u8::try_from(header.database), &header.name) {
-        (Ok(database @ ..DATABASE_COUNT), Some(name)) => redis_key(database, name),
-        (_, Some(_)) => Err(format!("only databases 0 to {} exist", DATABASE_COUNT - 1)),
-        (_, None) => Err("its name is too long".to_owned()),
+    let mut key = match &header.name {
+        Some(name) => selection.check_target(header.database).and_then(|database| redis_key(database, name)),
+        None => Err("its name is too long".to_owned()),
     };
+    let mut size = 0;
     let mut value = None;
     let mut omitted = Vec::new();
     let read = file.read_value::<Error>(header, spool, &mut |part| {
@@ -204,6 +228,7 @@ fn copy_value(
                 None
             }
         };
+        size += fragment.as_ref().map_or(0, Fragment::content_bytes);
         match (&mut loader, &mut value, fragment) {
             (Some(loader), Some(value), Some(fragment)) => loader.write(value, fragment),
             _ => Ok(()),
@@ -219,7 +244,7 @@ fn copy_value(
         Ok(_) => problems.extend(omitted.iter().map(|what| format!("cannot import {what} of {}", subject()))),
         Err(reason) => problems.push(format!("cannot import {}: {reason}", subject())),
     }
-    Ok(key.is_ok())
+    Ok(key.ok().map(|key| (key.len() + size) as u64))
 }
 
 /// The format of an exported file.

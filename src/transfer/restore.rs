@@ -19,6 +19,8 @@ pub struct RestoreOptions<'a> {
     pub prefix: &'a [u8],
     /// Selects one database, or all of them.
     pub database: Option<u8>,
+    /// The database that `database` is restored as.
+    pub into_database: Option<u8>,
     /// Prepended to every selected key, within its database.
     pub into: &'a [u8],
     /// Whether a key that exists under its new name is kept.
@@ -38,7 +40,10 @@ impl RestoreOptions<'_> {
     /// Gives a key the name under which it is restored.
     pub(super) fn rename(&self, info: KeyInfo) -> KeyInfo {
         let (database, name) = split_database(&info.key);
-        KeyInfo { key: stored_key(database, &[self.into, name].concat()), ..info }
+        KeyInfo {
+            key: stored_key(self.into_database.unwrap_or(database), &[self.into, name].concat()),
+            ..info
+        }
     }
 
     /// Describes the restore for the audit log. The prefixes come last, because a long text is cut off.
@@ -46,6 +51,7 @@ impl RestoreOptions<'_> {
         let mut purpose = format!("restore from a {source}");
         purpose.extend(self.if_absent.then_some(" --if-absent"));
         purpose.extend(self.database.map(|database| format!(" --db {database}")));
+        purpose.extend(self.into_database.map(|database| format!(" --into-db {database}")));
         for (option, prefix) in [("prefix", self.prefix), ("into", self.into)] {
             if !prefix.is_empty() {
                 purpose += &format!(" --{option} {}", text::escape(prefix));

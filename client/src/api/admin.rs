@@ -144,6 +144,10 @@ pub struct BackupView {
     pub clock: u64,
     /// The approximate size of all keys and values, in bytes.
     pub bytes: u64,
+    /// The databases that have data in the snapshot.
+    pub databases: Vec<u8>,
+    /// Whether clients have used database 0 as a whole.
+    pub is_used_whole: bool,
     /// The last log entry that the snapshot reflects.
     pub index: u64,
     /// The time of that entry, in Unix milliseconds.

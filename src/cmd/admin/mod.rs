@@ -1,6 +1,8 @@
 //! The subcommands that inspect and change a cluster.
 
 pub mod activity;
+pub mod database;
+mod database_table;
 pub mod maintenance;
 mod member;
 pub mod rebalance;

@@ -101,7 +101,7 @@ impl Args {
 
 /// Removes group and world access if standard output is a regular file. A shell redirection creates files
 /// that are usually world-readable.
-fn restrict_redirected_stdout() {
+pub(super) fn restrict_redirected_stdout() {
     let stdout = std::io::stdout();
     let Ok(stat) = rustix::fs::fstat(&stdout) else { return };
     if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile

@@ -7,10 +7,11 @@ use crate::error::{Error, ErrorCode, Result};
 use std::ffi::OsStr;
 
 /// Prints the keys that [`delete`] would delete, one per line.
-pub fn dry_run(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr) -> Result<()> {
-    let prefix = check_prefix(database, prefix)?;
+pub fn dry_run(client: &ClientArgs, database: &DatabaseArgs, prefix: &OsStr) -> Result<()> {
+    let client = client.connect_to(database)?;
+    let prefix = check_prefix(client.database_number(), prefix)?;
     let mut count = 0;
-    for listed in client.connect_to(database)?.scan(prefix) {
+    for listed in client.scan(prefix) {
         output::write((text::escape(&listed?.key.0) + "\n").as_bytes())?;
         count += 1;
     }
@@ -19,11 +20,16 @@ pub fn dry_run(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr) -> R
 }
 
 /// Prompts for confirmation unless `is_confirmed` is set, deletes the keys, and prints how many were deleted.
-pub fn delete(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr, is_confirmed: bool) -> Result<()> {
-    let prefix = check_prefix(database, prefix)?;
+pub fn delete(
+    client: &ClientArgs,
+    database: &DatabaseArgs,
+    prefix: &OsStr,
+    is_confirmed: bool,
+) -> Result<()> {
     let client = client.connect_to(database)?;
+    let prefix = check_prefix(client.database_number(), prefix)?;
     if !is_confirmed {
-        let scope = match database.db {
+        let scope = match client.database_number() {
             0 => String::new(),
             db => format!(" in database {db}"),
         };
@@ -36,11 +42,11 @@ pub fn delete(client: &ClientArgs, database: DatabaseArgs, prefix: &OsStr, is_co
 }
 
 /// Returns the bytes of `prefix`, which must not be empty.
-fn check_prefix(database: DatabaseArgs, prefix: &OsStr) -> Result<&[u8]> {
+fn check_prefix(database: u8, prefix: &OsStr) -> Result<&[u8]> {
     if !prefix.is_empty() {
         return Ok(arg_bytes(prefix));
     }
-    let hint = match database.db {
+    let hint = match database {
         0 => "to delete all keys in all databases, run `catstore clear --all`".to_owned(),
         db => {
             format!("to delete all keys in this database, run `redis-cli -n {db} flushdb` against any node")

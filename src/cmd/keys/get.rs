@@ -37,7 +37,7 @@ pub struct Args {
 impl Args {
     /// Prints or writes the value.
     pub fn run(self) -> Result<()> {
-        let client = self.client.connect_to(self.database)?;
+        let client = self.client.connect_to(&self.database)?;
         let is_stdout = |path: &PathBuf| ["-", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name);
         let path = self.output.as_ref().filter(|path| !is_stdout(path));
         let downloaded = match path {
@@ -70,7 +70,7 @@ impl Args {
         let fetch = |cursor: Option<&str>| {
             client
                 .collection_page(key, cursor, self.stale)?
-                .ok_or_else(|| key_not_found(self.database.db, key))
+                .ok_or_else(|| key_not_found(client.database_number(), key))
         };
         let mut page: CollectionPage = fetch(None)?;
         let first_version = page.version;
@@ -105,10 +105,10 @@ impl Args {
         let key = arg_bytes(&self.key);
         client.download(key, self.stale, resume_point)?.ok_or_else(|| {
             if self.stale {
-                key_not_found(self.database.db, key)
+                key_not_found(client.database_number(), key)
                     .hint("a lagging replica may not have it yet; retry without --stale")
             } else {
-                key_not_found(self.database.db, key)
+                key_not_found(client.database_number(), key)
             }
         })
     }

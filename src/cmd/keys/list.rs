@@ -41,7 +41,7 @@ pub struct Args {
 impl Args {
     /// Lists the keys.
     pub fn run(self) -> Result<()> {
-        let client = self.client.connect_to(self.database)?;
+        let client = self.client.connect_to(&self.database)?;
         let mut keys = client.scan(arg_bytes(&self.prefix));
         if let Some(key) = &self.after {
             keys = keys.after(arg_bytes(key));

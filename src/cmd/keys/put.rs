@@ -109,8 +109,8 @@ impl DeleteArgs {
     /// Deletes the key, or the keys with the prefix.
     pub fn run(self) -> Result<()> {
         match &self.prefix {
-            Some(prefix) if self.dry_run => delete_prefix::dry_run(&self.client, self.database, prefix),
-            Some(prefix) => delete_prefix::delete(&self.client, self.database, prefix, self.yes),
+            Some(prefix) if self.dry_run => delete_prefix::dry_run(&self.client, &self.database, prefix),
+            Some(prefix) => delete_prefix::delete(&self.client, &self.database, prefix, self.yes),
             None => self.delete_key(self.key.as_deref().unwrap_or_default()),
         }
     }
@@ -118,8 +118,9 @@ impl DeleteArgs {
     fn delete_key(&self, name: &OsStr) -> Result<()> {
         let key = arg_bytes(name);
         let condition = self.if_version.map_or(Condition::Any, Condition::Version);
-        if !self.client.connect_to(self.database)?.delete_if(key, condition)? {
-            return Err(key_not_found(self.database.db, key));
+        let client = self.client.connect_to(&self.database)?;
+        if !client.delete_if(key, condition)? {
+            return Err(key_not_found(client.database_number(), key));
         }
         output::eprint_if_terminal(format!("{}: deleted", text::escape(key)));
         Ok(())
@@ -129,9 +130,10 @@ impl DeleteArgs {
 impl Args {
     /// Stores the value.
     pub fn run(self) -> Result<()> {
+        let client = self.client.connect_to(&self.database)?;
         let destination = Destination {
-            client: self.client.connect_to(self.database)?,
-            database: self.database.db,
+            database: client.database_number(),
+            client,
             key: arg_bytes(&self.key),
             condition: &self.condition,
         };
@@ -145,9 +147,10 @@ impl Args {
 impl FileArgs {
     /// Stores the file.
     pub fn run(self) -> Result<()> {
+        let client = self.client.connect_to(&self.database)?;
         let destination = Destination {
-            client: self.client.connect_to(self.database)?,
-            database: self.database.db,
+            database: client.database_number(),
+            client,
             key: arg_bytes(&self.key),
             condition: &self.condition,
         };

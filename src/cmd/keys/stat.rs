@@ -30,8 +30,8 @@ impl Args {
     /// Prints the metadata of the key.
     pub fn run(self) -> Result<()> {
         let key = arg_bytes(&self.key);
-        let client = self.client.connect_to(self.database)?;
-        let stat = client.stat(key)?.ok_or_else(|| key_not_found(self.database.db, key))?;
+        let client = self.client.connect_to(&self.database)?;
+        let stat = client.stat(key)?.ok_or_else(|| key_not_found(client.database_number(), key))?;
         let modified = stat.last_modified.as_deref().and_then(http_date_to_rfc3339);
         if self.json {
             return output::write_json(&json!({

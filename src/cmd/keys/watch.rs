@@ -48,7 +48,7 @@ impl Args {
         let Args { prefix, prefix_option, key, since, initial, values, progress, json, database, client } =
             self;
         let has_cursor = since.is_some();
-        let client = client.connect_to(database)?;
+        let client = client.connect_to(&database)?;
         let options = WatchOptions { since, initial, values, progress };
         let watch = match key {
             Some(key) => client.watch_key(arg_bytes(&key), options),

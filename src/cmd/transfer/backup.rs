@@ -55,8 +55,8 @@ pub struct ExportArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Export only this database [default: all of them]
-    #[arg(long, value_name = "N", value_parser = parse_database)]
-    db: Option<u8>,
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
+    db: Option<String>,
     /// Write the format of Valkey 9, which stores the TTLs of hash fields differently from Redis
     #[arg(long)]
     valkey: bool,
@@ -113,7 +113,8 @@ fn parse_keep(text: &str) -> Result<Duration, String> {
 impl ExportArgs {
     /// Writes the RDB file.
     pub fn run(self) -> Result<()> {
-        Keys { client: &self.client, prefix: &[], database: self.db, compresses: false }
+        let database = self.client.find_database(self.db.as_deref())?;
+        Keys { client: &self.client, prefix: &[], database, compresses: false }
             .save(RdbFile::new(if self.valkey { Dialect::Valkey } else { Dialect::Redis }), Some(&self.file))
     }
 }

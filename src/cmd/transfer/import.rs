@@ -1,13 +1,17 @@
 //! `catstore import`: copies the keys of Redis or Valkey, from its files or while it runs.
 
+use super::destination::Destination;
+use crate::access::Databases;
 use crate::api::slots::DATABASE_COUNT;
+use crate::client::Client;
+use crate::cluster::topology::SavedDatabases;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::destination::Contents;
 use crate::transfer::lock;
 use crate::transfer::rdb::{Imported, Selection};
-use crate::transfer::redis::Import;
 use crate::transfer::redis::applier::Progress;
 use crate::transfer::redis::cut_over::{self, cut_over};
 use crate::transfer::redis::files::{Files, Outcome};
@@ -15,6 +19,7 @@ use crate::transfer::redis::follow::{download, follow};
 use crate::transfer::redis::replication::{Link, Request};
 use crate::transfer::redis::source::Source;
 use crate::transfer::redis::survey::{compare_clocks, survey};
+use crate::transfer::redis::{Import, Prepare};
 use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
@@ -44,11 +49,11 @@ pub struct Args {
     #[arg(long, conflicts_with = "source")]
     unlock: bool,
     /// Import only this database [default: that in the URL, or all of them]
-    #[arg(long, value_name = "N", value_parser = parse_database)]
-    db: Option<u8>,
-    /// Store that database under another number
-    #[arg(long, value_name = "N", value_parser = parse_database)]
-    into_db: Option<u8>,
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
+    db: Option<String>,
+    /// Store its keys in the database with this name or number
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
+    into_db: Option<String>,
     /// Import only keys that match this glob-style pattern
     #[arg(long = "match", value_name = "PATTERN", conflicts_with_all = ["follow", "cut_over", "unlock"])]
     pattern: Option<OsString>,
@@ -61,6 +66,9 @@ pub struct Args {
     /// With --cut-over, also make the server reject writes to databases that are not imported
     #[arg(long, requires = "cut_over")]
     ignore_other_databases: bool,
+    /// Do not ask before writing to a database that has a name, tokens or eviction
+    #[arg(short, long)]
+    yes: bool,
     /// CA certificates to trust for a rediss:// URL
     #[arg(long, value_name = "FILE", default_value = "/etc/ssl/certs/ca-certificates.crt")]
     source_ca: PathBuf,
@@ -104,25 +112,28 @@ impl Args {
     }
 
     fn import<'a>(&'a self, source: &'a str, in_url: Option<u8>) -> Result<Import<'a>> {
-        let database = match (self.db, in_url) {
+        let database = match (self.client.find_database(self.db.as_deref())?, in_url) {
             (Some(flag), Some(in_url)) if flag != in_url => {
                 return Err(usage("the URL and --db name different databases")
                     .hint("use --into-db for the one in catstore"));
             }
             (flag, in_url) => flag.or(in_url),
         };
-        match (database, self.into_db) {
+        match (database, self.client.find_database(self.into_db.as_deref())?) {
             (None, Some(_)) => Err(usage("--into-db needs a single database").hint("select it with --db N")),
             (Some(DATABASE_COUNT..), None) => {
-                Err(usage("catstore has the databases 0 to 15").hint("choose one with --into-db N"))
+                Err(usage(&format!("catstore has the databases 0 to {}", DATABASE_COUNT - 1))
+                    .hint("choose one with --into-db N"))
             }
             (_, into) => Ok(Import {
                 selection: Selection {
                     database,
                     into,
                     pattern: self.pattern.as_deref().map(arg_bytes),
-                    with_expired: false,
+                    ..Selection::default()
                 },
+                is_shard: false,
+                prepare: self,
                 source,
                 progress: progress::bytes_bar,
                 report: |line| {
@@ -156,9 +167,10 @@ impl Args {
                     .as_bytes(),
             );
         }
-        let import = self.import(address, source.database)?;
+        let mut import = self.import(address, source.database)?;
         let mut session = source.connect()?;
         let mut survey = survey(&mut session)?;
+        import.is_shard = survey.is_shard;
         let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
         let skew = client.as_ref().and_then(|client| compare_clocks(client, &mut session).err());
         drop(session);
@@ -202,9 +214,9 @@ impl Args {
 
     fn unlock(&self) -> Result<()> {
         let client = self.client.connect()?;
+        let database = self.client.find_database(self.into_db.as_deref().or(self.db.as_deref()))?;
         let mut locks = lock::list(&client)?.held;
-        locks
-            .retain(|lock| self.into_db.or(self.db).is_none_or(|database| lock.databases.contains(database)));
+        locks.retain(|lock| database.is_none_or(|database| lock.databases.contains(database)));
         match &locks[..] {
             [] => output::write(b"nothing is locked\n"),
             [only] => {
@@ -220,6 +232,28 @@ impl Args {
                 Err(usage(&described.join("; ")).hint("choose one of them with --db N"))
             }
         }
+    }
+}
+
+impl Prepare for Args {
+    fn admit(&self, client: &Client, contents: &Contents) -> Result<()> {
+        let destination = Destination::inspect(client)?;
+        match self.into_db {
+            Some(_) => destination.check_chosen(contents)?,
+            None => destination.check(contents, &SavedDatabases::default(), self.yes)?,
+        }
+        if contents.is_whole { destination.make_whole() } else { Ok(()) }
+    }
+
+    fn gather(
+        &self,
+        client: &Client,
+        databases: Databases,
+        lock: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
+        let destination = Destination::inspect(client)?;
+        // Databases with keys are locked already, or cannot be.
+        if destination.are_empty(databases) { destination.gather(databases, lock) } else { lock() }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The commands that move data into and out of a cluster.
 
 pub mod backup;
+mod destination;
 pub mod import;
 pub mod restore;

@@ -1,19 +1,23 @@
 //! `catstore restore`: loads an archive, or a moment of a continuous backup, into any cluster.
 
-use crate::api::SlotSet;
+use super::destination::Destination;
+use crate::api::{Layout, SlotSet, find_database};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
+use crate::cluster::topology::SavedDatabases;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
 use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::archive::ArchiveReader;
+use crate::transfer::destination::Contents;
 use crate::transfer::loader::Rejection;
-use crate::transfer::repository::catalog::Catalog;
+use crate::transfer::repository::catalog::{Catalog, LATEST};
 use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::restore::Restore;
 use crate::transfer::restore::{RestoreOptions, Restored, restore, verify};
 use indicatif::ProgressBar;
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -42,9 +46,12 @@ pub struct Args {
     /// Restore only keys with this prefix, in every database unless --db is given
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
-    /// Restore only this database [default: all of them]
-    #[arg(long, value_name = "N", value_parser = parse_database)]
-    db: Option<u8>,
+    /// Restore only the database with this name or number in the backup [default: all of them]
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
+    db: Option<String>,
+    /// Restore its keys into this database of the cluster
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database, requires = "db")]
+    into_db: Option<String>,
     /// Restore only keys that do not exist, instead of replacing existing ones
     #[arg(long)]
     if_absent: bool,
@@ -57,6 +64,9 @@ pub struct Args {
     /// Let applications into a cluster that awaits a restore, even if this one leaves out some keys
     #[arg(long, conflicts_with_all = ["dry_run", "list"])]
     open: bool,
+    /// Do not ask before writing to a database that has another name, other tokens or eviction here
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -64,7 +74,11 @@ pub struct Args {
 impl Args {
     /// Restores or verifies the backup.
     pub fn run(self) -> Result<()> {
-        let options = self.options()?;
+        // An unset shell variable must not turn a selective restore into a full one.
+        if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
+            return Err(Error::new(ErrorCode::Usage, "the prefix is empty; nothing was restored")
+                .hint("omit --prefix to restore all keys"));
+        }
         let path = self.file.as_deref().filter(|path| *path != "-");
         let name = path.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
         let repository = path.filter(|path| Objects::is_repository(path));
@@ -73,24 +87,30 @@ impl Args {
                 .hint("--at and --list need the directory or the s3:// URL of `catstore backup --follow`"));
         }
         let connect = || (!self.dry_run).then(|| self.client.connect_patiently()).transpose();
-        let (client, restored) = match repository {
+        let (client, options, restored) = match repository {
             Some(location) if self.list => return list(&Objects::open(location)?),
             Some(location) => {
                 let client = connect()?;
-                let restored = self.restore_moment(&Objects::open(location)?, &options, client.as_ref())?;
-                (client, restored)
+                let (options, restored) = self.restore_moment(&Objects::open(location)?, client.as_ref())?;
+                (client, options, restored)
             }
             None => {
                 let (archive, bar) = open_archive(path, &name)?;
                 let client = connect()?;
+                let databases = &archive.databases;
+                let options = self.options(&databases.saved, client.as_ref())?;
                 let restored = match &client {
                     None => verify(archive, &options)?,
                     Some(client) => {
+                        let cluster = archive.origin.as_ref().map(|origin| origin.cluster.as_str());
+                        let preparation = Preparation::new(&options, &databases.saved, cluster, self.yes);
+                        let prepared = bar.suspend(|| preparation.run(client, &databases.contents));
+                        prepared.map_err(|error| error.context("no keys were restored"))?;
                         restore(client, archive, &options, |key| bar.suspend(|| report_rejection(key)))?
                     }
                 };
                 bar.finish_and_clear();
-                (client, restored)
+                (client, options, restored)
             }
         };
         if options.is_selective() && restored.selected == 0 {
@@ -125,9 +145,8 @@ impl Args {
     fn restore_moment(
         &self,
         objects: &Objects,
-        options: &RestoreOptions<'_>,
         client: Option<&Client>,
-    ) -> Result<Restored> {
+    ) -> Result<(RestoreOptions<'_>, Restored)> {
         let scratch = tempfile::Builder::new().prefix("catstore-restore-").tempdir().map_err(|error| {
             Error::new(ErrorCode::Io, "cannot create a temporary directory")
                 .cause(error)
@@ -144,31 +163,120 @@ impl Args {
             std::thread::sleep(Duration::from_millis(ARCHIVING_DELAY_MS / 10));
             catalog = read_catalog(objects)?;
         }
+        let saved = match catalog.read_settings(objects, self.at.unwrap_or(LATEST)) {
+            Err(error) if error.code() == ErrorCode::Corrupt => {
+                if !self.yes {
+                    return Err(error
+                        .context("nothing was restored")
+                        .hint("pass --yes to restore the keys without the settings"));
+                }
+                output::eprint_line(format!("warning: {error}"));
+                SavedDatabases::default()
+            }
+            saved => saved?,
+        };
+        let options = self.options(&saved, client)?;
+        let preparation = Preparation::new(&options, &saved, catalog.cluster.as_deref(), self.yes);
         let restore = Restore {
             objects,
             catalog: &catalog,
-            options,
+            options: &options,
+            prepare: &|contents| client.map_or(Ok(()), |client| preparation.run(client, contents)),
             scratch: scratch.path(),
             progress: progress::bytes_bar,
             report: |line| output::eprint_line(line),
             reject: report_rejection,
         };
-        restore.run(self.at, client)
+        let restored = restore.run(self.at, client)?;
+        Ok((options, restored))
     }
 
-    fn options(&self) -> Result<RestoreOptions<'_>> {
-        let prefix = self.prefix.as_deref().map(arg_bytes);
-        // An unset shell variable must not turn a selective restore into a full one.
-        if prefix.is_some_and(<[u8]>::is_empty) {
-            return Err(Error::new(ErrorCode::Usage, "the prefix is empty; nothing was restored")
-                .hint("omit --prefix to restore all keys"));
-        }
+    fn options(&self, saved: &SavedDatabases, client: Option<&Client>) -> Result<RestoreOptions<'_>> {
+        let in_backup = |text: &str| {
+            find_database(&saved.settings, text).map_err(|_| {
+                let names: Vec<&str> =
+                    saved.settings.values().filter_map(|settings| settings.name.as_deref()).collect();
+                let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+                Error::new(ErrorCode::NotFound, format!("the backup has no database {text}"))
+                    .hint(format!("its names: {names}"))
+            })
+        };
+        let in_cluster = client
+            .zip(self.into_db.as_deref())
+            .map(|(client, text)| client.cached_view().find_database(text));
         Ok(RestoreOptions {
-            prefix: prefix.unwrap_or_default(),
-            database: self.db,
+            prefix: self.prefix.as_deref().map(arg_bytes).unwrap_or_default(),
+            database: self.db.as_deref().map(in_backup).transpose()?,
+            into_database: in_cluster.transpose()?,
             into: arg_bytes(&self.into),
             if_absent: self.if_absent,
         })
+    }
+}
+
+/// What happens before the keys of an archive, or of each group in a repository, are written.
+struct Preparation<'a> {
+    options: &'a RestoreOptions<'a>,
+    /// The settings of the selected databases.
+    saved: SavedDatabases,
+    /// The ID of the cluster that was backed up.
+    cluster: Option<&'a str>,
+    is_confirmed: bool,
+    /// Whether the destination was new before the first key.
+    was_new: Cell<Option<bool>>,
+}
+
+impl<'a> Preparation<'a> {
+    fn new(
+        options: &'a RestoreOptions<'a>,
+        saved: &SavedDatabases,
+        cluster: Option<&'a str>,
+        is_confirmed: bool,
+    ) -> Preparation<'a> {
+        let mut saved = saved.clone();
+        saved.settings.retain(|number, _| options.database.is_none_or(|only| only == *number));
+        Preparation { options, saved, cluster, is_confirmed, was_new: Cell::new(None) }
+    }
+
+    fn run(&self, client: &Client, contents: &Contents) -> Result<()> {
+        let RestoreOptions { database, into_database, .. } = *self.options;
+        let mut destination = Destination::inspect(client)?;
+        if self.was_new.get().is_none() {
+            let is_new = destination.is_new(self.cluster);
+            self.was_new.set(Some(is_new));
+            if is_new && into_database.is_none() {
+                destination.restore_settings(&self.saved)?;
+            } else if !self.saved.settings.is_empty() {
+                output::eprint_line(
+                    "restoring only keys: the settings and the tokens of this cluster stay as they are",
+                );
+            }
+        }
+
+        let mut selected = Contents::default();
+        for (&number, &bytes) in
+            contents.sizes.iter().filter(|(number, _)| database.is_none_or(|only| only == **number))
+        {
+            selected.sizes.insert(into_database.unwrap_or(number), bytes);
+        }
+        match into_database {
+            Some(_) => destination.check_chosen(&selected)?,
+            None => destination.check(&selected, &self.saved, self.is_confirmed)?,
+        }
+
+        let source = database.unwrap_or(0);
+        let was_whole = match self.saved.of(source).policy.layout {
+            Layout::Auto => source > 0 || contents.is_whole,
+            Layout::Whole => true,
+            Layout::Spread => false,
+        };
+        // The layout of a live cluster changes only if the restored application could not work otherwise.
+        let is_needed =
+            self.was_new.get() == Some(true) || destination.is_spread() && selected.sizes.contains_key(&0);
+        if was_whole && into_database.unwrap_or(source) == 0 && is_needed {
+            destination.make_whole()?;
+        }
+        Ok(())
     }
 }
 

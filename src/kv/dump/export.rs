@@ -6,7 +6,7 @@
 
 use super::{Fragment, KeyInfo};
 use crate::api::BackupView;
-use crate::api::slots::slot;
+use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, slot, split_database};
 use crate::encoding::codec;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
@@ -31,6 +31,7 @@ const FRAGMENT_ITEMS: usize = 10_000;
 /// The keys that an export has yet to return.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ExportPosition {
+    database: u8,
     prefix: Vec<u8>,
     key: Vec<u8>,
     within: WithinValue,
@@ -45,9 +46,10 @@ struct WithinValue {
 }
 
 impl ExportPosition {
-    /// Returns the position before the stored keys that start with `prefix`.
-    pub fn start(prefix: Vec<u8>) -> ExportPosition {
-        ExportPosition { key: prefix.clone(), prefix, within: WithinValue::default() }
+    /// Returns the position before the keys of `database` whose names start with `prefix`.
+    pub fn start(database: u8, prefix: &[u8]) -> ExportPosition {
+        let prefix = [&database_prefix(database), prefix].concat();
+        ExportPosition { database, key: prefix.clone(), prefix, within: WithinValue::default() }
     }
 }
 
@@ -101,6 +103,8 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
         slots,
         clock: replica.clock(),
         bytes,
+        databases: published.databases.iter().map(|(number, _)| number).collect(),
+        is_used_whole: !published.control.whole_uses.is_empty(),
         index: published.counters.index,
         time: published.counters.wall_clock(),
         incarnation: published.control.migrations.incarnation(),
@@ -125,7 +129,7 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, position: &[u8]) -> Result<Vec
 
 /// Returns the fragments of `snapshot` that follow `position`.
 pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
-    let ExportPosition { prefix, key: first, mut within } = position;
+    let ExportPosition { database, prefix, key: first, mut within } = position;
     let mut export = Export::default();
     let mut examined = 0;
     let mut bytes = 0;
@@ -136,6 +140,12 @@ pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Expor
             let Some(key) = keys::record_key(row).filter(|key| key.starts_with(&prefix)) else {
                 return Ok(ControlFlow::Break(()));
             };
+            // The other databases lie between the keys of database 0.
+            if database == 0 && split_database(key).0 != 0 {
+                let key = [&DATABASE_MARKER[..], &[DATABASE_COUNT]].concat();
+                export.next = Some(ExportPosition { key, ..ExportPosition::start(0, &prefix) });
+                return Ok(ControlFlow::Break(()));
+            }
             let mut meta = decode_meta(stored)?.0;
             let mut is_done =
                 is_expired(&meta, published.counters.clock) || published.slots.owner(slot(key)).is_none();
@@ -145,7 +155,7 @@ pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Expor
                     let prefix = prefix.clone();
                     let key = key.to_vec();
                     let within = within.clone();
-                    export.next = Some(ExportPosition { prefix, key, within });
+                    export.next = Some(ExportPosition { database, prefix, key, within });
                     return Ok(ControlFlow::Break(()));
                 }
                 if !is_done {

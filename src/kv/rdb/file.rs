@@ -96,6 +96,8 @@ pub enum Record {
     ModuleData(String),
     /// The name and the value of a property of the file, such as `aof-base`.
     Property(Vec<u8>, Vec<u8>),
+    /// The sizes of a slot, which a node of a Redis Cluster writes since Redis 7.4.
+    SlotSizes,
 }
 
 /// Reads a file. Newer versions are read for as long as they use known types.
@@ -138,7 +140,10 @@ impl<R: Read> FileReader<R> {
                 FREQUENCY => input.skip(1)?,
                 IDLE_TIME => input.skip_lengths(1)?,
                 DATABASE_SIZES => input.skip_lengths(2)?,
-                SLOT_SIZES => input.skip_lengths(3)?,
+                SLOT_SIZES => {
+                    input.skip_lengths(3)?;
+                    return Ok(Some(Record::SlotSizes));
+                }
                 PROPERTY => {
                     let name = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
                     let value = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();

@@ -5,7 +5,6 @@
 
 use super::Import;
 use crate::access::Databases;
-use crate::api::slots::DATABASE_COUNT;
 use crate::client::Client;
 use crate::encoding::codec::Blob;
 use crate::encoding::text;
@@ -120,15 +119,16 @@ impl Import<'_> {
             _ => None,
         };
         let destination = destination.and_then(|index| Some((index, self.selection.target(number(index)?))));
-        let database = match self.selection.target(*selected).map(u8::try_from) {
-            None if matches!(destination, Some((_, Some(_)))) => {
-                return Err(refuse("it takes a key from a database that is not imported"));
-            }
-            None => return Ok(Action::Skip),
-            Some(Ok(database @ ..DATABASE_COUNT)) => database,
-            Some(_) if name == b"flushdb" => return Ok(Action::Skip),
-            Some(_) => return Err(refuse(&format!("only databases 0 to {} exist", DATABASE_COUNT - 1))),
-        };
+        let database =
+            match self.selection.target(*selected).map(|target| self.selection.check_target(target)) {
+                None if matches!(destination, Some((_, Some(_)))) => {
+                    return Err(refuse("it takes a key from a database that is not imported"));
+                }
+                None => return Ok(Action::Skip),
+                Some(Ok(database)) => database,
+                Some(_) if name == b"flushdb" => return Ok(Action::Skip),
+                Some(Err(reason)) => return Err(refuse(&reason)),
+            };
         if name == b"flushdb" {
             return Ok(Action::Flush(Some(database)));
         }
@@ -137,6 +137,7 @@ impl Import<'_> {
             Some((_, None)) if name == b"copy" => return Ok(Action::Skip),
             Some((_, None)) => changes = vec![Bytes::from("DEL"), command[1].clone()],
             Some((index, Some(target))) => {
+                self.selection.check_target(target).map_err(|reason| refuse(&reason))?;
                 changes.clone_from(&command);
                 changes[index] = target.to_string().into();
             }
@@ -212,7 +213,13 @@ impl<'a> Applier<'a> {
         let max_bytes = Loader::new(client, &import.purpose())?.max_item_bytes;
         let claim = earlier.map(|lock| &lock.claim);
         let progress = claim.map_or_else(|| Progress::Emptying.encode(), |claim| claim.progress.clone());
-        let lock = HeldLock::acquire(client, databases, &import.lock_purpose(), claim, progress)?;
+        let mut lock = None;
+        import.prepare.gather(client, databases, &mut || {
+            lock =
+                Some(HeldLock::acquire(client, databases, &import.lock_purpose(), claim, progress.clone())?);
+            Ok(())
+        })?;
+        let lock = lock.expect("a successful gather has called its argument");
         let mapping = (import.selection.database, import.selection.into);
         let position = Position { mapping, ..Progress::position_of(&lock.lock).unwrap_or_default() };
         Ok(Applier {

@@ -122,15 +122,20 @@ impl Files {
         if snapshot.is_aof_base && !self.is_directory {
             return Err(unchanged(part_of_directory()));
         }
-        let (writes, databases) =
-            self.check_commands(&import, start, snapshot.databases).map_err(unchanged)?;
+        let (writes, databases) = self
+            .check_commands(&import, start, Databases::of(snapshot.sizes.keys().copied()))
+            .map_err(unchanged)?;
         match (client, databases) {
             (None, _) => {}
             (Some(client), Some(databases)) if writes > 0 => {
-                snapshot = self.replay(import, client, start, databases)?;
+                for database in databases.iter() {
+                    snapshot.sizes.entry(database).or_default();
+                }
+                snapshot = self.replay(import, client, start, databases, &snapshot)?;
             }
             (Some(client), _) if start > 0 => {
                 let mut loader = Loader::new(client, &import.purpose())?;
+                import.admit(client, &snapshot).map_err(unchanged)?;
                 let read = self.inputs[0].read_snapshot(&import, Some(&mut loader), &|| Ok(()));
                 snapshot = read.map_err(|error| error.context("the import is incomplete"))?.0;
             }
@@ -186,6 +191,7 @@ impl Files {
         client: &Client,
         start: u64,
         databases: Databases,
+        checked: &Imported,
     ) -> Result<Imported> {
         let import = Import { selection: Selection { with_expired: true, ..import.selection }, ..import };
         let earlier = Applier::find_lock(client, databases)?;
@@ -194,6 +200,7 @@ impl Files {
         }
         let mut applier = Applier::new(client, import, databases, earlier.as_ref())?;
         let mut replay = || {
+            import.admit(client, checked)?;
             let snapshot = applier.load("", 0, |loader| match start {
                 0 => Ok(Imported::default()),
                 _ => Ok(self.inputs[0].read_snapshot(&import, Some(loader), &|| Ok(()))?.0),

@@ -10,8 +10,10 @@ use super::spool::{End, Lag, Spool};
 use crate::access::Databases;
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::cluster::provisioning::REDIS_DATABASES;
 use crate::encoding::text::{format_bytes, pluralize};
 use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::lock;
 use crate::transfer::rdb::Selection;
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -37,11 +39,16 @@ pub fn download(import: &Import<'_>, link: &mut Link) -> Result<File> {
 
 /// Returns when the import has been cut over. It continues an earlier import unless it is to `start_over`.
 pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: bool) -> Result<()> {
-    let import = Import { selection: Selection { with_expired: true, ..import.selection }, ..import };
+    let databases = databases_to_lock(client, source, &import.selection)?;
+    let import = Import {
+        selection: Selection { with_expired: true, locked: Some(databases), ..import.selection },
+        ..import
+    };
     // The last batch of an import that was killed may still be under way.
     let backoff = Backoff::up_to(POLL_INTERVAL).within(TAKEOVER_PATIENCE);
     let is_locked = |error: &Error| error.code() == ErrorCode::Locked;
-    let (applier, link) = backoff.retry(is_locked, || take_over(client, source, import, start_over))?;
+    let (applier, link) =
+        backoff.retry(is_locked, || take_over(client, source, import, databases, start_over))?;
     let mut follower = Follower { source, import, applier, shown_at: Instant::now(), reported: None };
     let result = follower.run(link);
     (import.show)(None);
@@ -52,15 +59,33 @@ pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: 
     }
 }
 
+/// Returns the selected database, or else those that every Redis has and those in which the source has keys. The others
+/// belong to other applications.
+fn databases_to_lock(client: &Client, source: &Source, selection: &Selection<'_>) -> Result<Databases> {
+    if let Some(database) = selection.into.or(selection.database) {
+        return Ok(Databases::only(database));
+    }
+    let mut held = lock::describe(client, Databases::only(0))?.held.into_iter().map(|lock| lock.databases);
+    if let Some(earlier) = held.find(|locked| (0..REDIS_DATABASES).all(|database| locked.contains(database)))
+    {
+        return Ok(earlier);
+    }
+    let keyspace = source.connect()?.info("keyspace").unwrap_or_default();
+    let used = keyspace
+        .keys()
+        .filter_map(|name| selection.check_target(name.strip_prefix("db")?.parse().ok()?).ok());
+    Ok(Databases::of((0..REDIS_DATABASES).chain(used)).expect("the range is not empty"))
+}
+
 /// Locks the databases. Returns the link on which an earlier import continues, if there is one.
 fn take_over<'a>(
     client: &'a Client,
     source: &Source,
     import: Import<'a>,
+    databases: Databases,
     start_over: bool,
 ) -> Result<(Applier<'a>, Option<Link>)> {
     let mapping = (import.selection.database, import.selection.into);
-    let databases = mapping.1.or(mapping.0).map_or(Databases::ALL, Databases::only);
     let earlier = Applier::find_lock(client, databases)?;
     // A mistaken command must not displace an import that is running.
     let link = match earlier.as_ref().and_then(|lock| Some((lock, Progress::position_of(lock)?))) {
@@ -128,7 +153,16 @@ impl Follower<'_> {
         let snapshot = Input::new(file)?;
         (self.import.report)(&format!("copying a snapshot of {}", format_bytes(snapshot.length)));
         // The earlier copy is kept until its replacement is known to be complete.
-        snapshot.read_snapshot(&self.import, None, &|| Ok(()))?.0.check_complete()?;
+        let mut checked = snapshot.read_snapshot(&self.import, None, &|| Ok(()))?.0;
+        checked.check_complete()?;
+        let held = &self.applier.lock;
+        if Progress::position_of(&held.lock).is_none() {
+            // The source may yet write to any of them.
+            for database in held.lock.databases.iter() {
+                checked.sizes.entry(database).or_default();
+            }
+            self.import.admit(held.client, &checked)?;
+        }
         let proceed = || {
             if spool.is_superseded() {
                 Err(Error::new(ErrorCode::Conflict, "the snapshot has been superseded"))

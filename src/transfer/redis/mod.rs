@@ -16,8 +16,25 @@ mod space;
 mod spool;
 pub mod survey;
 
-use super::rdb::Selection;
+use super::destination::Contents;
+use super::rdb::{Imported, Selection};
+use crate::access::Databases;
+use crate::client::Client;
+use crate::error::Result;
 use indicatif::ProgressBar;
+
+/// Makes a cluster ready for an import. That may take a question to the operator.
+pub trait Prepare {
+    /// Is called before `contents` are written.
+    fn admit(&self, client: &Client, contents: &Contents) -> Result<()>;
+    /// Calls `lock` while `databases` are in one group, as far as that can be arranged.
+    fn gather(
+        &self,
+        client: &Client,
+        databases: Databases,
+        lock: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()>;
+}
 
 /// What to import, and how to report on it.
 #[derive(Clone, Copy)]
@@ -25,6 +42,9 @@ pub struct Import<'a> {
     pub selection: Selection<'a>,
     /// Names the source in messages and in the audit log. It must hold no secret.
     pub source: &'a str,
+    /// Whether the source is known to be a node of a Redis Cluster.
+    pub is_shard: bool,
+    pub prepare: &'a dyn Prepare,
     /// Creates a progress bar from a label and a number of bytes.
     pub progress: fn(&str, u64) -> ProgressBar,
     /// Prints a line.
@@ -34,6 +54,11 @@ pub struct Import<'a> {
 }
 
 impl Import<'_> {
+    fn admit(&self, client: &Client, checked: &Imported) -> Result<()> {
+        let is_whole = !self.is_shard && !checked.is_shard && checked.sizes.contains_key(&0);
+        self.prepare.admit(client, &Contents { sizes: checked.sizes.clone(), is_whole })
+    }
+
     fn lock_purpose(&self) -> String {
         format!("an import from {}", self.source)
     }

@@ -23,6 +23,8 @@ pub struct Survey {
     /// What will not work on catstore.
     pub warnings: Vec<String>,
     pub notes: Vec<String>,
+    /// Whether the server is a node of a Redis Cluster.
+    pub is_shard: bool,
 }
 
 /// Asks a server for its statistics.
@@ -95,15 +97,17 @@ fn evaluate(info: &BTreeMap<String, String>) -> Survey {
         survey.notes.push(format!("catstore has no modules, and the source has loaded these: {modules}"));
     }
     if !matches!(field("maxmemory_policy"), "" | "noeviction") && field("maxmemory") != "0" {
-        survey.warnings.push(format!(
-            "the source evicts keys ({}), and catstore does not; keys without a TTL stay until the disk is full",
-            field("maxmemory_policy")
+        survey.notes.push(format!(
+            "the source evicts keys ({}); for a cache, run `catstore database set DATABASE --max-size {} --evict`",
+            field("maxmemory_policy"),
+            field("maxmemory")
         ));
     }
     if has_unstoppable_scripts(info) {
         survey.notes.push(format!("Redis 6 cannot keep scripts from writing, {STOP_WRITERS}"));
     }
     if field("cluster_enabled") == "1" {
+        survey.is_shard = true;
         survey.warnings.push(
             "the source is one node of a Redis Cluster; only the keys of its shard are imported".to_owned(),
         );

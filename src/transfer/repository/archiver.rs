@@ -2,7 +2,8 @@
 //!
 //! Each group has two threads. One reads its log and writes segments. The other renews the [hold](crate::kv::ArchiveHold)
 //! with what has been written, so a slow repository does not cost the lease. One more thread takes bases, inspects the
-//! repository and deletes expired chains. Nothing is spooled: what cannot be written waits in the replicas' logs.
+//! repository and deletes expired chains, and another records the settings of the databases.
+//! Nothing is spooled: what cannot be written waits in the replicas' logs.
 
 use super::catalog::{Catalog, MAX_CLOCK_STEP_MS, read_owner};
 use super::format::{
@@ -10,6 +11,7 @@ use super::format::{
 };
 use super::log_reader::{self, LogReader, ROLLED_BACK, Read};
 use super::objects::Objects;
+use super::settings::Recorder;
 use super::share::Share;
 use crate::api::{BackupView, GroupView, SlotSet};
 use crate::backoff::Backoff;
@@ -47,6 +49,9 @@ const MIN_INSPECTION_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often a problem is reported while it lasts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The subject of problems with the [`Recorder`].
+const SETTINGS: &str = "the settings of the databases";
 
 /// The settings of an archiver.
 #[derive(Clone, Copy)]
@@ -216,9 +221,31 @@ impl Archiver<'_> {
         )
     }
 
+    fn record_settings(&self, recorder: &mut Recorder) -> Result<()> {
+        let Settings { client, objects, .. } = self.settings;
+        recorder.update(objects, client.cached_view().version(), || client.save_databases())
+    }
+
+    /// Records the settings again if the repository has lost them.
+    fn repair_settings(&self, recorder: &mut Recorder) -> Result<()> {
+        recorder.verify(self.settings.objects)?;
+        self.record_settings(recorder)
+    }
+
     fn run(&self, catalog: &Catalog) {
+        // No moment may become restorable before its settings are.
+        let recorder = Mutex::new(Recorder::new(&self.cluster, &catalog.records));
+        self.persist(SETTINGS, || self.repair_settings(&mut recorder.lock()));
         std::thread::scope(|scope| {
-            scope.spawn(|| self.maintain(catalog));
+            scope.spawn(|| self.maintain(catalog, &recorder));
+            scope.spawn(|| {
+                while !self.is_stopping() {
+                    self.pause(POLL_INTERVAL);
+                    if let Err(error) = self.record_settings(&mut recorder.lock()) {
+                        self.handle(SETTINGS, error);
+                    }
+                }
+            });
             while !self.is_stopping() {
                 match self.settings.client.cluster() {
                     Ok(view) if view.cluster != self.cluster => self.fail(Error::new(
@@ -367,7 +394,7 @@ impl Archiver<'_> {
     }
 
     /// Takes the bases that are due, and inspects the repository from time to time.
-    fn maintain(&self, initial: &Catalog) {
+    fn maintain(&self, initial: &Catalog, recorder: &Mutex<Recorder>) {
         let keep = self.settings.keep;
         let mut inspect_at = Instant::now();
         let mut last_period = initial.periods(&SlotSet::all()).last().map_or(0, |period| *period.start());
@@ -396,6 +423,9 @@ impl Archiver<'_> {
                 let started = Instant::now();
                 if let Err(error) = self.inspect(open().collect(), &mut last_period) {
                     self.handle("the repository", error);
+                }
+                if let Err(error) = self.repair_settings(&mut recorder.lock()) {
+                    self.handle(SETTINGS, error);
                 }
                 let interval =
                     (100 * started.elapsed()).clamp(MIN_INSPECTION_INTERVAL, MAX_INSPECTION_INTERVAL);

@@ -1,11 +1,13 @@
-//! What a repository holds, and which of it a moment needs. Only [`Catalog::read`] performs I/O.
+//! What a repository holds, and which of it a moment needs. Only the methods that take [`Objects`] perform I/O.
 //!
 //! The state of a group *at* a moment is the one before the entry with which its clock [reaches](crossing) that time. A chain
 //! therefore covers the moments after its base, up to and including the time of its last entry.
 
 use super::format::{self, Base, FORMAT, MANIFEST_NAME, MARKER_PATH, Marker, Segment, TimelineId};
 use super::objects::{Objects, damaged};
+use super::settings::{self, Record};
 use crate::api::SlotSet;
+use crate::cluster::topology::SavedDatabases;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::summarize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,6 +107,8 @@ pub struct Catalog {
     /// The objects that are missing or damaged, as far as that shows without reading everything.
     pub problems: Vec<Error>,
     pub(super) timelines: BTreeMap<TimelineId, Timeline>,
+    /// The settings of the databases, oldest first.
+    pub(super) records: Vec<Record>,
 }
 
 impl Catalog {
@@ -115,16 +119,28 @@ impl Catalog {
         if catalog.problems.is_empty() { Ok(catalog) } else { Catalog::read_once(objects) }
     }
 
+    /// Reads the settings of the databases at `time`, in Unix milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Corrupt`] if they are missing or damaged.
+    pub fn read_settings(&self, objects: &Objects, time: u64) -> Result<SavedDatabases> {
+        settings::read_at(&self.records, time, objects)
+    }
+
     fn read_once(objects: &Objects) -> Result<Catalog> {
         let mut catalog = Catalog::default();
         let mut has_marker = false;
         objects.list(|path, size| {
             has_marker |= path == MARKER_PATH;
             catalog.add(path, size);
+            catalog.records.extend(Record::parse(path));
         })?;
         if has_marker || !catalog.timelines.is_empty() {
             let cluster = read_owner(objects)?;
             catalog.timelines.retain(|id, _| id.cluster == format::cluster_tag(&cluster));
+            catalog.records.retain(|record| record.cluster == format::cluster_tag(&cluster));
+            catalog.records.sort();
             catalog.cluster = Some(cluster);
         }
         for (id, timeline) in &mut catalog.timelines {
@@ -236,7 +252,8 @@ impl Catalog {
             .last()
             .map_or(0, |period| now.min(*period.end()).saturating_sub(keep));
         let chains = self.chains();
-        let mut paths = Vec::new();
+        let first_moment = chains.iter().map(|chain| chain.base.time).min().unwrap_or(0);
+        let mut paths = settings::expired(&self.records, first_moment.min(cutoff));
         for (id, timeline) in &self.timelines {
             let is_over = !open.contains(id)
                 && cutoff > 0
@@ -321,6 +338,15 @@ impl Timeline {
 pub(super) fn read_owner(objects: &Objects) -> Result<String> {
     let object = objects.get(MARKER_PATH).map_err(|error| error.context(&objects.name))?;
     let marker: Marker = format::unseal(MARKER_PATH, &object)?;
+    if marker.format < FORMAT {
+        let detail = format!(
+            "{} was written by an older catstore, whose log entries this one cannot read",
+            objects.name
+        );
+        return Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
+            "restore it with that version, and carry the keys over with `catstore backup FILE`; archive to a new repository",
+        ));
+    }
     if marker.format > FORMAT { Err(format::newer_format()) } else { Ok(marker.cluster) }
 }
 

@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! repository.json
+//! databases/NUMBER-TIME-CLUSTER.json
 //! group-0/000001-CLUSTER/base-INDEX/000000
 //! group-0/000001-CLUSTER/base-INDEX/manifest.json
 //! group-0/000001-CLUSTER/log/FIRST-LAST-UNTIL-PREVIOUS-HASH[.handover]
@@ -22,4 +23,5 @@ pub mod objects;
 pub mod restore;
 #[cfg(feature = "s3")]
 mod s3;
+mod settings;
 mod share;

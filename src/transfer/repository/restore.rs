@@ -4,8 +4,8 @@
 use super::catalog::{Catalog, Cut, LATEST, crossing, plan};
 use super::format::{Part, Segment, newer_format};
 use super::objects::Objects;
-use crate::api::slots::{DATABASE_COUNT, database_prefix, database_slot, slot};
-use crate::api::{SlotSet, SlotSpan};
+use crate::api::SlotSet;
+use crate::api::slots::{database_slots, slot, slots_in};
 use crate::client::Client;
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
@@ -13,6 +13,7 @@ use crate::kv::Snapshot;
 use crate::kv::dump::export::{ExportPosition, read_batch};
 use crate::kv::dump::replay::{Replay, summarize};
 use crate::transfer::backup::ValueCheck;
+use crate::transfer::destination::Contents;
 use crate::transfer::loader::{Incoming, Loader, Rejection};
 use crate::transfer::restore::{RestoreOptions, Restored, has_expired};
 use crate::version::NEWEST_VERSION;
@@ -33,6 +34,8 @@ pub struct Restore<'a> {
     /// Prints a line.
     pub report: fn(&str),
     pub reject: fn(&Rejection),
+    /// Is called with the contents of each group, before they are written.
+    pub prepare: &'a dyn Fn(&Contents) -> Result<()>,
 }
 
 /// The objects that lead to the state of one group.
@@ -56,9 +59,7 @@ impl Restore<'_> {
             (ErrorCode::Corrupt, None) => error.hint(DAMAGE_HINT).context("nothing was restored"),
             _ => error.context("nothing was restored"),
         };
-        let only_slot = self.options.database.and_then(database_slot);
-        let wanted = only_slot
-            .map_or_else(SlotSet::all, |slot| SlotSet::from_spans([SlotSpan { first: slot, last: slot }]));
+        let wanted = slots_in(self.options.database);
         let time = time.unwrap_or(LATEST);
         self.catalog.problems.iter().for_each(|problem| (self.report)(&format!("warning: {problem}")));
         let cuts = self.choose(time, &wanted).map_err(unchanged)?;
@@ -196,20 +197,22 @@ impl Restore<'_> {
         mut loader: Option<&mut Loader<'_>>,
         restored: &mut Restored,
     ) -> Result<()> {
-        let counters = snapshot.published.counters;
+        let published = &snapshot.published;
+        let selected =
+            published.databases.iter().filter(|(number, _)| cut.slots.overlaps(&database_slots(*number)));
+        let contents = Contents {
+            sizes: selected.map(|(number, count)| (number, count.bytes.unsigned_abs())).collect(),
+            is_whole: !published.control.whole_uses.is_empty(),
+        };
+        (self.prepare)(&contents)?;
+        let counters = published.counters;
         let verb = if loader.is_some() { "restoring" } else { "reading" };
         let bar = (self.progress)(&format!("{verb} group {}", cut.chain.timeline.group), counters.bytes);
-        let databases = match self.options.database {
-            Some(database) => database..database + 1,
-            // Without a prefix, a single pass covers all databases.
-            None => 0..if self.options.prefix.is_empty() { 1 } else { DATABASE_COUNT },
-        };
         let mut check = ValueCheck::default();
         // The value that is being read. It is `Some(None)` if it is not written.
         let mut incoming: Option<Option<Incoming>> = None;
-        for database in databases {
-            let mut next =
-                Some(ExportPosition::start([&database_prefix(database), self.options.prefix].concat()));
+        for database in contents.sizes.into_keys() {
+            let mut next = Some(ExportPosition::start(database, self.options.prefix));
             while let Some(position) = next {
                 let export = read_batch(snapshot, position)?;
                 next = export.next;

@@ -71,7 +71,7 @@ fn check_databases(cluster: &Cluster) {
     run(&["delete", "job2"]).assert_exit(0);
     assert!(assert_failure(run(&["get", "job1"]), 1).contains("job1 does not exist in database 1"));
     assert_failure(run(&["put", "", "x"]), 2);
-    assert!(assert_failure(cluster.run(&["list", "--db", "16"]), 2).contains("the database must be 0 to 15"));
+    assert!(assert_failure(cluster.run(&["list", "--db", "255"]), 2).contains("a number from 0 to 254"));
 }
 
 fn check_file_commands(cluster: &Cluster) {

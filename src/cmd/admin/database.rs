@@ -1,0 +1,397 @@
+//! `catstore database`: gives each application a database with a name, a size limit and tokens of its own.
+
+use super::database_table;
+use super::rebalance::find_group;
+use crate::access::Databases;
+use crate::api::{
+    DatabaseChange, DatabaseList, DatabaseProgress, DatabaseSettings, DatabaseStatus, IssuedToken, Layout,
+    NewDatabase, NewToken, TokenStatus, check_name,
+};
+use crate::client::Client;
+use crate::cluster::topology::check_settings;
+use crate::cmd::options::{ClientArgs, parse_database, parse_size};
+use crate::cmd::terminal::{output, progress};
+use crate::encoding::text;
+use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::lock;
+use serde::Serialize;
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// How long a move may be impossible, as during an election, before the command stops waiting.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The subcommands of `catstore database`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Give an empty database a name and a token, and print its URL
+    Create(CreateArgs),
+    /// Show the databases that are in use
+    List(CommonArgs),
+    /// Change some settings of a database, and keep the others
+    Set(SetArgs),
+    /// List, add or revoke the tokens of a database
+    Token(TokenArgs),
+    /// Revoke the tokens of a database, and delete its keys and settings
+    Drop(DropArgs),
+}
+
+/// The options of every subcommand.
+#[derive(Debug, clap::Args)]
+pub struct CommonArgs {
+    /// Print the result as JSON
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Arguments of `catstore database create`.
+#[derive(Debug, clap::Args)]
+pub struct CreateArgs {
+    /// Name of the database, such as that of its application
+    #[arg(value_name = "NAME", value_parser = parse_name)]
+    name: String,
+    /// Reject writes once the keys and values have this size, such as 10GiB
+    #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+    max_size: Option<Limit>,
+    /// At the limit, delete the least recently used keys instead
+    #[arg(long, requires = "max_size")]
+    evict: bool,
+    /// Keep it in this group
+    #[arg(long, value_name = "NAME|IDX")]
+    group: Option<String>,
+    /// Return without waiting for it to reach the group
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Arguments of `catstore database set`.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("setting").required(true).multiple(true))]
+pub struct SetArgs {
+    /// Name or number of the database
+    #[arg(value_name = "DATABASE", value_parser = parse_database)]
+    database: String,
+    /// Give it this name
+    #[arg(long, value_name = "NAME", value_parser = parse_name, group = "setting")]
+    name: Option<String>,
+    /// Limit the size of its keys and values, or remove the limit
+    #[arg(long, value_name = "BYTES|none", value_parser = parse_limit, group = "setting")]
+    max_size: Option<Limit>,
+    /// At the limit, delete the least recently used keys
+    #[arg(long, group = "setting")]
+    evict: bool,
+    /// At the limit, reject writes
+    #[arg(long, conflicts_with = "evict", group = "setting")]
+    no_evict: bool,
+    /// Move it to this group, and keep it there
+    #[arg(long, value_name = "NAME|IDX", group = "setting")]
+    group: Option<String>,
+    /// Let rebalancing move it again
+    #[arg(long, conflicts_with = "group", group = "setting")]
+    unpin: bool,
+    /// Gather database 0 in one group, so that any transaction works
+    #[arg(long, group = "setting")]
+    whole: bool,
+    /// Spread database 0 over the groups, even if transactions and scripts then fail
+    #[arg(long, conflicts_with = "whole", group = "setting")]
+    spread: bool,
+    /// Return without waiting for it to move
+    #[arg(long)]
+    no_wait: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Arguments of `catstore database token`.
+#[derive(Debug, clap::Args)]
+pub struct TokenArgs {
+    /// Name or number of the database
+    #[arg(value_name = "DATABASE", value_parser = parse_database)]
+    database: String,
+    /// Add a token with this name, and print its URL
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
+    name: Option<String>,
+    /// Let the new token only read
+    #[arg(long, requires = "name")]
+    read_only: bool,
+    /// Revoke the token with this name, and close its connections
+    #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with_all = ["name", "read_only"])]
+    revoke: Option<String>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Arguments of `catstore database drop`.
+#[derive(Debug, clap::Args)]
+pub struct DropArgs {
+    /// Name or number of the database
+    #[arg(value_name = "DATABASE", value_parser = parse_database)]
+    database: String,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// A size in bytes, or no limit.
+#[derive(Debug, Clone, Copy)]
+struct Limit(Option<u64>);
+
+fn parse_limit(text: &str) -> Result<Limit, String> {
+    if text == "none" { Ok(Limit(None)) } else { Ok(Limit(Some(parse_size(text)? as u64))) }
+}
+
+fn parse_name(text: &str) -> Result<String> {
+    check_name(text).map(|()| text.to_owned())
+}
+
+impl Command {
+    /// Runs the subcommand.
+    pub fn run(self) -> Result<()> {
+        let client = &self.common().client.connect()?;
+        match self {
+            Command::Create(args) => args.run(client),
+            Command::List(common) => {
+                let list = DatabaseList { databases: client.databases()? };
+                common.print(&list, &database_table::render(&list.databases))
+            }
+            Command::Set(args) => args.run(client),
+            Command::Token(args) => args.run(client),
+            Command::Drop(args) => args.run(client),
+        }
+    }
+
+    pub fn common(&self) -> &CommonArgs {
+        match self {
+            Command::Create(CreateArgs { common, .. })
+            | Command::List(common)
+            | Command::Set(SetArgs { common, .. })
+            | Command::Token(TokenArgs { common, .. })
+            | Command::Drop(DropArgs { common, .. }) => common,
+        }
+    }
+}
+
+impl CommonArgs {
+    fn print(&self, document: &impl Serialize, lines: &str) -> Result<()> {
+        if self.json { output::write_json(document) } else { output::write(lines.as_bytes()) }
+    }
+
+    fn print_token(&self, issued: &IssuedToken) -> Result<()> {
+        if !issued.has_token_file {
+            output::eprint_line(
+                "warning: the cluster has no token file, so a client without a token is an admin of every database; see \
+                 `catstore token --help`",
+            );
+        }
+        warn_of_unconfirmed(&issued.unconfirmed, "reject the token");
+        output::eprint_if_terminal(format!(
+            "this URL contains the token `{}`, which is not shown again:",
+            issued.token_name
+        ));
+        super::token::restrict_redirected_stdout();
+        self.print(issued, &format!("{}\n", issued.url))
+    }
+}
+
+fn warn_of_unconfirmed(addresses: &[String], consequence: &str) {
+    for address in addresses {
+        output::eprint_line(format!(
+            "warning: {address} has not confirmed, and may {consequence} until it hears from a master"
+        ));
+    }
+}
+
+impl CreateArgs {
+    fn run(self, client: &Client) -> Result<()> {
+        let issued = client.create_database(&NewDatabase {
+            name: self.name,
+            max_size: self.max_size.and_then(|limit| limit.0),
+            evict: self.evict,
+            pinned_to: self.group.as_deref().map(|group| find_group(client, group)).transpose()?,
+            secret: None,
+        })?;
+        self.common.print_token(&issued)?;
+        if self.group.is_some() && !self.no_wait {
+            wait_until_settled(client, issued.number)?;
+        }
+        Ok(())
+    }
+}
+
+impl SetArgs {
+    fn run(self, client: &Client) -> Result<()> {
+        let database = client.describe_database(&self.database)?.database;
+        let group = self.group.as_deref().map(|group| find_group(client, group)).transpose()?;
+        let change = DatabaseChange {
+            name: self.name,
+            max_size: self.max_size.map(|limit| limit.0),
+            evict: (self.evict || self.no_evict).then_some(self.evict),
+            pinned_to: (group.is_some() || self.unpin).then_some(group),
+            layout: self.whole.then_some(Layout::Whole).or(self.spread.then_some(Layout::Spread)),
+            if_revision: Some(database.settings.policy.revision),
+        };
+        let settings = change.applied_to(database.settings.clone());
+        check_settings(database.number, &settings)?;
+        let risks = describe_risks(&database, &settings);
+        if !risks.is_empty() && !self.yes {
+            output::eprint_line(risks.join("\n"));
+            output::confirm("this change", "Continue?")?;
+        }
+        let mut progress = client.set_database(database.number, &change)?;
+        if progress.is_moving && change.places() && !self.no_wait {
+            progress = wait_until_settled(client, database.number)?;
+        }
+        self.common.print(&progress, &database_table::render(std::slice::from_ref(&progress.database)))
+    }
+}
+
+fn describe_contents(database: &DatabaseStatus) -> String {
+    let label = database.label();
+    let Some((keys, bytes)) = database.keys.zip(database.bytes) else {
+        return format!("the size of database {label} is unknown at the moment");
+    };
+    let rate = text::pluralize(database.requests_per_second, "request");
+    format!(
+        "database {label} has {} of {}, and {rate} a second",
+        text::pluralize(keys, "key"),
+        text::format_bytes(bytes)
+    )
+}
+
+/// Says what the applications of `database` may lose with these `settings`, if anything.
+fn describe_risks(database: &DatabaseStatus, settings: &DatabaseSettings) -> Vec<String> {
+    let old = database.settings.policy;
+    let new = settings.policy;
+    let mut lines = Vec::new();
+    if let Some(limit) = new.max_size
+        && (old.max_size.is_none_or(|before| limit < before) || new.evict && !old.evict)
+    {
+        let excess = database.bytes.unwrap_or(0).saturating_sub(limit);
+        let limit = text::format_bytes(limit);
+        lines.push(describe_contents(database));
+        lines.push(match (new.evict, excess) {
+            (true, 0) => format!("at {limit}, any key may be deleted, even one without a TTL"),
+            (true, _) => {
+                format!("{} will be deleted now, and any key may be later", text::format_bytes(excess))
+            }
+            (false, 0) => format!("at {limit}, writes will fail with OOM"),
+            (false, _) => {
+                format!("writes will fail with OOM until {} are deleted", text::format_bytes(excess))
+            }
+        });
+    }
+    if new.layout == Layout::Spread && old.layout != Layout::Spread {
+        lines.push(
+            "commands on keys without a common {hash tag} will fail with CROSSSLOT, or lose their atomicity"
+                .to_owned(),
+        );
+        lines.extend(database.whole_uses.iter().map(|example| format!("  for example: {example}")));
+    }
+    lines
+}
+
+/// Shows the progress of a database until it has moved or has been dropped, and its policy is in effect.
+///
+/// # Errors
+///
+/// [`ErrorCode::UnknownOutcome`] if that stays impossible. The cluster still continues when it can.
+pub fn wait_until_settled(client: &Client, number: u8) -> Result<DatabaseProgress> {
+    let mut current = DatabaseProgress::default();
+    let mut unhindered_at = Instant::now();
+    progress::poll_until_done(|| {
+        current = client.describe_database(&number.to_string())?;
+        let label = current.database.label();
+        let mut lines: Vec<String> = current.migrations.iter().map(progress::format_migration).collect();
+        if current.database.settings.policy.dropping {
+            lines.push(format!(
+                "dropping database {label}: {} keys left",
+                text::or_dash(current.database.keys)
+            ));
+        } else if current.is_moving {
+            lines.push(current.obstacle.clone().unwrap_or_else(|| format!("moving database {label}")));
+        } else if current.pending_groups.is_empty() {
+            return Ok(None);
+        }
+        if current.obstacle.is_none() && current.pending_groups.is_empty() {
+            unhindered_at = Instant::now();
+        }
+        Ok((unhindered_at.elapsed() < OBSTACLE_TIMEOUT).then_some(lines))
+    })
+    .map_err(|error| {
+        Error::new(ErrorCode::UnknownOutcome, format!("the change is saved, but may be pending: {error}"))
+    })?;
+    current.check_applied()?;
+    if let Some(obstacle) = &current.obstacle {
+        return Err(Error::new(
+            ErrorCode::UnknownOutcome,
+            format!("the change is saved, but the move is pending: {obstacle}"),
+        ));
+    }
+    Ok(current)
+}
+
+impl TokenArgs {
+    fn run(self, client: &Client) -> Result<()> {
+        let number = client.describe_database(&self.database)?.database.number;
+        if let Some(name) = self.name {
+            let issued =
+                client.create_token(number, &NewToken { name, read_only: self.read_only, secret: None })?;
+            return self.common.print_token(&issued);
+        }
+        if let Some(name) = self.revoke {
+            let unconfirmed = client.revoke_token(number, &name)?;
+            warn_of_unconfirmed(&unconfirmed, "accept the token");
+            let document = json!({ "number": number, "revoked": name, "unconfirmed": unconfirmed });
+            return self
+                .common
+                .print(&document, &format!("revoked token {name} of database {}\n", self.database));
+        }
+        let list = client.tokens(number)?;
+        for address in &list.unreachable {
+            output::eprint_line(format!("warning: {address} did not answer, so its uses are missing"));
+        }
+        let rows = list.tokens.iter().map(|TokenStatus { name, read_only, last_used_ms }| {
+            let unused = || format!("none since {}", text::format_time(list.since_ms));
+            let role = if *read_only { "read" } else { "write" };
+            format!("{name}\t{role}\t{}", last_used_ms.map_or_else(unused, text::format_time))
+        });
+        self.common.print(&list, &text::format_table("TOKEN\tROLE\tLAST USE", &[], rows))
+    }
+}
+
+impl DropArgs {
+    fn run(self, client: &Client) -> Result<()> {
+        let database = client.describe_database(&self.database)?.database;
+        let number = database.number;
+        let label = database.label();
+        let mut unconfirmed = Vec::new();
+        if !database.settings.policy.dropping {
+            let locks = lock::describe(client, Databases::only(number))?.held;
+            if let Some(lock) = locks.iter().find(|lock| lock.databases.contains(number)) {
+                return Err(lock.error());
+            }
+            if !self.yes {
+                output::eprint_line(describe_contents(&database));
+                output::confirm(
+                    "database drop",
+                    &format!("Delete every key of {label}, and revoke its tokens?"),
+                )?;
+            }
+            unconfirmed = client.drop_database(number, database.settings.policy.revision)?.unconfirmed;
+            warn_of_unconfirmed(&unconfirmed, "accept the tokens");
+        }
+        wait_until_settled(client, number)?;
+        let document =
+            json!({ "number": number, "name": database.settings.name, "unconfirmed": unconfirmed });
+        self.common.print(&document, &format!("dropped database {label}\n"))
+    }
+}
