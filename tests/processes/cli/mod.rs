@@ -3,6 +3,7 @@
 mod clear_command;
 mod close_and_open;
 mod command_line;
+mod databases;
 mod delete_prefix;
 mod file_transfer;
 mod interrupt;
