@@ -273,7 +273,7 @@ pub const KEYSPACE_COMMANDS: &[&str] = &[
     "KEYS *|k[0-3]|?1",
     "SCAN 0 COUNT 1000 ?MATCH+k*|MATCH+?0 ?TYPE+string|TYPE+hash|TYPE+zset|TYPE+stream",
     "SELECT $db",
-    "SELECT $db|16|x",
+    "SELECT $db|255|x",
     "PUBSUB CHANNELS|CHANNELS+$pattern|NUMPAT|NUMSUB|NUMSUB+$channel+$channel|SHARDNUMSUB+$channel",
 ];
 /// Commands sent on the subscriber connection. Each has exactly one reply.

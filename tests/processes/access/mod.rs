@@ -8,6 +8,7 @@ mod ca_reload;
 mod certificate_validation;
 mod cross_site_requests;
 mod database_tokens;
+mod own_database;
 mod put_file_secrets;
 mod tenant_isolation;
 mod tls_connections;
