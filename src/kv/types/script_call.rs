@@ -3,7 +3,7 @@
 use super::args::{Args, wrong_arity};
 use super::command::Command;
 use super::export::key_type;
-use super::info::{REDIS_VERSION, format_section, selects_section};
+use super::info::{REDIS_VERSION, format_section, keyspace_info, limit_info, selects_section};
 use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
 use super::scan::{KeyScan, parse_scan};
 use super::spec::arity_allows;
@@ -36,8 +36,8 @@ pub enum ScriptCall {
     /// `DBSIZE`.
     Size,
     RandomKey,
-    /// `INFO`. If the second field is set, the lines of the `Keyspace` section are appended to the text.
-    Info(String, bool),
+    /// `INFO` with the titles of its sections.
+    Info(Vec<&'static str>),
 }
 
 /// The [`ScriptHandler`](crate::kv::txn::ScriptHandler) of a worker.
@@ -96,17 +96,8 @@ fn unavailable(name: &str, count: usize) -> CommandError {
 /// `INFO` in a script, which has only the fields that do not depend on the node.
 fn parse_info(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
     args.check_count()?;
-    let server = format!("redis_version:{REDIS_VERSION} server_name:catstore redis_mode:standalone");
-    let sections = [
-        ("Server", &*server),
-        ("Memory", "maxmemory:0 maxmemory_policy:noeviction"),
-        ("Replication", "role:master"),
-        ("Cluster", "cluster_enabled:0"),
-        ("Keyspace", ""),
-    ];
-    let selected = sections.into_iter().filter(|(title, _)| selects_section(args, title));
-    let texts: Vec<String> = selected.map(|(title, fields)| format_section(title, fields)).collect();
-    Ok(ScriptCall::Info(texts.join("\r\n"), selects_section(args, "Keyspace")))
+    let titles = ["Server", "Memory", "Replication", "Cluster", "Keyspace"];
+    Ok(ScriptCall::Info(titles.into_iter().filter(|title| selects_section(args, title)).collect()))
 }
 
 impl ScriptCall {
@@ -129,11 +120,10 @@ impl ScriptCall {
             ScriptCall::Scan(arguments) => scan(txn, scope.database, &arguments),
             ScriptCall::Size => size(txn, scope.database),
             ScriptCall::RandomKey => random_key(txn, scope.database),
-            ScriptCall::Info(mut text, with_keyspace) => {
-                if with_keyspace {
-                    describe_keyspace(txn, &mut text);
-                }
-                Ok(Reply::Bytes(text.into()))
+            ScriptCall::Info(titles) => {
+                let section = |title| format_section(title, &info_fields(txn, scope.database, title));
+                let sections: Vec<String> = titles.into_iter().map(section).collect();
+                Ok(Reply::Bytes(sections.join("\r\n").into()))
             }
         }
     }
@@ -250,12 +240,21 @@ fn size(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
     Ok(Reply::Integer(txn.database_counts().get(database).keys))
 }
 
-/// Appends the counts of the databases that are wholly in this group.
-fn describe_keyspace(txn: &Txn<'_>, text: &mut String) {
-    let counts = visible_counts(txn);
-    for (database, count) in
-        counts.iter().filter(|(database, count)| count.keys > 0 && txn.slots().is_whole(*database))
-    {
-        *text += &format!("db{database}:keys={},expires={},avg_ttl=0\r\n", count.keys, count.expiring);
+/// Returns the fields of a section of `INFO`. `Keyspace` has the databases that are wholly in this group.
+fn info_fields(txn: &Txn<'_>, database: u8, title: &str) -> String {
+    match title {
+        "Server" => format!("redis_version:{REDIS_VERSION} server_name:catstore redis_mode:standalone"),
+        "Memory" if txn.caller().databases().contains(database) => {
+            limit_info(&txn.control().policy(database))
+        }
+        "Replication" => "role:master".to_owned(),
+        "Cluster" => "cluster_enabled:0".to_owned(),
+        "Keyspace" => {
+            let counts = visible_counts(txn);
+            let listed =
+                counts.iter().filter(|(database, count)| count.keys > 0 && txn.slots().is_whole(*database));
+            listed.map(keyspace_info).collect()
+        }
+        _ => String::new(),
     }
 }

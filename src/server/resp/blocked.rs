@@ -59,6 +59,10 @@ pub(super) fn count() -> usize {
     BLOCKED.lock().len()
 }
 
+pub(super) fn count_of(tenant: Tenant) -> usize {
+    BLOCKED.lock().values().filter(|client| client.tenant == tenant).count()
+}
+
 /// Unblocks `client` if `caller` is an admin or uses the same token. Returns `None` if it was not unblocked.
 pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> Option<Wait> {
     let mut blocked = BLOCKED.lock();

@@ -27,7 +27,7 @@ fn each_handshake_shows_a_topology_that_redis_could_have() {
         // This client writes only to a master, and to all that `CLUSTER NODES` lists in turn.
         let (_, replies) = greet(node, &format!("{DOTNET};ECHO {index:016}"));
         let [.., databases, sentinel, replication, server, nodes, _] = &replies[..] else { unreachable!() };
-        assert_eq!(databases.text(), "databases 16");
+        assert_eq!(databases.text(), "databases 255");
         sentinel.assert_error("unknown command");
         assert!(replication.text().contains("role:master\r\nconnected_slaves:0"), "{}", replication.text());
         assert!(server.text().contains("redis_mode:standalone"));

@@ -57,9 +57,10 @@ async fn size(session: &Session) -> CommandResult {
     Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?.get(session.database).keys))
 }
 
-/// `FLUSHDB`, or `FLUSHALL` if `database` is `None`.
+/// `FLUSHDB`, or `FLUSHALL` if `database` is `None`. For a database's token, there is no other database.
 async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> CommandResult {
     let caller = session.caller()?;
+    let database = database.or(caller.own_database());
     caller.check_all_keys(database).map_err(|error| from_error(&error))?;
     if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
         return Err(SYNTAX);

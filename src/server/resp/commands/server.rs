@@ -4,12 +4,16 @@ use super::statistics::{self, SlowLogSetting};
 use super::topology::{host_and_port, is_read_only, replication_info};
 use super::{Behavior, CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
+use crate::api::DatabasePolicy;
+use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_ms;
 use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, excerpt, wrong_arity};
-use crate::kv::types::info::{REDIS_VERSION, format_section, selects_section};
+use crate::kv::types::info::{
+    REDIS_VERSION, eviction_policy, format_section, keyspace_info, limit_info, memory_info, selects_section,
+};
 use crate::kv::types::spec::NO_KEYS;
-use crate::kv::{CommandError, NotifyFlags, Reply, glob};
+use crate::kv::{CommandError, DatabaseCounts, NotifyFlags, Reply, glob};
 use crate::router::{Options, script_cache};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Mode, Session};
@@ -18,6 +22,7 @@ use crate::system::memory_limit;
 use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::OnceCell;
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("command", -1, "loading stale", super::introspection::command),
@@ -61,8 +66,8 @@ const INFO_SECTIONS: &str = "Server Clients Memory Persistence Stats Replication
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read-only parameters that clients and monitoring tools query with `CONFIG GET`.
-const SETTINGS: &str = "appendfsync=always appendonly=yes databases=16 maxmemory=0 maxmemory-policy=noeviction \
-    proto-max-bulk-len=67108864 replica-read-only=no save= slave-read-only=no timeout=0";
+const SETTINGS: &str = "appendfsync=always appendonly=yes proto-max-bulk-len=67108864 \
+    replica-read-only=no save= slave-read-only=no timeout=0";
 /// The parameters that tune the in-memory encodings of Redis, with their defaults. Changing them has no effect.
 const ENCODING_SETTINGS: &str = "hash-max-listpack-entries=512 hash-max-listpack-value=64 hash-max-ziplist-entries=512 \
     hash-max-ziplist-value=64 hll-sparse-max-bytes=3000 list-compress-depth=0 list-max-listpack-size=-2 \
@@ -73,6 +78,24 @@ const NOTIFICATIONS_SETTING: &str = "notify-keyspace-events";
 
 fn settings(list: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
     list.split(' ').filter_map(|setting| setting.split_once('='))
+}
+
+/// Returns the policy of the selected database, or the default if the client may not use that database.
+fn selected_policy(session: &Session) -> DatabasePolicy {
+    if !session.caller().is_ok_and(|caller| caller.databases().contains(session.database)) {
+        return DatabasePolicy::default();
+    }
+    session.node.view().databases.get(&session.database).map(|settings| settings.policy).unwrap_or_default()
+}
+
+/// Returns the read-only parameters that concern databases.
+fn database_settings(session: &Session) -> [(&'static str, String); 3] {
+    let policy = selected_policy(session);
+    [
+        ("databases", DATABASE_COUNT.to_string()),
+        ("maxmemory", policy.max_size.unwrap_or(0).to_string()),
+        ("maxmemory-policy", eviction_policy(&policy).to_owned()),
+    ]
 }
 
 /// The subcommands of `MEMORY` that concern the process. The keys are on disk, so they do not appear here.
@@ -137,11 +160,16 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
             slow_log.push((setting, format!("CONFIG SET {name} {}", excerpt(value))));
         } else if !settings(ENCODING_SETTINGS).any(|(known, _)| known == name)
             && !settings(SETTINGS).any(|(known, current)| known == name && current.as_bytes() == value)
+            && !database_settings(session)
+                .iter()
+                .any(|(known, current)| *known == name && current.as_bytes() == value)
         {
-            return Err(format!(
-                "ERR CONFIG SET cannot change '{name}'; catstore is configured on the command line"
-            )
-            .into());
+            let advice = if name.starts_with("maxmemory") {
+                "run `catstore database set` with --max-size or --evict"
+            } else {
+                "catstore is configured on the command line"
+            };
+            return Err(format!("ERR CONFIG SET cannot change '{name}'; {advice}").into());
         }
     }
     if let Some(flags) = notifications {
@@ -188,6 +216,7 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
         (NOTIFICATIONS_SETTING, notifications),
         ("maxclients", session.connection.client_permits().to_string()),
     ];
+    variable.extend(database_settings(session));
     variable.extend(SlowLogSetting::all(&session.node.activity.slow_log));
     let fixed: Vec<(&str, &str)> = settings(SETTINGS).chain(settings(ENCODING_SETTINGS)).collect();
     for (name, value) in fixed.into_iter().chain(variable.iter().map(|(name, value)| (*name, &**value))) {
@@ -209,10 +238,11 @@ async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     if session.mode.get() == Mode::Undecided && (1..args.len()).any(names_mode) {
         session.mode.set(Mode::Standalone);
     }
+    let counts = OnceCell::new();
     let mut sections = Vec::new();
     for title in INFO_SECTIONS.split(' ') {
         if selects_section(args, title)
-            && let Some(fields) = info_section(session, title).await
+            && let Some(fields) = info_section(session, title, &counts).await
         {
             sections.push(format_section(title, &fields));
         }
@@ -220,13 +250,29 @@ async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     Ok(bulk(sections.join("\r\n")))
 }
 
-/// Formats a size both in bytes and in the human-readable form shown by dashboards such as Sidekiq's.
-fn memory_info(name: &str, bytes: u64) -> String {
-    format!("{name}:{bytes} {name}_human:{:.2}M ", bytes as f64 / f64::from(1 << 20))
+/// The counts that several sections of `INFO` need. Each is `None` if a group does not reply.
+#[derive(Default)]
+struct InfoCounts {
+    /// Those of all databases of the token.
+    all: Option<DatabaseCounts>,
+    /// Those of the selected database, which need no other group.
+    selected: Option<DatabaseCounts>,
+}
+
+async fn fetch_counts(session: &Session) -> InfoCounts {
+    // Like `DBSIZE`, they are not available to tokens that are limited to a prefix.
+    let Some(caller) = session.caller.as_ref().filter(|caller| !caller.is_restricted()) else {
+        return InfoCounts::default();
+    };
+    let count = |database| session.node.router.count(caller, database, Options::new(INFO_TIMEOUT));
+    let (all, selected) = tokio::join!(count(None), count(Some(session.database)));
+    InfoCounts { all: all.ok(), selected: selected.ok() }
 }
 
 /// The fields of an `INFO` section, separated by spaces; `None` if the section is unavailable.
-async fn info_section(session: &Session, title: &str) -> Option<String> {
+async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCounts>) -> Option<String> {
+    let counts = || counts.get_or_init(|| fetch_counts(session));
+    let has_own_database = session.caller().is_ok_and(|caller| caller.own_database().is_some());
     let node = &session.node;
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     Some(match title {
@@ -242,6 +288,12 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
             node.started_at.elapsed().as_secs(),
             node.started_at.elapsed().as_secs() / 86_400,
         ),
+        "Clients" if has_own_database => format!(
+            "connected_clients:{} maxclients:{} blocked_clients:{}",
+            session.connection.connections_of(session.tenant()),
+            session.connection.client_permits(),
+            blocked::count_of(session.tenant())
+        ),
         "Clients" => format!(
             "connected_clients:{} maxclients:{} blocked_clients:{}",
             load(&node.metrics.redis_connections),
@@ -249,26 +301,34 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
             blocked::count() as u64 + load(&pause::WAITING)
         ),
         "Memory" => {
-            let used = resident_bytes()
-                .map(|bytes| memory_info("used_memory", bytes) + &memory_info("used_memory_rss", bytes));
-            let peak = peak_resident_bytes().map(|bytes| memory_info("used_memory_peak", bytes));
-            let used = used.unwrap_or_default();
-            let peak = peak.unwrap_or_default();
+            // Tools compare `used_memory` with `maxmemory`, so both must describe the same thing.
+            let policy = selected_policy(session);
+            let sizes = if has_own_database || policy.max_size.is_some() {
+                let counts = counts().await.selected.as_ref();
+                [counts.map(|counts| counts.get(session.database).bytes.unsigned_abs()); 3]
+            } else {
+                let resident = resident_bytes();
+                [resident, resident, peak_resident_bytes()]
+            };
+            let sizes = ["used_memory", "used_memory_rss", "used_memory_peak"].into_iter().zip(sizes);
+            let used: String = sizes.filter_map(|(name, bytes)| Some(memory_info(name, bytes?))).collect();
             let total = memory_info("total_system_memory", memory_limit() as u64);
             let scripts = script_cache::count(session.tenant());
-            format!(
-                "{used} {peak} {total} number_of_cached_scripts:{scripts} maxmemory:0 maxmemory_policy:noeviction"
-            )
+            format!("{used} {total} number_of_cached_scripts:{scripts} {}", limit_info(&policy))
         }
         "Persistence" => {
             let is_loading = node.check_health().is_err_and(|error| error.code() == ErrorCode::Starting);
             format!("loading:{} aof_enabled:1 aof_rewrite_in_progress:0", u8::from(is_loading))
         }
-        "Stats" => format!(
-            "total_connections_received:{} {} evicted_keys:0",
-            load(&node.metrics.redis_connections_total),
-            statistics::totals(session).unwrap_or_default(),
-        ),
+        "Stats" => {
+            let evicted = counts().await.all.as_ref().map(|counts| counts.total().evicted);
+            format!(
+                "total_connections_received:{} {} {}",
+                load(&node.metrics.redis_connections_total),
+                statistics::totals(session).unwrap_or_default(),
+                evicted.map(|keys| format!("evicted_keys:{keys}")).unwrap_or_default(),
+            )
+        }
         "Replication" => replication_info(session),
         "CPU" => {
             cpu_seconds().map(|[user, system]| format!("used_cpu_sys:{system:.6} used_cpu_user:{user:.6}"))?
@@ -278,18 +338,9 @@ async fn info_section(session: &Session, title: &str) -> Option<String> {
         "Latencystats" => statistics::latency_stats(session)?,
         "Cluster" => format!("cluster_enabled:{}", u8::from(session.mode.get() == Mode::Cluster)),
         "Keyspace" => {
-            // Like `DBSIZE`, this is not available to tokens that are limited to a prefix.
-            let caller = session.caller.as_ref().filter(|caller| !caller.is_restricted())?;
-            // If another group is down, the selected database is still described.
-            let count = |database| node.router.count(caller, database, Options::new(INFO_TIMEOUT));
-            let (all, selected) = tokio::join!(count(None), count(Some(session.database)));
-            let counts = all.or(selected).ok()?;
-            let used = counts.iter().filter(|(_, count)| count.keys > 0);
-            // redis_exporter ignores a line without `avg_ttl`. As in Redis, 0 means that there is no estimate.
-            used.map(|(index, count)| {
-                format!("db{index}:keys={},expires={},avg_ttl=0 ", count.keys, count.expiring)
-            })
-            .collect()
+            let InfoCounts { all, selected } = counts().await;
+            let counts = all.as_ref().or(selected.as_ref())?;
+            counts.iter().filter(|(_, count)| count.keys > 0).map(keyspace_info).collect()
         }
         _ => return None,
     })
