@@ -1,9 +1,10 @@
 //! The settings and the tokens of databases.
 
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// A token that reaches one database. Only its hash is stored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseToken {
     pub database: u8,
     /// Unique within the database.
@@ -11,6 +12,13 @@ pub struct DatabaseToken {
     /// See [`DatabaseToken::hash_of`].
     pub hash: String,
     pub read_only: bool,
+}
+
+/// Leaves out the hash, which must not reach a log.
+impl fmt::Debug for DatabaseToken {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "DatabaseToken({}/{})", self.database, self.name)
+    }
 }
 
 impl DatabaseToken {
