@@ -4,7 +4,6 @@ use super::Node;
 use super::config::tokens::is_database_token;
 use super::shared::database_tokens::TokenInUse;
 use crate::access::Caller;
-use crate::api::ClusterView;
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,19 +57,4 @@ impl Node {
     pub fn databases_in_token_file(&self) -> BTreeSet<u8> {
         self.options().tokens.as_ref().map(|tokens| tokens.get().listed_databases()).unwrap_or_default()
     }
-
-    /// Returns the cached routes, without what they say about databases that `caller` may not use.
-    pub fn view_for(&self, caller: &Caller) -> Arc<ClusterView> {
-        let mut view = self.view();
-        if !caller.has_all_databases() {
-            hide_other_databases(Arc::make_mut(&mut view), caller);
-        }
-        view
-    }
-}
-
-pub(super) fn hide_other_databases(view: &mut ClusterView, caller: &Caller) {
-    let databases = caller.databases();
-    view.databases.retain(|number, _| databases.contains(*number));
-    view.migrations.clear();
 }

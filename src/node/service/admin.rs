@@ -10,7 +10,6 @@ use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::NotifyFlags;
 use crate::kv::dump::export;
 use crate::limits::blocking;
-use crate::node::login::hide_other_databases;
 use crate::node::master::requests;
 use crate::node::monitoring::{health, metrics};
 use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
@@ -94,7 +93,8 @@ impl Node {
             // Another node would not know what to leave out.
             (_, AdminRequest::Cluster) if !caller.has_all_databases() => {
                 let mut document = describe_cluster(self)?;
-                hide_other_databases(&mut document.view, caller);
+                document.view.databases.retain(|number, _| caller.databases().contains(*number));
+                document.view.migrations.clear();
                 json(&document)
             }
             (_, AdminRequest::Database(request)) => {
