@@ -54,13 +54,19 @@ fn queued_pipelined_requests_use_little_memory() {
     let download = get_request(worker, READER, "/kv/big", &[]);
     let large_head = get_request(worker, READER, "/kv/a", &[("X", &"a".repeat(120_000))]);
     let mut streams = Vec::new();
+    // On a slow machine, earlier clients time out, and later downloads take over their share of the reply budget.
+    let uncharged_bytes = || {
+        let replies = metric(worker, r#"catstore_pool_used{pool="replies"}"#);
+        anon_rss_bytes(worker.pid()) as i64 - replies as i64
+    };
     let mut measure = |pipelined: &[u8]| {
         // The downloads of earlier clients may still be filling their buffers.
-        let mut before = 0;
+        let mut last = 0;
         wait_until("the node's memory stops growing", || {
             catstore_harness::sleep_ms(100);
-            (std::mem::replace(&mut before, anon_rss_bytes(worker.pid())) >= before).then_some(())
+            (std::mem::replace(&mut last, anon_rss_bytes(worker.pid())) >= last).then_some(())
         });
+        let before = uncharged_bytes();
         for _ in 0..CLIENTS {
             let mut stream = connect(worker.port).unwrap();
             stream.set_write_timeout(Some(Duration::from_millis(10))).unwrap();
@@ -68,7 +74,7 @@ fn queued_pipelined_requests_use_little_memory() {
             stream.peek(&mut [0]).unwrap();
             streams.push(stream);
         }
-        anon_rss_bytes(worker.pid()).saturating_sub(before) / CLIENTS
+        (uncharged_bytes() - before) / CLIENTS as i64
     };
     // Take the median, because a copy of the large value may be allocated or freed during any one measurement.
     let mut growth_with = |pipelined: &[u8]| {
