@@ -74,6 +74,10 @@ fn burst(cluster: &Cluster, node: &Node, name: &str) {
                 assert!(found.body == vec![number as u8; VALUE_SIZE], "value {number} is corrupt");
                 stored += 1;
             }
+            // The reply for a chunk came too late. For the last step of an upload, that is an unknown outcome.
+            503 if reply.json()["type"] == "interrupted" => {
+                session.request("GET", &kv(format!("{name} {number}")), &[], None).assert_status(404);
+            }
             503 => {
                 let reply = reply.assert_problem(503, "overloaded");
                 assert!(reply.header("retry-after").is_some(), "missing Retry-After: {:?}", reply.headers);
