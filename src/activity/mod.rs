@@ -6,6 +6,7 @@
 
 pub mod clients;
 mod history;
+pub mod sizes;
 pub mod slow_log;
 mod statistics;
 pub mod top;
@@ -32,6 +33,7 @@ pub struct Activity {
     pub samples: top::Samples,
     pub clients: clients::Clients,
     pub history: Mutex<history::History>,
+    pub sizes: sizes::Sizes,
 }
 
 /// One request, or the commands of a pipeline that were executed together.
@@ -131,6 +133,11 @@ pub struct Summary {
 }
 
 impl Summary {
+    /// Returns the database of the first key, or else the selected one.
+    fn used_database(&self) -> u8 {
+        self.key().map_or(self.database, |(database, _)| database)
+    }
+
     /// Returns the database and the name of the first key.
     fn key(&self) -> Option<(u8, &[u8])> {
         self.audience.keys.first().map(|key| split_database(key))

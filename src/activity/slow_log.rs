@@ -199,7 +199,7 @@ impl Log {
                 duration_us,
                 client: summary.client.clone(),
                 command: summary.command.clone(),
-                db: summary.key().map_or(summary.database, |(database, _)| database),
+                db: summary.used_database(),
                 key: summary.key().map(|(_, name)| JsonBytes(name.to_vec())),
                 arguments: summary
                     .arguments

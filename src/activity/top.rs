@@ -11,7 +11,7 @@ use crate::encoding::text::printable;
 use crate::kv::Cost;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -132,6 +132,17 @@ impl Samples {
         window.start =
             Instant::now().checked_sub(WINDOW).map_or(window.start, |start| start.max(window.start));
         window.samples.retain(|sample| sample.taken_at >= window.start);
+    }
+
+    /// Estimates the requests per second of each database. They are rounded up, so that a quiet one does not seem unused.
+    pub fn request_rates(&self) -> BTreeMap<u8, u64> {
+        let window = self.window.lock();
+        let mut counts = BTreeMap::<u8, u64>::new();
+        for sample in &window.samples {
+            *counts.entry(sample.summary.used_database()).or_default() += sample.weight;
+        }
+        let elapsed_ms = (window.start.elapsed().as_millis() as u64).max(1);
+        counts.into_iter().map(|(database, count)| (database, (1000 * count).div_ceil(elapsed_ms))).collect()
     }
 
     /// Adds up the samples that `viewer` may see.

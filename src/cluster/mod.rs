@@ -19,6 +19,7 @@
 //! This module performs no I/O. Replication and persistence are in `replica`; transport is in `rpc` and
 //! `client`.
 
+pub mod database_status;
 pub mod founding;
 pub mod leaders;
 pub mod membership;

@@ -152,6 +152,14 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
                 node.metrics.connections.load(Ordering::Relaxed),
                 system::resident_bytes,
             );
+            let rates = node.activity.samples.request_rates();
+            *node.shared.request_rates.lock() = rates;
+            if let Some(master) = node.roles.master()
+                && master.check_started().is_ok()
+                && node.activity.sizes.is_due()
+            {
+                node.activity.sizes.record(&node.cluster_status(&master).databases);
+            }
         }
         if let Some(tokens) = &node.options().tokens {
             let before = tokens.get();

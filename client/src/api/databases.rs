@@ -73,13 +73,13 @@ pub struct DatabaseStatus {
     pub settings: DatabaseSettings,
     /// The IDs of the groups that own its slots, sorted.
     pub groups: Vec<u32>,
-    /// The number of keys, or `None` if one of the groups has not reported.
+    /// The number of keys, or `None` if one of the groups has not reported, or slots are just changing owner.
     pub keys: Option<u64>,
-    /// The logical size in bytes, if `keys` is known.
+    /// The logical size in bytes, if `keys` is known and the database is not both spread and migrating.
     pub bytes: Option<u64>,
     /// The number of keys that have been evicted.
     pub evicted_keys: u64,
-    /// The recent rate of requests, over all nodes.
+    /// An estimate from a sample of the last ten seconds. It omits the clients of other separate masters.
     pub requests_per_second: u64,
     /// See [`WorkerReport::whole_uses`](super::WorkerReport::whole_uses).
     pub whole_uses: Vec<String>,

@@ -5,6 +5,7 @@ use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
 use super::{DatabaseReport, DatabaseStatus, Location, Obstacle, Quarantine};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A process that waits for a CPU for this share of the time, in percent, counts as starved.
 pub const MIN_STARVED_PERCENT: u32 = 25;
@@ -109,6 +110,8 @@ pub struct WorkerReport {
     pub cross_slot_error: Option<String>,
     /// The number of `--peers` of a server.
     pub peers: usize,
+    /// The requests per second of its clients, by database.
+    pub request_rates: BTreeMap<u8, u64>,
     /// The epoch of the worker's topology.
     pub epoch: u64,
     /// An earlier data directory that the server has set aside, and that still takes up space.
@@ -315,7 +318,7 @@ pub struct MasterStatus {
     pub workers: Vec<WorkerStatus>,
     /// The groups, sorted by ID.
     pub groups: Vec<GroupStatus>,
-    /// Database 0, and the databases that have data, settings or tokens, sorted by number.
+    /// Database 0, and the databases that have data, requests, settings or tokens, sorted by number.
     #[serde(default)]
     pub databases: Vec<DatabaseStatus>,
     /// A `CROSSSLOT` error that a client of this master or of a worker has received within about ten seconds.

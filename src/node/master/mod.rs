@@ -21,6 +21,7 @@ use crate::api::{
     Quarantine, RemovalReason, WorkerReport, WorkerStatus,
 };
 use crate::clock::Instant;
+use crate::cluster::database_status::database_statuses;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::{add_outcomes, critical_domains, describe_promotion_loss, group_status};
@@ -478,6 +479,10 @@ impl Master {
             voting.filter(|master| master.removal_reason.is_none()).map(|master| &master.location);
         let mut groups = group_statuses(&topology, &workers, &obstacles);
         add_outcomes(&mut groups, &workers, own_failures);
+        // The worker of a server reports its requests.
+        let own_rates =
+            if self.shared.is_server() { BTreeMap::new() } else { self.shared.request_rates.lock().clone() };
+        let databases = database_statuses(&topology, &groups, &workers, own_rates);
         MasterStatus {
             cross_slot_error: workers
                 .iter()
@@ -495,7 +500,7 @@ impl Master {
             groups,
             migrations: planning::active_migrations(&topology, &reports),
             workers,
-            databases: Vec::new(),
+            databases,
             slots: topology.slots.clone(),
             index: self.index.get().copied(),
             role: stats.role.to_owned(),

@@ -2,6 +2,7 @@
 
 use crate::access::Caller;
 use crate::activity::clients::ClientReport;
+use crate::activity::sizes::SizePoint;
 use crate::activity::{slow_log, top};
 use crate::api::{SlowLog, SlowRequest};
 use crate::clock::{self, Instant};
@@ -82,7 +83,11 @@ impl Node {
         let view = self.view();
         let request = &(viewer.clone(), kind);
         let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
-        let addresses: BTreeSet<String> = view.masters.iter().chain(workers).cloned().collect();
+        let mut addresses: BTreeSet<String> = view.masters.iter().cloned().collect();
+        // Only masters know the sizes.
+        if !matches!(kind, ReportKind::Sizes { .. }) {
+            addresses.extend(workers.cloned());
+        }
         let fetch = async |address: String| {
             let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
             let part = if address == self.address() {
@@ -125,6 +130,9 @@ pub(in crate::node) async fn own_part(
             ReportKind::SlowLog { limit } => {
                 serde_json::to_vec(&activity.slow_log.report(&viewer, address, limit))
             }
+            ReportKind::Sizes { since } => {
+                serde_json::to_vec(&activity.sizes.since(since, &viewer, &node.view()))
+            }
             ReportKind::Top => serde_json::to_vec(&activity.top(&viewer, address)),
             ReportKind::Clients => serde_json::to_vec(&activity.clients.report(&viewer, address)),
             ReportKind::TokenUses => serde_json::to_vec(&NodeTokenUses {
@@ -152,6 +160,12 @@ fn merge(kind: ReportKind, parts: &[Blob], unreachable: Vec<String>) -> serde_js
         ReportKind::SlowLog { limit } => {
             let requests = decode::<Vec<SlowRequest>>(parts)?.into_iter().flatten().collect();
             serde_json::to_vec(&SlowLog { requests: slow_log::slowest(requests, limit), unreachable })
+        }
+        ReportKind::Sizes { .. } => {
+            // A master that has restarted knows less than the others.
+            let points =
+                decode::<Vec<SizePoint>>(parts)?.into_iter().max_by_key(Vec::len).unwrap_or_default();
+            serde_json::to_vec(&BTreeMap::from([("points", points)]))
         }
         ReportKind::Top => serde_json::to_vec(&top::merge(decode(parts)?, unreachable)),
         ReportKind::Events => {

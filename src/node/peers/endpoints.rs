@@ -87,6 +87,7 @@ pub enum ReportKind {
     Clients,
     Events,
     TokenUses,
+    Sizes { since: u64 },
 }
 
 /// A batch of Raft messages for one member.

@@ -18,6 +18,7 @@ use database_tokens::DatabaseTokens;
 use founding::Founding;
 use parking_lot::Mutex;
 use routes::Routes;
+use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
@@ -61,6 +62,8 @@ pub struct Shared {
     pub founding: Founding,
     /// Becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
     pub stopping: watch::Sender<bool>,
+    /// The requests per second of this node's clients, by database.
+    pub request_rates: Mutex<BTreeMap<u8, u64>>,
     address: OnceLock<String>,
     events: Sender<Event>,
     pending_events: Mutex<Receiver<Event>>,
@@ -76,6 +79,7 @@ impl Shared {
             database_tokens: DatabaseTokens::default(),
             founding: Founding::new(&options.host, &options.founders()),
             stopping: watch::Sender::new(false),
+            request_rates: Mutex::default(),
             address: OnceLock::new(),
             events,
             pending_events: Mutex::new(pending_events),

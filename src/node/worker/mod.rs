@@ -357,6 +357,7 @@ impl Worker {
             failing_requests: router.failing_requests(),
             cross_slot_error: router.cross_slot_error(),
             peers: self.shared.founding.peers.len(),
+            request_rates: self.shared.request_rates.lock().clone(),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
             archive,

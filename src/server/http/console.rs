@@ -149,6 +149,12 @@ pub async fn slow_log(mut call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
+/// `GET /sizes`
+pub async fn sizes(mut call: Call<'_>) -> Result<HttpResponse> {
+    let since = call.query.number("since")?.unwrap_or(0);
+    report(call, ReportKind::Sizes { since }).await
+}
+
 pub async fn report(call: Call<'_>, kind: ReportKind) -> Result<HttpResponse> {
     call.node.report(call.caller, kind).await.map(respond::json_bytes)
 }

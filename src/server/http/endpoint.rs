@@ -32,6 +32,7 @@ pub enum Operation {
     Top,
     Events,
     Clients,
+    Sizes,
     Page,
     UiFile,
     Live,
@@ -296,6 +297,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
     ),
     on("GET", "/clients", &[], Read, "report", Op::Clients).doc(
         "Get the Redis connections of all nodes",
+        &[200],
+        OBJECT,
+    ),
+    on("GET", "/sizes", &["since"], Read, "report", Op::Sizes).doc(
+        "Get the sizes of the databases in the last hour",
         &[200],
         OBJECT,
     ),

@@ -273,6 +273,7 @@ impl Handler {
             Operation::Events => Box::pin(console::report(call, ReportKind::Events)).await,
             Operation::Top => Box::pin(console::report(call, ReportKind::Top)).await,
             Operation::Clients => Box::pin(console::report(call, ReportKind::Clients)).await,
+            Operation::Sizes => Box::pin(console::sizes(call)).await,
             Operation::UiFile => super::ui::file(call.rest),
             Operation::Page => Box::pin(admin::page(call)).await,
             Operation::Live => Ok(admin::live()),

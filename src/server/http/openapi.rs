@@ -92,7 +92,7 @@ fn parameter(endpoint: &Endpoint, name: &str) -> Value {
     match (endpoint.operation, name) {
         (Operation::Watch, "key")
         | (Operation::SlowLog, "limit")
-        | (Operation::Admin(_), "since")
+        | (Operation::Admin(_) | Operation::Sizes, "since")
         | (Operation::DeletePrefix, "prefix" | "limit") => {
             component("parameters", &format!("{}.{name}", endpoint.label))
         }
