@@ -81,6 +81,18 @@ groups:
           summary: Node {{ $labels.instance }} has less free disk space than its reserve.
           runbook_url: docs/operations/alerts.md#disk-space
 
+      # A cache is meant to be full.
+      - alert: CatstoreDatabaseNearlyFull
+        expr: |
+          max by (cluster, namespace, job, database) (
+            catstore_database_size_bytes / catstore_database_limit_bytes and catstore_database_evicts == 0
+          ) >= 0.9
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Database {{ $labels.database }} of {{ $labels.job }} is at {{ $value | humanizePercentage }} of its limit.
+          runbook_url: docs/operations/alerts.md#database-nearly-full
+
       - alert: CatstoreSlowFsync
         expr: rate(catstore_fsync_duration_seconds_sum[5m]) / rate(catstore_fsync_duration_seconds_count[5m]) > 0.025
         for: 10m

@@ -169,6 +169,26 @@ tests:
         eval_time: 12m
         exp_samples: []
 
+  - name: database limits
+    interval: 1m
+    input_series:
+      - {series: 'catstore_database_size_bytes{job="shop", database="shop"}', values: 80 95x3}
+      - {series: 'catstore_database_limit_bytes{job="shop", database="shop"}', values: 100x4}
+      - {series: 'catstore_database_evicts{job="shop", database="shop"}', values: 0+0x4}
+      - {series: 'catstore_database_size_bytes{job="pages", database="pages"}', values: 100x4}
+      - {series: 'catstore_database_limit_bytes{job="pages", database="pages"}', values: 100x4}
+      - {series: 'catstore_database_evicts{job="pages", database="pages"}', values: 1x4}
+      - {series: 'catstore_database_size_bytes{job="unlimited", database="unlimited"}', values: 500x4}
+      - {series: 'catstore_database_evicts{job="unlimited", database="unlimited"}', values: 0+0x4}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname, database) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="CatstoreDatabaseNearlyFull", database="shop"}', value: 1}
+
   - name: corrupt values
     interval: 1m
     input_series:

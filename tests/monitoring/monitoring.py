@@ -218,6 +218,8 @@ def check_queries(prometheus):
 def test_alerts(binary):
     with Servers() as servers:
         cluster = Cluster(servers, binary)
+        create = [binary, "database", "create", "shop", "--max-size", "1GiB", "--master", cluster.addresses[0]]
+        subprocess.run(create, check=True, capture_output=True)
         backup = [binary, "backup", "--master", str(cluster.nodes[0].port)]
         archiver = servers.spawn(free_port(), [*backup, "--follow", servers.directory / "repository"])
         prometheus = Prometheus(servers, cluster.addresses)

@@ -4,7 +4,7 @@
 //! them, together with the replica's statistics, into a `Scrape`, which `prometheus-client` encodes.
 
 use crate::activity::Statistics;
-use crate::api::Cause;
+use crate::api::{Cause, DatabaseStatus};
 use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{Pool, pools};
@@ -71,6 +71,7 @@ struct Scrape {
     certificate_expiry: Option<u64>,
     /// Empty unless the node is a master or a server.
     groups: Vec<(&'static str, u64)>,
+    databases: Vec<DatabaseStatus>,
     master_voters_down: Option<u64>,
     requests_in_flight: u64,
     open_connections: u64,
@@ -106,6 +107,7 @@ impl Scrape {
             disk_reserve: node.store().disk_reserve(),
             certificate_expiry: node.options().tls.as_ref().and_then(|tls| tls.expiry()),
             groups: status.iter().flat_map(count_groups).collect(),
+            databases: status.iter().flat_map(|status| status.databases.clone()).collect(),
             master_voters_down: status.filter(|status| status.role == "leader").map(|status| {
                 let down = status.masters.iter().filter(|master| master.keeps_up == Some(false));
                 down.filter(|master| status.voters.contains(&master.index)).count() as u64
@@ -232,6 +234,7 @@ impl Collector for Scrape {
         self.encode_routes(encoder)?;
         self.encode_commands(encoder)?;
         self.encode_health(encoder)?;
+        encode_databases(encoder, &self.databases)?;
         encode_pools(encoder)?;
         let help = "The release that this node runs, given by the version label. Always 1.";
         let mut release = encoder.encode_descriptor("catstore_release", help, None, MetricType::Gauge)?;
@@ -277,6 +280,38 @@ impl Collector for Scrape {
         }
         self.replica.as_ref().map_or(Ok(()), |replica| encode_replica(encoder, replica))
     }
+}
+
+fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[DatabaseStatus]) -> fmt::Result {
+    let mut family = |name: &str, help: &str, measure: fn(&DatabaseStatus) -> Option<u64>| -> fmt::Result {
+        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for database in databases {
+            if let Some(value) = measure(database) {
+                metric.encode_family(&[("database", database.label())])?.encode_gauge(&value)?;
+            }
+        }
+        Ok(())
+    };
+    family("catstore_database_keys", "Keys of a database.", |database| database.keys)?;
+    family("catstore_database_size_bytes", "Logical size of a database.", |database| database.bytes)?;
+    family("catstore_database_limit_bytes", "Size limit of a database.", |database| {
+        database.settings.policy.max_size
+    })?;
+    family(
+        "catstore_database_evicts",
+        "1 if a database evicts keys at its limit, otherwise 0.",
+        |database| Some(database.settings.policy.evict.into()),
+    )?;
+
+    let name = "catstore_database_evicted_keys";
+    let mut metric =
+        encoder.encode_descriptor(name, "Keys evicted from a database.", None, MetricType::Counter)?;
+    // A zero in place of an unknown count would look like a reset.
+    for database in databases.iter().filter(|database| database.keys.is_some()) {
+        let labels = [("database", database.label())];
+        metric.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&database.evicted_keys, None)?;
+    }
+    Ok(())
 }
 
 fn encode_pools(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
