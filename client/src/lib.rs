@@ -99,6 +99,7 @@ mod stat;
 #[doc(hidden)]
 pub mod tls;
 mod upload;
+mod usage;
 mod watch;
 
 #[cfg(test)]
@@ -110,6 +111,7 @@ pub use download::{Download, ResumePoint, ValueMetadata};
 pub use kv::{PutOptions, PutResponse, Scan, Value};
 pub use stat::KeyStat;
 pub use upload::ReadSeek;
+pub use usage::UsageOptions;
 pub use watch::{Watch, WatchEvent, WatchEventKind, WatchOptions};
 
 use crate::backoff::Backoff;

@@ -27,7 +27,7 @@ use crate::kv;
 use admin::{activity, database, maintenance, rebalance, status, token, verify};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use keys::{get, list, put, stat, watch};
+use keys::{get, list, put, stat, usage, watch};
 use run::{bench, demo, nodes};
 use terminal::logging::LogFormat;
 use terminal::output;
@@ -82,6 +82,11 @@ pub enum CliCommand {
     /// Prints a table if the output is a terminal. Otherwise, prints the key, size, version and type, separated
     /// by tabs. Backslashes, control characters and invalid UTF-8 are escaped as `\\`, `\n` and `\x00`.
     List(list::Args),
+    /// Show keys and bytes by prefix, and the largest keys
+    ///
+    /// Groups the keys of a database at the first `:` or `/` after PREFIX. The sizes add up to that of the database,
+    /// except for unfinished uploads.
+    Du(usage::Args),
     /// Print changes to keys as they happen
     ///
     /// Prints the event (put, delete or expire), key, version, type and, with --values, the value, separated by
@@ -193,6 +198,7 @@ impl Cli {
             CliCommand::Stat(args) => args.run(),
             CliCommand::Delete(args) => args.run(),
             CliCommand::List(args) => args.run(),
+            CliCommand::Du(args) => args.run(),
             CliCommand::Watch(args) => args.run(),
             CliCommand::Database(command) => command.run(),
             CliCommand::Clear(args) => args.run(),
@@ -240,6 +246,7 @@ impl Cli {
     pub fn wants_json(&self) -> bool {
         match &self.command {
             CliCommand::List(args) => args.json,
+            CliCommand::Du(args) => args.json,
             CliCommand::Stat(args) => args.json,
             CliCommand::Status(args) => args.json,
             CliCommand::Top(args) => args.json,

@@ -52,7 +52,7 @@ pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, Tar
 pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
 pub use model::{
     ArchiveHold, ChunkedValue, CommandError, CommandErrorKind, ControlState, Cost, Counters, DatabaseCounts,
-    Failure, GroupCounts, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
+    Failure, GroupCounts, GroupUsage, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
     MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome,
     Page, Pin, PinGuard, PinLease, Reply, RequestLimits, Selection, StreamedReply, TransactionLimits, Value,
     ValueData, check_channel, check_value_size, cross_slot, glob,
@@ -82,3 +82,4 @@ pub use types::string::{Set, StringCommand};
 pub use types::table::{has_command, parse_replicated};
 pub use types::ttl::{Expiry, Ttl};
 pub use types::upload::{FinishUpload, UploadCommand};
+pub use types::usage::UsageQuery;

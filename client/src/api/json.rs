@@ -70,6 +70,12 @@ impl Problem {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct JsonBytes(pub Vec<u8>);
 
+impl AsRef<[u8]> for JsonBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 /// An entry in a [`ListPage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedKey {

@@ -18,6 +18,7 @@ mod slot_migration;
 pub mod slots;
 mod status;
 mod tokens;
+mod usage;
 mod verification;
 mod view;
 
@@ -49,5 +50,6 @@ pub use status::{
     MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
 pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, database_of_token};
+pub use usage::{LARGEST_KEYS, Usage, UsageEntry, UsagePage, keep_largest};
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};

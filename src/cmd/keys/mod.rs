@@ -5,4 +5,5 @@ pub mod get;
 pub mod list;
 pub mod put;
 pub mod stat;
+pub mod usage;
 pub mod watch;

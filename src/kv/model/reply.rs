@@ -3,7 +3,7 @@
 use super::command_error::CommandError;
 use super::migrations::TargetState;
 use super::selection::StreamedReply;
-use super::summary::{GroupCounts, Page};
+use super::summary::{GroupCounts, GroupUsage, Page};
 use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
@@ -72,6 +72,8 @@ pub enum Reply {
     Head(Box<super::summary::Head>),
     /// An aggregate that is read as it is sent.
     Streamed(Box<StreamedReply>),
+    /// One group's keys and bytes by prefix.
+    Usage(Box<GroupUsage>),
 }
 
 impl Reply {
@@ -102,6 +104,7 @@ impl Reply {
                 }
                 Reply::Page(page) => page.entries.iter().map(super::summary::ListEntry::weight).sum(),
                 Reply::Streamed(streamed) => size_of::<StreamedReply>() + streamed.head.size(),
+                Reply::Usage(usage) => usage.size(),
                 _ => 0,
             }
     }

@@ -2,8 +2,8 @@
 
 use super::counters::DatabaseCounts;
 use super::migrations::OwnershipPeriod;
-use crate::api::SlotSet;
 use crate::api::slots::database_slots;
+use crate::api::{SlotSet, Usage};
 use crate::encoding::codec::Blob;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -47,6 +47,32 @@ impl ListEntry {
             + self.key.len()
             + self.content_type.len()
             + self.value.as_ref().map_or(0, |value| value.len())
+    }
+}
+
+/// A summary of a range of one group's keys. Names lack the prefix of their database.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupUsage {
+    pub usage: Usage<Vec<u8>>,
+    /// The last key that was counted, or empty.
+    pub last_counted: Vec<u8>,
+    /// The key after which the scan has stopped, unless it has reached the end of the range.
+    pub after: Option<Vec<u8>>,
+    /// See [`Page::slots`].
+    pub slots: SlotSet,
+    /// See [`Page::migrated_to`].
+    pub migrated_to: Option<u32>,
+}
+
+impl GroupUsage {
+    /// Returns the approximate memory usage in bytes.
+    pub fn size(&self) -> usize {
+        self.usage
+            .entries
+            .iter()
+            .chain(&self.usage.largest)
+            .map(|entry| size_of_val(entry) + entry.name.len())
+            .sum()
     }
 }
 

@@ -4,6 +4,7 @@
 //! that it covers.
 
 use super::archive::HoldCommand;
+use super::usage::UsageQuery;
 use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, database_of_prefix, slot, slots_in};
 use crate::encoding::codec::Blob;
@@ -45,6 +46,8 @@ pub enum KeyspaceCommand {
     /// Replies with the time that an entry would get now, in Unix milliseconds, or with nil if the group is not archived.
     ArchiveTime,
     Hold(Box<HoldCommand>),
+    /// Replies with [`Reply::Usage`].
+    Usage(Box<UsageQuery>),
 }
 
 /// The arguments of a listing. Keys are in their stored form.
@@ -64,14 +67,19 @@ pub struct ListQuery {
 impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
         match self {
-            Self::List(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
+            Self::List(_) | Self::Usage(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
             Self::Flush { .. } | Self::Clear | Self::Hold(_) => false,
         }
     }
 
     pub(crate) fn is_exclusive(&self) -> bool {
         match self {
-            Self::List(_) | Self::Count(_) | Self::Head | Self::ArchiveTime | Self::Hold(_) => false,
+            Self::List(_)
+            | Self::Usage(_)
+            | Self::Count(_)
+            | Self::Head
+            | Self::ArchiveTime
+            | Self::Hold(_) => false,
             Self::Flush { .. } | Self::Clear => true,
         }
     }
@@ -81,12 +89,14 @@ impl KeyspaceCommand {
         match self {
             Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
+            Self::Usage(query) => caller.check_database(Some(query.database)),
             Self::Flush { database } => caller.check_all_keys(*database),
             Self::Clear => caller.check_all_keys(None),
         }?;
         match self {
             Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
             Self::List(query) => list(txn, query),
+            Self::Usage(query) => query.execute(txn),
             Self::Count(slots) => {
                 txn.check_unfrozen(slots)?;
                 Ok(Reply::Counts(Box::new(GroupCounts {

@@ -33,3 +33,4 @@ pub mod subsequence;
 pub mod table;
 pub mod ttl;
 pub mod upload;
+pub mod usage;

@@ -6,6 +6,7 @@
 mod cursors;
 pub(super) mod delete_prefix;
 mod merge;
+mod usage;
 
 use super::dispatcher::REPLY_MARGIN;
 use super::{Options, Router};

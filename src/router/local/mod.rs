@@ -320,7 +320,7 @@ impl Router {
 
 fn is_page(request: &Request) -> bool {
     let first_command = request.transactions.first().and_then(|transaction| transaction.commands.first());
-    matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_))))
+    matches!(first_command, Some(Command::Keyspace(KeyspaceCommand::List(_) | KeyspaceCommand::Usage(_))))
 }
 
 /// Makes [`Response::memory`] cover the replies, unless they are small.

@@ -122,9 +122,12 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
             Value::Array(elements) => elements.into_iter().chain([truncated()]).collect(),
             _ => truncated(),
         },
-        Reply::Page(_) | Reply::Counts(_) | Reply::Flushed(_) | Reply::Migration(_) | Reply::Head(_) => {
-            Value::Null
-        }
+        Reply::Page(_)
+        | Reply::Counts(_)
+        | Reply::Flushed(_)
+        | Reply::Migration(_)
+        | Reply::Head(_)
+        | Reply::Usage(_) => Value::Null,
     }
 }
 

@@ -17,6 +17,7 @@ pub enum Operation {
     Delete,
     FinishUpload,
     List,
+    Usage,
     DeletePrefix,
     Watch,
     Batch,
@@ -133,6 +134,7 @@ pub struct Endpoint {
 }
 
 const LIST: &[&str] = &["db", "prefix", "after", "limit", "values", "consistency"];
+const USAGE: &[&str] = &["db", "prefix", "pattern", "type", "after", "limit", "keys"];
 const FINISH: &[&str] = &["db", "upload", "size", "checksum", "ttl"];
 const READ_STATUSES: &[u16] = &[200, 206, 304, 404, 412, 416];
 const TEXT: (Shape, Shape) = (Empty, Shape::Text);
@@ -181,6 +183,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Delete all keys with a non-empty prefix; not atomic",
         &[200],
         (Empty, Json("DeletedKeys")),
+    ),
+    on("GET", "/usage", USAGE, Read, "report", Op::Usage).doc(
+        "Add up keys and bytes by prefix, and find the largest keys, one range at a time",
+        &[200],
+        (Empty, Json("UsagePage")),
     ),
     on("GET", "/watch", &["db", "prefix", "key", "since", "initial", "values"], Read, "watch", Op::Watch)
         .doc(

@@ -5,7 +5,9 @@ use super::console::{self, CommandRunner};
 use super::endpoint::{self, Access, Endpoint, Operation};
 use super::guard::{Guard, check_browser, may_be_foreign_read, refuse_read};
 use super::observed::{Observed, cause_of};
-use super::{admin, batch, databases, delete_prefix, error, openapi, respond, shorthand, values, watch};
+use super::{
+    admin, batch, databases, delete_prefix, error, openapi, respond, shorthand, usage, values, watch,
+};
 use crate::access::{Caller, Role};
 use crate::activity::Execution;
 use crate::encoding::text::printable;
@@ -258,6 +260,7 @@ impl Handler {
                 None => Ok(other_method(request)),
             },
             Operation::List => Box::pin(values::list(call)).await,
+            Operation::Usage => Box::pin(usage::execute(call)).await,
             Operation::DeletePrefix => Box::pin(delete_prefix::execute(call)).await,
             Operation::Watch => Box::pin(watch::execute(call)).await,
             Operation::Batch => Box::pin(batch::execute(call)).await,

@@ -28,6 +28,7 @@ mod respond;
 mod secret_files;
 mod shorthand;
 mod ui;
+mod usage;
 mod values;
 mod watch;
 

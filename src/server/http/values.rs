@@ -136,7 +136,7 @@ fn is_collection(reply: &Reply) -> bool {
 }
 
 /// Parses the `limit` parameter, which sets the page size when listing keys or reading a collection.
-fn page_limit(call: &mut Call<'_>) -> Result<usize> {
+pub fn page_limit(call: &mut Call<'_>) -> Result<usize> {
     match call.query.number("limit")?.unwrap_or(DEFAULT_PAGE_LEN) {
         limit @ 1..=MAX_PAGE_LEN => Ok(limit),
         _ => Err(bad_request(format!("limit must be between 1 and {MAX_PAGE_LEN}"))),

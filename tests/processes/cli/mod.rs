@@ -10,3 +10,4 @@ mod interrupt;
 mod operations;
 mod quick_start;
 mod readme;
+mod usage;

@@ -1,0 +1,63 @@
+//! Keys and bytes by prefix, over the groups of a database.
+//!
+//! Each group adds up its own keys until its step is full. Unlike a listing, a sum cannot be cut short afterwards, so
+//! if one group has counted keys beyond the point where another has stopped, all are asked again, up to that point. A
+//! page thus covers one range of keys in every slot, and its cursor stays valid when slots migrate.
+
+use super::CONCURRENT_PAGES;
+use super::merge::Coverage;
+use crate::access::Caller;
+use crate::api::Usage;
+use crate::api::slots::database_slots;
+use crate::clock::Instant;
+use crate::error::Result;
+use crate::kv::{GroupUsage, KeyspaceCommand, Reply, UsageQuery};
+use crate::limits::blocking;
+use crate::router::{Options, Router};
+
+impl Router {
+    /// Adds up the next range of keys. Also returns the key after which to continue, unless the range was the last.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Router::list`].
+    pub async fn usage(
+        &self,
+        caller: &Caller,
+        mut query: UsageQuery,
+        options: Options,
+    ) -> Result<(Usage<Vec<u8>>, Option<Vec<u8>>)> {
+        let deadline = Instant::now() + options.timeout;
+        caller.check_database(Some(query.database))?;
+        let _permit = self.list_permit(caller, options.timeout).await?;
+        let slots = database_slots(query.database);
+        query.limit = query.limit.div_ceil(self.groups_owning(&slots)?.len());
+        let add = |steps: &mut Vec<GroupUsage>, coverage: &mut Coverage, reply| match reply {
+            Reply::Usage(step) => {
+                coverage.add(&step.slots, step.migrated_to)?;
+                steps.push(*step);
+                Ok(())
+            }
+            reply => Err(reply.unexpected()),
+        };
+        let steps = loop {
+            let command = KeyspaceCommand::Usage(Box::new(query.clone()));
+            let options = Options { timeout: deadline.remaining(), ..options };
+            let (steps, _) =
+                self.read_owners(caller, command, &slots, options, CONCURRENT_PAGES, add).await?;
+            let Some(end) = steps.iter().filter_map(|step| step.after.as_ref()).min() else { break steps };
+            query.until = Some(end.clone());
+            if steps.iter().all(|step| step.last_counted <= *end) {
+                break steps;
+            }
+        };
+        blocking(move || {
+            let mut usage = Usage::default();
+            for step in steps {
+                usage.merge(step.usage);
+            }
+            Ok((usage, query.until))
+        })
+        .await
+    }
+}

@@ -1,0 +1,55 @@
+//! `GET /usage`: keys and bytes by prefix.
+
+use super::call::Call;
+use super::params::bad_request;
+use super::respond;
+use super::values::page_limit;
+use crate::api::{JsonBytes, KeyType, Usage, UsageEntry, UsagePage};
+use crate::error::Result;
+use crate::kv::{MAX_KEY_LEN, UsageQuery};
+use crate::limits::blocking;
+use actix_web::HttpResponse;
+
+/// Handles the request.
+pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
+    let parse_type = |name: String| {
+        KeyType::from_name(&name)
+            .ok_or_else(|| bad_request("type must be string, hash, list, set, zset or stream"))
+    };
+    let query = UsageQuery {
+        database: call.database.0,
+        prefix: bounded(&mut call, "prefix")?.unwrap_or_default(),
+        pattern: bounded(&mut call, "pattern")?,
+        key_type: call.query.text("type")?.map(parse_type).transpose()?,
+        after: bounded(&mut call, "after")?,
+        until: None,
+        limit: page_limit(&mut call)?,
+        lists_keys: call.query.choice("keys", ["false", "true"])?,
+    };
+    let (usage, after) = call.node.router.usage(call.caller, query, call.options()?).await?;
+    let serialize = move || {
+        let Usage { keys, bytes, entries, largest } = usage;
+        let usage = Usage { keys, bytes, entries: to_json(entries), largest: to_json(largest) };
+        Ok(serde_json::to_vec(&UsagePage { usage, after: after.map(JsonBytes) }).unwrap_or_default())
+    };
+    blocking(serialize).await.map(respond::json_bytes)
+}
+
+/// Removes a parameter that must not be longer than a key.
+fn bounded(call: &mut Call<'_>, name: &str) -> Result<Option<Vec<u8>>> {
+    let value = call.query.bytes(name);
+    if value.as_ref().is_some_and(|value| value.len() > MAX_KEY_LEN) {
+        return Err(bad_request(format!("the parameter `{name}` is longer than {MAX_KEY_LEN} bytes")));
+    }
+    Ok(value)
+}
+
+fn to_json(entries: Vec<UsageEntry<Vec<u8>>>) -> Vec<UsageEntry> {
+    let convert = |UsageEntry { name, key_type, keys, bytes }| UsageEntry {
+        name: JsonBytes(name),
+        key_type,
+        keys,
+        bytes,
+    };
+    entries.into_iter().map(convert).collect()
+}
