@@ -26,10 +26,11 @@ class Redis:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=30)
         self.replies = self.socket.makefile("rb")
 
-    def __call__(self, *args):
+    def __call__(self, *args, times=1):
         args = [arg if isinstance(arg, bytes) else str(arg).encode() for arg in args]
-        self.socket.sendall(b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args))
-        return self.read()
+        request = b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
+        self.socket.sendall(request * times)
+        return [self.read() for _ in range(times)][-1]
 
     def read(self):
         line = self.replies.readline()
@@ -99,6 +100,11 @@ class Cluster:
         if name:
             redis("CLIENT", "SETNAME", name)
         return redis
+
+    def database(self, *args):
+        """Runs a subcommand of `catstore database`, and returns its JSON."""
+        command = [self.binary, "database", *args, "--json", "--master", str(self.port), *self.node_args]
+        return json.loads(subprocess.run(command, check=True, capture_output=True, timeout=60).stdout)
 
     def status(self):
         return json.loads(self.request("GET", "/master"))

@@ -14,6 +14,7 @@ import tempfile
 from playwright.sync_api import sync_playwright
 
 import test_cluster
+import test_databases
 import test_keys
 import test_tools
 from console import DESKTOP, PHONE, Console
@@ -21,7 +22,7 @@ from nodes import Cluster
 
 TESTS = {
     name: test
-    for module in [test_keys, test_tools, test_cluster]
+    for module in [test_keys, test_databases, test_tools, test_cluster]
     for name, test in vars(module).items()
     if name.startswith("test_")
 }

@@ -103,6 +103,7 @@ def test_outage(cluster, console):
     expect(console.editor).to_have_value("before")
     views = {
         "Overview": "#traffic",
+        "Databases": "#databases",
         "Slow log": "#slow-requests",
         "Clients": "#connections",
         "Keys": "#value",
@@ -136,8 +137,9 @@ def take_screenshot(path, cluster, console):
     """Saves a picture of the overview, after enough varying load to fill the charts."""
     cluster.start_three_servers()
     ports = list(cluster.nodes)
+    numbers = [cluster.database("create", name)["number"] for name in ["shop", "jobs", "pages"]]
     for count in [3, 5, 6, 9, 11, 8, 7, 9, 10]:
-        clients = [cluster.redis(port=ports[number % len(ports)]) for number in range(count)]
+        clients = [cluster.redis(numbers[index % 3], port=ports[index % 3]) for index in range(count)]
         with repeating(0.03, *(functools.partial(write_and_read, client) for client in clients)):
             time.sleep(15)
     page = console.open()

@@ -151,11 +151,11 @@ def test_hostile_data(cluster, console):
 def test_collections(cluster, console, node_args=()):
     cluster.start("server", *node_args)
     redis, page = cluster.redis(db=1), console.open("keys")
-    page.get_by_label("Database").select_option("1")
+    page.get_by_label("Database", exact=True).select_option("1")
 
     def create(kind, fields, error=None):
         console.click("New key")
-        page.get_by_label("Type").select_option(kind)
+        page.get_by_role("dialog").get_by_label("Type").select_option(kind)
         console.check_page()
         console.submit({"Key": kind, **fields}, error)
 
@@ -244,6 +244,43 @@ def test_paging(cluster, console):
     console.click("Previous")
     console.see("1–100 of 20,000")
     console.check_page()
+
+
+def test_tree(cluster, console):
+    cluster.start("server")
+    redis = cluster.redis()
+    # The jobs span two pages of /usage.
+    for start in range(0, 34000, 2000):
+        redis("MSET", *(part for number in range(start, start + 2000) for part in [f"bull:mail:{number}", "x"]))
+    redis("RPUSH", "bull:mail:wait", "x" * 500)
+    redis("MSET", b"\xff:binary", "found", f"{HOSTILE}:", "x", "plain", "x")
+    page = console.open("keys")
+    expect(console.key("bull:")).to_contain_text("34,001 keys")
+    console.see("34,004 keys", "#key-count")
+    console.see("bull:mail:wait", "#value tbody tr:first-child")
+    expect(page.locator("#list li")).to_have_count(4)
+    console.key(r'"\xff:"').click()
+    console.key("binary").click()
+    expect(console.editor).to_have_value("found")
+
+    # A large folder is counted again only on request, but the rows in it are live.
+    for name in ["bull:", "mail:", "0"]:
+        console.key(name).click()
+    console.see("bull:mail:0", "#value")
+    console.check_page()
+    console.click("Delete")
+    console.key("0").wait_for(state="detached")
+    expect(console.key("bull:")).to_contain_text("34,001 keys")
+    page.get_by_role("button", name="Refresh").last.click()
+    expect(console.key("bull:")).to_contain_text("34,000 keys")
+    console.key("bull:").click()
+    console.key("mail:").wait_for(state="detached")
+
+    page.get_by_label("Filter by type").select_option("list")
+    expect(page.locator("#list code")).to_have_text(["bull:mail:wait"])
+    page.get_by_label("Filter by type").select_option("string")
+    page.get_by_label("Filter by prefix or pattern").fill("*:[89]999")
+    expect(page.locator("#list code")).to_have_text(["bull:mail:8999", "bull:mail:9999"])
 
 
 def test_read_only_token(cluster, console):

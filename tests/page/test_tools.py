@@ -17,7 +17,7 @@ def test_command_line(cluster, console):
     cluster.start("server")
     redis, page = cluster.redis(db=4), console.open("terminal")
     assert console.run("select 4") == "OK"
-    expect(page.get_by_label("Database")).to_have_value("4")
+    expect(page.get_by_label("Database", exact=True)).to_have_value("4")
     assert console.run(r"""RPUSH list "a b\xff\n\"" 'it\'s \n' "" é\n""") == "(integer) 4"
     assert redis("LRANGE", "list", 0, -1) == [b'a b\xff\n"', rb"it's \n", b"", r"é\n".encode()]
     for line, reply in [

@@ -13,7 +13,8 @@ const TIME_STEPS_MS = [0.25, 0.5, 1, 2, 5, 10, 15, 30].map(minutes => minutes * 
 const HEIGHT = 150;
 /** Leaves some of the browser's six connections to other requests, even if nodes hang. */
 const CONCURRENT_REQUESTS = 3;
-const NODE_COLORS = ['accent', 'info', 'ok', 'purple', 'pink', 'teal', 'warning', 'muted'];
+export const COLORS = ['accent', 'info', 'ok', 'purple', 'pink', 'teal', 'warning', 'muted'];
+export const SIZE_AXIS = {format: formatSize, tickSteps: Array.from({length: 44}, (_, power) => 2 ** power)};
 
 const sum = values => values.reduce((total, value) => total + value);
 const max = values => Math.max(...values);
@@ -35,24 +36,21 @@ const CHARTS = [
   },
   {title: 'Requests per second by node', format: formatNumber, field: 'requests'},
   {title: 'Disk fsync, p99', format: formatMicros, field: 'fsync_p99_us'},
-  {
-    title: 'Memory', format: formatSize, field: 'memory_bytes',
-    tickSteps: Array.from({length: 44}, (_, power) => 2 ** power),
-  },
+  {title: 'Memory', field: 'memory_bytes', ...SIZE_AXIS},
 ];
 
 const cssColor = name => () => getComputedStyle(document.body).getPropertyValue(`--${name}`);
 
-class Chart {
+export class Chart {
   #definition;
   #scope = muted();
   #container = html('div', {className: 'chart'});
   #plot = null;
   #labels = null;
 
-  constructor(definition) {
+  constructor(parent, definition) {
     this.#definition = definition;
-    byId('charts').append(html('div', {className: 'card', role: 'group', 'aria-label': definition.title},
+    parent.append(html('div', {className: 'card', role: 'group', 'aria-label': definition.title},
       html('div', {className: 'card-header'}, html('h3', {}, definition.title), this.#scope), this.#container));
     new ResizeObserver(() => this.#container.clientWidth && this.#plot?.setSize(this.#size())).observe(this.#container);
   }
@@ -77,7 +75,7 @@ class Chart {
   }
 
   #size() {
-    return {width: this.#container.clientWidth, height: HEIGHT};
+    return {width: this.#container.clientWidth, height: this.#definition.height ?? HEIGHT};
   }
 
   #options(series) {
@@ -117,17 +115,17 @@ const isolatedPoints = (plot, line) => plot.data[line].flatMap((value, index, va
   value != null && values[index - 1] == null && values[index + 1] == null ? [index] : []);
 
 const panel = new Panel('traffic');
-const charts = CHARTS.map(definition => new Chart(definition));
+const charts = CHARTS.map(definition => new Chart(byId('charts'), definition));
 /** Each node's `label` and `points`, and whether the last request for them succeeded (`isCurrent`), by address. */
 let histories = new Map();
 let isForbidden = false;
 
 /** Returns the point that was current at each of `times`. Nodes do not record their points at the same moments. */
-function resample(points, times) {
+export function resample(points, times, stepMs = STEP_MS) {
   let next = 0;
   return times.map(time => {
     while (points[next]?.time <= time) next += 1;
-    return time - points[next - 1]?.time < 1.5 * STEP_MS ? points[next - 1] : null;
+    return time - points[next - 1]?.time < 1.5 * stepMs ? points[next - 1] : null;
   });
 }
 
@@ -141,8 +139,8 @@ function draw() {
   const times = Array.from({length: steps + 1}, (_, index) => end - (steps - index) * STEP_MS);
   const nodes = all.map((node, index) => ({
     ...node,
-    color: NODE_COLORS[index % NODE_COLORS.length],
-    dash: index < NODE_COLORS.length ? [] : [2 * Math.floor(index / NODE_COLORS.length), 4],
+    color: COLORS[index % COLORS.length],
+    dash: index < COLORS.length ? [] : [2 * Math.floor(index / COLORS.length), 4],
     samples: resample(node.points, times),
   })).filter(node => !selected || node.address === selected);
   showMissing('traffic-missing', nodes.filter(node => !node.isCurrent).map(node => node.label));

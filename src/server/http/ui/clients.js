@@ -6,7 +6,7 @@ import {clientCell} from './cells.js';
 import {button, byId, html, muted, setChildren, showMessage} from './dom.js';
 import {formatNumber, formatSeconds, plural} from './format.js';
 import {Panel, showMissing} from './poll.js';
-import {session} from './session.js';
+import {databaseName, session} from './session.js';
 import {Table} from './table.js';
 
 const POLL_INTERVAL_MS = 3000;
@@ -36,7 +36,7 @@ const table = new Table({
     {title: 'Client', kind: 'text', cell: clientCell},
     {title: 'Library', cell: client => html('code', {}, client.library ? label(client.library, 60) : '–')},
     {title: 'Node', cell: ({node}) => html('a', {href: `//${node}/#clients`}, node)},
-    {title: 'Database', cell: client => client.db},
+    {title: 'Database', cell: client => databaseName(client.db)},
     {title: 'Last command', cell: client => [html('code', {}, client.command), muted(describeFlags(client.flags))]},
     numberColumn('Commands', 'commands', formatNumber),
     numberColumn('Age', 'age_seconds', formatSeconds),

@@ -6,6 +6,7 @@ import {html, showMessage} from './dom.js';
 import {applyEdit} from './edits.js';
 import {formatSize} from './format.js';
 import {bytesField, choiceField, elementsOf, showDialog, ttlField, valuesOf} from './forms.js';
+import {databaseName} from './session.js';
 import {TYPES} from './types.js';
 
 async function create(target, type, values, ttl) {
@@ -34,7 +35,7 @@ export function showNewKeyDialog(db, prefix, onCreate) {
   typeField.element.addEventListener('change', showFields);
   showFields();
   showDialog({
-    title: `New key in database ${db}`,
+    title: `New key in database ${databaseName(db)}`,
     action: 'Create',
     fields: [bytesField('Key', prefix, {rows: 1}), typeField, contents, ttlField()],
     async submit(key, type, values, ttl) {

@@ -26,6 +26,12 @@ export const badge = name => html('span', {className: 'badge', 'data-tint': name
 export const button = (label, action, className = '') =>
   html('button', {type: 'button', className, onclick: () => runAction(action)}, label);
 
+export function progressBar(percent, className = '') {
+  const fill = html('i', {className});
+  fill.style.width = `${percent}%`;
+  return html('div', {className: 'progress'}, fill);
+}
+
 /** Replaces the children only if they differ, because that loses the focus and the user's text selection. */
 export function setChildren(parent, ...children) {
   const wanted = [...html('div', {}, ...children.filter(child => child !== '')).childNodes];

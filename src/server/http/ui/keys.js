@@ -1,64 +1,78 @@
-// The key browser: the list of keys, next to the pane of the selected one.
+// The key browser: the tree of keys, next to the pane of the selected one.
 
-import {requestJson} from './api.js';
-import {isEqual, label, percentEncode, unescapeBytes} from './bytes.js';
+import {isEqual, percentEncode, unescapeBytes} from './bytes.js';
+import {keyLink} from './cells.js';
 import {showNewKeyDialog, upload} from './create.js';
-import {badge, button, byId, html, muted, runAction, setChildren, syncChildren} from './dom.js';
-import {formatSize} from './format.js';
+import {badge, byId, html, muted, runAction, setChildren, setOptions} from './dom.js';
+import {formatSize, plural} from './format.js';
 import {Panel} from './poll.js';
 import {session} from './session.js';
+import {Table} from './table.js';
+import {Folder} from './tree.js';
+import {TYPES} from './types.js';
 import {ValuePane} from './value.js';
 import {watch} from './watch.js';
 
-const PAGE_LENGTH = 100;
 const TYPING_DELAY_MS = 150;
 
-const list = byId('list'), prefixInput = byId('prefix'), dropZone = byId('keys');
+const patternInput = byId('pattern'), typeSelect = byId('key-type'), dropZone = byId('keys');
 const listPanel = new Panel('list'), valuePanel = new Panel('value');
-/** The database that the list and the pane belong to. */
+const largestTable = new Table({
+  name: 'Largest keys',
+  id: entry => entry.name,
+  columns: [
+    {title: 'Key', kind: 'text', cell: entry => keyLink({db, key: entry.name})},
+    {title: 'Type', cell: entry => badge(entry.type)},
+    {title: 'Size', kind: 'number', cell: entry => formatSize(entry.bytes)},
+  ],
+});
+const largestKeys = html('div', {}, html('h3', {}, 'Largest keys'), largestTable.element);
+const tree = {
+  query: null,
+  signal: null,
+  isSelected: key => isEqual(key, pane?.target.key),
+  openKey: key => openKey({db, key}),
+  refresh,
+  onProgress: showSummary,
+};
+/** The database that the tree and the pane belong to. */
 let db = null;
-let pane = null, pageCount = 1, typingTimer = null;
-let viewSignal = null, watchController = null;
+let root = null, pane = null, typingTimer = null, watchController = null;
 
-/** Loads the first `pageCount` pages of keys that match the prefix. */
-async function loadKeys(prefix, signal) {
-  const path = `/kv?db=${db}&limit=${PAGE_LENGTH}&prefix=${percentEncode(prefix)}`, keys = [];
-  let after = null;
-  for (let number = 0; number < pageCount && (number === 0 || after); number += 1) {
-    const page = await requestJson(after ? `${path}&after=${percentEncode(after)}` : path, {signal});
-    keys.push(...page.keys);
-    after = page.after;
-  }
-  byId('load-more').hidden = !after;
-  if (keys.length) renderKeys(keys);
-  else setChildren(list, html('li', {className: 'muted'}, after ? 'No matching keys so far.' : 'No matching keys.'));
+/** Returns the text of the filter up to its first wildcard. */
+const fixedPrefix = () => patternInput.value.split(/[*?[\\]/)[0];
+
+function currentQuery() {
+  const text = patternInput.value, pattern = text === fixedPrefix() ? `${text}*` : text;
+  return [`db=${db}`, text && `pattern=${percentEncode(pattern)}`, typeSelect.value && `type=${typeSelect.value}`]
+    .filter(Boolean).join('&');
 }
 
-function renderKeys(keys) {
-  syncChildren(list, keys, {
-    id: ({key, type}) => [key, type],
-    create({key, type}) {
-      const item = button(html('code', {}, label(key)), () => openKey({db, key}));
-      item.append(badge(type), html('span', {className: 'muted'}));
-      return html('li', {}, item);
-    },
-    update({firstChild: item}, {key, size}) {
-      item.setAttribute('aria-current', isEqual(key, pane?.target.key));
-      setChildren(item.lastChild, formatSize(size));
-    },
-  });
+function showSummary() {
+  const {keys, bytes, largest = []} = root.summary ?? {};
+  setChildren(byId('key-count'), keys ? `${plural(keys, 'key')}, ${formatSize(bytes)}` : '');
+  largestKeys.hidden = !keys;
+  largestTable.show(largest);
 }
 
-/** Updates the list and the pane, now and whenever their keys change. Cancels any update that is under way. */
+/** Updates the tree and the pane, now and whenever their keys change. Cancels any update that is under way. */
 function refresh() {
   watchController?.abort();
-  if (viewSignal.aborted) return;
+  if (tree.signal.aborted) return;
+  if (tree.query !== currentQuery()) {
+    tree.query = currentQuery();
+    root?.close();
+    root = new Folder(tree);
+    listPanel.reset();
+    byId('list').replaceChildren(root.element);
+    showSummary();
+  }
   const {signal} = watchController = new AbortController();
-  const prefix = prefixInput.value, key = pane?.target.key ?? prefix;
+  const prefix = fixedPrefix(), key = pane?.target.key ?? prefix;
   const coversPane = typeof key === 'string' && key.startsWith(prefix);
   watch(signal, db, coversPane ? prefix : '', async () => {
     const results = await Promise.all([
-      listPanel.update(signal, () => loadKeys(prefix, signal)),
+      listPanel.update(signal, () => root.update(signal)),
       valuePanel.update(signal, () => pane?.update(signal)),
     ]);
     return results.every(Boolean);
@@ -66,32 +80,37 @@ function refresh() {
 }
 
 function openKey(target) {
-  // An upload can finish after the user has moved on.
-  if (target.db !== db) return;
-  pane = new ValuePane(target, refresh);
+  pane = new ValuePane(target, () => {
+    root.invalidate(target.key);
+    refresh();
+  });
   valuePanel.reset();
   byId('value').replaceChildren(...pane.elements);
   byId('value').scrollIntoView({block: 'nearest'});
   refresh();
 }
 
+function openNewKey(target) {
+  // An upload can finish after the user has moved on.
+  if (target.db !== db) return;
+  root.invalidate(target.key);
+  openKey(target);
+}
+
 export function startKeys(signal, parameters) {
-  viewSignal = signal;
+  tree.signal = signal;
   signal.addEventListener('abort', () => watchController.abort());
   if (db !== session.db) {
     db = session.db;
     pane = null;
-    pageCount = 1;
-    listPanel.reset();
-    setChildren(list);
-    setChildren(byId('value'), muted('Select a key to view its value.'));
+    byId('value').replaceChildren(largestKeys, muted('Select a key to view its value.'));
   }
   listPanel.dim();
   valuePanel.dim();
   if (parameters.get('key')) openKey({db, key: unescapeBytes(parameters.get('key'))}); else refresh();
 }
 
-const uploadFiles = files => runAction(() => upload(db, prefixInput.value, [...files], openKey));
+const uploadFiles = files => runAction(() => upload(db, fixedPrefix(), [...files], openNewKey));
 
 dropZone.addEventListener('dragover', event => {
   event.preventDefault();
@@ -108,13 +127,10 @@ byId('files').addEventListener('change', event => {
   uploadFiles(event.target.files);
   event.target.value = '';
 });
-prefixInput.addEventListener('input', () => {
-  pageCount = 1;
+patternInput.addEventListener('input', () => {
   clearTimeout(typingTimer);
   typingTimer = setTimeout(refresh, TYPING_DELAY_MS);
 });
-byId('load-more').addEventListener('click', () => {
-  pageCount += 1;
-  refresh();
-});
-byId('new').addEventListener('click', () => showNewKeyDialog(db, prefixInput.value, openKey));
+setOptions(typeSelect, [['', 'All types'], ...['string', ...Object.keys(TYPES)].map(type => [type, type])]);
+typeSelect.addEventListener('change', refresh);
+byId('new').addEventListener('click', () => showNewKeyDialog(db, fixedPrefix(), openNewKey));

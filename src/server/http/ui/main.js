@@ -1,17 +1,19 @@
-// The entry point. It shows the view that the address names, as in `#keys?db=1`, and stops all others.
+// The entry point. It shows the view that the address names, as in `#keys?db=shop`, and stops all others.
 
 import {startCharts} from './charts.js';
 import {startClients} from './clients.js';
 import {startCluster, startEvents} from './cluster.js';
+import {startDatabases, startLimitWarnings} from './databases.js';
 import {byId, showMessage} from './dom.js';
 import {startKeys} from './keys.js';
-import {selectDatabase, session, startSession} from './session.js';
+import {databaseName, selectDatabase, session, startSession} from './session.js';
 import {startSlowLog} from './slowlog.js';
 import {startTerminal} from './terminal.js';
 import {startFindings, startTop} from './top.js';
 
 const VIEWS = {
-  overview: {start: signal => { startFindings(signal); startEvents(signal); startCharts(signal); }},
+  overview: {start: signal => [startLimitWarnings, startFindings, startEvents, startCharts].forEach(start => start(signal))},
+  databases: {start: startDatabases},
   keys: {start: startKeys, needsSession: true, hasDatabase: true},
   terminal: {start: startTerminal, needsSession: true, hasDatabase: true},
   top: {start: startTop},
@@ -42,9 +44,9 @@ async function showView() {
   if (view.needsSession) {
     await startSession(signal);
     if (signal.aborted) return;
-    selectDatabase(Number(parameters.get('db') ?? session.db));
+    selectDatabase(parameters.get('db'));
   }
-  if (view.hasDatabase) history.replaceState(null, '', `#${name}?db=${session.db}`);
+  if (view.hasDatabase) history.replaceState(null, '', `#${name}?db=${databaseName(session.db)}`);
   byId(`${name}-view`).hidden = false;
   view.start(signal, parameters);
 }
@@ -73,6 +75,6 @@ document.addEventListener('keydown', async event => {
     history.pushState(null, '', '#keys');
     await showView();
   }
-  byId('prefix').focus();
+  byId('pattern').focus();
 });
 followVisibility();

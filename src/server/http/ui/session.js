@@ -1,4 +1,4 @@
-// The token's role, and the database selector.
+// The token's role, the names of the databases, and the database selector.
 
 import {requestJson} from './api.js';
 import {byId, setChildren, setOptions} from './dom.js';
@@ -6,38 +6,61 @@ import {plural} from './format.js';
 import {poll} from './poll.js';
 
 const POLL_INTERVAL_MS = 5000;
+/** The selector offers this many databases even if they are unused, as a Redis server does. */
+const ALWAYS_OFFERED = 16;
 
-export const session = {db: 0, databases: [], canWrite: false};
+export const session = {db: null, canWrite: false};
+/** The number (`db`) and the `keys` of each database that the token may use. */
+let databases = [];
+let settings = {};
 
-/** Selects `db` if the token may use it, and otherwise keeps or picks one that it may use. */
-export function selectDatabase(db) {
-  session.db = [db, session.db, ...session.databases].find(candidate => session.databases.includes(candidate));
+export const databaseName = db => settings[db]?.name ?? String(db);
+
+/** Returns the routing table, and remembers the names in it. */
+export async function loadRoutes(options) {
+  const view = await requestJson('/cluster', options);
+  settings = view.databases;
+  return view;
+}
+
+/** Returns the database with this name or number, or undefined unless the token may use it. */
+export const findDatabase = text => databases.find(({db}) => [String(db), databaseName(db)].includes(text))?.db;
+
+/** Selects a database if the token may use it, and otherwise keeps or picks one that it may use. */
+export function selectDatabase(text) {
+  session.db = findDatabase(text) ?? session.db ?? (databases.find(({keys}) => keys) ?? databases[0]).db;
+  showDatabases();
+}
+
+function showDatabases() {
+  const isNamed = db => Boolean(settings[db]?.name);
+  setOptions(byId('database'), databases
+    .filter(({db, keys}, index) => index < ALWAYS_OFFERED || keys || isNamed(db) || db === session.db)
+    .sort((a, b) => isNamed(b.db) - isNamed(a.db))
+    .map(({db, keys}) => [db, databaseName(db) + (keys ? ` (${plural(keys, 'key')})` : '')]));
   byId('database').value = session.db;
 }
 
-function showDatabases(databases) {
-  setOptions(byId('database'), databases.map(({db, keys}) => [db, keys ? `${db} (${plural(keys, 'key')})` : `${db}`]));
-}
-
 async function load(signal) {
-  const {role, databases} = await requestJson('/databases', {signal});
-  session.databases = databases.map(({db}) => db);
-  session.canWrite = role !== 'read';
+  const [reply] = await Promise.all([requestJson('/session', {signal}), loadRoutes({signal})]);
+  databases = reply.databases;
+  session.canWrite = reply.role !== 'read';
   document.body.classList.toggle('read-only', !session.canWrite);
   byId('read-only').hidden = session.canWrite;
   setChildren(byId('session-error'));
-  showDatabases(databases);
+  showDatabases();
 }
 
 /** Keeps the session up to date. Resolves once it is known. */
 export function startSession(signal) {
   return new Promise(resolve => {
-    if (session.databases.length) resolve();
+    if (databases.length) resolve();
     poll(signal, POLL_INTERVAL_MS, () => load(signal).then(resolve, error => {
       if (signal.aborted) return;
       // Drop the numbers of keys, which are no longer current.
-      showDatabases(session.databases.map(db => ({db})));
-      if (!session.databases.length) setChildren(byId('session-error'), `Cannot list the databases: ${error.message}.`);
+      databases = databases.map(({db}) => ({db}));
+      showDatabases();
+      if (!databases.length) setChildren(byId('session-error'), `Cannot list the databases: ${error.message}.`);
     }));
   });
 }

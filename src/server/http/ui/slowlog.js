@@ -6,6 +6,7 @@ import {clientCell, keyLink, phaseBar, phaseLegend} from './cells.js';
 import {badge, byId, html, muted, setOptions} from './dom.js';
 import {formatMicros, formatNumber, formatTime, shorten} from './format.js';
 import {Panel, showMissing} from './poll.js';
+import {databaseName} from './session.js';
 import {Table} from './table.js';
 
 const POLL_INTERVAL_MS = 3000;
@@ -18,7 +19,7 @@ function requestCell(entry) {
   return [
     html('b', {}, entry.command), ' ', entry.key && keyLink(entry),
     html('p', {className: 'muted', title: args}, shorten(args, 120)),
-    muted(`database ${entry.db} via ${entry.node}${pipeline}`),
+    muted(`database ${databaseName(entry.db)} via ${entry.node}${pipeline}`),
     entry.error && html('p', {className: 'error'}, entry.error),
   ];
 }

@@ -4,7 +4,7 @@ import {sendCommand} from './api.js';
 import {isText, quote, splitArguments} from './bytes.js';
 import {byId, html} from './dom.js';
 import {shorten} from './format.js';
-import {selectDatabase, session} from './session.js';
+import {databaseName, findDatabase, selectDatabase, session} from './session.js';
 
 const MAX_ENTRIES = 200;
 const MAX_REPLY_CHARS = 200000;
@@ -17,6 +17,8 @@ const lines = [];
 let position = 0, draft = '';
 /** Commands run in the order in which they were entered. */
 let previous = Promise.resolve();
+
+const promptText = () => `${databaseName(session.db).replace(/^\d/, 'db$&')}>`;
 
 /** Formats a reply as redis-cli does. */
 function formatReply(reply) {
@@ -35,9 +37,9 @@ function formatReply(reply) {
 
 /** There is no connection whose database could change, so `SELECT` operates the selector. */
 function select(args) {
-  const db = session.databases.find(candidate => args.length === 2 && String(candidate) === args[1]);
-  if (db === undefined) throw new Error(`select one of the databases ${session.databases.join(', ')}`);
-  selectDatabase(db);
+  const db = args.length === 2 ? findDatabase(args[1]) : undefined;
+  if (db === undefined) throw new Error('give the name or the number of a database that this token may use');
+  selectDatabase(args[1]);
   location.hash = `terminal?db=${db}`;
   return {status: 'OK'};
 }
@@ -46,7 +48,7 @@ async function execute(line) {
   const args = splitArguments(line), name = String(args[0]).toUpperCase(), {db} = session;
   if (name === 'SELECT') return select(args);
   if (name.startsWith('FLUSH')) {
-    const scope = name === 'FLUSHDB' ? `database ${db}` : 'ALL databases';
+    const scope = name === 'FLUSHDB' ? `database ${databaseName(db)}` : 'ALL databases of this token';
     if (!confirm(`Delete every key in ${scope}? This cannot be undone.`)) return {status: '(canceled)'};
   }
   const pending = previous.then(() => sendCommand(db, args));
@@ -64,7 +66,7 @@ async function submit(event) {
   position = lines.length;
   input.value = '';
   const result = html('pre', {}, '…');
-  output.append(html('div', {}, html('pre', {className: 'input'}, `db${session.db}> ${shownLine}`), result));
+  output.append(html('div', {}, html('pre', {className: 'input'}, `${promptText()} ${shownLine}`), result));
   if (output.children.length > MAX_ENTRIES) output.firstChild.remove();
   output.scrollTop = output.scrollHeight;
   const reply = await execute(line).catch(error => ({error: error.message}));
@@ -83,7 +85,7 @@ function recall(event) {
 }
 
 export function startTerminal() {
-  byId('prompt').textContent = `db${session.db}>`;
+  byId('prompt').textContent = promptText();
   if (document.activeElement !== byId('database')) input.focus();
 }
 

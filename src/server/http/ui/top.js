@@ -1,10 +1,11 @@
-// The busiest keys, clients and commands, and what the server concludes from them.
+// The busiest databases, keys, clients and commands, and what the server concludes from them.
 
 import {requestJson} from './api.js';
 import {clientCell, keyLink, phaseBar, phaseLegend, totalMicros} from './cells.js';
 import {byId, html, muted, setChildren} from './dom.js';
 import {formatMicros, formatNumber} from './format.js';
 import {Panel, poll, showMissing} from './poll.js';
+import {databaseName} from './session.js';
 import {Table} from './table.js';
 
 const POLL_INTERVAL_MS = 2000;
@@ -32,7 +33,9 @@ function loadTable(name, title, id, cell) {
 
 const panel = new Panel('top-content');
 const tables = {
-  keys: loadTable('keys', 'Key', row => [row.db, row.key], row => [keyLink(row), muted(`database ${row.db}`)]),
+  databases: loadTable('databases', 'Database', row => row.db, row => databaseName(row.db)),
+  keys: loadTable('keys', 'Key', row => [row.db, row.key],
+    row => [keyLink(row), muted(`database ${databaseName(row.db)}`)]),
   clients: loadTable('clients', 'Client', row => row.client, row => clientCell(row.client)),
   commands: loadTable('commands', 'Command', row => row.command, row => html('code', {}, row.command)),
 };
