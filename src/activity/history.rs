@@ -11,6 +11,8 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 const POINT_INTERVAL: Duration = Duration::from_secs(5);
+/// A disk is reported after this many slow ticks in a row, so that a single slow fsync is not.
+const MIN_SLOW_TICKS: u64 = 3;
 const MAX_POINTS: usize = 720;
 
 /// The interval that ends at `time`, in Unix milliseconds. Requests and errors are per second.
@@ -44,6 +46,8 @@ pub struct History {
     pub rate: f64,
     /// The last tick that was preceded by fsyncs, and their median duration in microseconds.
     last_fsyncs: Option<(Instant, u64)>,
+    /// How many of the latest such ticks were slow.
+    slow_ticks: u64,
 }
 
 impl History {
@@ -64,8 +68,10 @@ impl Activity {
         if let Some(earlier) = history.at_last_tick.replace(now.clone()) {
             history.rate =
                 rate(now.requests.latencies.count() - earlier.requests.latencies.count(), &earlier);
-            let median = now.fsyncs.since(&earlier.fsyncs).percentile_us(50.0);
-            history.last_fsyncs = median.map(|median| (now.at, median)).or(history.last_fsyncs);
+            if let Some(median) = now.fsyncs.since(&earlier.fsyncs).percentile_us(50.0) {
+                history.last_fsyncs = Some((now.at, median));
+                history.slow_ticks = if median >= SLOW_COMMIT_US { history.slow_ticks + 1 } else { 0 };
+            }
         }
         if let Some(earlier) = history.at_last_point.take_if(|earlier| now.at - earlier.at >= POINT_INTERVAL)
         {
@@ -88,13 +94,14 @@ impl Activity {
 
     /// Returns this node's part of [`Top`]. `node` is its address.
     pub fn top(&self, viewer: &Caller, node: &str) -> Top {
-        let slow = self
-            .history
-            .lock()
-            .last_fsyncs
-            .filter(|(at, time_us)| at.elapsed() < WINDOW && *time_us >= SLOW_COMMIT_US);
-        let finding =
-            slow.map(|(_, time_us)| format!("slow disk: an fsync on {node} takes {} ms", time_us / 1000));
-        Top { findings: Vec::from_iter(finding), ..self.samples.report(viewer) }
+        let mut top = self.samples.report(viewer);
+        let history = self.history.lock();
+        if let Some((at, time_us)) = history.last_fsyncs
+            && at.elapsed() < WINDOW
+            && history.slow_ticks >= MIN_SLOW_TICKS
+        {
+            top.findings.push(format!("slow disk: an fsync on {node} takes {} ms", time_us / 1000));
+        }
+        top
     }
 }

@@ -8,7 +8,6 @@ use crate::access::Caller;
 use crate::api::slots::split_database;
 use crate::api::{JsonBytes, Load, Phases, Subject, Top, TopRow};
 use crate::encoding::text::printable;
-use crate::kv::Cost;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -25,14 +24,19 @@ const MAX_SAMPLES: usize = 2048;
 /// The number of rows with the most requests, and with the most evaluation time, for the cluster and for a node.
 const ROWS: usize = 20;
 const NODE_ROWS: usize = 50;
-/// A client is slow if its requests are expensive on average, and take this many microseconds of each second.
-const SLOW_CLIENT_US: u64 = 10_000;
+/// A client is slow if it takes this many microseconds of evaluation for each request, and in each second.
+const SLOW_REQUEST_US: f64 = 5000.0;
+const SLOW_CLIENT_US: u64 = 50_000;
 /// A key is hot if it gets this many requests a second, and either this share of all or this multiple of the next key's.
-const HOT_KEY_RATE: f64 = 10.0;
+const HOT_KEY_RATE: f64 = 1000.0;
 const HOT_KEY_SHARE: f64 = 0.2;
 const HOT_KEY_FACTOR: f64 = 4.0;
-/// Disks and followers are slow if a write waits this many microseconds for them on average.
-pub(super) const SLOW_COMMIT_US: u64 = 10_000;
+/// Its requests must also wait for this many microseconds a second, which means that on average one is always waiting.
+const HOT_KEY_QUEUE_US: u64 = 1_000_000;
+/// Disks and followers are slow if a write waits this many microseconds for them on average, as in the alert rules.
+pub(super) const SLOW_COMMIT_US: u64 = 25_000;
+/// Fewer writes a second say too little about the followers.
+const MIN_WRITE_RATE: f64 = 1.0;
 
 struct Sample {
     taken_at: Instant,
@@ -210,7 +214,7 @@ pub fn merge(reports: Vec<Top>, unreachable: Vec<String>) -> Top {
 
 fn slow_client(top: &Top) -> Option<String> {
     let mean_us = |row: &TopRow| row.load.phases.evaluation_us as f64 / row.load.requests;
-    let slow = top.clients.iter().filter(|row| mean_us(row) >= f64::from(Cost::EXPENSIVE_US));
+    let slow = top.clients.iter().filter(|row| mean_us(row) >= SLOW_REQUEST_US);
     let row = slow.max_by_key(|row| row.load.phases.evaluation_us)?;
     let (Subject::Client { client }, time_us @ SLOW_CLIENT_US..) =
         (&row.subject, row.load.phases.evaluation_us)
@@ -232,7 +236,7 @@ fn hot_key(top: &Top) -> Option<String> {
     let share = (load.requests / top.total.requests).min(1.0);
     let stands_out =
         share >= HOT_KEY_SHARE || others.iter().all(|other| rate >= HOT_KEY_FACTOR * other.load.requests);
-    (rate >= HOT_KEY_RATE && stands_out).then(|| {
+    (rate >= HOT_KEY_RATE && stands_out && load.phases.queue_us >= HOT_KEY_QUEUE_US).then(|| {
         let key = printable(&key.0);
         let percent = 100.0 * share;
         format!("hot key: {key} in database {db} gets {rate:.0} requests a second, {percent:.0}% of all")
@@ -241,8 +245,9 @@ fn hot_key(top: &Top) -> Option<String> {
 
 fn slow_followers(top: &Top) -> Option<String> {
     let writes = top.commands.iter().filter(|row| row.load.phases.replication_us > 0);
-    let mean_us = top.total.phases.replication_us as f64 / writes.map(|row| row.load.requests).sum::<f64>();
-    (mean_us.is_finite() && mean_us >= SLOW_COMMIT_US as f64).then(|| {
+    let rate: f64 = writes.map(|row| row.load.requests).sum();
+    let mean_us = top.total.phases.replication_us as f64 / rate;
+    (rate >= MIN_WRITE_RATE && mean_us >= SLOW_COMMIT_US as f64).then(|| {
         format!(
             "slow replication: a write waits {:.0} ms for followers; check their disks and the network",
             mean_us / 1000.0
@@ -255,6 +260,7 @@ mod tests {
     use super::*;
     use crate::activity::Audience;
     use crate::api::Sender;
+    use crate::kv::Cost;
 
     /// A pipeline in which every fourth command has the key `hot`.
     struct Pipeline;
@@ -266,6 +272,17 @@ mod tests {
             let audience = Audience::new(&Caller::admin(), [key.as_bytes()], true);
             Summary { audience, client, command: "get".into(), database: 0, arguments: Vec::new() }
         }
+    }
+
+    #[test]
+    fn a_key_is_hot_only_if_many_requests_wait_for_it() {
+        let is_hot = |requests, queue_us| {
+            let load = Load { requests, phases: Phases { queue_us, ..Phases::default() } };
+            let row = TopRow { subject: Subject::Key { db: 0, key: JsonBytes(b"queue".into()) }, load };
+            hot_key(&Top { total: load, keys: vec![row], ..Top::default() }).is_some()
+        };
+        assert!(!is_hot(18.0, 5_000_000) && !is_hot(5000.0, 100_000));
+        assert!(is_hot(5000.0, 5_000_000));
     }
 
     #[test]

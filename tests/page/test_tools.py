@@ -53,8 +53,8 @@ def test_finding_the_cause(cluster, console):
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, SLOW_FSYNC, "-ldl"], check=True)
     cluster.start("server", env={**os.environ, "LD_PRELOAD": str(library), "SLOW_FSYNC_FLAG": str(flag)})
 
-    def client(name, *command):
-        return functools.partial(cluster.redis(db=1, name=name), *command)
+    def client(name, *command, **options):
+        return functools.partial(cluster.redis(db=1, name=name), *command, **options)
 
     hot_key = f"hot{HOSTILE}"
     cluster.redis(db=1)("SET", hot_key, "popular")
@@ -62,7 +62,7 @@ def test_finding_the_cause(cluster, console):
     slow = client(f"report{HOSTILE}", "EVAL", "for i = 1, 1e7 do end", 1, "totals", HOSTILE)
     page = console.open("top")
     with repeating(0.5, *light):
-        with repeating(0.2, slow), repeating(0.001, client("hammer", "GET", hot_key)):
+        with repeating(0.2, slow), repeating(0.01, client("hammer", "GET", hot_key, times=500)):
             console.see("report<img", "#findings")
             console.see("hot<img", "#findings")
             console.see("hammer", "#top-clients tbody tr:first-child")

@@ -8,13 +8,13 @@ use serde_json::Value;
 const SLOW_SCRIPT: &str =
     "for i = 1, 30000 do redis.call('hget', KEYS[1], i) end redis.call('hset', KEYS[1], 1, 1)";
 
-/// Starts a client that repeats `command` until the node stops.
-fn start_client(node: &Node, name: &str, command: &[&str], pause_ms: u64) {
+/// Starts a client that repeats a pipeline of `count` times `command` until the node stops.
+fn start_client(node: &Node, name: &str, command: &[&str], count: usize, pause_ms: u64) {
     let mut redis = Redis::connect(node.port).unwrap();
     redis.call(&["CLIENT", "SETNAME", name]);
-    let request = catstore_harness::redis_client::encode_command(command);
+    let request = catstore_harness::redis_client::encode_command(command).repeat(count);
     std::thread::spawn(move || {
-        while redis.send(&request).and_then(|()| redis.read()).is_ok() {
+        while redis.send(&request).is_ok() && (0..count).all(|_| redis.read().is_ok()) {
             sleep_ms(pause_ms);
         }
     });
@@ -44,15 +44,15 @@ fn a_slow_client_a_hot_key_and_a_slow_disk_are_identified() {
     };
 
     for number in 0..48 {
-        start_client([&master, &worker][number % 2], "app", &["INCR", &number.to_string()], 500);
+        start_client([&master, &worker][number % 2], "app", &["INCR", &number.to_string()], 1, 500);
     }
-    start_client(&master, "reporter", &["EVAL", SLOW_SCRIPT, "1", "report"], 500);
+    start_client(&master, "reporter", &["EVAL", SLOW_SCRIPT, "1", "report"], 1, 100);
     top_shows("slow client", "(reporter)");
     log_shows("evaluation", &|entry| {
         entry["client"]["name"] == "reporter" && entry["key"] == "report" && entry["rows"].as_u64() > Some(0)
     });
 
-    start_client(&worker, "hammer", &["INCR", "celebrity"], 1);
+    start_client(&worker, "hammer", &["GET", "celebrity"], 500, 10);
     top_shows("hot key", "celebrity");
 
     set_sync_delay(&worker, 50);
