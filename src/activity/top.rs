@@ -6,7 +6,7 @@
 use super::{Commands, Execution, Summary};
 use crate::access::Caller;
 use crate::api::slots::split_database;
-use crate::api::{JsonBytes, Load, Phases, Subject, Top, TopRow};
+use crate::api::{ClusterView, JsonBytes, Load, Phases, Subject, Top, TopRow};
 use crate::encoding::text::printable;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
@@ -163,6 +163,7 @@ impl Samples {
                 sample.phases.to_array().map(|time_us| (time_us as f64 * requests).round() as u64).into();
             let load = Load { requests, phases };
             top.total += load;
+            top.databases.push(TopRow { subject: Subject::Database { db: summary.used_database() }, load });
             top.commands
                 .push(TopRow { subject: Subject::Command { command: summary.command.clone() }, load });
             top.clients.push(TopRow { subject: Subject::Client { client: summary.client.clone() }, load });
@@ -176,7 +177,7 @@ impl Samples {
 
 /// Merges the rows with the same subject, and keeps the first `limit` by requests and by evaluation time.
 fn condense(mut top: Top, limit: usize) -> Top {
-    for rows in [&mut top.commands, &mut top.keys, &mut top.clients] {
+    for rows in [&mut top.databases, &mut top.commands, &mut top.keys, &mut top.clients] {
         let mut loads = HashMap::<Subject, Load>::new();
         rows.drain(..).for_each(|row| *loads.entry(row.subject).or_default() += row.load);
         rows.extend(loads.into_iter().map(|(subject, load)| TopRow { subject, load }));
@@ -197,17 +198,18 @@ pub fn keep_busiest(rows: &mut Vec<TopRow>, by_requests: usize, by_time: usize) 
 }
 
 /// Combines the reports of the nodes, and adds the findings that concern the whole cluster.
-pub fn merge(reports: Vec<Top>, unreachable: Vec<String>) -> Top {
+pub fn merge(reports: Vec<Top>, unreachable: Vec<String>, view: &ClusterView) -> Top {
     let mut top = Top { unreachable, ..Top::default() };
     for report in reports {
         top.total += report.total;
+        top.databases.extend(report.databases);
         top.commands.extend(report.commands);
         top.keys.extend(report.keys);
         top.clients.extend(report.clients);
         top.findings.extend(report.findings);
     }
     let mut top = condense(top, ROWS);
-    let findings = [slow_client(&top), hot_key(&top), slow_followers(&top)];
+    let findings = [slow_client(&top), hot_key(&top, view), slow_followers(&top)];
     top.findings.extend(findings.into_iter().flatten());
     top
 }
@@ -228,7 +230,7 @@ fn slow_client(top: &Top) -> Option<String> {
     ))
 }
 
-fn hot_key(top: &Top) -> Option<String> {
+fn hot_key(top: &Top, view: &ClusterView) -> Option<String> {
     let [TopRow { subject: Subject::Key { db, key }, load }, others @ ..] = &top.keys[..] else {
         return None;
     };
@@ -238,6 +240,7 @@ fn hot_key(top: &Top) -> Option<String> {
         share >= HOT_KEY_SHARE || others.iter().all(|other| rate >= HOT_KEY_FACTOR * other.load.requests);
     (rate >= HOT_KEY_RATE && stands_out && load.phases.queue_us >= HOT_KEY_QUEUE_US).then(|| {
         let key = printable(&key.0);
+        let db = view.database_label(*db);
         let percent = 100.0 * share;
         format!("hot key: {key} in database {db} gets {rate:.0} requests a second, {percent:.0}% of all")
     })
@@ -279,7 +282,8 @@ mod tests {
         let is_hot = |requests, queue_us| {
             let load = Load { requests, phases: Phases { queue_us, ..Phases::default() } };
             let row = TopRow { subject: Subject::Key { db: 0, key: JsonBytes(b"queue".into()) }, load };
-            hot_key(&Top { total: load, keys: vec![row], ..Top::default() }).is_some()
+            hot_key(&Top { total: load, keys: vec![row], ..Top::default() }, &ClusterView::default())
+                .is_some()
         };
         assert!(!is_hot(18.0, 5_000_000) && !is_hot(5000.0, 100_000));
         assert!(is_hot(5000.0, 5_000_000));

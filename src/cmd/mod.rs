@@ -106,7 +106,7 @@ pub enum CliCommand {
     Open(maintenance::CloseArgs),
     /// Show the state of servers, groups and migrations
     Status(status::Args),
-    /// Show the busiest commands, keys and clients of the cluster
+    /// Show the busiest databases, commands, keys and clients of the cluster
     ///
     /// The figures are estimated from a sample of the last ten seconds. A slow client, a hot key or a slow disk is
     /// named at the top.

@@ -175,12 +175,17 @@ pub enum Subject {
         /// Who is connected.
         client: Sender,
     },
+    /// A database. It must follow [`Subject::Key`], whose JSON it would also match.
+    Database {
+        /// Its number.
+        db: u8,
+    },
 }
 
 /// A row of [`Top`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TopRow {
-    /// A command, a key or a client.
+    /// A command, a key, a client or a database.
     #[serde(flatten)]
     pub subject: Subject,
     /// Its requests.
@@ -194,6 +199,8 @@ pub struct TopRow {
 pub struct Top {
     /// All requests that the token may see.
     pub total: Load,
+    /// The busiest databases.
+    pub databases: Vec<TopRow>,
     /// The busiest commands.
     pub commands: Vec<TopRow>,
     /// The hottest keys.

@@ -99,6 +99,14 @@ pub struct MemberView {
 }
 
 impl ClusterView {
+    /// Returns the name of a database, or else its number.
+    pub fn database_label(&self, number: u8) -> String {
+        self.databases
+            .get(&number)
+            .and_then(|settings| settings.name.clone())
+            .unwrap_or_else(|| number.to_string())
+    }
+
     /// Returns `(incarnation, epoch)`. The view with the greater version is newer.
     pub fn version(&self) -> (u64, u64) {
         (self.incarnation.max(1), self.epoch)

@@ -1,7 +1,7 @@
 //! `catstore slowlog` and `catstore top`: show what makes a cluster slow.
 
 use crate::activity::top::keep_busiest;
-use crate::api::{SlowLog, SlowRequest, Subject, Top, TopRow};
+use crate::api::{ClusterView, SlowLog, SlowRequest, Subject, Top, TopRow};
 use crate::clock::wall_clock_ms;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
@@ -29,8 +29,13 @@ pub struct SlowLogArgs {
 
 impl SlowLogArgs {
     pub fn run(self) -> Result<()> {
-        let log = self.client.connect()?.slow_log(self.limit.into())?;
-        if self.json { output::write_json(&log) } else { output::write(render_slow_log(&log).as_bytes()) }
+        let client = self.client.connect()?;
+        let log = client.slow_log(self.limit.into())?;
+        if self.json {
+            output::write_json(&log)
+        } else {
+            output::write(render_slow_log(&log, &client.cached_view()).as_bytes())
+        }
     }
 }
 
@@ -53,9 +58,9 @@ impl TopArgs {
         if self.json {
             output::write_json(&client.top()?)
         } else if self.once || !output::is_terminal() {
-            output::write(render_top(client.top()?).as_bytes())
+            output::write(render_top(client.top()?, &client.cached_view()).as_bytes())
         } else {
-            output::refresh_every_second(|| client.top().map(render_top))
+            output::refresh_every_second(|| client.top().map(|top| render_top(top, &client.cached_view())))
         }
     }
 }
@@ -74,7 +79,7 @@ fn note_unreachable(addresses: &[String]) -> String {
     addresses.iter().map(note).collect()
 }
 
-fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog) -> String {
+fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog, view: &ClusterView) -> String {
     if requests.is_empty() {
         return format!("no slow requests\n{}", note_unreachable(unreachable));
     }
@@ -93,13 +98,13 @@ fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog) -> String {
             text::sanitize(&request.node),
             text::excerpt(request.client.to_string().as_bytes()),
             text::excerpt(request.command.as_bytes()) + &others,
-            request.db.to_string(),
+            view.database_label(request.db),
             or_dash(request.key.as_ref().map(|key| text::excerpt(&key.0))),
         ];
         cells.join("\t")
     };
     let header = format!("AGE\tDURATION\tCAUSE\t{PHASE_COLUMNS}\tROWS\tNODE\tCLIENT\tCOMMAND\tDB\tKEY");
-    let mut out = text::format_table(&header, &[0, 1, 3, 4, 5, 6, 7, 11], requests.iter().map(row));
+    let mut out = text::format_table(&header, &[0, 1, 3, 4, 5, 6, 7], requests.iter().map(row));
     let error =
         |request: &SlowRequest| Some(format!("{} failed: {}", request.command, request.error.as_ref()?));
     out.extend(
@@ -113,7 +118,8 @@ fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog) -> String {
     out + &note_unreachable(unreachable)
 }
 
-fn render_top(Top { total, commands, keys, clients, findings, unreachable }: Top) -> String {
+fn render_top(top: Top, view: &ClusterView) -> String {
+    let Top { total, databases, commands, keys, clients, findings, unreachable } = top;
     let mut out =
         format!("{:.1} requests/s in the last 10 seconds; times are averages per request\n", total.requests);
     out.extend(findings.iter().map(|finding| text::sanitize(finding) + "\n"));
@@ -121,13 +127,16 @@ fn render_top(Top { total, commands, keys, clients, findings, unreachable }: Top
     let row = |TopRow { subject, load }: &TopRow| {
         let subject = match subject {
             Subject::Command { command } => text::excerpt(command.as_bytes()),
-            Subject::Key { db, key } => format!("{db}\t{}", text::excerpt(&key.0)),
+            Subject::Key { db, key } => format!("{}\t{}", view.database_label(*db), text::excerpt(&key.0)),
+            Subject::Database { db } => view.database_label(*db),
             Subject::Client { client } => text::excerpt(client.to_string().as_bytes()),
         };
         let phases = load.phases.to_array().map(|time_us| format_time(time_us as f64 / load.requests));
         format!("{:.1}\t{}\t{subject}", load.requests, phases.join("\t"))
     };
-    for (title, mut rows) in [("COMMAND", commands), ("DB\tKEY", keys), ("CLIENT", clients)] {
+    for (title, mut rows) in
+        [("DB", databases), ("COMMAND", commands), ("DB\tKEY", keys), ("CLIENT", clients)]
+    {
         keep_busiest(&mut rows, BUSIEST_ROWS, COSTLIEST_ROWS);
         out.push('\n');
         out += &text::format_table(

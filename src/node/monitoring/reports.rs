@@ -4,7 +4,7 @@ use crate::access::Caller;
 use crate::activity::clients::ClientReport;
 use crate::activity::sizes::SizePoint;
 use crate::activity::{slow_log, top};
-use crate::api::{SlowLog, SlowRequest};
+use crate::api::{ClusterView, SlowLog, SlowRequest};
 use crate::clock::{self, Instant};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -111,7 +111,7 @@ impl Node {
         }
         blocking(move || {
             let _held = (permit, memory);
-            merge(kind, &parts, unreachable).map_err(malformed)
+            merge(kind, &parts, unreachable, &view).map_err(malformed)
         })
         .await
     }
@@ -152,7 +152,12 @@ pub(in crate::node) async fn own_part(
     .await
 }
 
-fn merge(kind: ReportKind, parts: &[Blob], unreachable: Vec<String>) -> serde_json::Result<Vec<u8>> {
+fn merge(
+    kind: ReportKind,
+    parts: &[Blob],
+    unreachable: Vec<String>,
+    view: &ClusterView,
+) -> serde_json::Result<Vec<u8>> {
     fn decode<T: DeserializeOwned>(parts: &[Blob]) -> serde_json::Result<Vec<T>> {
         parts.iter().map(|part| serde_json::from_slice(part)).collect()
     }
@@ -167,12 +172,12 @@ fn merge(kind: ReportKind, parts: &[Blob], unreachable: Vec<String>) -> serde_js
                 decode::<Vec<SizePoint>>(parts)?.into_iter().max_by_key(Vec::len).unwrap_or_default();
             serde_json::to_vec(&BTreeMap::from([("points", points)]))
         }
-        ReportKind::Top => serde_json::to_vec(&top::merge(decode(parts)?, unreachable)),
+        ReportKind::Top => serde_json::to_vec(&top::merge(decode(parts)?, unreachable, view)),
         ReportKind::Events => {
             let events = audit::merge(decode::<Vec<audit::Event>>(parts)?.concat());
             serde_json::to_vec(&serde_json::json!({ "events": events, "unreachable": unreachable }))
         }
-        ReportKind::TokenUses => serde_json::to_vec(&(decode::<NodeTokenUses>(parts)?, unreachable)),
+        ReportKind::TokenUses => serde_json::to_vec(&(decode::<NodeTokenUses>(parts)?, unreachable, view)),
         ReportKind::Clients => {
             let clients = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
             serde_json::to_vec(&ClientList { clients, unreachable })
