@@ -17,7 +17,9 @@ pub fn database_statuses(
     own_rates: BTreeMap<u8, u64>,
 ) -> Vec<DatabaseStatus> {
     let mut rates = own_rates;
+    let mut full = BTreeSet::<u8>::new();
     for report in workers.iter().filter_map(WorkerStatus::live_report) {
+        full.extend(&report.full_databases);
         for (number, rate) in &report.request_rates {
             *rates.entry(*number).or_default() += rate;
         }
@@ -44,7 +46,11 @@ pub fn database_statuses(
     let mut statuses = Vec::new();
     for number in numbers {
         let requests_per_second = rates.get(&number).copied().unwrap_or(0);
-        statuses.push(DatabaseStatus { requests_per_second, ..describe(topology, &reports, number) });
+        statuses.push(DatabaseStatus {
+            requests_per_second,
+            rejects_writes: full.contains(&number),
+            ..describe(topology, &reports, number)
+        });
     }
     statuses
 }
@@ -87,8 +93,8 @@ fn describe(topology: &Topology, reports: &[&WorkerReport], number: u8) -> Datab
         keys: total.as_ref().map(|total| total.keys),
         bytes,
         evicted_keys: total.map_or(0, |total| total.evicted_keys),
-        requests_per_second: 0,
         whole_uses,
+        ..DatabaseStatus::default()
     }
 }
 

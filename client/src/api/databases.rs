@@ -81,6 +81,8 @@ pub struct DatabaseStatus {
     pub evicted_keys: u64,
     /// An estimate from a sample of the last ten seconds. It omits the clients of other separate masters.
     pub requests_per_second: u64,
+    /// Whether a write has been rejected at the limit in the last ten seconds.
+    pub rejects_writes: bool,
     /// See [`WorkerReport::whole_uses`](super::WorkerReport::whole_uses).
     pub whole_uses: Vec<String>,
 }

@@ -110,6 +110,8 @@ pub struct WorkerReport {
     pub cross_slot_error: Option<String>,
     /// The number of `--peers` of a server.
     pub peers: usize,
+    /// The databases whose writes it has rejected at their limit in the last ten seconds.
+    pub full_databases: Vec<u8>,
     /// The requests per second of its clients, by database.
     pub request_rates: BTreeMap<u8, u64>,
     /// The epoch of the worker's topology.

@@ -1,9 +1,10 @@
 //! `catstore status`: shows nodes, groups and their fault tolerance. Workers send heartbeats to every master,
 //! so any master can provide the status.
 
+use super::database_table;
 use crate::api::{
-    GroupState, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport, WorkerStatus,
-    short_name,
+    DatabaseStatus, GroupState, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport,
+    WorkerStatus, short_name,
 };
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -14,6 +15,7 @@ use crate::cmd::terminal::{output, progress};
 use crate::encoding::text::{self, or_dash};
 use crate::error::{Error, ErrorCode, Result};
 use serde_json::json;
+use std::cmp::Reverse;
 use std::time::Duration;
 
 /// Interval between requests to a master that is still waiting for the first heartbeats.
@@ -22,6 +24,11 @@ const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a check waits for reports that may be on their way, as they are just after a node has become ready.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// The share of its limit from which a database is mentioned, as in the alert rules.
+const NEARLY_FULL_PERCENT: u64 = 90;
+/// The number of databases in the table, and in the note on a full disk.
+const MAX_DATABASE_ROWS: usize = 20;
+const MAX_NAMED_DATABASES: usize = 3;
 
 /// Arguments of `catstore status`.
 #[derive(Debug, clap::Args)]
@@ -327,7 +334,69 @@ pub fn render(status: &MasterStatus) -> String {
         out.extend(obstacles.iter().map(|obstacle| format!("{obstacle}\n")));
     }
     out.extend(status.migrations.iter().map(|status| progress::format_migration(status) + "\n"));
+    out + &databases(status)
+}
+
+/// Formats the largest databases, and names those that fill their limit or a disk. Says nothing if there is only
+/// database 0, without settings.
+fn databases(status: &MasterStatus) -> String {
+    if status.databases.iter().all(|database| database.number == 0 && database.settings.is_default()) {
+        return String::new();
+    }
+    let mut by_size = status.databases.clone();
+    by_size.sort_by_key(|database| Reverse(database.bytes));
+    let (shown, others) = by_size.split_at(by_size.len().min(MAX_DATABASE_ROWS));
+    let mut out = format!("\n{}", database_table::render(shown));
+    if !others.is_empty() {
+        out += &format!("and {} more: catstore database list\n", others.len());
+    }
+    out.extend(by_size.iter().filter_map(limit_note));
+    for group in &status.groups {
+        let mut reports = status.workers.iter().filter_map(WorkerStatus::live_report);
+        if let Some(report) = reports.find(|report| report.group == group.group && report.disk_full) {
+            out.extend(full_disk_note(status, report));
+        }
+    }
     out
+}
+
+fn limit_note(database: &DatabaseStatus) -> Option<String> {
+    let policy = database.settings.policy;
+    let limit = policy.max_size?;
+    let percent = 100 * database.bytes? / limit.max(1);
+    let state = if database.rejects_writes {
+        "is rejecting writes at".to_owned()
+    } else if percent >= NEARLY_FULL_PERCENT && !policy.evict {
+        format!("is at {percent}% of")
+    } else {
+        return None;
+    };
+    let name = database.label();
+    Some(format!(
+        "database {name} {state} its limit of {}\n  \
+         see what to delete: catstore du --db {name}\n  \
+         or raise the limit: catstore database set {name} --max-size SIZE\n",
+        text::format_bytes(limit)
+    ))
+}
+
+/// Names the largest databases of the worker that has sent `report`.
+fn full_disk_note(status: &MasterStatus, report: &WorkerReport) -> Option<String> {
+    let mut parts = Vec::new();
+    for part in report.databases.iter().filter(|part| part.bytes > 0) {
+        let database = status.databases.iter().find(|database| database.number == part.number);
+        parts.extend(database.map(|database| (database.label(), part.bytes)));
+    }
+    parts.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    parts.truncate(MAX_NAMED_DATABASES);
+    let (largest, _) = parts.first()?;
+    let sizes: Vec<String> =
+        parts.iter().map(|(name, bytes)| format!("{name} ({})", text::format_bytes(*bytes))).collect();
+    Some(format!(
+        "the largest databases on the full disk of group {}: {}\n  see what to delete: catstore du --db {largest}\n",
+        report.group,
+        sizes.join(", ")
+    ))
 }
 
 /// Describes an upgrade to a new cluster version, if one is under way.
@@ -734,6 +803,31 @@ mod tests {
              GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  FAULT TOLERANCE\n\
              \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded\n"
         );
+    }
+
+    #[test]
+    fn databases_are_named_when_they_need_room() {
+        let mut status = status();
+        status.databases.push(DatabaseStatus::default());
+        assert_eq!(databases(&status), "");
+        for (number, name, bytes, evict) in [(16, "shop", 95, false), (17, "pages", 100, true)] {
+            let mut database = DatabaseStatus { number, bytes: Some(bytes), ..DatabaseStatus::default() };
+            database.settings.name = Some(name.into());
+            database.settings.policy.max_size = Some(100);
+            database.settings.policy.evict = evict;
+            status.databases.push(database);
+            let report = status.workers[1].report.as_mut().unwrap();
+            report.databases.push(crate::api::DatabaseReport { number, bytes, ..Default::default() });
+            report.disk_full = true;
+        }
+        let text = databases(&status);
+        assert!(
+            text.contains("database shop is at 95% of its limit") && !text.contains("set pages"),
+            "{text}"
+        );
+        assert!(text.contains("full disk of group 0: pages (100 bytes), shop (95 bytes)"), "{text}");
+        status.databases[1].rejects_writes = true;
+        assert!(databases(&status).contains("database shop is rejecting writes at its limit"));
     }
 
     #[test]

@@ -103,6 +103,8 @@ pub struct Config {
     /// Set once the node can have subscribers.
     pub audience: SharedAudience,
     pub database_names: Arc<DatabaseNames>,
+    /// When this node last rejected a write at the limit of each database, in Unix milliseconds. Only reports read it.
+    pub rejected_at: Arc<Mutex<BTreeMap<u8, u64>>>,
     /// The number of keys whose last read is remembered for eviction. Each takes 8 bytes.
     pub remembered_reads: usize,
 }
@@ -190,6 +192,7 @@ impl Default for Config {
             scan_cursors: Arc::default(),
             audience: Arc::default(),
             database_names: Arc::default(),
+            rejected_at: Arc::default(),
             remembered_reads: 1 << 20,
         }
     }

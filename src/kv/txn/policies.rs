@@ -86,6 +86,7 @@ impl Txn<'_> {
                 self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
             } else if !state.policy.evict {
                 if overshoot > state.headroom() || !self.consumes(database, change) {
+                    self.config().rejected_at.lock().insert(database, self.wall_clock());
                     return Err(self.database_full(database, "the data", "delete keys"));
                 }
             } else if change.uploading > 0 {

@@ -357,6 +357,7 @@ impl Worker {
             failing_requests: router.failing_requests(),
             cross_slot_error: router.cross_slot_error(),
             peers: self.shared.founding.peers.len(),
+            full_databases: published.map(|state| full_databases(&state.config)).unwrap_or_default(),
             request_rates: self.shared.request_rates.lock().clone(),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
@@ -444,4 +445,13 @@ impl Wakeup {
         self.condvar.wait_while_for(&mut pending, |pending| !*pending, timeout);
         *pending = false;
     }
+}
+
+/// Returns the databases whose writes this node has recently rejected at their limit.
+fn full_databases(config: &kv::Config) -> Vec<u8> {
+    const RECENT_MS: u64 = 10_000;
+    let now = crate::clock::wall_clock_ms();
+    let mut rejected_at = config.rejected_at.lock();
+    rejected_at.retain(|_, time| now.abs_diff(*time) < RECENT_MS);
+    rejected_at.keys().copied().collect()
 }
