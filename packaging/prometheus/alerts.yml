@@ -116,10 +116,11 @@ groups:
           runbook_url: docs/operations/alerts.md#certificate-expiring
 
       # The window is shorter than `for`, so that the errors of a single election do not fire the alert.
+      # Status 507 is a full disk or database, which have their own alerts.
       - alert: CatstoreHighErrorRate
         expr: |
           sum by (cluster, namespace, job) (
-            rate(catstore_requests_total{route!~"internal|probe|health|metrics", status=~"5.."}[2m])
+            rate(catstore_requests_total{route!~"internal|probe|health|metrics", status=~"5..", status!="507"}[2m])
           ) / sum by (cluster, namespace, job) (
             rate(catstore_requests_total{route!~"internal|probe|health|metrics"}[2m])
           ) > 0.01
