@@ -1,12 +1,15 @@
 // The state of the cluster: the headline, the cards of the groups and the masters, and recent events.
 
 import {NODE_TIMEOUT_MS, request, requestJson} from './api.js';
-import {byId, html, setChildren, svg} from './dom.js';
-import {formatSeconds, formatSize, formatTime, plural} from './format.js';
+import {byId, html, progressBar, setChildren, svg} from './dom.js';
+import {formatNumber, formatSeconds, formatSize, formatTime, plural} from './format.js';
 import {Panel, poll} from './poll.js';
+import {databaseName, loadRoutes} from './session.js';
 import {Table} from './table.js';
 
-const SLOT_COUNT = 16384;
+/** The slots of database 0. Each further slot is one of the other databases. */
+const HASH_SLOT_COUNT = 16384;
+const MAX_NAMED_DATABASES = 12;
 const POLL_INTERVAL_MS = 2000;
 const CLUSTER_TIMEOUT_MS = 4000;
 const EVENTS_INTERVAL_MS = 5000;
@@ -67,10 +70,15 @@ function statusFromRoutes(view) {
     members: group.members.map(member => member.index),
     fault_tolerance: !refusal ? 'unknown: no master is reachable' : group.leader === null ? 'no known leader' : '',
     slots: view.slots
-      .filter(range => range.group === group.group)
-      .reduce((sum, range) => sum + range.last - range.first + 1, 0),
+      .filter(range => range.group === group.group && range.first < HASH_SLOT_COUNT)
+      .reduce((sum, range) => sum + Math.min(range.last + 1, HASH_SLOT_COUNT) - range.first, 0),
+    databases: view.slots.some(range => range.group === group.group && range.last >= HASH_SLOT_COUNT),
   }));
-  return {workers, groups, masters: view.masters.map(address => ({address})), migrations: [], isPartial: true};
+  const databases = Object.keys(view.databases).map(Number).filter(number => view.databases[number].name).map(number => {
+    const slot = HASH_SLOT_COUNT + number - 1;
+    return {number, groups: view.slots.filter(({first, last}) => first <= slot && slot <= last).map(range => range.group)};
+  });
+  return {workers, groups, databases, masters: view.masters.map(address => ({address})), migrations: [], isPartial: true};
 }
 
 /** Draws a node as a cat that sleeps unless the node is known to be up, and wears a crown if it is the leader. */
@@ -96,20 +104,26 @@ function workerRole({alive, report}) {
 }
 
 /** Returns the CSS class for a group's `fault_tolerance`. */
-function severity({state, slots, voters, critical_domains: domains}) {
+function severity({state, slots, databases, voters, critical_domains: domains}) {
   if (state === 'unavailable') return 'error';
-  return !slots || state === 'healthy' && voters.length > 1 && !domains.length ? 'ok' : 'warning';
-}
-
-function progressBar(percent) {
-  const fill = html('i');
-  fill.style.width = `${percent}%`;
-  return html('div', {className: 'progress'}, fill);
+  return !slots && !databases || state === 'healthy' && voters.length > 1 && !domains.length ? 'ok' : 'warning';
 }
 
 function backupLine({is_restorable: isRestorable, age_ms: age}) {
   const text = isRestorable ? `Backup: restorable up to ${formatSeconds(Math.ceil(age / 1000))} ago` : 'Backup: not restorable yet';
   return html('p', {className: isRestorable && age < STALE_BACKUP_MS ? 'muted' : 'warning'}, text);
+}
+
+/** Lists the databases that a group holds, as in `Databases: 0 (50%), shop`. */
+function describeContents(status, {group, slots, draining}) {
+  const names = status.databases
+    .filter(({number, groups}) => number && groups.includes(group)).map(({number}) => databaseName(number));
+  const share = slots < HASH_SLOT_COUNT ? ` (${formatNumber(100 * slots / HASH_SLOT_COUNT)}%)` : '';
+  if (slots) names.unshift(databaseName(0) + share);
+  const others = names.splice(MAX_NAMED_DATABASES);
+  if (others.length) names.push(`and ${others.length} more`);
+  const contents = names.length ? `Databases: ${names.join(', ')}` : status.isPartial ? '' : 'No databases in use';
+  return draining ? `Draining. ${contents}` : contents;
 }
 
 function groupCard(status, group) {
@@ -140,10 +154,6 @@ function groupCard(status, group) {
   });
   const usage = group.keys == null ? '' : `${plural(group.keys, 'key')}, ${formatSize(group.bytes)}`;
   const name = group.name && group.name !== 'default' ? ` (${group.name})` : '';
-  const share = 100 * group.slots / SLOT_COUNT;
-  let slots = `${share.toFixed(share % 1 ? 1 : 0)}% of slots`;
-  if (group.draining) slots += ', draining';
-  for (const {detail} of group.obstacles ?? []) slots += `; ${detail}`;
   return html('article', {className: 'card'},
     html('div', {className: 'card-header'},
       html('h3', {}, `Group ${group.group}${name}`), html('span', {className: 'muted'}, usage)),
@@ -151,7 +161,8 @@ function groupCard(status, group) {
     html('p', {className: severity(group)}, group.fault_tolerance),
     ...(group.advice ?? []).map(line => html('p', {}, line)),
     group.archive ? backupLine(group.archive) : null,
-    html('p', {className: 'muted'}, slots, progressBar(share)),
+    html('p', {className: 'muted'}, describeContents(status, group)),
+    ...(group.obstacles ?? []).map(({detail}) => html('p', {className: 'warning'}, detail)),
     ...migrations);
 }
 
@@ -194,12 +205,11 @@ function renderCluster(status) {
   const usage = owners.every(group => group.keys != null)
     ? `${plural(total('keys'), 'key')}, ${formatSize(total('bytes'))}` : 'number of keys unknown';
   const [className, health] = describeHealth(status, workers, owners, noun);
-  const size = `${plural(workers.length, noun)} in ${plural(status.groups.length, 'group')}, ${usage}. `;
+  const size = `${plural(workers.length, noun)} in ${plural(status.groups.length, 'group')}${refusal ? '' : `, ${usage}`}. `;
   const troubled = owners.filter(group => ['unavailable', 'degraded'].includes(group.state));
-  showHealth(className, health, {
-    size: workers.length ? size : '',
-    outages: troubled.map(group => html('li', {className: severity(group)}, `Group ${group.group}: ${group.fault_tolerance}`)),
-  });
+  const outages = troubled.map(group => html('li', {className: severity(group)}, `Group ${group.group}: ${group.fault_tolerance}`));
+  if (status.cross_slot_error) outages.push(html('li', {className: 'error'}, `Commands are failing with ${status.cross_slot_error}`));
+  showHealth(className, health, {size: workers.length ? size : '', outages});
 }
 
 /** Sets the headline and the banner. While the banner shows an outage, the findings about the load are hidden. */
@@ -240,7 +250,7 @@ export function startCluster(signal) {
   byId('summary').classList.add('stale');
   panel.poll(signal, POLL_INTERVAL_MS, async () => {
     try {
-      renderCluster(await fetchStatus(await requestJson('/cluster', {timeout: CLUSTER_TIMEOUT_MS})));
+      renderCluster(await fetchStatus(await loadRoutes({timeout: CLUSTER_TIMEOUT_MS})));
       document.body.classList.remove('disconnected');
     } catch (error) {
       showHealth('warning', 'The state of the cluster is unknown');
