@@ -1,7 +1,8 @@
-//! `catstore demo`: runs servers in a temporary directory, with sample data of every type. The servers are child
-//! processes that exit with the demo, and one that the user kills is started again.
+//! `catstore demo`: runs servers in a temporary directory, with sample data of every type, and databases for a shop,
+//! a queue and a cache. The servers are child processes that exit with the demo, and one that the user kills is started
+//! again.
 
-use crate::api::MasterStatus;
+use crate::api::{MasterStatus, NewDatabase, WorkerReport};
 use crate::backoff::Backoff;
 use crate::client::{Client, PutOptions};
 use crate::cmd::admin::status;
@@ -33,6 +34,24 @@ const SAMPLE_COMMANDS: [&str; 10] = [
     "PFADD visitors Felix Luna Garfield",
     "GEOADD homes 13.405 52.52 Felix 2.352 48.857 Luna",
 ];
+/// The scripts that fill the databases `shop` and `jobs`.
+const SHOP_SCRIPT: &str = "for i = 1, 120 do
+    redis.call('HSET', 'product:' .. i, 'name', 'Toy ' .. i, 'price', i % 20 + 3, 'text', ('Purr. '):rep(i * 7 % 150))
+    redis.call('ZADD', 'bestsellers', i * 37 % 100, 'product:' .. i)
+    redis.call('HSET', 'customer:' .. i % 30 .. ':profile', 'name', 'Cat ' .. i % 30)
+    redis.call('SADD', 'customer:' .. i % 30 .. ':cart', 'product:' .. i)
+    redis.call('XADD', 'orders', '*', 'customer', i % 30, 'product', i)
+end";
+const JOBS_SCRIPT: &str = "for i = 1, 200 do
+    local queue = i % 4 == 0 and 'queue:thumbnails:' or 'queue:mail:'
+    redis.call('HSET', queue .. i, 'customer', i % 30, 'attempts', 0)
+    redis.call('RPUSH', queue .. 'wait', i)
+end";
+const SHOP_LIMIT: u64 = 100 << 20;
+/// The cache starts with more pictures than fit, and then gets another in each interval.
+const CACHE_LIMIT: u64 = 1 << 20;
+const CACHED_PICTURES: u64 = 40;
+const CACHE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server that was killed stays down.
 const RESTART_DELAY: Duration = Duration::from_secs(20);
 /// The environment variable that makes a node exit when its parent process exits.
@@ -88,9 +107,17 @@ impl Args {
         let nodes = join_ports(&ports);
         let client = Client::connect(&nodes)?;
         store_samples(&client, ports[0])?;
+        let cache = create_databases(&client, ports[0])?;
         print_status(&client, servers.len())?;
         if !self.exit {
             print_invitation(&client, &servers, &nodes)?;
+            std::thread::spawn(move || {
+                for number in CACHED_PICTURES..u64::MAX {
+                    std::thread::sleep(CACHE_INTERVAL);
+                    // The user may have killed too many servers.
+                    let _ = cache_picture(&cache, number);
+                }
+            });
             while supervise(&mut servers, &stop)? {}
         }
         Ok(())
@@ -121,11 +148,36 @@ fn store_samples(client: &Client, port: u16) -> Result<()> {
             PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() },
         )?;
     }
+    run_commands(port, &SAMPLE_COMMANDS.map(|line| line.split(' ').collect::<Vec<_>>()))
+}
+
+/// Creates and fills the sample databases. Returns a client of the cache.
+fn create_databases(client: &Client, port: u16) -> Result<Client> {
+    let create = |name: &str, max_size, evict| {
+        let database = NewDatabase { name: name.to_owned(), max_size, evict, ..NewDatabase::default() };
+        client.create_database(&database).map(|created| created.number)
+    };
+    for (name, max_size, script) in [("shop", Some(SHOP_LIMIT), SHOP_SCRIPT), ("jobs", None, JOBS_SCRIPT)] {
+        let number = create(name, max_size, false)?.to_string();
+        run_commands(port, &[vec!["SELECT", &number], vec!["EVAL", script, "0"]])?;
+    }
+    let cache = client.database(create("cache", Some(CACHE_LIMIT), true)?)?;
+    for number in 0..CACHED_PICTURES {
+        cache_picture(&cache, number)?;
+    }
+    Ok(cache)
+}
+
+fn cache_picture(cache: &Client, number: u64) -> Result<()> {
+    let options = PutOptions { content_type: Some("image/jpeg".to_owned()), ..PutOptions::default() };
+    cache.put_with(format!("pictures/{number}.jpg"), SAMPLE_IMAGE, options).map(drop)
+}
+
+fn run_commands(port: u16, commands: &[Vec<&str>]) -> Result<()> {
     let failed = |error| Error::new(ErrorCode::Io, "cannot store the sample data").cause(error);
     let mut connection = Connection::open(&format!("127.0.0.1:{port}"), None).map_err(failed)?;
-    for line in SAMPLE_COMMANDS {
-        let words: Vec<&str> = line.split(' ').collect();
-        connection.call(&words).and_then(|reply| reply.map_err(io::Error::other)).map_err(failed)?;
+    for command in commands {
+        connection.call(command).and_then(|reply| reply.map_err(io::Error::other)).map_err(failed)?;
     }
     Ok(())
 }
@@ -133,18 +185,17 @@ fn store_samples(client: &Client, port: u16) -> Result<()> {
 /// Prints the status once the heartbeats have reported the voters and the samples.
 fn print_status(client: &Client, servers: usize) -> Result<()> {
     let voters = (servers - 1) / 2 * 2 + 1;
-    let keys = Some(2 + SAMPLE_COMMANDS.len() as u64);
     let mut backoff = Backoff::up_to(POLL_INTERVAL).within(STATUS_TIMEOUT);
     let mut status = status::fetch(client)?;
+    // The cache is filled last.
+    let has_evicted =
+        |report: &WorkerReport| report.databases.iter().any(|database| database.evicted_keys > 0);
     let is_complete = |status: &MasterStatus| {
         status
             .groups
             .iter()
             .all(|group| group.voters.len() >= voters && group.state == crate::api::GroupState::Healthy)
-            && status
-                .workers
-                .iter()
-                .all(|worker| worker.report.as_ref().is_some_and(|report| report.keys >= keys))
+            && status.workers.iter().all(|worker| worker.report.as_ref().is_some_and(has_evicted))
     };
     while !is_complete(&status) && backoff.sleep() {
         status = status::fetch(client)?;
@@ -171,6 +222,7 @@ fn print_invitation(client: &Client, servers: &[DemoServer], nodes: &str) -> Res
          export CATSTORE_MASTER={nodes}\n  \
          {program} list\n  \
          {program} get cat:felix\n  \
+         {program} du --db shop\n  \
          curl http://127.0.0.1:{port}/kv/A\n"
     );
     if servers.len() >= 3 {

@@ -196,7 +196,8 @@ fn demo_prints_working_commands_and_cleans_up() {
     let mut shell = env.command("/bin/sh");
     shell.args(["-ec", &lines]).env("PATH", "/usr/bin:/bin").current_dir(env.path("home"));
     let output = run_command(shell, &[]).assert_exit(0).text();
-    for expected in ["string", "hash", "list", "set", "zset", "stream", "Felix", "happy", "safe"] {
+    for expected in ["string", "hash", "list", "set", "zset", "stream", "Felix", "product:", "happy", "safe"]
+    {
         assert!(output.contains(expected), "no {expected} in:\n{output}");
     }
     wait_until("the killed server is back", || {
