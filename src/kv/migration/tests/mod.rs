@@ -269,7 +269,7 @@ impl Pair {
         let owned =
             [&self.source, &self.target].map(|group| group.published().slots.ranges().to_vec()).concat();
         let count: u32 = owned.iter().map(|range| u32::from(range.last - range.first) + 1).sum();
-        assert_eq!(count, SlotSet::all().count());
+        assert_eq!(count, u32::from(SlotSet::all().count()));
         SlotTable::from_ranges(owned).unwrap();
     }
 }
