@@ -108,7 +108,7 @@ impl Client {
     pub fn revoke_token(&self, number: u8, name: &str) -> Result<Vec<String>> {
         let path = format!("/tokens/{number}/{}", percent_encode(name.as_bytes()));
         let progress: DatabaseProgress = self.change_database(Method::DELETE, &path, None)?;
-        Ok(progress.unconfirmed)
+        Ok(self.ask_again(number, progress.unconfirmed))
     }
 
     /// Returns the settings and the hashed tokens of all databases, for a backup. Their format is not a stable interface.
@@ -156,7 +156,10 @@ impl Client {
         let json = encode_json(body)?;
         loop {
             let progress = match self.change_database(Method::POST, path, Some(&json))? {
-                TokenReply::Issued(issued) => return Ok(issued),
+                TokenReply::Issued(issued) => {
+                    let unconfirmed = self.ask_again(issued.number, issued.unconfirmed);
+                    return Ok(IssuedToken { unconfirmed, ..issued });
+                }
                 TokenReply::Pending(progress) => *progress,
             };
             let label = progress.database.label();
@@ -168,6 +171,18 @@ impl Client {
         }
     }
 
+    /// Returns those of the `unconfirmed` nodes that do not confirm at a second attempt either. One master that hangs can
+    /// delay the heartbeats of all nodes for longer than a request waits.
+    fn ask_again(&self, number: u8, mut unconfirmed: Vec<String>) -> Vec<String> {
+        let request = NodeRequest::idempotent(Method::GET, format!("/databases/{number}?wait=true"));
+        if !unconfirmed.is_empty()
+            && let Ok(progress) = self.ask_masters::<DatabaseProgress>(&request)
+        {
+            unconfirmed.retain(|address| progress.unconfirmed.contains(address));
+        }
+        unconfirmed
+    }
+
     fn wait_for_policy(&self, mut progress: DatabaseProgress) -> Result<DatabaseProgress> {
         let mut backoff = Backoff::up_to(POLL_INTERVAL).within(self.timeout / 2);
         while !progress.pending_groups.is_empty() && backoff.sleep() {
@@ -177,6 +192,7 @@ impl Client {
             }
         }
         progress.check_applied()?;
+        progress.unconfirmed = self.ask_again(progress.database.number, progress.unconfirmed);
         Ok(progress)
     }
 }

@@ -255,6 +255,8 @@ pub enum DatabaseRequest {
     /// It must have a secret, as must a [`NewToken`].
     Create(NewDatabase),
     Describe(String),
+    /// Changes nothing, but waits like a change.
+    Await(String),
     Set(String, DatabaseChange),
     Drop {
         database: String,

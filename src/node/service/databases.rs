@@ -179,6 +179,7 @@ pub(super) async fn serve(
             spread(node, &master.topology(), deadline).await;
             return json(&master.topology().save_databases());
         }
+        DatabaseRequest::Await(database) => find(&topology, &database)?,
         DatabaseRequest::Create(database) => create(node, &admin, database, deadline).await?,
         DatabaseRequest::Set(database, change) => {
             let number = find(&topology, &database)?;

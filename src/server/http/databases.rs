@@ -30,7 +30,10 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
             Ok(respond::json(&DatabaseList { databases }, false))
         }
         DatabaseOperation::Describe => {
-            Ok(respond::json(&send::<Value>(&call, DatabaseRequest::Describe(database)).await?, false))
+            let waits = call.query.choice("wait", ["false", "true"])?;
+            let request =
+                if waits { DatabaseRequest::Await(database) } else { DatabaseRequest::Describe(database) };
+            Ok(respond::json(&send::<Value>(&call, request).await?, false))
         }
         DatabaseOperation::ListTokens => {
             Ok(respond::json(&send::<Value>(&call, DatabaseRequest::ListTokens(database)).await?, false))

@@ -332,9 +332,16 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200, 202],
         (Json("NewDatabase"), Json("Object")),
     ),
-    on("GET", "/databases/{database}", &[], Inspect, "other", Op::Database(DatabaseOperation::Describe))
-        .doc("Get a database, and how far its settings have taken effect", &[200, 404, 504], OBJECT)
-        .requires(Role::Admin),
+    on(
+        "GET",
+        "/databases/{database}",
+        &["wait"],
+        Inspect,
+        "other",
+        Op::Database(DatabaseOperation::Describe),
+    )
+    .doc("Get a database, and how far its settings have taken effect", &[200, 404, 504], OBJECT)
+    .requires(Role::Admin),
     on("PATCH", "/databases/{database}", &[], Control, "other", Op::Database(DatabaseOperation::Set)).doc(
         "Change some settings of a database",
         &[200, 202, 404],
