@@ -49,7 +49,7 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
         DatabaseOperation::Set => {
             let change: DatabaseChange = read_json(&mut call).await?;
             change.name.as_deref().map(check_name).transpose()?;
-            let what = format!("set database {database} {}", json!(change));
+            let what = format!("set database {} {}", label(&call, &database), json!(change));
             let progress: DatabaseProgress =
                 call.audited(what, send(&call, DatabaseRequest::Set(database, change))).await?;
             Ok(report(&progress, progress.pending_groups.is_empty() && !progress.is_moving))
@@ -57,9 +57,13 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
         DatabaseOperation::Drop => {
             let revision = parse_revision(&call.query.text("revision")?.unwrap_or_default())?;
             let number = call.node.view().find_database(&database).ok();
-            let what =
-                auth::with_restore_point(call.node, call.caller, number, format!("drop database {database}"))
-                    .await;
+            let what = auth::with_restore_point(
+                call.node,
+                call.caller,
+                number,
+                format!("drop database {}", label(&call, &database)),
+            )
+            .await;
             let progress: DatabaseProgress =
                 call.audited(what, send(&call, DatabaseRequest::Drop { database, revision })).await?;
             Ok(report(
@@ -73,7 +77,7 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
             check_name(&name)?;
             let secret = new.secret.get_or_insert(TokenSecret::random()?).clone();
             let role = if new.read_only { "read" } else { "write" };
-            let what = format!("add {role} token {name} to database {database}");
+            let what = format!("add {role} token {name} to database {}", label(&call, &database));
             let progress = call.audited(what, send(&call, DatabaseRequest::AddToken(database, new))).await?;
             Ok(issue(&call, progress, &name, &secret))
         }
@@ -81,7 +85,7 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
             let (database, name) =
                 database.split_once('/').ok_or_else(|| bad_request("the path names no token"))?;
             check_name(name)?;
-            let what = format!("revoke token {name} of database {database}");
+            let what = format!("revoke token {name} of database {}", label(&call, database));
             let request =
                 DatabaseRequest::RevokeToken { database: database.to_owned(), name: name.to_owned() };
             let progress: DatabaseProgress = call.audited(what, send(&call, request)).await?;
@@ -93,6 +97,13 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
             Ok(respond::json(&call.audited(what, send::<Value>(&call, request)).await?, false))
         }
     }
+}
+
+/// Returns the name of a database for an audit line, even if the request has its number.
+fn label(call: &Call<'_>, database: &str) -> String {
+    let view = call.node.view();
+    let name = database.parse::<u8>().ok().and_then(|number| view.databases.get(&number)?.name.clone());
+    name.unwrap_or_else(|| database.to_owned())
 }
 
 fn parse_revision(text: &str) -> Result<(u64, u64)> {
