@@ -164,8 +164,10 @@ fn settings_can_still_be_changed_after_a_recovery_and_in_a_copy() {
     let shop = split.run(&words(create)).assert_exit(0).json();
     split.master.kill();
     assert!(split.env.run_at(&split.worker, &words("database list")).assert_exit(0).text().contains("shop"));
-    split.master =
-        split.env.node_spec("master", split.master.port, &["--recover", &split.worker.address()]).spawn();
+    split.master = split
+        .env
+        .node_spec("master", split.master.port, &["--yes", "--recover", &split.worker.address()])
+        .spawn();
     check(&split.env, &split.worker, &shop);
     drop(split);
 
@@ -200,7 +202,6 @@ fn backups_carry_the_settings_into_a_new_cluster_only() {
     let log = old.server.log();
     let moment = log.split_once("--at ").unwrap().1.split_whitespace().next().unwrap();
     wait_until("the drop is archived", || (!has_shop()).then_some(()));
-    drop(archiver);
 
     let sources = [archive, format!("{repository} --at {moment}")];
     for (source, args) in sources.iter().zip([&[][..], &["--await-restore"]]) {
