@@ -1,4 +1,4 @@
-//! Clients for the Redis databases 1 to 15.
+//! Clients for the Redis databases 1 to 254.
 //!
 //! Requests carry keys in their [stored form](crate::api::slots::stored_key), which also determines their slot.
 
@@ -15,12 +15,12 @@ impl Client {
     /// The two clients share their connections and the topology, and no request is sent. Administrative methods,
     /// such as [`Client::clear_group`], still apply to all databases.
     ///
-    /// Each of the databases 1 to 15 lives in one slot, so a [batch](Client::batch) there needs no hash tag. Their
+    /// Each of the databases 1 to 254 lives in one slot, so a [batch](Client::batch) there needs no hash tag. Their
     /// maximum key length is three bytes less than [`MAX_KEY_LEN`].
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::Usage`] unless `number` is 0 to 15.
+    /// Returns [`ErrorCode::Usage`] unless `number` is 0 to 254.
     ///
     /// # Examples
     ///
@@ -31,7 +31,7 @@ impl Client {
     /// ```
     pub fn database(&self, number: u8) -> Result<Client> {
         if number >= DATABASE_COUNT {
-            return Err(Error::new(ErrorCode::Usage, "the database must be 0 to 15"));
+            return Err(Error::new(ErrorCode::Usage, "the database must be 0 to 254"));
         }
         Ok(Client {
             agent: self.agent.clone(),

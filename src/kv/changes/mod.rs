@@ -67,7 +67,7 @@ impl FeedPosition {
 /// Selects keys by their stored form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
-    /// The prefix of the keys. It selects keys of databases 1 to 15 only if it starts with the database marker.
+    /// The prefix of the keys. It selects keys of databases 1 to 254 only if it starts with the database marker.
     pub prefix: Blob,
     /// Whether `prefix` is the whole key.
     pub exact: bool,

@@ -53,7 +53,7 @@ pub enum KeyspaceCommand {
 /// The arguments of a listing. Keys are in their stored form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListQuery {
-    /// Lists only keys with this prefix, which the caller must be allowed to read. Databases 1 to 15 are listed
+    /// Lists only keys with this prefix, which the caller must be allowed to read. Databases 1 to 254 are listed
     /// only if the prefix starts with the database marker.
     pub prefix: Blob,
     /// Lists only keys after this one.

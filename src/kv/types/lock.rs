@@ -182,7 +182,7 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
             continue;
         };
         let hint =
-            "empty it, or import one database into an empty one from 1 to 15, with `--db N --into-db M`";
+            "empty it, or import one database into an empty one other than 0, with `--db N --into-db M`";
         return Err(Error::new(ErrorCode::Conflict, problem).hint(hint).into());
     }
     if txn.migrations().active_outgoing().is_some_and(|out| lock.covers_any(&out.slots)) {

@@ -14,7 +14,7 @@ fn client_of_a_database_sees_the_keys_that_redis_does_and_no_others() {
     redis.pipeline(&["SET a zero", "SELECT 4", "SET a four", "SELECT 3", "RPUSH list x"]);
     let default = Client::connect(&cluster.gateway().address()).unwrap();
     let client = default.database(3).unwrap();
-    assert!(default.database(16).is_err());
+    assert!(default.database(255).is_err());
 
     let large = vec![7; 2 << 20];
     client.put("a", "three").unwrap();
