@@ -177,7 +177,7 @@ fn merge(
             let events = audit::merge(decode::<Vec<audit::Event>>(parts)?.concat());
             serde_json::to_vec(&serde_json::json!({ "events": events, "unreachable": unreachable }))
         }
-        ReportKind::TokenUses => serde_json::to_vec(&(decode::<NodeTokenUses>(parts)?, unreachable, view)),
+        ReportKind::TokenUses => serde_json::to_vec(&(decode::<NodeTokenUses>(parts)?, unreachable)),
         ReportKind::Clients => {
             let clients = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
             serde_json::to_vec(&ClientList { clients, unreachable })
