@@ -122,13 +122,13 @@ fn forged_cursor_is_rejected_and_the_secret_is_never_exposed() {
         format!("since={}", URL_SAFE_NO_PAD.encode(bytes))
     };
     assert_eq!(forge(fields), format!("since={cursor}"));
-    // A cursor consists of the format byte, the cluster hash, the reset reason, the group count, and nine fields
-    // per group.
+    // A cursor consists of the format byte, the cluster hash, two numbers for the database, the reset reason, the group
+    // count, and nine fields per group.
     let numbers: Vec<&[u8]> = fields.split_inclusive(|byte| *byte < 0x80).collect();
-    assert_eq!((numbers.len(), numbers[3]), (4 + 2 * 9, &[2][..]));
-    let head = numbers[..3].concat();
-    let omitted = [&head[..], &[1], &numbers[4..13].concat()].concat();
-    let added = [&head[..], &[3], &numbers[4..].concat(), &[9, 1, 1, 0, 0, 0, 0, 0, 0]].concat();
+    assert_eq!((numbers.len(), numbers[5]), (6 + 2 * 9, &[2][..]));
+    let head = numbers[..5].concat();
+    let omitted = [&head[..], &[1], &numbers[6..15].concat()].concat();
+    let added = [&head[..], &[3], &numbers[6..].concat(), &[9, 1, 1, 0, 0, 0, 0, 0, 0]].concat();
     for node in [master, worker, &second] {
         EventStream::open(node.port, &forge(fields));
         for query in [forge(&omitted), forge(&added)] {
