@@ -63,19 +63,22 @@ fn every_http_endpoint_enforces_its_role() {
             ("livez" | "readyz", _) => continue,
             ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
             // These apply the token's limits to each command or entry; see `database_tokens.rs`.
-            ("command" | "databases" | "slowlog" | "top" | "clients" | "history" | "events" | "ui", _) => {
-                (0, false)
-            }
+            (
+                "command" | "session" | "sizes" | "slowlog" | "top" | "clients" | "history" | "events" | "ui",
+                _,
+            ) => (0, false),
             ("kv" | "get", "GET" | "HEAD") => (0, true),
-            ("watch", "GET") => (0, true),
+            ("databases", "GET") if template == "/databases" => (0, false),
+            ("watch" | "usage", "GET") => (0, true),
             ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),
-            ("put_file" | "close" | "verify" | "admin", _) => (2, false),
+            ("put_file" | "close" | "verify" | "admin" | "databases" | "tokens", _) => (2, false),
             _ => panic!("no expected role for {method} {template}"),
         };
         for (node, key) in [server, gateway].into_iter().flat_map(|node| [(node, "app/k"), (node, "other")]) {
             let path = match template {
                 "/kv" => "/kv?prefix={key}",
                 "/watch" => "/watch?prefix={key}",
+                "/usage" => "/usage?prefix={key}",
                 template => template,
             };
             let path = path.replace("{key}", &key.replace('/', "%2F")).replace("{index}", "0");
@@ -83,6 +86,8 @@ fn every_http_endpoint_enforces_its_role() {
                 .replace("{value}", "x")
                 .replace("{path}", "x")
                 .replace("{id}", "1")
+                .replace("{database}", "absent")
+                .replace("{name}", "x")
                 .replace("{file}", "x");
             let body = format!(r#"{{"ops":[{{"op":"delete","key":"{key}"}}]}}"#);
             node.request(&method, &path, &[], None).assert_status(401);
