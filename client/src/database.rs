@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 impl Client {
     /// Returns a client whose keys and prefixes are those of the Redis database `number`. A new client uses
-    /// database 0.
+    /// the database of its token, or else database 0.
     ///
     /// The two clients share their connections and the topology, and no request is sent. Administrative methods,
     /// such as [`Client::clear_group`], still apply to all databases.
