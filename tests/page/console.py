@@ -72,7 +72,7 @@ class Console:
         (within or self.page).get_by_role("button", name=name, exact=True).click()
 
     def row(self, text):
-        return self.page.locator("tbody tr:visible", has_text=text)
+        return self.page.locator(".table tbody tr:visible", has_text=text)
 
     def key(self, name):
         return self.page.locator("#list button", has=self.page.locator("code").get_by_text(name, exact=True))

@@ -11,6 +11,8 @@ const LARGEST_KEYS = 10;
 /** A folder with more keys, or more than one page, is too expensive to count again after every change. */
 const MAX_LIVE_KEYS = 10000;
 
+const collator = new Intl.Collator('en', {numeric: true});
+
 function addPage(total, page) {
   const last = total.entries.at(-1);
   if (last && isEqual(last.name, page.entries[0]?.name)) {
@@ -115,9 +117,10 @@ export class Folder {
   #render() {
     if (!this.#total) return;
     const {keys, entries, largest} = this.#total;
-    const rows = this.summary && keys <= LARGEST_KEYS
-      ? largest.toSorted((a, b) => label(a.name) < label(b.name) ? -1 : 1)
-      : entries.slice(0, this.#rowLimit).sort((a, b) => Boolean(a.type) - Boolean(b.type));
+    const rows = this.summary && keys <= LARGEST_KEYS ? [...largest] : entries.slice(0, this.#rowLimit);
+    // A partial list stays in byte order, so that further rows follow at its end.
+    if (this.summary && entries.length <= this.#rowLimit) rows.sort((a, b) => collator.compare(label(a.name), label(b.name)));
+    rows.sort((a, b) => Boolean(a.type) - Boolean(b.type));
     syncChildren(this.#list, rows, {
       id: ({name, type}) => [name, type],
       create: entry => this.#createRow(entry),
