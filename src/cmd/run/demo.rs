@@ -35,16 +35,16 @@ const SAMPLE_COMMANDS: [&str; 10] = [
     "GEOADD homes 13.405 52.52 Felix 2.352 48.857 Luna",
 ];
 /// The scripts that fill the databases `shop` and `jobs`.
-const SHOP_SCRIPT: &str = "for i = 1, 120 do
+const SHOP_SCRIPT: &str = "for i = 1, 30 do
     redis.call('HSET', 'product:' .. i, 'name', 'Toy ' .. i, 'price', i % 20 + 3, 'text', ('Purr. '):rep(i * 7 % 150))
     redis.call('ZADD', 'bestsellers', i * 37 % 100, 'product:' .. i)
-    redis.call('HSET', 'customer:' .. i % 30 .. ':profile', 'name', 'Cat ' .. i % 30)
-    redis.call('SADD', 'customer:' .. i % 30 .. ':cart', 'product:' .. i)
-    redis.call('XADD', 'orders', '*', 'customer', i % 30, 'product', i)
+    redis.call('HSET', 'customer:' .. i % 12 .. ':profile', 'name', 'Cat ' .. i % 12)
+    redis.call('SADD', 'customer:' .. i % 12 .. ':cart', 'product:' .. i)
+    redis.call('XADD', 'orders', '*', 'customer', i % 12, 'product', i)
 end";
-const JOBS_SCRIPT: &str = "for i = 1, 200 do
+const JOBS_SCRIPT: &str = "for i = 1, 60 do
     local queue = i % 4 == 0 and 'queue:thumbnails:' or 'queue:mail:'
-    redis.call('HSET', queue .. i, 'customer', i % 30, 'attempts', 0)
+    redis.call('HSET', queue .. i, 'customer', i % 12, 'attempts', 0)
     redis.call('RPUSH', queue .. 'wait', i)
 end";
 const SHOP_LIMIT: u64 = 100 << 20;
