@@ -59,7 +59,11 @@ impl Node {
                 groups: Vec::from_iter(view.slots.owners_of(number)),
                 ..DatabaseStatus::default()
             });
-            if let Ok(counts) = &counts {
+            // The master withholds the size while two groups count the same rows.
+            let is_in_transit = database.keys.is_some() && database.bytes.is_none();
+            if let Ok(counts) = &counts
+                && !is_in_transit
+            {
                 set_size(&mut database, counts);
             }
             let is_used = database.keys > Some(0) || !database.settings.is_default();
