@@ -166,7 +166,9 @@ impl Draft<'_> {
         let mut obstacles = Vec::new();
         for group in self.targets() {
             let is_empty = self.groups[&group].load <= (bytes / 100).min(NEGLIGIBLE_BYTES);
-            let is_explained = self.refusals.contains_key(&Goal::Fill(group));
+            let is_explained = self.refusals.contains_key(&Goal::Fill(group))
+                || self.pin(largest) == Some(group)
+                || self.topology.migration_of(group).is_some();
             if !is_empty || is_explained || self.whole_databases(group).contains(&largest) {
                 continue;
             }
