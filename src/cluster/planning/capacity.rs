@@ -106,7 +106,7 @@ impl Room {
 /// The file systems of a cluster. Space that a source frees is never counted, because it is reclaimed only later.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Volumes<'a> {
-    /// The number of workers on each.
+    /// The number of workers on each, without those of draining groups.
     workers: BTreeMap<&'a str, u64>,
     /// The bytes that running and planned migrations will write to each.
     promised: BTreeMap<&'a str, u64>,
@@ -123,7 +123,9 @@ impl<'a> Volumes<'a> {
 
     /// Returns the bytes that a group could hold if its disks were empty. Workers on one volume get equal parts of it.
     pub(super) fn capacity(&self, group: &[Disk]) -> u64 {
-        let part = |disk: &Disk| disk.size.saturating_sub(disk.reserve) / self.workers[disk.volume.as_str()];
+        let part = |disk: &Disk| {
+            disk.size.saturating_sub(disk.reserve) / self.workers.get(disk.volume.as_str()).unwrap_or(&1)
+        };
         group.iter().map(part).min().unwrap_or(UNKNOWN_BYTES).max(1)
     }
 

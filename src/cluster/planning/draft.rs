@@ -80,11 +80,12 @@ pub(super) struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     pub(super) fn new(topology: &'a Topology, reports: &'a Reports, accept_fewer_copies: bool) -> Draft<'a> {
+        let staying = reports.iter().filter(|(id, _)| !topology.group(**id).draining);
         let mut draft = Draft {
             topology,
             reports,
             groups: BTreeMap::new(),
-            volumes: Volumes::new(reports.values().flat_map(|group| &group.disks)),
+            volumes: Volumes::new(staying.flat_map(|(_, group)| &group.disks)),
             sizes: database_sizes(reports),
             is_whole: false,
             required_voters: 0,
