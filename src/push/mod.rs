@@ -30,6 +30,7 @@ pub struct Push {
     pubsub: Arc<PubSub>,
     watches: watch::Watches,
     notifiers: Mutex<BTreeMap<Option<u8>, Arc<notifier::Notifier>>>,
+    tracking: Mutex<BTreeMap<Option<u8>, Arc<tracking::Tracking>>>,
 }
 
 impl Push {
@@ -42,6 +43,7 @@ impl Push {
             pubsub,
             watches: watch::Watches::new(),
             notifiers: Mutex::default(),
+            tracking: Mutex::default(),
         })
     }
 

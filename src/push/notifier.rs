@@ -9,7 +9,6 @@
 //! cannot start while any group is down. Until it can, their subscribers are served by the notifiers of the databases that
 //! their channels name.
 
-use super::tracking::Tracking;
 use super::{Push, Watcher};
 use crate::access::Caller;
 use crate::api::slots::split_database;
@@ -40,7 +39,6 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Notifier {
     /// The database that it follows, or `None` if it is the general one.
     database: Option<u8>,
-    pub tracking: Arc<Tracking>,
     /// Whether it has started a watch, which has not ended.
     is_following: AtomicBool,
     state: Mutex<State>,
@@ -169,7 +167,7 @@ impl Push {
                 continue;
             }
             let started = self.watch_everything(notifier.database, CUT_TIMEOUT).await;
-            notifier.tracking.flush();
+            self.tracking(notifier.database).flush();
             if has_gap && started.is_ok() && self.notify_flags().has_channels() {
                 self.pubsub.disconnect_listeners(&|caller| self.is_served_by(caller, notifier));
             }
@@ -223,7 +221,7 @@ impl Push {
                 notifier.wake.notify_one();
             }
             if watcher.silence() >= MAX_SILENCE && flushed_at.elapsed() >= FLUSH_INTERVAL {
-                notifier.tracking.flush();
+                self.tracking(notifier.database).flush();
                 flushed_at = Instant::now();
             }
         }
@@ -243,15 +241,15 @@ impl Push {
                     messages.extend(notification.messages(flags))
                 }
                 EventKind::Cleared => {
-                    notifier.tracking.invalidate(&std::mem::take(&mut changes)).await;
-                    notifier.tracking.flush();
+                    self.tracking(notifier.database).invalidate(&std::mem::take(&mut changes)).await;
+                    self.tracking(notifier.database).flush();
                 }
                 EventKind::Change(_) | EventKind::Notification(_) => {}
                 // After a reset, the watcher fails.
                 EventKind::Synced | EventKind::Progress | EventKind::Reset(_) => {}
             }
         }
-        notifier.tracking.invalidate(&changes).await;
+        self.tracking(notifier.database).invalidate(&changes).await;
         if !messages.is_empty() {
             self.pubsub.notify(&messages, &|caller| self.is_served_by(caller, notifier));
         }

@@ -336,6 +336,11 @@ impl Drop for Tracker {
 }
 
 impl Push {
+    /// Returns the clients that the notifier of `database`, or the general one, serves.
+    pub(super) fn tracking(&self, database: Option<u8>) -> Arc<Tracking> {
+        Arc::clone(self.tracking.lock().entry(database).or_default())
+    }
+
     /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
     pub async fn await_invalidations(&self, caller: &Caller) {
         self.notifier(sole_database(caller)).catch_up().await;
@@ -347,6 +352,6 @@ impl Push {
         let notifier = self.notifier(sole_database(&caller));
         let interest = self.register_interest(&notifier, Purpose::Tracking);
         notifier.catch_up().await;
-        Tracker { tracking: Arc::clone(&notifier.tracking), id, caller, _interest: Some(interest) }
+        Tracker { tracking: self.tracking(sole_database(&caller)), id, caller, _interest: Some(interest) }
     }
 }
