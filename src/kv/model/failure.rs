@@ -69,11 +69,13 @@ pub fn malformed() -> Failure {
 
 /// Returns the error for a transaction that needs keys of two groups. They are in these `databases`, which may be the same.
 pub fn cross_slot(detail: impl Into<String>, databases: [u8; 2]) -> Error {
+    let pin = |database: u8| {
+        let whole = if database == 0 { " --whole" } else { "" };
+        format!("`catstore database set {database}{whole} --group GROUP`")
+    };
     let hint = match databases {
         [0, 0] => "run `catstore database set 0 --whole`, or give the keys a common {hash tag}".to_owned(),
-        [first, second] => format!(
-            "run `catstore database set {first} --group GROUP` and `catstore database set {second} --group GROUP` with the same group"
-        ),
+        [first, second] => format!("run {} and {} with the same group", pin(first), pin(second)),
     };
     Error::new(ErrorCode::CrossSlot, detail).hint(hint)
 }

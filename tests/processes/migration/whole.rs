@@ -2,7 +2,7 @@
 
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::watcher::EventStream;
-use catstore_harness::{Cluster, Node, counter, wait_until};
+use catstore_harness::{Cluster, Node, counter, slot_counts, wait_until};
 
 /// Runs `commands`, none of which may fail, on a new connection.
 #[track_caller]
@@ -55,6 +55,9 @@ fn crossslot_errors_are_reported_with_the_command_that_ends_them() {
     run(&cluster.server, &["SUNION a b", "EVAL redis.call('dbsize') 0"]);
 
     cluster.run(&["database", "set", "0", "--spread", "--yes"]).assert_exit(0);
+    wait_until("database 0 is spread", || {
+        (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
     let advice = "catstore database set 0 --whole";
     redis.query("SUNION a b").unwrap().assert_error(advice);
     assert_eq!(counter(&cluster.server.get("/metrics").text(), "catstore_cross_slot_errors_total"), 1.0);
@@ -69,7 +72,7 @@ fn crossslot_errors_are_reported_with_the_command_that_ends_them() {
 
 #[test]
 fn database_moves_under_its_clients_and_then_needs_only_its_group() {
-    for database in ["0", "7"] {
+    for (database, options) in [("0", &["--whole"][..]), ("7", &[])] {
         let mut cluster = Cluster::start();
         let second = cluster.add_group();
         let select = &format!("SELECT {database}");
@@ -82,7 +85,9 @@ fn database_moves_under_its_clients_and_then_needs_only_its_group() {
         let query = format!("db={database}&prefix=k");
         let earlier_watch = EventStream::open(second.port, &query);
 
-        cluster.run(&["database", "set", database, "--group", "1", "--yes"]).assert_exit(0);
+        cluster
+            .run(&[&["database", "set", database, "--group", "1", "--yes"], options].concat())
+            .assert_exit(0);
         run(&second, &[select, "SET k 0"]);
         let mut watches = vec![earlier_watch];
         assert_eq!(watches[0].next_event().data["key"], "k");
