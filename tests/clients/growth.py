@@ -29,7 +29,8 @@ APPLICATIONS = {
     "rq": [[*PYTHON, "growth_rq.py", "work"], [*PYTHON, "growth_rq.py"]],
     "django": [[*PYTHON, "growth_django.py"]],
 }
-ERROR = re.compile(r"error|exception|traceback|critical|CROSSSLOT|TRYAGAIN|NOPERM", re.I)
+# As root, Celery prints a warning that names the function `_warn_or_raise_security_error`.
+ERROR = re.compile(r"(?<!security_)error|exception|traceback|critical|CROSSSLOT|TRYAGAIN|NOPERM", re.I)
 ROUNDS_PER_STAGE = 5
 
 
