@@ -3,6 +3,7 @@
 use crate::access::Caller;
 use crate::api::slots::{SlotTable, slot};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::chunks::Upload;
 use crate::kv::eval::{Keyspace, Request, Stop, Transaction, initial_rows};
 use crate::kv::migration::steps::Step;
 use crate::kv::model::{Key, Outcome, Reply};
@@ -221,7 +222,10 @@ impl Group {
         let Published { counters, databases, .. } = self.published();
         assert_eq!((counters.keys, counters.bytes, counters.expiring), (count, bytes, expiring));
         let total = databases.total();
-        assert_eq!((total.keys as u64, total.bytes as u64, total.expiring as u64), (count, bytes, expiring));
+        assert_eq!((total.keys as u64, total.expiring as u64), (count, expiring));
+        let uploads = self.rows.range(keys::UPLOADS.0, keys::UPLOADS.1);
+        let uploading: u64 = uploads.values().map(|row| Upload::decode(row).unwrap().bytes()).sum();
+        assert_eq!((total.bytes as u64, total.uploading as u64), (bytes + uploading, uploading));
         let rows = self.rows.0.lock();
         let rows_like = |example: &[u8]| rows.keys().filter(|row| row[0] == example[0]).count() as u64;
         assert_eq!(rows_like(&keys::outbox(0)), 0);
