@@ -54,8 +54,8 @@ pub use model::{
     ArchiveHold, ChunkedValue, CommandError, CommandErrorKind, ControlState, Cost, Counters, DatabaseCounts,
     Failure, GroupCounts, GroupUsage, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
     MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome,
-    Page, Pin, PinGuard, PinLease, Reply, RequestLimits, Selection, StreamedReply, TransactionLimits, Value,
-    ValueData, check_channel, check_value_size, cross_slot, glob,
+    Page, Pin, PinGuard, PinLease, Reply, RequestLimits, STAGING_INFIX, Selection, StreamedReply,
+    TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob,
 };
 pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
 pub use tree::Sizes as TreeSizes;

@@ -21,8 +21,6 @@ use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use crate::kv::model::STAGING_INFIX;
-
 /// The maximum number of steps in a load.
 const MAX_STEPS: usize = 2 * STRICT_REQUEST_KEYS;
 /// The maximum length of a content type together with a content encoding.

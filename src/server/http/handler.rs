@@ -13,7 +13,7 @@ use crate::activity::Execution;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::Cost;
-use crate::kv::dump::load::STAGING_INFIX;
+use crate::kv::STAGING_INFIX;
 use crate::limits::{GaugeGuard, pools};
 use crate::node::{Node, ReportKind, starting_error};
 use crate::router::metered;
