@@ -8,16 +8,22 @@ use serde_json::Value;
 const SLOW_SCRIPT: &str =
     "for i = 1, 30000 do redis.call('hget', KEYS[1], i) end redis.call('hset', KEYS[1], 1, 1)";
 
-/// Starts a client that repeats a pipeline of `count` times `command` until the node stops.
-fn start_client(node: &Node, name: &str, command: &[&str], count: usize, pause_ms: u64) {
+/// Starts a client that repeats a pipeline of `count` times `command` until it is disconnected. Returns its ID.
+fn start_client(node: &Node, name: &str, command: &[&str], count: usize, pause_ms: u64) -> String {
     let mut redis = Redis::connect(node.port).unwrap();
     redis.call(&["CLIENT", "SETNAME", name]);
+    let id = redis.call(&["CLIENT", "ID"]).text();
     let request = catstore_harness::redis_client::encode_command(command).repeat(count);
     std::thread::spawn(move || {
         while redis.send(&request).is_ok() && (0..count).all(|_| redis.read().is_ok()) {
             sleep_ms(pause_ms);
         }
     });
+    id
+}
+
+fn stop_client(node: &Node, id: &str) {
+    assert_eq!(Redis::connect(node.port).unwrap().call(&["CLIENT", "KILL", "ID", id]).text(), "1");
 }
 
 #[test]
@@ -46,14 +52,16 @@ fn a_slow_client_a_hot_key_and_a_slow_disk_are_identified() {
     for number in 0..48 {
         start_client([&master, &worker][number % 2], "app", &["INCR", &number.to_string()], 1, 500);
     }
-    start_client(&master, "reporter", &["EVAL", SLOW_SCRIPT, "1", "report"], 1, 100);
+    let reporter = start_client(&master, "reporter", &["EVAL", SLOW_SCRIPT, "1", "report"], 1, 100);
     top_shows("slow client", "(reporter)");
     log_shows("evaluation", &|entry| {
         entry["client"]["name"] == "reporter" && entry["key"] == "report" && entry["rows"].as_u64() > Some(0)
     });
+    stop_client(&master, &reporter);
 
-    start_client(&worker, "hammer", &["GET", "celebrity"], 500, 10);
+    let hammer = start_client(&worker, "hammer", &["GET", "celebrity"], 500, 10);
     top_shows("hot key", "celebrity");
+    stop_client(&worker, &hammer);
 
     set_sync_delay(&worker, 50);
     top_shows("slow disk", &worker.address());
