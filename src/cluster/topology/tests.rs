@@ -585,6 +585,7 @@ fn topology_serialization_is_stable() {
         r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":{"replaced_by_master":2},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
         r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
         r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"notify_flags":0,"awaits_restore":false},"#,
+        r#""databases":{},"tokens":[],"#,
         r#""migrations":{"1":{"id":1,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":true,"switched":false}},"next_migration_id":2,"#,
         r#""requested_rebalance":{"accept_fewer_copies":true},"forming":null,"origin":null,"cluster_version":0,"supported_version":0}"#
     );
