@@ -63,6 +63,8 @@ pub(super) struct Reclaimer {
     freed: bool,
     /// Deletion of the files that were still pinned when GC retired them.
     deletion: Task<()>,
+    /// Whether the disk had room for deletions at some time during the latest pass of GC.
+    pass_had_space: bool,
     /// The tick until which GC may be the reason why the disk is exhausted.
     borrows_until: u64,
     index: Task<(Tolerance, CompactionResult)>,
@@ -288,11 +290,13 @@ where
     }
 
     /// Whether value-log GC may occupy space that it will give back. It is not to blame for a disk that was exhausted
-    /// before it began. Called once per tick, after any pass has been started.
+    /// before the pass began. Called once per tick, after any pass has been started.
     pub(super) fn borrows_space(&mut self, is_disk_exhausted: bool) -> bool {
-        let Reclaimer { values, deletion, borrows_until, .. } = &mut self.reclaimer;
-        let is_working = values.running.is_some() || deletion.running.is_some();
-        if is_working && (!is_disk_exhausted || self.ticks < *borrows_until) {
+        let Reclaimer { values, deletion, pass_had_space, borrows_until, .. } = &mut self.reclaimer;
+        *pass_had_space |= !is_disk_exhausted;
+        let is_copying = values.running.is_some() && *pass_had_space;
+        let is_returning = deletion.running.is_some() && self.ticks < *borrows_until;
+        if is_copying || is_returning {
             *borrows_until = self.ticks + TICKS_TO_RETURN_SPACE;
         }
         self.ticks < *borrows_until
@@ -372,6 +376,7 @@ where
             }
             freed || awaits_pin
         });
+        self.reclaimer.pass_had_space = false;
     }
 
     /// Starts a compaction of the index if one is due.
