@@ -211,11 +211,12 @@ impl Meta {
     }
 
     /// Returns the number of bytes that the value occupies. Unlike `size`, this excludes the all-zero blocks of a
-    /// block string.
+    /// block string, and is at least the number of elements, so that empty ones cannot evade a size limit.
     pub fn stored_size(&self) -> u64 {
         match self.collection {
             Some(blocks) if self.value_type == ValueType::BlockString => blocks.bytes,
-            _ => self.size,
+            Some(collection) => self.size.max(collection.length),
+            None => self.size,
         }
     }
 

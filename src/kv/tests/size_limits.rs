@@ -78,6 +78,16 @@ fn full_queue_can_be_drained_but_not_filled() {
 }
 
 #[test]
+fn empty_elements_count_towards_the_limit() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 150, false));
+    let push_empty_elements = format!("RPUSH list{}", " ".repeat(100));
+    group.attempt(&push_empty_elements).unwrap();
+    assert_eq!(group.attempt(&push_empty_elements), Err(ErrorCode::DatabaseFull));
+    group.check_counts();
+}
+
+#[test]
 fn only_a_caller_for_all_keys_can_restore_beyond_the_limit() {
     let mut group = Group::new();
     group.set_policy(limit(1, 50, false));
