@@ -93,13 +93,20 @@ impl<'a> Destination<'a> {
     }
 
     /// Like [`Destination::check`], if the operator has chosen the database with `--into-db`.
-    pub fn check_chosen(&self, contents: &Contents) -> Result<()> {
-        // Only eviction is still worth a warning.
-        let mut source = self.settings.clone();
-        for settings in source.settings.values_mut() {
-            settings.policy.evict = false;
+    /// Only eviction is still worth a question.
+    pub fn check_chosen(&self, contents: &Contents, is_intended: bool) -> Result<()> {
+        self.check(contents, &self.settings, true)?;
+        for &number in contents.sizes.keys() {
+            let settings = self.settings.of(number);
+            if settings.policy.evict && !is_intended {
+                let label = settings.name.unwrap_or_else(|| number.to_string());
+                output::eprint_line(format!(
+                    "warning: database {label} evicts, so any of these keys may be deleted"
+                ));
+                output::confirm("writing to this database", "Write them there?")?;
+            }
         }
-        self.check(contents, &source, true)
+        Ok(())
     }
 
     fn bytes_of(&self, number: u8) -> u64 {

@@ -239,7 +239,7 @@ impl Prepare for Args {
     fn admit(&self, client: &Client, contents: &Contents) -> Result<()> {
         let destination = Destination::inspect(client)?;
         match self.into_db {
-            Some(_) => destination.check_chosen(contents)?,
+            Some(_) => destination.check_chosen(contents, self.yes)?,
             None => destination.check(contents, &SavedDatabases::default(), self.yes)?,
         }
         if contents.is_whole { destination.make_whole() } else { Ok(()) }

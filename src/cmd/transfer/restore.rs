@@ -260,7 +260,7 @@ impl<'a> Preparation<'a> {
             selected.sizes.insert(into_database.unwrap_or(number), bytes);
         }
         match into_database {
-            Some(_) => destination.check_chosen(&selected)?,
+            Some(_) => destination.check_chosen(&selected, self.is_confirmed)?,
             None => destination.check(&selected, &self.saved, self.is_confirmed)?,
         }
 

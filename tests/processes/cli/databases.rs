@@ -229,6 +229,23 @@ fn backups_carry_the_settings_into_a_new_cluster_only() {
 }
 
 #[test]
+fn keys_are_not_copied_into_a_cache_unasked() {
+    let cluster = Cluster::start();
+    run(&cluster, "database create pages --max-size 1MiB --evict", 0);
+    run(&cluster, "put job x", 0);
+    for (write, read) in [("backup", "restore"), ("export", "import")] {
+        let file = cluster.env.path(write).display().to_string();
+        run(&cluster, &format!("{write} {file}"), 0);
+        let line = format!("{read} {file} --db 0 --into-db pages");
+        assert!(run(&cluster, &line, 2).stderr.contains("database pages evicts"));
+        run(&cluster, "get job --db pages", 1);
+        run(&cluster, &format!("{line} --yes"), 0);
+        run(&cluster, "get job --db pages", 0);
+        run(&cluster, "delete job --db pages", 0);
+    }
+}
+
+#[test]
 fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
     let cluster = Cluster::start();
     let (_redis, port) = start_redis_server(
