@@ -48,7 +48,7 @@ pub struct Args {
     /// End a live import without a cut-over, and keep the keys as they are
     #[arg(long, conflicts_with = "source")]
     unlock: bool,
-    /// Import only this database [default: that in the URL, or all of them]
+    /// Import only this database of the source [default: that in the URL, or all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
     /// Store its keys in the database with this name or number
@@ -111,6 +111,11 @@ impl Args {
         }
     }
 
+    /// Returns the value of `--db` if it is a name, which suits only a file that this cluster has exported.
+    fn database_name(&self) -> Option<&str> {
+        self.db.as_deref().filter(|text| text.parse::<u8>().is_err())
+    }
+
     fn import<'a>(&'a self, source: &'a str, in_url: Option<u8>) -> Result<Import<'a>> {
         let database = match (self.client.find_database(self.db.as_deref())?, in_url) {
             (Some(flag), Some(in_url)) if flag != in_url => {
@@ -167,6 +172,12 @@ impl Args {
                     .as_bytes(),
             );
         }
+        if let Some(name) = self.database_name() {
+            return Err(usage(&format!(
+                "--db selects a database of the source, which has none named {name}"
+            ))
+            .hint(into_db_hint(name)));
+        }
         let mut import = self.import(address, source.database)?;
         let mut session = source.connect()?;
         let mut survey = survey(&mut session)?;
@@ -200,6 +211,12 @@ impl Args {
     /// Prints what was imported, and fails if anything was not.
     fn print(&self, outcome: &Outcome, started: Instant) -> Result<()> {
         let Imported { keys, expired, unselected, .. } = outcome.snapshot;
+        if let Some(name) = self.database_name()
+            && keys + expired + outcome.writes + outcome.snapshot.problems == 0
+        {
+            let detail = format!("nothing in the source matches --db {name}");
+            return Err(Error::new(ErrorCode::NotFound, detail).hint(into_db_hint(name)));
+        }
         let verb = if self.dry_run { "would import" } else { "imported" };
         let mut line = format!("{verb} {}", text::pluralize(keys, "key"));
         line.extend(
@@ -255,6 +272,10 @@ impl Prepare for Args {
         // Databases with keys are locked already, or cannot be.
         if destination.are_empty(databases) { destination.gather(databases, lock) } else { lock() }
     }
+}
+
+fn into_db_hint(name: &str) -> String {
+    format!("to copy its database 0 into {name}, use --db 0 --into-db {name}")
 }
 
 fn usage(detail: &str) -> Error {

@@ -261,6 +261,8 @@ fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
     let groups = || cluster.server.get("/databases/0").json()["database"]["groups"].as_array().unwrap().len();
     assert_eq!(groups(), 2);
 
+    let mistaken = run(&cluster, &format!("import redis://127.0.0.1:{port} --db shop"), 2);
+    assert!(mistaken.stderr.contains("--into-db shop"));
     let mut import = spawn(&cluster, &format!("import redis://127.0.0.1:{port} --follow"));
     import.wait_for(&["in step"]);
     run(&cluster, "put cart empty --db shop", 0);
