@@ -84,6 +84,15 @@ impl<'a> Destination<'a> {
             for warning in mismatch.iter().chain(&excess) {
                 output::eprint_line(format!("warning: {warning}"));
             }
+            if let Some(name) = source.of(number).name
+                && self.settings.of(number).name.is_none()
+                && mismatch.is_none()
+            {
+                output::eprint_line(format!(
+                    "there is no database {name} here, so its keys go into database {number}; name that with \
+                     `catstore database set {number} --name {name}`"
+                ));
+            }
         }
         if !has_mismatch || is_intended {
             return Ok(());

@@ -197,8 +197,11 @@ impl Args {
                 let names: Vec<&str> =
                     saved.settings.values().filter_map(|settings| settings.name.as_deref()).collect();
                 let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-                Error::new(ErrorCode::NotFound, format!("the backup has no database {text}"))
-                    .hint(format!("its names: {names}"))
+                let mut hint = format!("its names: {names}");
+                if self.file.as_deref().is_some_and(Objects::is_repository) {
+                    hint += "; if it was dropped or renamed, choose an earlier moment with --at";
+                }
+                Error::new(ErrorCode::NotFound, format!("the backup has no database {text}")).hint(hint)
             })
         };
         let in_cluster = client
