@@ -30,7 +30,7 @@ impl Client {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn database(&self, number: u8) -> Result<Client> {
-        if number >= DATABASE_COUNT {
+        if !(..DATABASE_COUNT).contains(&number) {
             return Err(Error::new(ErrorCode::Usage, "the database must be 0 to 254"));
         }
         Ok(Client {

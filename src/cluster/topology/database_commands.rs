@@ -83,7 +83,7 @@ pub fn check_settings(number: u8, settings: &DatabaseSettings) -> Result<(), Err
     if let Some(name) = &settings.name {
         check_name(name)?;
     }
-    if number >= DATABASE_COUNT {
+    if !(..DATABASE_COUNT).contains(&number) {
         return invalid(&format!("there is no database {number}"), "use a lower number");
     }
     if policy.max_size == Some(0) {
