@@ -3,7 +3,7 @@
 //! `tests/processes/storage/format_compatibility.rs` tests the other direction: that stored data can still be read.
 
 use super::*;
-use crate::api::{Condition, MigrationTask};
+use crate::api::{Condition, DatabasePolicy, Layout, MigrationTask};
 use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
 use crate::kv::migration::Step;
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction};
@@ -164,6 +164,11 @@ fn keyspace() -> Vec<String> {
     let cleanup = transcript.group.machine.due(transcript.group.clock).unwrap();
     transcript.record("The cleanup, a minute later", &cleanup);
 
+    let spread = DatabasePolicy { revision: (1, 2), layout: Layout::Spread, ..DatabasePolicy::default() };
+    let cache =
+        DatabasePolicy { revision: (1, 3), max_size: Some(1000), evict: true, ..DatabasePolicy::default() };
+    transcript.run("Policies", migrate(Step::SetPolicies(vec![(0, spread), (5, cache)])));
+
     let slot = key("string").slot();
     let slots = SlotSet::from_spans([SlotSpan { first: slot, last: slot }]);
     transcript.run("The start of a migration", migrate(Step::Begin { id: 1, slots, to: 7 }));
@@ -246,6 +251,9 @@ fn enums() -> Vec<String> {
     vec![
         "\n## Enums, whose variants are stored by position. Session rows contain replies.".into(),
         variants::<Change>(),
+        variants::<entry::Removal>(),
+        variants::<Layout>(),
+        variants::<crate::kv::model::UseKind>(),
         variants::<Instruction>(),
         variants::<ValueType>(),
         variants::<Outcome>(),

@@ -530,7 +530,8 @@ fn pinned_chunks_outlive_their_key() {
     assert!(group.contents(&reply).unwrap() == value);
     drop(reply);
     group.clean_up_after(1000);
-    assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0), "only the slots row is left");
+    assert_eq!(group.rows().into_keys().collect::<Vec<_>>(), [keys::SLOTS_ROW, keys::CONTROL_ROW]);
+    assert_eq!(group.machine.size_of_state(), 0);
 
     let request = pipeline([Transaction::single(get("{a}2"))]);
     let mut response = Response::default();

@@ -134,7 +134,7 @@ fn libraries_match_redis() {
         ("local t = {3, 1, 2} table.sort(t) return t", "[1 2 3]"),
         ("return redis.call('echo', 1700000000000 * 4096 + 1)", "6963200000000001"),
         ("return redis.call('echo', 0.1)", "0.1"),
-        ("return {pcall(redis.call, 'select', 99)}", "[Nil ERR DB index is out of range]"),
+        ("return {pcall(redis.call, 'select', 999)}", "[Nil ERR DB index is out of range]"),
         ("return {(pcall(unpack, {}, 1, 8000)), select('#', unpack({}, 1, 7999))}", "[Nil 7999]"),
         ("redis.call('mset', 'a1', 1, 'a2', 1, 'b', 1) return redis.call('keys', 'a*')", "[a1 a2]"),
         ("redis.call('set', 'big', ('x'):rep(3e6)) return #redis.call('get', 'big')", "3000000"),
@@ -442,7 +442,7 @@ fn a_read_only_script_runs_on_a_snapshot() {
     let mut group = group();
     group.run(set("k", "v"));
     let script = Script::new(b"return redis.call('get', 'k')").unwrap();
-    let command = Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], true)));
+    let command = Command::Script(Box::new(ScriptCommand::new(script, 0, vec!["k".into()], vec![], true)));
     for budget in [ReadBudget::Small, ReadBudget::Large] {
         assert_eq!(group.read(command.clone(), budget).0, ReadProgress::OutOfBudget);
     }

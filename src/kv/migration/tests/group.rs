@@ -225,10 +225,7 @@ impl Group {
         assert_eq!((total.keys as u64, total.expiring as u64), (count, expiring));
         let uploads = self.rows.range(keys::UPLOADS.0, keys::UPLOADS.1);
         let uploading: u64 = uploads.values().map(|row| Upload::decode(row).unwrap().bytes()).sum();
-        assert_eq!(
-            ((total.bytes - total.uploading) as u64, total.uploading as u64),
-            (bytes + uploading, uploading)
-        );
+        assert_eq!((total.bytes as u64, total.uploading as u64), (bytes + uploading, uploading));
         let rows = self.rows.0.lock();
         let rows_like = |example: &[u8]| rows.keys().filter(|row| row[0] == example[0]).count() as u64;
         assert_eq!(rows_like(&keys::outbox(0)), 0);

@@ -390,7 +390,7 @@ fn a_promoted_target_serves_the_rows_that_the_source_has_purged() {
     }
     world.promote(1, copy);
     world.settle();
-    assert_eq!(world.topology.slots.count(0), 3000);
+    assert_eq!(world.topology.slots.slots_of(0).hash_count(), 3000);
     assert_eq!(world.records(), records);
     assert!(world.groups[1].published().counters.version > 1 << 40);
 }
