@@ -250,6 +250,9 @@ impl SetArgs {
         if progress.is_moving && change.places() && !self.no_wait {
             progress = wait_until_settled(client, database.number)?;
         }
+        if self.spread {
+            output::eprint_line("database 0 spreads in the background; `catstore status` shows the progress");
+        }
         self.common.print(&progress, &database_table::render(std::slice::from_ref(&progress.database)))
     }
 }
