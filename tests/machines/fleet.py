@@ -215,7 +215,8 @@ class Fleet:
         if self.maybe():
             server.fill("worker/ballast", leaving=20 << 20)
         self.start(server)
-        time.sleep(3)
+        wait_until(f"{server} has met a witness", lambda: re.search("old copy| aside", server.log()), 60)
+        time.sleep(2)
         for other in [server, *witnesses]:
             other.stop()
         self.start(server, *away)
