@@ -18,7 +18,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY MONITOR ROLE SLOWLOG WAIT WAITAOF",
         "the reply describes the server",
     ),
-    ("AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
+    ("ACL AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
     ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
 ];
 
