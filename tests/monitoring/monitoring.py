@@ -117,8 +117,8 @@ def test_rules(_binary):
         name = rule.split()[0]
         assert f'"{name}"' in unit_tests.read_text(), f"{name} has no unit test"
         path, anchor = re.search(r"runbook_url: (.+)#(.+)", rule).groups()
-        heading = anchor.replace("-", " ").capitalize()
-        assert f"\n## {heading}\n" in (ROOT / path).read_text(), f"{name} has no runbook"
+        heading = anchor.replace("-", " ")
+        assert f"\n## {heading}\n" in (ROOT / path).read_text().lower(), f"{name} has no runbook"
 
 
 def check_exporter(exporter, port):
