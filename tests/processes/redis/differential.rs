@@ -243,7 +243,8 @@ struct Servers {
 impl Servers {
     fn start() -> Option<Servers> {
         let program = current_redis()?;
-        let cluster = Cluster::start();
+        // Some scripts take seconds of CPU time, and much longer on a busy machine.
+        let cluster = Cluster::start_with(&["--max-transaction-time", "60s"]);
         let (redis, redis_port) = start_redis_server(&cluster.env, &program, &["--hz", "100"]);
         Some(Servers { cluster, redis_port, _redis: redis })
     }
