@@ -122,6 +122,7 @@ impl Client {
         chunks: ChunkReader<'_>,
         options: &PutOptions<'_>,
     ) -> Result<u32> {
+        let path = format!("{path}&size={}", chunks.length);
         let chunks = Mutex::new(chunks);
         let chunk_finished = Condvar::new();
         let lock = || chunks.lock();

@@ -97,10 +97,7 @@ fn check_growth(
     before: &Published,
     after: &Published,
 ) -> Result<(), String> {
-    let [old, new] = [before, after].map(|state| {
-        let count = state.databases.get(number);
-        (count.bytes - if policy.evict { count.uploading } else { 0 }) as u64
-    });
+    let [old, new] = [before, after].map(|state| state.databases.get(number).bytes as u64);
     let excess = before.control.databases.get(&number).map_or(0, |state| state.excess);
     let allowed = match policy.max_size {
         None if policy.dropping => 0,

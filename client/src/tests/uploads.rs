@@ -44,7 +44,9 @@ impl MockStore {
             self.abort_count += 1;
             return respond("204 No Content", "", "");
         }
-        if let Some(rest) = line.strip_prefix(&format!("PUT {path}&part=")) {
+        if line.starts_with(&format!("PUT {path}&size="))
+            && let Some((_, rest)) = line.split_once("&part=")
+        {
             self.received_bytes += request.body.len();
             self.chunks.insert(rest.split(' ').next().unwrap().parse().unwrap(), request.body.clone());
             return respond("204 No Content", "", "");

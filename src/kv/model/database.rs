@@ -23,17 +23,9 @@ impl DatabaseState {
         self.policy.max_size.unwrap_or(u64::MAX)
     }
 
-    /// Returns the bytes of `count` that the limit applies to.
-    ///
-    /// An upload may turn out to be larger than the limit, or be abandoned, so nothing is evicted for it until it is
-    /// finished.
-    pub fn charged_bytes(&self, count: KeyCount) -> i64 {
-        if self.policy.evict { count.bytes - count.uploading } else { count.bytes }
-    }
-
     /// Returns the number of bytes by which `count` is above the limit.
     pub fn overshoot(&self, count: KeyCount) -> u64 {
-        u64::try_from(self.charged_bytes(count)).unwrap_or(0).saturating_sub(self.limit())
+        u64::try_from(count.bytes).unwrap_or(0).saturating_sub(self.limit())
     }
 
     /// Returns the [overshoot](Self::overshoot) that a transaction may cause if it consumes data. To drain a full

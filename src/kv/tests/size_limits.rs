@@ -26,8 +26,13 @@ fn limit(revision: u64, bytes: u64, evict: bool) -> DatabasePolicy {
 }
 
 fn chunk(number: u32) -> Transaction {
+    chunk_of(None, number)
+}
+
+fn chunk_of(size: Option<u64>, number: u32) -> Transaction {
     let key = Key::new(DATABASE, "file".into()).unwrap();
-    Transaction::single(UploadCommand::put_chunk(key, UploadId::default(), number, vec![0; 600].into()))
+    let command = UploadCommand::put_chunk(key, UploadId::default(), number, vec![0; 600].into());
+    Transaction::single(command.announcing(size))
 }
 
 impl Group {
@@ -121,10 +126,19 @@ fn value_above_the_limit_evicts_nothing() {
     group.set_policy(limit(1, 1000, true));
     group.attempt("SET a #;SET b ########").unwrap();
     assert_eq!(group.attempt("APPEND b ###"), Err(ErrorCode::DatabaseFull));
-    group.transact(chunk(0)).unwrap();
-    assert_eq!(group.transact(chunk(1)).unwrap_err().code(), ErrorCode::DatabaseFull);
+    assert_eq!(group.transact(chunk_of(Some(1200), 0)).unwrap_err().code(), ErrorCode::DatabaseFull);
     group.clean_up_after(1000);
     assert_eq!(group.report().keys, 2);
+}
+
+#[test]
+fn unfinished_upload_keeps_a_cache_within_its_limit() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 1000, true));
+    group.fill("a", 9);
+    group.transact(chunk(0)).unwrap();
+    assert!((900..=1000).contains(&group.report().bytes));
+    assert_eq!(group.transact(chunk(1)).unwrap_err().code(), ErrorCode::DatabaseFull);
 }
 
 #[test]

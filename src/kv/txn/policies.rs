@@ -50,7 +50,8 @@ impl Txn<'_> {
     }
 
     /// Checks the writes so far against the policies of their databases, and adds the databases that need eviction to
-    /// `overfull`. `is_exempt` tells whether the transaction may exceed a limit.
+    /// `overfull`. `upload_bytes` is the least size that the key will have if the transaction is a step of an upload, and
+    /// otherwise 0. `is_exempt` tells whether the transaction may exceed a limit.
     ///
     /// # Errors
     ///
@@ -58,6 +59,7 @@ impl Txn<'_> {
     /// eviction has yet to make room for an earlier write.
     pub fn check_sizes(
         &mut self,
+        upload_bytes: u64,
         is_exempt: impl Fn() -> bool,
         overfull: &mut Vec<u8>,
     ) -> Result<(), Failure> {
@@ -66,7 +68,7 @@ impl Txn<'_> {
             deltas.filter(|(database, _)| self.limited(*database).is_some()).collect();
         for (database, change) in changes.iter() {
             let Some(state) = self.limited(database) else { continue };
-            if change.bytes <= 0 && state.charged_bytes(change) <= 0 {
+            if change.bytes <= 0 {
                 continue;
             }
             if state.policy.dropping {
@@ -77,7 +79,7 @@ impl Txn<'_> {
                     .into());
             }
             let count = self.count_of(database);
-            if count.bytes.unsigned_abs() <= state.limit() {
+            if count.bytes.unsigned_abs().max(upload_bytes) <= state.limit() {
                 continue;
             }
 
@@ -89,12 +91,10 @@ impl Txn<'_> {
                     self.config().rejected_at.lock().insert(database, self.wall_clock());
                     return Err(self.database_full(database, "the data", "delete keys"));
                 }
-            } else if change.uploading > 0 {
-                if count.uploading.unsigned_abs() > state.limit() {
-                    return Err(self.database_full(database, "the values being uploaded", "upload less"));
-                }
-            } else if self.has_written_more_than(database, state.limit())? {
+            } else if upload_bytes > state.limit() || self.has_written_more_than(database, state.limit())? {
                 return Err(self.database_full(database, "the value alone", "store a smaller one"));
+            } else if change.uploading > 0 && count.uploading.unsigned_abs() > state.limit() {
+                return Err(self.database_full(database, "the values being uploaded", "upload less"));
             } else if overshoot > state.excess {
                 overfull.push(database);
                 if state.overshoot(count - change) > state.excess {

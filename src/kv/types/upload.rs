@@ -36,6 +36,9 @@ pub enum UploadCommand {
         value: Blob,
         /// The CRC-32 of `value`, computed by the node that received it from the client.
         checksum: u32,
+        /// The size of the whole value in bytes, if the client has announced it. A value that is too large is then
+        /// rejected before anything is stored or evicted for it.
+        size: Option<u64>,
     },
     /// Completes the upload, storing the chunks as the value of the key.
     Finish(FinishUpload),
@@ -64,7 +67,15 @@ pub struct FinishUpload {
 impl UploadCommand {
     /// Creates a `PutChunk` command, computing the checksum.
     pub fn put_chunk(key: Key, upload: UploadId, number: u32, value: Blob) -> UploadCommand {
-        UploadCommand::PutChunk { key, upload, number, checksum: checksum(&value), value }
+        UploadCommand::PutChunk { key, upload, number, checksum: checksum(&value), value, size: None }
+    }
+
+    /// Makes a `PutChunk` command announce the size of the whole value.
+    pub fn announcing(mut self, bytes: Option<u64>) -> UploadCommand {
+        if let UploadCommand::PutChunk { size, .. } = &mut self {
+            *size = bytes;
+        }
+        self
     }
 
     pub(crate) fn keys(&self) -> Keys<'_> {
@@ -85,8 +96,11 @@ impl UploadCommand {
 
     pub(crate) fn value_size(&self) -> u64 {
         match self {
-            // Earlier chunks are at least as long as this one.
-            Self::PutChunk { number, value, .. } => (u64::from(*number) + 1) * value.len() as u64,
+            Self::PutChunk { number, value, size, .. } => {
+                // Earlier chunks are at least as long as this one.
+                let received = (u64::from(*number) + 1) * value.len() as u64;
+                received.max(size.unwrap_or(0))
+            }
             Self::Finish(finish) => finish.size,
             Self::Abort { .. } | Self::NextChunk { .. } => 0,
         }
@@ -94,7 +108,7 @@ impl UploadCommand {
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
-            Self::PutChunk { key, upload, number, value, checksum } => {
+            Self::PutChunk { key, upload, number, value, checksum, size: _ } => {
                 let chunk = ReceivedChunk { number: *number, size: value.len() as u32, checksum: *checksum };
                 put_chunk(txn, key, *upload, chunk, value).map(|()| Reply::Ok)
             }

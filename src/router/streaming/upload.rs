@@ -48,6 +48,8 @@ struct ChunkReader<'a, S> {
     /// Bytes that were received but are not in a chunk yet.
     unread: Bytes,
     has_ended: bool,
+    /// The length of the body, if it is known in advance.
+    length: Option<u64>,
     tenant: Tenant,
 }
 
@@ -72,9 +74,9 @@ impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
     }
 
     /// Reads the first chunk. A small value does not wait for memory behind large ones.
-    async fn first_chunk(&mut self, announced: Option<u64>) -> Result<(Vec<u8>, Reservation)> {
+    async fn first_chunk(&mut self) -> Result<(Vec<u8>, Reservation)> {
         let expected =
-            announced.map_or(UNCHARGED_BYTES, |length| length.min(UNCHARGED_BYTES as u64) as usize);
+            self.length.map_or(UNCHARGED_BYTES, |length| length.min(UNCHARGED_BYTES as u64) as usize);
         let mut reservation = pools::REQUESTS.reserve(self.tenant, expected)?;
         let mut chunk = Vec::with_capacity(expected);
         self.fill(&mut chunk, UNCHARGED_BYTES).await?;
@@ -113,8 +115,9 @@ impl Router {
     ) -> Result<(Reply, u64)> {
         check_value_size(length.unwrap_or(0), self.max_value.min(MAX_VALUE_SIZE))?;
         let tenant = caller.tenant();
-        let mut reader = ChunkReader { body: pin!(body), unread: Bytes::new(), has_ended: false, tenant };
-        let (chunk, reservation) = reader.first_chunk(length).await?;
+        let mut reader =
+            ChunkReader { body: pin!(body), unread: Bytes::new(), has_ended: false, length, tenant };
+        let (chunk, reservation) = reader.first_chunk().await?;
         if !reader.is_at_end().await? {
             // Boxed because it would make the future of every small write much larger.
             return Box::pin(self.upload_chunks(caller, put, (chunk, reservation), reader, options)).await;
@@ -159,6 +162,7 @@ impl Router {
     ) -> Result<(Reply, u64)> {
         let Put { key, content_type, ttl_ms, condition, id } = put;
         let upload = UploadId::new(Tenant::STREAMED, &key, &format!("{:016x}", random_u64()?));
+        let length = reader.length;
 
         // Write the chunks as they arrive, several at a time. Each holds its memory until it is written.
         let rest = stream::try_unfold(reader, |mut reader| async move {
@@ -171,7 +175,8 @@ impl Router {
             checksum.update(&chunk);
             size += chunk.len() as u64;
             check_value_size(size, self.max_value.min(MAX_VALUE_SIZE))?;
-            let command = UploadCommand::put_chunk(key.clone(), upload, number as u32, chunk.into());
+            let command =
+                UploadCommand::put_chunk(key.clone(), upload, number as u32, chunk.into()).announcing(length);
             Ok(async move {
                 let _reservation = reservation;
                 self.write_chunk(caller, command, options).await

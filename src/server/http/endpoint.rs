@@ -159,7 +159,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
             READ_STATUSES,
             (Empty, Any),
         ),
-    on("PUT", "/kv/{key}", &["db", "ttl", "upload", "part"], Write, "put", Op::Put).doc(
+    on("PUT", "/kv/{key}", &["db", "ttl", "upload", "part", "size"], Write, "put", Op::Put).doc(
         "Store a value, or one chunk of an upload",
         &[200, 201, 204, 404, 411, 412],
         (Any, Empty),

@@ -209,11 +209,12 @@ pub async fn put(mut call: Call<'_>) -> Result<HttpResponse> {
 
 async fn put_chunk(mut call: Call<'_>, key: Key, upload: UploadId) -> Result<HttpResponse> {
     let number = call.query.required("part")?;
+    let size = call.query.number("size")?;
     let (bytes, _reservation) = body::read(&mut call, CHUNK_SIZE).await?;
     if bytes.is_empty() {
         return Err(bad_request("a chunk must not be empty").hint("to store an empty value, omit ?upload"));
     }
-    upload_step(&call, UploadCommand::put_chunk(key, upload, number, bytes.into())).await
+    upload_step(&call, UploadCommand::put_chunk(key, upload, number, bytes.into()).announcing(size)).await
 }
 
 async fn upload_step(call: &Call<'_>, command: UploadCommand) -> Result<HttpResponse> {

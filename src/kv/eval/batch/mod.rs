@@ -334,7 +334,11 @@ fn run(
     let mut result = body(txn);
     if !txn.control().databases.is_empty() && result.is_ok() && !execute::is_internal(transaction) {
         let caller = txn.caller();
-        txn.check_sizes(|| sizes::is_exempt(caller, transaction), overfull)?;
+        txn.check_sizes(
+            sizes::upload_bytes(transaction),
+            || sizes::is_exempt(caller, transaction),
+            overfull,
+        )?;
     }
     // The bookkeeping is not charged to the client.
     txn.max_written_bytes = entry_capacity;

@@ -28,6 +28,13 @@ pub(super) fn is_exempt(caller: &Caller, transaction: &Transaction) -> bool {
     is_load && caller.has_all_keys()
 }
 
+/// Returns the least size of the key and the value that `transaction` is uploading, or 0 if it is no upload.
+pub(super) fn upload_bytes(transaction: &Transaction) -> u64 {
+    let [Command::Upload(upload)] = &transaction.commands[..] else { return 0 };
+    let key_bytes: usize = upload.keys().iter().map(|key| key.len()).sum();
+    upload.value_size().saturating_add(key_bytes as u64)
+}
+
 impl Batch<'_> {
     /// Takes one step of eviction in each database that the last transaction has found above its limit. Cleanup, or
     /// the next writer, does what remains.

@@ -209,10 +209,11 @@ impl Txn<'_> {
             return 0;
         }
         let count = self.count_of(database);
+        let key_bytes = (count.bytes - count.uploading).unsigned_abs();
         if state.policy.dropping {
-            (count.bytes - count.uploading).unsigned_abs()
+            key_bytes
         } else if state.policy.evict {
-            state.overshoot(count)
+            state.overshoot(count).min(key_bytes)
         } else {
             0
         }
