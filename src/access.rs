@@ -152,6 +152,7 @@ impl Caller {
     }
 
     /// Creates a caller that may access only the keys that start with `prefix`, in any database.
+    #[cfg(feature = "internals")]
     pub fn new(role: Role, prefix: Blob) -> Caller {
         Caller::in_databases(role, prefix, Databases::ALL)
     }
